@@ -48,8 +48,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    // Of a guest that runs nobody says that it was not started.
-    let reasons = prop::sample::select(vec![Reason::Exited, Reason::Lost]);
+    let reasons = prop::sample::select(vec![Reason::Exited, Reason::NotStarted, Reason::Lost]);
     prop_oneof![
         3 => prop_oneof![1u64..3_000, Just(7_000), Just(15_000)].prop_map(|ms| Step::Wait { ms }),
         3 => (1u64..4).prop_map(|size| Step::Put { mebibytes: size * 32 }),
@@ -187,6 +186,32 @@ fn machine(memory_bytes: u64) -> v1::JobSpec {
     let steps = vec![v1::JobStep { task: Some(task), options, ..v1::JobStep::default() }];
     let service = Some(v1::Service { count: 1, ..v1::Service::default() });
     v1::JobSpec { name: NAME.into(), steps, service, ..v1::JobSpec::default() }
+}
+
+#[test]
+fn an_empty_disk_of_a_failed_start_is_never_booted() {
+    let mut world = World::new();
+    let rounds = |world: &mut World, workers: &[u64], count: usize| {
+        for _ in 0..count {
+            workers.iter().for_each(|worker| world.work(*worker));
+            world.lead();
+            world.time += 2_000;
+        }
+    };
+    world.step(&Step::Put { mebibytes: 32 });
+    while world.begun == 0 {
+        rounds(&mut world, &[1], 1);
+    }
+    world.end(1, Reason::NotStarted);
+    world.homes.clear();
+    world.time += 15_000;
+    rounds(&mut world, &[2], 10);
+    let (_, written) = world.hosts[&2].runs.values().next().expect("it runs on the other worker").clone();
+    world.work(1);
+    world.end(2, Reason::Exited);
+    rounds(&mut world, &[1, 2], 10);
+    assert_eq!(world.hosts[&2].runs.values().next().map(|(_, disk)| disk), Some(&written));
+    assert_eq!(world.hosts[&1].disks, BTreeSet::new(), "the empty disk is removed");
 }
 
 proptest! {

@@ -3,11 +3,13 @@
 //!
 //! ```text
 //!   (put) ──► job.volume: what the disk is called ──(it has begun on a worker)──► job.home
+//!                 └──(an attempt ends, and there is no home)──► the next disk has another name
 //!   (removed) ──► worker.discard ──(the worker has it no more)──► forgotten
 //! ```
 
+use crate::proto::v1::exit::Reason;
 use super::machine::Apply;
-use super::worker;
+use super::{calendar, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::limits::{FILE_BYTES_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX, VOLUMES_MAX};
@@ -98,6 +100,36 @@ pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
     let instance = task.instance.as_ref().filter(|instance| instance.home > 0);
     instance.is_none_or(|instance| worker.volumes.contains(&instance.volume))
+}
+
+/// Decides where the disk is after an attempt has ended.
+///
+/// An attempt that did not begin may leave an empty disk behind. The next attempt makes one under another name, so that a name never
+/// stands for two disks.
+pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: Reason) -> Result<(), Fault> {
+    let instance = task.instance.as_mut().filter(|instance| !instance.volume.is_empty());
+    let (Some(instance), Some(attempt)) = (instance, task.attempts.last()) else { return Ok(()) };
+    let worker = worker::find(&apply.rows, NodeId(attempt.worker))?;
+    let has_disk = worker.as_ref().is_some_and(|worker| worker.volumes.contains(&instance.volume));
+    match reason {
+        Reason::NotStarted if has_disk || !instance.makes_disk => {}
+        Reason::NotStarted => instance.home = 0,
+        // It has begun there, however briefly.
+        Reason::Exited | Reason::TimedOut | Reason::Suspended => instance.home = attempt.worker,
+        _ if has_disk => instance.home = attempt.worker,
+        _ => {}
+    }
+    if instance.home > 0 {
+        return Ok(());
+    }
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    let left = std::mem::replace(&mut instance.volume, format!("{}-{now}-{}", task.job, attempt.token));
+    // A guest that was lost with its worker may have run unheard: its disk is not removed.
+    if let Some(mut worker) = worker.filter(|_| reason != Reason::Lost) {
+        worker.discard.push(left);
+        worker::write(apply, &worker)?;
+    }
+    Ok(())
 }
 
 /// Notes which disks a worker has.

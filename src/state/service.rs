@@ -252,6 +252,7 @@ pub(super) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     job.changes += 1;
     if !instance.volume.is_empty() {
         job.home = instance.home;
+        job.volume.clone_from(&instance.volume);
     }
     let spec = job::spec(&apply.rows, &job)?;
     sync(apply, &mut job, &spec, instance.place)?;
@@ -316,20 +317,14 @@ pub(super) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spe
 
 /// An attempt at an instance has ended.
 pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
+    super::guest::on_attempt_ended(apply, task, exit.reason())?;
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let Some(instance) = task.instance.as_mut() else { return Ok(()) };
-    let has_disk = worker::find(&apply.rows, NodeId(worker))?.is_some_and(|it| it.volumes.contains(&instance.volume));
     if instance.healthy && u128::from(now.saturating_sub(instance.health_at_ms)) >= FAILURES_APART.as_millis() {
         task.failures = 0;
     }
     (instance.healthy, instance.health_at_ms, instance.silent) = (false, now, false);
-    match exit.reason() {
-        // It has begun there, however briefly.
-        Reason::Exited | Reason::TimedOut if !instance.volume.is_empty() => instance.home = worker,
-        Reason::NotStarted if !has_disk => instance.home = 0,
-        _ => {}
-    }
     instance.ports.clear();
     let how = match (exit.reason(), exit.code, exit.signal) {
         (Reason::Exited, Some(code), _) => format!("exit status {code}"),
@@ -359,6 +354,8 @@ pub(super) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
     instance.ports = ports.to_vec();
     if has_begun && !instance.volume.is_empty() {
         instance.home = worker;
+    } else if !instance.volume.is_empty() {
+        instance.makes_disk = instance.home == 0;
     }
     let kind = if has_begun { "started" } else { "scheduled" };
     let ports: String = ports.iter().map(|port| format!(", {} is port {}", port.name, port.number)).collect();
