@@ -27,8 +27,20 @@ pub const TOKEN_CHARS_MIN: usize = 16;
 pub const TOKEN_CHARS_MAX: usize = 512;
 /// Largest request as JSON, in bytes: what it stands for in base64, and its names.
 pub const JSON_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
-/// Requests as JSON that are read at once, and as many of those who log in; more are refused.
+/// Requests as JSON that are read at once beyond their first [`SMALL_BYTES_MAX`], and as many logins; more are refused.
 pub const JSON_READING_MAX: usize = 256;
+/// Requests and answers up to this size, in bytes, count against no budget, and are coded on their connection's thread.
+pub const SMALL_BYTES_MAX: usize = 64 * 1024;
+/// Bytes of all larger answers that a member builds or sends; one that is larger by itself is admitted alone.
+pub const ANSWER_BUDGET_BYTES: u64 = 256 * 1024 * 1024;
+/// Size of the pieces in which such an answer goes to the transport, in bytes.
+pub const ANSWER_PIECE_BYTES: usize = 128 * 1024;
+/// Such an answer is given up when its client has taken no piece for so long.
+pub const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+/// Ranges that are read in pages of which a member remembers how many keys remain.
+pub const PAGED_RANGES_KEPT: usize = 64;
+/// Threads for connections.
+pub const CONNECTION_THREADS_MAX: usize = 256;
 /// Keys that our own client asks for at once.
 pub const RANGE_PAGE_KEYS: i64 = 1_000;
 
@@ -36,6 +48,8 @@ pub const RANGE_PAGE_KEYS: i64 = 1_000;
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Most commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 4_096;
+/// Entries that are not committed yet, beyond which a leader gathers commands until they fill a quarter of an entry.
+pub const SMALL_ENTRIES_IN_FLIGHT_MAX: u64 = 2;
 /// Largest log entry that is accepted from a peer or from disk, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Entries in one append message, in bytes (raft-rs sends at least one entry).
@@ -152,6 +166,8 @@ pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 pub const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Versions that one command sweeps away after a compaction, at most.
 pub const SWEEP_ROWS_MAX: usize = 1_000;
+/// Bytes of versions after which such a command ends, from format 5 on.
+pub const SWEEP_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// Such commands under way at once: as much is to go as may come.
 pub const SWEEPS_AT_ONCE: usize = 4;
 /// Keys that it looks at for that.
@@ -190,7 +206,7 @@ pub const PASSWORD_BYTES_MAX: usize = 1024;
 /// How often a password is mixed before it is kept: what a guess costs.
 pub const PASSWORD_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 /// Passwords that wait to be looked at; one more is refused.
-pub const PASSWORDS_WAITING_MAX: usize = 64;
+pub const PASSWORDS_WAITING_MAX: usize = 1_024;
 /// Cluster time for which a user's token is good.
 pub const USER_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Sessions open at once; opening one more is refused.

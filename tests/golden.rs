@@ -191,7 +191,7 @@ impl Runner for StateRunner {
                 let revision = word(&mut args, "revision")?.parse()?;
                 Kind::Compact(CompactionRequest { revision, physical: false })
             }
-            "sweep" => Kind::SweepVersions(v1::SweepVersions {}),
+            "sweep" => Kind::SweepVersions(v1::SweepVersions::default()),
             "open" => Kind::OpenSession(v1::OpenSession::default()),
             "keep" => Kind::KeepSession(v1::KeepSession {}),
             "close" => Kind::CloseSession(v1::CloseSession { session: word(&mut args, "id")?.parse()? }),

@@ -116,7 +116,7 @@ fn command(step: &Step, revision: u64) -> Bytes {
             let revision = revision.saturating_sub(*back) as i64;
             (Kind::Compact(CompactionRequest { revision, physical: false }), seq)
         }
-        Step::Sweep => (Kind::SweepVersions(v1::SweepVersions {}), &None),
+        Step::Sweep => (Kind::SweepVersions(v1::SweepVersions::default()), &None),
         _ => unreachable!("not a command"),
     };
     let session = seq.map(|seq| v1::SessionHeader { session: 1, seq, acknowledged: 0 });

@@ -206,8 +206,8 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::DeleteRange(delete) => kv::delete_range(apply, delete)?.map(reply::Kind::DeleteRange),
         command::Kind::Txn(txn) => kv::txn(apply, txn)?.map(reply::Kind::Txn),
         command::Kind::Compact(compact) => kv::compact(apply, compact)?.map(reply::Kind::Compact),
-        command::Kind::SweepVersions(_) => {
-            Ok(reply::Kind::SweepVersions(v1::SweepVersionsReply { swept: kv::sweep(apply)? }))
+        command::Kind::SweepVersions(sweep) => {
+            Ok(reply::Kind::SweepVersions(v1::SweepVersionsReply { swept: kv::sweep(apply, sweep)? }))
         }
         command::Kind::LeaseGrant(grant) => lease::grant(apply, grant)?.map(reply::Kind::LeaseGrant),
         command::Kind::LeaseRevoke(revoke) => lease::revoke(apply, revoke)?.map(reply::Kind::LeaseRevoke),

@@ -11,7 +11,7 @@
 //! | 2 | that formats are begun |
 //! | 3 | sessions are called what was drawn for them, the answers that they keep are bounded, and so is what an entry reads; a token that is good no more is looked at again, as are all of before users were enabled; what was lost more than once waits |
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
-//! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
+//! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows; sweeps are bounded by bytes |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the

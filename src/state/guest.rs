@@ -7,12 +7,12 @@
 //!   (removed) ──► worker.discard ──(the worker has it no more)──► forgotten
 //! ```
 
-use crate::proto::v1::exit::Reason;
 use super::machine::Apply;
 use super::{calendar, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::limits::{FILE_BYTES_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX, VOLUMES_MAX};
+use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, File, Guest, Job, JobSpec, RegisterWorker, Task, TaskOptions, TaskSpec, Worker};
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {

@@ -20,6 +20,7 @@ use super::auth::Auth;
 use super::budget::Budget;
 use super::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
 use super::kv::KeyIndex;
+use super::shared_view::SharedView;
 use super::table::{Rows, View, full_digest};
 use super::{command, format, member};
 use crate::entry::{Body, Entry, Outcome, Step};
@@ -144,6 +145,8 @@ pub struct State {
     disk: Arc<dyn Disk>,
     /// The file's name.
     name: String,
+    /// Before the database, so that it is dropped first.
+    shared: SharedView,
     /// What there is, and what the readers read.
     current: Current,
     store: Store,
@@ -236,7 +239,19 @@ impl State {
         let durable = Index(head.applied_index);
         let current = Arc::new(Mutex::new(store.clone()));
         let (since_durable, notes, entry_reads) = (0, Notes::default(), READ_BYTES_MAX);
-        Ok(Self { disk, name, current, store, head, durable, since_durable, notes, newest, entry_reads })
+        Ok(Self {
+            disk,
+            name,
+            shared: SharedView::default(),
+            current,
+            store,
+            head,
+            durable,
+            since_durable,
+            notes,
+            newest,
+            entry_reads,
+        })
     }
 
     /// Lets the commands of one entry read so many bytes, and no more; [`READ_BYTES_MAX`] without this. It is the same on all members of
@@ -291,6 +306,7 @@ impl State {
     }
 
     fn go_over_to(&mut self, store: Store) {
+        let _changing = self.shared.changing();
         self.store = store.clone();
         let mut current = self.current.lock().expect("no code panics while it holds the database");
         let before = std::mem::replace(&mut *current, store);
@@ -378,7 +394,7 @@ impl State {
 
     /// A way to read that any number of threads may use, also while entries are applied.
     pub fn reader(&self) -> StateReader {
-        StateReader { current: self.current.clone() }
+        StateReader { shared: self.shared.clone(), current: self.current.clone() }
     }
 
     /// Applies entries, which must follow the last applied one without a gap, up to one after which the answers have more than
@@ -437,6 +453,7 @@ impl State {
         if !checkpoint {
             txn.set_durability(Durability::None).context(what)?;
         }
+        let _changing = self.shared.changing();
         txn.commit().context(what)?;
         noted.add(changed);
         if head.auth_revision != self.head.auth_revision {
@@ -460,6 +477,7 @@ impl State {
             return Ok(());
         }
         let what = || format!("checkpoint the state at {}", self.head.applied_index);
+        let _changing = self.shared.changing();
         self.store.db.begin_write().context(what)?.commit().context(what)?;
         self.note_durable();
         Ok(())
@@ -499,6 +517,7 @@ pub fn head_digest(head: &v1::Head) -> u64 {
 /// Reads the state as of its last applied batch.
 #[derive(Clone)]
 pub struct StateReader {
+    shared: SharedView,
     current: Current,
 }
 
@@ -509,6 +528,11 @@ impl StateReader {
     /// The database failed.
     pub fn view(&self) -> Result<(v1::Head, View), Fault> {
         self.view_while(Wanted::default())
+    }
+
+    /// The same for brief reads, which share one view until the state changes.
+    pub(crate) fn shared_view(&self) -> Result<Arc<(v1::Head, View)>, Fault> {
+        self.shared.get(|| self.view())
     }
 
     /// The same, which shows nothing more once nobody wants it any more.

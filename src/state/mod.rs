@@ -26,6 +26,7 @@ pub mod schedule;
 pub mod secret;
 pub mod service;
 pub mod session;
+mod shared_view;
 pub mod snapshot;
 pub mod table;
 pub mod task;

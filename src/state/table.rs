@@ -6,7 +6,7 @@
 
 use std::cell::OnceCell;
 use std::ops::{Bound, ControlFlow};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use prost::Message;
 use redb::{ReadOnlyTable, ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
@@ -288,7 +288,7 @@ fn scan_rows(
 /// The rows as of one committed point, and the index of keys that belongs to them.
 pub struct View {
     txn: ReadTransaction,
-    tables: [OnceCell<ReadOnlyTable<&'static [u8], &'static [u8]>>; TABLES.len()],
+    tables: [OnceLock<ReadOnlyTable<&'static [u8], &'static [u8]>>; TABLES.len()],
     index: Arc<RwLock<KeyIndex>>,
     auth: Arc<Auth>,
     wanted: Wanted,
@@ -297,7 +297,7 @@ pub struct View {
 impl View {
     pub(super) fn new(txn: ReadTransaction, index: Arc<RwLock<KeyIndex>>) -> Self {
         let (auth, wanted) = Default::default();
-        Self { txn, tables: [const { OnceCell::new() }; TABLES.len()], index, auth, wanted }
+        Self { txn, tables: [const { OnceLock::new() }; TABLES.len()], index, auth, wanted }
     }
 
     /// The same, as long as somebody wants it.

@@ -209,7 +209,7 @@ fn what_does_not_exist_any_more_counts() {
     let Ok(reply::Kind::Put(reply)) = real.run(put("k", 1)) else { panic!() };
     let newest = reply.header.unwrap().revision;
     real.run(Kind::Compact(CompactionRequest { revision: newest, physical: false })).unwrap();
-    let sweep = || Kind::SweepVersions(v1::SweepVersions {});
+    let sweep = || Kind::SweepVersions(v1::SweepVersions::default());
     while real.run(sweep()) != Ok(reply::Kind::SweepVersions(v1::SweepVersionsReply { swept: 0 })) {}
     assert!(real.run(asks()).is_ok(), "there is one key");
 }

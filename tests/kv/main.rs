@@ -556,7 +556,7 @@ proptest! {
                     let answer = real.run(Kind::Compact(compact)).map(|_| ());
                     prop_assert_eq!(answer, model.compact(*revision));
                 }
-                Step::Sweep => drop(real.run(Kind::SweepVersions(v1::SweepVersions {})).unwrap()),
+                Step::Sweep => drop(real.run(Kind::SweepVersions(v1::SweepVersions { bytes_max: 40 })).unwrap()),
                 Step::Reopen => {
                     real.state.checkpoint().unwrap();
                     let open = || State::open(real.disk.boot(), Index(0));
@@ -622,7 +622,7 @@ proptest! {
             let found = real.range(&all).unwrap().kvs;
             prop_assert_eq!(found, model.at(revision).values().cloned().collect::<Vec<_>>());
         }
-        real.run(Kind::SweepVersions(v1::SweepVersions {})).unwrap();
+        real.run(Kind::SweepVersions(v1::SweepVersions::default())).unwrap();
         let (versions, bytes) = real.versions();
         prop_assert_eq!(versions, model.versions_left());
         prop_assert_eq!(bytes, real.state.reader().keys_bytes());
@@ -669,7 +669,7 @@ fn sweeping_is_bounded_and_ends() {
     real.run(Kind::Compact(CompactionRequest { revision: 5_001, physical: false })).unwrap();
     let mut swept = Vec::new();
     loop {
-        let Ok(reply::Kind::SweepVersions(reply)) = real.run(Kind::SweepVersions(v1::SweepVersions {})) else {
+        let Ok(reply::Kind::SweepVersions(reply)) = real.run(Kind::SweepVersions(v1::SweepVersions::default())) else {
             panic!()
         };
         if reply.swept == 0 {

@@ -1,7 +1,8 @@
 //! Which versions each key has, and where their rows are.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, ControlFlow};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,11 +11,12 @@ use super::super::table::{ALL, Read, Table};
 use super::bounds;
 use crate::error::{Context, Fault};
 use crate::ids::LeaseId;
-use crate::limits::SELECT_KEYS_MAX;
+use crate::limits::{PAGED_RANGES_KEPT, SELECT_KEYS_MAX};
 use crate::proto::mvccpb::KeyValue;
 
 /// Where a version's row is: its revision, and its number among the changes of that revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(C, packed(4))] // without padding: a version takes 32 bytes
 pub struct Position {
     /// The revision.
     pub revision: u64,
@@ -55,6 +57,28 @@ pub struct Version {
     pub created: u64,
     /// How often it was set since; 0: this is where it was removed.
     pub count: u64,
+    /// Length of its row, in bytes.
+    pub bytes: u32,
+}
+
+const _: () = assert!(size_of::<Version>() == 32);
+
+impl Version {
+    /// The version in a row of `len` bytes.
+    pub(super) fn of(at: Position, row: &KeyValue, len: usize) -> Self {
+        let bytes = u32::try_from(len).expect("a row is no longer than an entry");
+        Self { at, created: row.create_revision.cast_unsigned(), count: row.version.cast_unsigned(), bytes }
+    }
+}
+
+/// The rest of a range that is read in pages.
+#[derive(PartialEq, Eq)]
+pub(super) struct Rest {
+    pub(super) revision: u64,
+    /// Where the row of its first key is.
+    pub(super) first: Position,
+    /// The hash of the range's end, which may be long.
+    pub(super) end: u128,
 }
 
 /// What was swept away.
@@ -85,6 +109,8 @@ pub struct KeyIndex {
     swept: u64,
     /// What all rows take, keys and values.
     bytes: u64,
+    /// How many keys are in the rests of the latest pages, oldest first.
+    rests: Mutex<VecDeque<(Rest, usize)>>,
 }
 
 /// What a row takes whose value has so many bytes.
@@ -108,9 +134,8 @@ impl KeyIndex {
         rows.scan(Table::Versions, ALL, &mut |key, row| {
             let (at, len) = (Position::of(key)?, row.len());
             let row = KeyValue::decode(row).context(|| format!("decode the version at {at:?}"))?;
-            let created = u64::try_from(row.create_revision).context(|| format!("read the version at {at:?}"))?;
-            let count = u64::try_from(row.version).context(|| format!("read the version at {at:?}"))?;
-            index.add(&row.key, LeaseId(row.lease), |_| Version { at, created, count });
+            u64::try_from(row.create_revision.min(row.version)).context(|| format!("read the version at {at:?}"))?;
+            index.add(&row.key, LeaseId(row.lease), |_| Version::of(at, &row, len));
             index.note_written(len);
             Ok(ControlFlow::Continue(()))
         })?;
@@ -137,21 +162,42 @@ impl KeyIndex {
         self.bytes -= row_bytes(len);
     }
 
-    /// Sets a key, which is under this lease from now on (0: under none). Gives what it is now.
+    /// How many keys the rest of a range has, if the page before has counted them.
+    pub(super) fn count_of(&self, rest: &Rest) -> Option<usize> {
+        let rests = self.rests.lock().expect("no code panics while it holds the counts");
+        rests.iter().rev().find(|(known, _)| known == rest).map(|(_, count)| *count)
+    }
+
+    /// Remembers how many keys the rest of a range has, at a revision that is committed.
+    pub(super) fn note_count(&self, rest: Rest, count: usize) {
+        let mut rests = self.rests.lock().expect("no code panics while it holds the counts");
+        if rests.len() == PAGED_RANGES_KEPT {
+            rests.pop_front();
+        }
+        rests.push_back((rest, count));
+    }
+
+    /// The lease of a key's version, if that is its newest.
+    pub(super) fn lease_of(&self, key: &[u8], at: Position) -> Option<LeaseId> {
+        let versions = self.keys.get(key)?;
+        (versions.all.last()?.at == at).then_some(versions.lease)
+    }
+
+    /// Sets a key, which is under this lease from now on (0: under none), without the length of its row. Gives what it is now.
     pub fn set(&mut self, key: &[u8], at: Position, lease: LeaseId) -> Version {
         self.add(key, lease, |before| match before {
-            Some(before) => Version { at, count: before.count + 1, ..before },
-            None => Version { at, created: at.revision, count: 1 },
+            Some(before) => Version { at, count: before.count + 1, bytes: 0, ..before },
+            None => Version { at, created: at.revision, count: 1, bytes: 0 },
         })
     }
 
     /// Removes a key.
     pub fn remove(&mut self, key: &[u8], at: Position) {
-        self.add(key, LeaseId(0), |_| Version { at, created: 0, count: 0 });
+        self.add(key, LeaseId(0), |_| Version { at, created: 0, count: 0, bytes: 0 });
     }
 
     /// Adds the version of a key that comes after what it is, and has it under a lease.
-    fn add(&mut self, key: &[u8], lease: LeaseId, next: impl FnOnce(Option<Version>) -> Version) -> Version {
+    pub(super) fn add(&mut self, key: &[u8], lease: LeaseId, next: impl FnOnce(Option<Version>) -> Version) -> Version {
         let (version, before) = match self.keys.get_mut(key) {
             Some(versions) => {
                 let version = next(live(&versions.all, u64::MAX));
@@ -229,6 +275,19 @@ impl KeyIndex {
     /// Forgets versions that only revisions before `compacted` can see, beginning with the key `from`: at most `rows_max` of
     /// them, of at most `keys_max` keys.
     pub fn sweep(&mut self, from: &[u8], compacted: u64, rows_max: usize, keys_max: usize) -> Swept {
+        self.sweep_within(from, compacted, rows_max, keys_max, u64::MAX)
+    }
+
+    /// The same, which also ends after the version with which `bytes_max` is reached.
+    pub(super) fn sweep_within(
+        &mut self,
+        from: &[u8],
+        compacted: u64,
+        rows_max: usize,
+        keys_max: usize,
+        bytes_max: u64,
+    ) -> Swept {
+        let mut bytes = 0;
         let mut swept = Swept { rows: Vec::new(), next: None };
         let mut empty = Vec::new();
         self.swept = compacted;
@@ -244,7 +303,11 @@ impl KeyIndex {
             // The last before is what it sees, unless it changed that, or that is that there is no such key.
             let seen = live(versions, compacted).is_some() && !changed;
             let gone = before - usize::from(seen);
-            let now = gone.min(rows_max - swept.rows.len());
+            let mut now = 0;
+            while now < gone.min(rows_max - swept.rows.len()) && bytes < bytes_max {
+                bytes += u64::from(versions[now].bytes);
+                now += 1;
+            }
             swept.rows.extend(versions.drain(..now).map(|version| version.at));
             if versions.len() < versions.capacity() / 4 {
                 versions.shrink_to_fit();

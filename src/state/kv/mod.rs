@@ -12,6 +12,7 @@
 
 mod check;
 mod index;
+mod range;
 mod read;
 mod write;
 

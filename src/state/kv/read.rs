@@ -15,12 +15,9 @@ use super::{check, header, signed};
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::limits::{LOOK_BYTES, TXN_OPERATIONS_CEILING};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
-use crate::proto::etcdserverpb::{
-    Compare, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
-};
+use crate::proto::etcdserverpb::{Compare, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1;
 
@@ -86,23 +83,25 @@ pub struct Store<'a, R> {
     /// The newest revision that it shows.
     revision: u64,
     compacted: u64,
+    /// Whether its newest revision is complete: within a transaction it is not.
+    pub(super) is_committed: bool,
 }
 
 impl<'a> Store<'a, View> {
     /// The store as a view shows it, to which the head belongs.
     pub fn of(head: &v1::Head, view: &'a View) -> Self {
-        Self::new(view, view.index(), head.revision, head.compacted)
+        Self { is_committed: true, ..Self::new(view, view.index(), head.revision, head.compacted) }
     }
 }
 
 impl<'a, R: Read> Store<'a, R> {
     pub(super) fn new(rows: &'a R, index: &'a RwLock<KeyIndex>, revision: u64, compacted: u64) -> Self {
-        Self { rows, index, revision, compacted }
+        Self { rows, index, revision, compacted, is_committed: false }
     }
 
     /// Calls `each` for the keys of a range that exist at a revision, in order, until it breaks. Says how many keys were looked at, with those
     /// that do not exist there. Others want the index, too: it is let go of now and then.
-    fn walk(
+    pub(super) fn walk(
         &self,
         (key, range_end): (&[u8], &[u8]),
         revision: u64,
@@ -132,7 +131,7 @@ impl<'a, R: Read> Store<'a, R> {
     }
 
     /// The index, if it still knows all that this view shows.
-    fn index(&self) -> Result<RwLockReadGuard<'_, KeyIndex>, NoAnswer> {
+    pub(super) fn index(&self) -> Result<RwLockReadGuard<'_, KeyIndex>, NoAnswer> {
         let index = self.index.read().expect("no code panics while it holds the index");
         if index.swept() > self.compacted { Err(NoAnswer::Overtaken) } else { Ok(index) }
     }
@@ -141,7 +140,7 @@ impl<'a, R: Read> Store<'a, R> {
         let row = self.rows.get(Table::Versions, &at.key())?;
         let row =
             row.ok_or_else(|| Fault::new(format!("the index knows a version at {at:?}, and there is no such row")))?;
-        KeyValue::decode(&*row).context(|| format!("decode the version at {at:?}"))
+        KeyValue::decode(Bytes::from(row)).context(|| format!("decode the version at {at:?}"))
     }
 
     /// The newest revision.
@@ -272,31 +271,6 @@ impl<'a, R: Read> Store<'a, R> {
         }
     }
 
-    /// The keys of a range.
-    ///
-    /// # Errors
-    /// See [`NoAnswer`].
-    pub fn range(&self, range: &RangeRequest) -> Result<RangeResponse, NoAnswer> {
-        check::check_range(range)?;
-        let revision = self.check_revision(range.revision)?;
-        let (limit, wanted) = wanted(range);
-        let selection = self.select((&range.key, &range.range_end), revision, wanted)?;
-        let mut kvs = Vec::with_capacity(selection.found.len());
-        for (_, at) in &selection.found {
-            let row = self.row(*at)?;
-            if within(range, &row) {
-                kvs.push(row);
-            }
-        }
-        sort(&mut kvs, range.sort_target(), range.sort_order());
-        let more = kvs.len() > limit;
-        kvs.truncate(limit);
-        if range.keys_only {
-            kvs.iter_mut().for_each(|row| row.value.clear());
-        }
-        Ok(RangeResponse { header: header(self.revision), kvs, more, count: signed(selection.count as u64) })
-    }
-
     /// What it takes to read the first `limit` keys of a range.
     pub(super) fn weigh(
         &self,
@@ -389,50 +363,13 @@ pub(super) fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// How many keys a range gives at most, and how many are read for that.
-pub(super) fn wanted(range: &RangeRequest) -> (usize, usize) {
-    let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let is_bounded =
-        [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision]
-            != [0; 4];
-    // What is chosen among all needs all.
-    let read = match range.count_only {
-        true => 0,
-        false if is_bounded || range.sort_order() != SortOrder::None => usize::MAX,
-        false => limit.saturating_add(1),
-    };
-    (limit, read)
-}
-
-/// Whether a key is within the bounds on revisions.
-fn within(range: &RangeRequest, row: &KeyValue) -> bool {
-    let between = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
-    between(row.mod_revision, range.min_mod_revision, range.max_mod_revision)
-        && between(row.create_revision, range.min_create_revision, range.max_create_revision)
-}
-
-fn sort(kvs: &mut [KeyValue], target: SortTarget, order: SortOrder) {
-    // They are in the order of their keys; another target without an order means ascending.
-    let compare = |a: &KeyValue, b: &KeyValue| match target {
-        SortTarget::Key => a.key.cmp(&b.key),
-        SortTarget::Version => a.version.cmp(&b.version),
-        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
-        SortTarget::Value => a.value.cmp(&b.value),
-    };
-    match order {
-        SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
-        SortOrder::None | SortOrder::Ascend => kvs.sort_by(compare),
-    }
-}
-
 /// Whether a comparison is of more than the numbers of a version.
 pub(super) fn looks_into(compare: &Compare) -> bool {
     matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease)
 }
 
 /// What a version is like, but for what only its row says.
-fn numbers(version: Version) -> KeyValue {
+pub(super) fn numbers(version: Version) -> KeyValue {
     KeyValue {
         create_revision: signed(version.created),
         mod_revision: signed(version.at.revision),

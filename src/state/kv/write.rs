@@ -9,7 +9,8 @@ use super::super::machine::Apply;
 use super::super::table::{Rows, Table};
 use super::super::{format, lease};
 use super::index::{KeyIndex, Position, Version};
-use super::read::{NoAnswer, Store, Weight, branch, inner, looks_into, wanted};
+use super::range::wanted;
+use super::read::{NoAnswer, Store, Weight, branch, inner, looks_into};
 use super::{check, header, is_within, signed};
 use crate::error::{Fault, KvReject, Reject};
 use crate::ids::LeaseId;
@@ -102,14 +103,15 @@ pub(in super::super) fn compact(apply: &mut Apply<'_>, compact: &CompactionReque
 }
 
 /// Removes some of what was compacted from the database. Gives the number of versions.
-pub(in super::super) fn sweep(apply: &mut Apply<'_>) -> Result<u64, Fault> {
+pub(in super::super) fn sweep(apply: &mut Apply<'_>, sweep: &v1::SweepVersions) -> Result<u64, Fault> {
     let Some(from) = apply.head.sweep_from.take() else {
         sometimes!("what was compacted had been swept away before");
         return Ok(0);
     };
     let swept = {
         let mut index = apply.index.write().expect("no code panics while it holds the index");
-        index.sweep(&from, apply.head.compacted, SWEEP_ROWS_MAX, SWEEP_KEYS_MAX)
+        let bytes_max = if apply.has(format::SERVICES) && sweep.bytes_max > 0 { sweep.bytes_max } else { u64::MAX };
+        index.sweep_within(&from, apply.head.compacted, SWEEP_ROWS_MAX, SWEEP_KEYS_MAX, bytes_max)
     };
     for at in &swept.rows {
         let removed = apply.rows.take(Table::Versions, &at.key())?;
@@ -217,11 +219,25 @@ impl<'txn> Writer<'_, 'txn> {
         self.apply.index.read().expect("no code panics while it holds the index").newest(key)
     }
 
-    /// Writes the next change, which the index has already. If that fails, the index is built anew.
-    fn write(&mut self, at: Position, row: KeyValue) -> Result<(), Fault> {
-        let value = KeyValue { mod_revision: signed(at.revision), ..row }.encode_to_vec();
+    /// Writes the next change: `row` makes it from the key's newest version. The index has it first; if the write fails, the index is
+    /// built anew.
+    fn write(
+        &mut self,
+        key: &[u8],
+        lease: LeaseId,
+        row: impl FnOnce(Option<Version>) -> KeyValue,
+    ) -> Result<(), Fault> {
+        let at = self.next();
+        let mut value = Vec::new();
+        let mut index = self.index();
+        index.add(key, lease, |before| {
+            let row = KeyValue { mod_revision: signed(at.revision), ..row(before) };
+            value = row.encode_to_vec();
+            Version::of(at, &row, value.len())
+        });
+        index.note_written(value.len());
+        drop(index);
         self.apply.rows.put(Table::Versions, &at.key(), &value)?;
-        self.index().note_written(value.len());
         self.changes += 1;
         Ok(())
     }
@@ -310,24 +326,20 @@ impl<'txn> Writer<'_, 'txn> {
         let prev = before.map(|version| self.store().row(version.at)).transpose()?;
         let kept = prev.clone().unwrap_or_default();
         let lease = if put.ignore_lease { kept.lease } else { put.lease };
-        let at = self.next();
-        let version = self.index().set(&put.key, at, LeaseId(lease));
-        let row = KeyValue {
+        let revision = self.next().revision;
+        self.write(&put.key, LeaseId(lease), |before| KeyValue {
             key: put.key.clone(),
-            create_revision: signed(version.created),
-            version: signed(version.count),
+            create_revision: signed(before.map_or(revision, |before| before.created)),
+            version: signed(before.map_or(1, |before| before.count + 1)),
             value: if put.ignore_value { kept.value } else { put.value.clone() },
             lease,
             ..KeyValue::default()
-        };
-        self.write(at, row)?;
+        })?;
         Ok(PutResponse { header: header(self.revision()), prev_kv: prev.filter(|_| put.prev_kv) })
     }
 
     fn delete(&mut self, key: &Bytes) -> Result<(), Fault> {
-        let at = self.next();
-        self.index().remove(key, at);
-        self.write(at, KeyValue { key: key.clone(), ..KeyValue::default() })
+        self.write(key, LeaseId(0), |_| KeyValue { key: key.clone(), ..KeyValue::default() })
     }
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, NoAnswer> {
