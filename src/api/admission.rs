@@ -15,9 +15,8 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::header::HeaderValue;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -90,40 +89,30 @@ fn need(path: &str) -> Need {
     }
 }
 
-/// Lets a call to a member that keeps the state through if whoever calls may make it.
-pub(crate) async fn admit(State(server): State<Arc<Server>>, request: Request, next: Next) -> Response {
-    if request.method() == Method::OPTIONS {
-        // As etcd answers it, for every path: HAProxy's plain check asks for nothing else.
-        return StatusCode::OK.into_response();
+/// Who makes a call to a member that keeps the state, if that caller may make it.
+pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Status> {
+    let caller = admitted(server, parts).await?;
+    if requires_leader(parts) && is_etcds(parts.uri.path()) && server.raft.status().leader.is_none() {
+        return Err(no_leader());
     }
-    let (mut parts, body) = request.into_parts();
-    match admitted(&server, &parts).await {
-        Ok(caller) => {
-            parts.extensions.insert(caller);
-            let is_etcds = is_etcds(parts.uri.path());
-            if is_etcds && requires_leader(&parts) && server.raft.status().leader.is_none() {
-                return no_leader().into_http();
-            }
-            let response = next.run(Request::from_parts(parts, body)).await;
-            if is_etcds { too_long(response) } else { response }
-        }
-        Err(status) => refused(&*server.io.clock, &parts.headers, body, status).await,
-    }
+    Ok(caller)
+}
+
+/// The refusal of a message that is too long, as etcd words it.
+pub(super) fn larger_than_max(found: usize, limit: usize) -> Status {
+    Status::resource_exhausted(format!("grpc: received message larger than max ({found} vs. {limit})"))
 }
 
 /// Has a refusal of a message that is too long say so as etcd does: `OUT_OF_RANGE`, as our transport has it, means to etcd's clients
 /// that a revision is not there.
-fn too_long(response: Response) -> Response {
+pub(super) fn too_long<B: Default>(response: Response<B>) -> Response<B> {
     let Some(status) = Status::from_header_map(response.headers()).filter(|status| status.code() == Code::OutOfRange)
     else {
         return response;
     };
-    let number = |after: &str| status.message().split_once(after)?.1.split(' ').next()?.parse::<u64>().ok();
+    let number = |after: &str| status.message().split_once(after)?.1.split(' ').next()?.parse::<usize>().ok();
     match (number("message length too large: found "), number("the limit is: ")) {
-        (Some(found), Some(limit)) => {
-            let text = format!("grpc: received message larger than max ({found} vs. {limit})");
-            Status::resource_exhausted(text).into_http()
-        }
+        (Some(found), Some(limit)) => larger_than_max(found, limit).into_http(),
         _ => response,
     }
 }
@@ -170,8 +159,8 @@ async fn admitted(server: &Server, parts: &Parts) -> Result<Caller, Status> {
         Need::Member => return Err(Status::unauthenticated(TOKEN_NEEDED)),
         Need::Caller | Need::User | Need::Root => {}
     }
-    if !ANSWERED_AT_ONCE.contains(&parts.uri.path()) {
-        await_caught_up(server, parts).await?;
+    if !server.has_caught_up() && !ANSWERED_AT_ONCE.contains(&parts.uri.path()) {
+        Box::pin(await_caught_up(server, parts)).await?;
     }
     let (caller, auth) = caller(server, parts, is_member).await?;
     let enough = match need {
@@ -203,7 +192,7 @@ async fn await_caught_up(server: &Server, parts: &Parts) -> Result<(), Status> {
     }
 }
 
-fn is_etcds(path: &str) -> bool {
+pub(super) fn is_etcds(path: &str) -> bool {
     ETCDS.iter().any(|services| path.starts_with(services))
 }
 

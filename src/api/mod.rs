@@ -2,6 +2,7 @@
 //!
 //! | file | serves |
 //! |---|---|
+//! | `dispatch`, `answer` | the way of a call to its method, and of a large answer back |
 //! | `admission` | every call first: who makes it, and whether that is enough |
 //! | `store` | commands and queries of our own clients, and those that followers forward |
 //! | `cluster` | status, and changes of members |
@@ -15,8 +16,10 @@
 //! | `etcd` | etcd's clients |
 
 mod admission;
+mod answer;
 mod assignments;
 mod cluster;
+mod dispatch;
 mod etcd;
 mod files;
 mod health;
@@ -35,11 +38,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 
-use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
+use crate::io::{AS_JSON, AS_JSON_OLDER, Handler, handler_of, routes_of};
+use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer as MembersServer;
-use crate::proto::etcdserverpb::kv_server::KvServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::etcdserverpb::watch_server::WatchServer;
@@ -80,14 +83,15 @@ impl Drop for Entered {
 
 /// All services of a member that keeps the state, which tells those who watch keys of so many changes at once.
 pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes {
+    routes_of(handler(node, health, events_max))
+}
+
+/// The same as a handler.
+pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize) -> Handler {
     let peer = PeerServer::new(peer::PeerService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let store = StoreServer::new(store::StoreService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let kv = KvServer::new(etcd::KvService(node.clone())).max_decoding_message_size(COMMAND_BYTES_MAX);
     let lock = etcd::LockService::new(node.clone());
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(peer)
-        .add_service(store)
-        .add_service(kv)
         .add_service(WatchServer::new(etcd::WatchService::new(node.clone(), events_max)))
         .add_service(LeaseServer::new(etcd::LeaseService::new(node.clone())))
         .add_service(LockServer::new(lock.clone()))
@@ -103,8 +107,13 @@ pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes 
         .prepare();
     let plain = metrics::route(node.clone()).merge(probe::routes(node.clone())).merge(workflows::routes(node.clone()));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
-    let routes = routes.layer(from_fn_with_state(node.clone(), admission::admit));
-    Routes::from(gateway::routes(node, &routes).merge(routes))
+    let calls = dispatch::handler(node.clone(), handler_of(routes.into()));
+    let services = routes_of(calls.clone()).into_axum_router();
+    let json = handler_of(gateway::routes(node, &services).merge(services).into());
+    Arc::new(move |request| {
+        let is_json = [AS_JSON, AS_JSON_OLDER].iter().any(|start| request.uri().path().starts_with(start));
+        if is_json { json(request) } else { calls(request) }
+    })
 }
 
 /// All services of a worker that keeps no state.

@@ -18,6 +18,8 @@ pub struct Config {
     pub listen: Option<String>,
     /// Address at which other nodes and clients reach the node.
     pub advertise: Option<String>,
+    /// Threads that serve connections.
+    pub connection_threads: Option<usize>,
     /// Members of the cluster to join.
     pub join: Option<Vec<String>>,
     /// Found a new cluster if the data directory is empty.

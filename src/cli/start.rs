@@ -15,8 +15,8 @@ use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
 use crate::limits::{
-    ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL, TXN_OPERATIONS_CEILING,
-    TXN_OPERATIONS_MAX,
+    CONNECTION_THREADS_MAX, ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL,
+    TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
 };
 use crate::node::{self, Node, NodeBuilder, Origin};
 use crate::os;
@@ -85,6 +85,9 @@ pub struct Start {
     /// Address at which other nodes and clients reach the node [default: that of --listen]
     #[arg(long, env = "CAIRN_ADVERTISE")]
     advertise: Option<Address>,
+    /// Threads that serve the connections of a member; with 0 they share Raft's thread [default: one for each core]
+    #[arg(long, value_parser = whole::<usize>("number of threads", 0..=CONNECTION_THREADS_MAX as u64))]
+    connection_threads: Option<usize>,
     /// Found a new cluster if the data directory is empty
     #[arg(long, conflicts_with = "join", help_heading = CLUSTER)]
     bootstrap: bool,
@@ -186,6 +189,7 @@ impl Dev {
         let options = Options {
             listen: self.listen,
             advertise: None,
+            threads: 1,
             origin: Origin::Bootstrap,
             access: Access::default(),
             server_tls: None,
@@ -381,6 +385,10 @@ impl Start {
             format_max: format_max.unwrap_or(format::NEWEST),
             listen,
             advertise,
+            threads: self
+                .connection_threads
+                .or(config.connection_threads)
+                .unwrap_or(os::cores().min(CONNECTION_THREADS_MAX)),
             origin,
             insecure: self.insecure || config.insecure == Some(true),
             election_timeout: timeout.unwrap_or(ELECTION_TIMEOUT),
@@ -392,6 +400,7 @@ impl Start {
 struct Options {
     listen: Address,
     advertise: Option<Address>,
+    threads: usize,
     origin: Origin,
     access: Access,
     server_tls: Option<ServerTls>,
@@ -423,6 +432,7 @@ async fn serve(data_dir: &Path, options: Options, announce: impl FnOnce(&Node)) 
     let clock = io.clock.clone();
     let is_worker = options.role == node::Role::Worker;
     let mut builder = NodeBuilder::new(io, options.listen)
+        .connection_threads(options.threads)
         .origin(options.origin)
         .election_timeout(options.election_timeout)
         .log_kept(options.retention)

@@ -9,21 +9,20 @@ use std::fmt;
 use std::io;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http_body::Body;
 use http_body_util::BodyExt as _;
 use subtle::ConstantTimeEq;
 use tonic::Status;
 use tonic::service::Routes;
-use tower::{Layer, Service, ServiceExt};
+use tower::ServiceExt;
 
 use super::clock::Clock;
-use super::network::{BoxError, Channel, Listener, Network};
+use super::network::{BoxError, Channel, Handler, Listener, Network, handler_of};
 use crate::ids::Address;
 use crate::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
@@ -147,10 +146,7 @@ struct Guarded {
 impl Network for Guarded {
     async fn bind(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
         let inner = self.network.bind(address).await?;
-        Ok(Box::new(GuardedListener {
-            inner,
-            layer: GuardLayer { clock: self.clock.clone(), tokens: self.tokens.clone() },
-        }))
+        Ok(Box::new(GuardedListener { inner, guard: Guard { clock: self.clock.clone(), tokens: self.tokens.clone() } }))
     }
 
     fn connect(&self, address: &Address) -> Channel {
@@ -168,7 +164,7 @@ impl Network for Guarded {
 
 struct GuardedListener {
     inner: Box<dyn Listener>,
-    layer: GuardLayer,
+    guard: Guard,
 }
 
 #[async_trait]
@@ -178,47 +174,31 @@ impl Listener for GuardedListener {
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: BoxFuture<'static, ()>) -> Result<(), BoxError> {
-        let guarded = routes.into_axum_router().layer(self.layer);
-        self.inner.serve(Routes::from(guarded), stop).await
+        self.serve_on(0, handler_of(routes), stop).await
+    }
+
+    async fn serve_on(
+        self: Box<Self>,
+        threads: usize,
+        handler: Handler,
+        stop: BoxFuture<'static, ()>,
+    ) -> Result<(), BoxError> {
+        let guard = self.guard;
+        self.inner.serve_on(threads, Arc::new(move |request| guard.call(&handler, request)), stop).await
     }
 }
 
-#[derive(Clone)]
-struct GuardLayer {
+struct Guard {
     clock: Arc<dyn Clock>,
     tokens: Tokens,
 }
 
-impl<S> Layer<S> for GuardLayer {
-    type Service = Guard<S>;
-
-    fn layer(&self, inner: S) -> Guard<S> {
-        Guard { inner, clock: self.clock.clone(), tokens: self.tokens.clone() }
-    }
-}
-
-#[derive(Clone)]
-struct Guard<S> {
-    inner: S,
-    clock: Arc<dyn Clock>,
-    tokens: Tokens,
-}
-
-impl<S, B, R> Service<http::Request<B>> for Guard<S>
-where
-    S: Service<http::Request<B>, Response = http::Response<R>>,
-    B: Body<Data: Send> + Send + 'static,
-    R: Default,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Either<S::Future, BoxFuture<'static, Result<S::Response, S::Error>>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
+impl Guard {
+    fn call(
+        &self,
+        inner: &Handler,
+        mut request: http::Request<tonic::body::Body>,
+    ) -> BoxFuture<'static, http::Response<tonic::body::Body>> {
         let path = request.uri().path();
         let is_json = path.starts_with(AS_JSON) || path.starts_with(AS_JSON_OLDER);
         let has_users = |name: &str| request.headers().contains_key(name);
@@ -240,13 +220,12 @@ where
         };
         let Some(refusal) = refusal else {
             request.extensions_mut().insert(shown);
-            return Either::Left(self.inner.call(request));
+            return inner(request);
         };
         let (parts, body) = request.into_parts();
         let clock = self.clock.clone();
         let status = Status::unauthenticated(refusal);
-        let refused = async move { Ok(refused(&*clock, &parts.headers, body, status).await) };
-        Either::Right(Box::pin(refused))
+        Box::pin(async move { refused(&*clock, &parts.headers, body, status).await })
     }
 }
 

@@ -37,7 +37,8 @@ impl dyn Clock {
     /// # Errors
     /// [`Elapsed`] at the deadline.
     pub async fn deadline<F: Future>(&self, deadline: Monotonic, future: F) -> Result<F::Output, Elapsed> {
-        match select(pin!(future), self.sleep_until(deadline)).await {
+        // A future that is ready at once needs no timer.
+        match select(pin!(future), pin!(async { self.sleep_until(deadline).await })).await {
             Either::Left((output, _)) => Ok(output),
             Either::Right(((), _)) => Err(Elapsed),
         }

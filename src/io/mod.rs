@@ -6,6 +6,7 @@
 mod access;
 mod clock;
 mod disk;
+mod doorbell;
 mod files;
 mod launcher;
 mod network;
@@ -20,9 +21,10 @@ pub use access::{
 };
 pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};
+pub(crate) use doorbell::Doorbell;
 pub use files::Files;
 pub use launcher::{Found, Launch, Launcher, LogPiece, NamedPort, SnapshotOrder};
-pub use network::{BoxError, Channel, ChannelError, Listener, Network};
+pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
 pub(crate) use rng::scale;
 pub use rng::{Rng, RngStream};
 pub use spawn::{BlockingLoop, Process, Spawn, TaskHandle, Wanted, Worker, own};

@@ -4,13 +4,16 @@
 //! mapping, streams and interceptors are the same code in both worlds; only sockets are not. Deadlines and limits
 //! must not be asked of a transport: the simulated one has none.
 
+use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
+use tower::{ServiceExt as _, service_fn};
 
 use crate::ids::Address;
 
@@ -46,6 +49,27 @@ impl ChannelError {
 /// A connection to one address, opened when first used and again after it broke. Generated clients take it.
 pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, ChannelError>;
 
+/// What answers the requests of a listener. Unlike [`Routes`] it can be wrapped and called without a router's work.
+pub type Handler = Arc<dyn Fn(http::Request<Body>) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
+
+/// Routes as a handler.
+pub fn handler_of(routes: Routes) -> Handler {
+    let routes = routes.prepare();
+    Arc::new(move |request| {
+        let answer = routes.clone().oneshot(request);
+        Box::pin(async { answer.await.unwrap_or_else(|never| match never {}) })
+    })
+}
+
+/// A handler as routes.
+pub fn routes_of(handler: Handler) -> Routes {
+    let service = service_fn(move |request: axum::extract::Request| {
+        let answer = handler(request.map(Body::new));
+        async { Ok::<_, Infallible>(answer.await) }
+    });
+    axum::Router::new().fallback_service(service).into()
+}
+
 /// Where nodes meet.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
@@ -75,4 +99,17 @@ pub trait Listener: Send {
     /// # Errors
     /// The transport failed.
     async fn serve(self: Box<Self>, routes: Routes, stop: BoxFuture<'static, ()>) -> Result<(), BoxError>;
+
+    /// The same for a handler, on so many threads of its own (0: on the caller's). A listener without threads ignores the number.
+    ///
+    /// # Errors
+    /// The transport failed.
+    async fn serve_on(
+        self: Box<Self>,
+        _threads: usize,
+        handler: Handler,
+        stop: BoxFuture<'static, ()>,
+    ) -> Result<(), BoxError> {
+        self.serve(routes_of(handler), stop).await
+    }
 }

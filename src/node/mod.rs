@@ -29,8 +29,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::oneshot;
-use tonic::service::Routes;
-use tower::{ServiceExt, service_fn};
+use tower::service_fn;
 
 use self::join::{Joins, Whereabouts};
 use self::machine::StateSnapshots;
@@ -39,7 +38,7 @@ use crate::client::{Client, Remote};
 use crate::controller::{Historian, History};
 use crate::error::{Context, Fault};
 use crate::ids::{Address, Incarnation, NodeId};
-use crate::io::{Channel, Io, Listener, Shown, TaskHandle};
+use crate::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
 use crate::limits;
 use crate::metrics::Metrics;
 use crate::proto::v1::{JoinReply, Member, MemberRole};
@@ -124,6 +123,8 @@ pub struct NodeBuilder {
     lease_reads: bool,
     newest_format: u32,
     entry_reads: u64,
+    answer_budget: u64,
+    threads: usize,
     observer: Arc<dyn Observer>,
 }
 
@@ -155,6 +156,8 @@ impl NodeBuilder {
             lease_reads: false,
             newest_format: format::NEWEST,
             entry_reads: limits::READ_BYTES_MAX,
+            answer_budget: limits::ANSWER_BUDGET_BYTES,
+            threads: 1,
             observer: Arc::new(()),
         }
     }
@@ -298,6 +301,20 @@ impl NodeBuilder {
         self
     }
 
+    /// Bytes that large answers may hold together: [`limits::ANSWER_BUDGET_BYTES`] without this.
+    #[cfg(feature = "sim")]
+    pub fn answer_budget(mut self, bytes: u64) -> Self {
+        self.answer_budget = bytes;
+        self
+    }
+
+    /// Threads that serve its connections, at most [`limits::CONNECTION_THREADS_MAX`]; 1 without this. With 0 they run on the caller's
+    /// runtime, beside Raft.
+    pub fn connection_threads(mut self, threads: usize) -> Self {
+        self.threads = threads;
+        self
+    }
+
     /// Has an observer told what the member does.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = observer;
@@ -386,11 +403,12 @@ impl NodeBuilder {
             password_rounds: self.password_rounds,
             newest_format: self.newest_format,
             progress_interval: self.progress_interval,
+            answer_budget: self.answer_budget,
         };
         let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
         let health = Health::default();
-        let routes = api::routes(&server, &health, self.events_max);
-        let (serving, listening) = Serving::start(&io, listener, routes.clone());
+        let handler = api::handler(&server, &health, self.events_max);
+        let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
         let tasks = vec![
             manager,
             listening,
@@ -411,7 +429,7 @@ impl NodeBuilder {
         tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
         let life = Life::Member { server, incarnation };
         let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
-        Ok(Node { io, identity, health, address, advertised, routes, life, worker, keeps_tasks, serving, tasks })
+        Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tasks })
     }
 
     /// Whether all that it was told is within its bounds.
@@ -432,6 +450,7 @@ impl NodeBuilder {
         }
         let timeouts = limits::ELECTION_TIMEOUT_MIN..=limits::ELECTION_TIMEOUT_MAX;
         within("election timeout", &self.election_timeout, timeouts)?;
+        within("threads for connections", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;
         within("number of voters", &self.voters_max, 1..=limits::MEMBERS_MAX)?;
         within("number of log entries kept", &self.retention.entries, 1..=u64::MAX)?;
         let Flow { append_bytes, appends, uncommitted_bytes, committed_bytes } = self.flow;
@@ -495,14 +514,14 @@ struct Serving {
 }
 
 impl Serving {
-    fn start(io: &Io, listener: Box<dyn Listener>, routes: Routes) -> (Self, TaskHandle) {
+    fn start(io: &Io, listener: Box<dyn Listener>, handler: Handler, threads: usize) -> (Self, TaskHandle) {
         let (stop, stopped) = oneshot::channel::<()>();
         let (serving_ended, ended) = oneshot::channel();
         let serve = async move {
             let stop = Box::pin(async {
                 let _ = stopped.await;
             });
-            if let Err(error) = listener.serve(routes, stop).await {
+            if let Err(error) = listener.serve_on(threads, handler, stop).await {
                 tracing::error!(%error, "the listener failed");
             }
             let _ = serving_ended.send(());
@@ -582,7 +601,7 @@ pub struct Node {
     health: Health,
     address: Address,
     advertised: Address,
-    routes: Routes,
+    handler: Handler,
     life: Life,
     worker: Option<Worker>,
     keeps_tasks: bool,
@@ -638,13 +657,11 @@ impl Node {
 
     /// A channel to this node in this process, for generated clients.
     pub fn channel(&self) -> Channel {
-        let routes = self.routes.clone();
+        let handler = self.handler.clone();
         Channel::new(service_fn(move |mut request: http::Request<_>| {
             // Whoever is in this process may do everything.
             request.extensions_mut().insert(Shown::Token);
-            let answer = routes.clone().oneshot(request);
-            // It goes no further than this process: it cannot fail on the way.
-            async { answer.await.map_err(|never| match never {}) }
+            handler(request).map(Ok)
         }))
     }
 

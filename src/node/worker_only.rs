@@ -57,8 +57,8 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
     let (health, metrics) = (Health::default(), Metrics::new());
     let life = io.rng.stream("life").bits();
     let service = WorkerService { life, remote: remote.clone(), outputs: outputs.clone(), clock: io.clock.clone() };
-    let routes = api::worker_routes(&service, &health, &metrics);
-    let (serving, server) = Serving::start(&io, listener, routes.clone());
+    let handler = io::handler_of(api::worker_routes(&service, &health, &metrics));
+    let (serving, server) = Serving::start(&io, listener, handler.clone(), 0);
     let keeper = own(&*io.spawn, "log", Keeper { log, spawn: io.spawn.clone() }, 1);
     let tasks = vec![
         server,
@@ -74,7 +74,7 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
     let life = Life::Worker(remote);
     let worker = Some(worker);
     let (address, advertised) = (bound, address);
-    Ok(Node { io, identity, health, address, advertised, routes, life, worker, keeps_tasks, serving, tasks })
+    Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tasks })
 }
 
 /// A leader of an older version takes everyone for a learner.

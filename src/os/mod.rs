@@ -13,6 +13,7 @@ mod files;
 pub(crate) mod guest;
 mod health;
 mod launcher;
+mod listener;
 mod monitor;
 mod network;
 mod ports;
@@ -141,6 +142,11 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_keep_alive(forever).build()?;
     drop(runtime.spawn_blocking(|| ()));
     Ok(runtime)
+}
+
+/// The number of cores that this process may use.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Lets this process open as many files, connections among them, as it may.

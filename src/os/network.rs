@@ -1,4 +1,4 @@
-//! TCP, HTTP/2 and tonic's transport.
+//! TCP: taking an address, and channels over tonic's transport.
 
 use std::io;
 use std::sync::Arc;
@@ -6,37 +6,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::BoxFuture;
-use futures_util::stream::{self, Stream};
-use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tonic::service::Routes;
-use tonic::transport::server::Connected;
-use tonic::transport::{Endpoint, Server};
-use tower::util::MapRequestLayer;
+use tokio::net::{TcpListener, lookup_host};
+use tonic::transport::Endpoint;
 use tower::{ServiceExt, service_fn};
 
-use super::tls::{Shown, Tls, name_client};
+use super::listener::{Socket, at_home};
+use super::tls::Tls;
 use crate::ids::Address;
-use crate::io::{BoxError, Channel, ChannelError, Listener, Network};
+use crate::io::{Channel, ChannelError, Listener, Network};
 
 /// How long a connection attempt may take.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause after a connection that could not be taken.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Idle time after which HTTP/2 pings a peer, so that a dead machine is noticed without traffic.
-const KEEPALIVE: Duration = Duration::from_secs(5);
-/// How long a server waits for a client's answer to a ping (etcd's value, too): clients stand still longer than members may.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(20);
-/// Calls that a client has begun and given up while this node stood still: with more, the connection is closed, and all watches on it. h2's
-/// default is 20.
-const GIVEN_UP_MAX: usize = 10_000;
-/// Streams that this server resets because of a client's errors before it closes the connection (hyper's default, which tonic replaces by
-/// none).
-const RESETS_MAX: usize = 1_024;
+pub(super) const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Flow-control window of a connection; each stream's is a quarter of it. The default, 64 KiB, stalls batches.
-const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// TCP, encrypted or not.
 pub struct Sockets {
@@ -73,7 +57,7 @@ impl Network for Sockets {
             None => Ok(endpoint),
         });
         let endpoint = endpoint.map(|endpoint| {
-            endpoint
+            let endpoint = endpoint
                 .connect_timeout(CONNECT_TIMEOUT)
                 .tcp_nodelay(true)
                 .tcp_keepalive(Some(KEEPALIVE))
@@ -81,8 +65,8 @@ impl Network for Sockets {
                 .keep_alive_timeout(KEEPALIVE)
                 .keep_alive_while_idle(true)
                 .initial_connection_window_size(WINDOW_BYTES)
-                .initial_stream_window_size(WINDOW_BYTES / 4)
-                .connect_lazy()
+                .initial_stream_window_size(WINDOW_BYTES / 4);
+            at_home(|| endpoint.connect_lazy())
         });
         match endpoint {
             Ok(channel) => {
@@ -130,73 +114,4 @@ fn classify(error: tonic::transport::Error, has_answered: bool) -> ChannelError 
         );
     }
     ChannelError::Broken(error.into())
-}
-
-struct Socket {
-    address: Address,
-    socket: TcpListener,
-    tls: Option<Shown>,
-}
-
-#[async_trait]
-impl Listener for Socket {
-    fn address(&self) -> Address {
-        self.address.clone()
-    }
-
-    async fn serve(self: Box<Self>, routes: Routes, stop: BoxFuture<'static, ()>) -> Result<(), BoxError> {
-        let incoming = incoming(self.socket);
-        match self.tls {
-            Some(tls) => {
-                let routes = routes.into_axum_router().layer(MapRequestLayer::new(name_client));
-                serve(routes.into(), tls.encrypted(incoming), stop).await
-            }
-            None => serve(routes, incoming, stop).await,
-        }
-    }
-}
-
-async fn serve<S>(
-    routes: Routes,
-    incoming: impl Stream<Item = io::Result<S>>,
-    stop: BoxFuture<'static, ()>,
-) -> Result<(), BoxError>
-where
-    S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-{
-    Server::builder()
-        .accept_http1(true) // for `curl` and Prometheus
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(CLIENT_PATIENCE))
-        .http2_max_pending_accept_reset_streams(Some(GIVEN_UP_MAX))
-        .http2_max_local_error_reset_streams(Some(RESETS_MAX))
-        .initial_connection_window_size(WINDOW_BYTES)
-        .initial_stream_window_size(WINDOW_BYTES / 4)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, stop)
-        .await?;
-    Ok(())
-}
-
-/// A connection that does not wait to send, and ends when the other machine is gone: HTTP/2 finds that out by itself, HTTP/1.1 does not.
-fn prepared(stream: TcpStream) -> io::Result<TcpStream> {
-    stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
-    Ok(stream)
-}
-
-/// Connections as they come. What cannot be taken, most often because too many are open, is tried again after a pause.
-fn incoming(socket: TcpListener) -> impl Stream<Item = io::Result<TcpStream>> {
-    stream::unfold(socket, async |socket| {
-        loop {
-            let taken = socket.accept().await.and_then(|(stream, _)| prepared(stream));
-            match taken {
-                Ok(stream) => return Some((Ok(stream), socket)),
-                Err(error) => {
-                    tracing::warn!(%error, "a connection was not taken");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-    })
 }

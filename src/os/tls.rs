@@ -4,10 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::Stream;
-use tokio::net::TcpStream;
-use tokio::task::JoinError;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -15,18 +12,15 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::server::TlsStream;
-use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use x509_parser::parse_x509_certificate;
 
 use super::network::{CONNECT_TIMEOUT, root};
 use crate::error::{Context, Fault};
-use crate::io::{ClientName, TaskHandle};
+use crate::io::ClientName;
 
 /// How long a client may take to agree on how to encrypt.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most connections that agree on it at once; others wait to be taken.
-const HANDSHAKES_MAX: usize = 8192;
 /// What is spoken here, the dearest first (RFC 7301): gRPC needs HTTP/2, JSON and metrics do not.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
@@ -92,19 +86,11 @@ fn verifier(authorities: &str) -> Result<Arc<dyn ClientCertVerifier>, String> {
     verifier.map_err(|error| error.to_string())
 }
 
-/// Adds to a request the common name of the certificate that its client has shown and this server has verified.
-pub(super) fn name_client<B>(mut request: http::Request<B>) -> http::Request<B> {
-    let info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
-    let certificate = info.and_then(TlsConnectInfo::peer_certs).and_then(|chain| chain.first().cloned());
-    let name = certificate.and_then(|certificate| {
-        let (_, certificate) = parse_x509_certificate(&certificate).ok()?;
-        let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
-        Some(ClientName(name.into()))
-    });
-    if let Some(name) = name {
-        request.extensions_mut().insert(name);
-    }
-    request
+/// The common name of the certificate that a client has shown and this server has verified.
+pub(super) fn client_name<S>(stream: &TlsStream<S>) -> Option<ClientName> {
+    let (_, certificate) = parse_x509_certificate(stream.get_ref().1.peer_certificates()?.first()?).ok()?;
+    let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+    Some(ClientName(name.into()))
 }
 
 /// A certificate, and the key that proves that it is one's own.
@@ -129,29 +115,8 @@ impl Shown {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Of these connections those with whom it was agreed in time how to encrypt, in the order in which it was.
-    pub(super) fn encrypted(
-        self,
-        incoming: impl Stream<Item = io::Result<TcpStream>>,
-    ) -> impl Stream<Item = io::Result<TlsStream<TcpStream>>> {
-        let acceptor = TlsAcceptor::from(self.0);
-        // Each in a task of its own: what costs here is arithmetic.
-        let agree = move |stream: io::Result<TcpStream>| {
-            let acceptor = acceptor.clone();
-            let task =
-                tokio::spawn(async move { tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream?)).await? });
-            let abort = task.abort_handle();
-            let ends_with_this = TaskHandle::new(move || abort.abort());
-            async move {
-                let outcome = task.await;
-                drop(ends_with_this);
-                outcome
-            }
-        };
-        let agreed = |outcome: Result<io::Result<_>, JoinError>| async {
-            let outcome = outcome.map_err(io::Error::from).flatten();
-            outcome.inspect_err(|error| tracing::debug!(%error, "a connection was not encrypted")).ok()
-        };
-        incoming.map(agree).buffer_unordered(HANDSHAKES_MAX).filter_map(agreed).map(Ok)
+    /// Runs the server's side of the handshake, within its time limit.
+    pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(self, stream: S) -> io::Result<TlsStream<S>> {
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(self.0).accept(stream)).await?
     }
 }

@@ -14,7 +14,7 @@ use super::snapshot::{self, Chunk, Copied, Served, SnapshotJob};
 use super::transport::Hello;
 use crate::entry::Step;
 use crate::ids::{Address, Incarnation, Index, NodeId, Term};
-use crate::io::Clock;
+use crate::io::{Clock, Doorbell};
 use crate::limits;
 use crate::proto::v1;
 use crate::time::{ClusterTime, Monotonic, WallTime};
@@ -95,6 +95,8 @@ pub struct RaftHandle {
 
 /// What the manager tells all handles.
 pub(super) struct Shared {
+    /// Rung when requests wait.
+    pub(super) doorbell: Doorbell,
     status: Mutex<Arc<Status>>,
     changed: Notify,
     /// Told only when another leads, or nobody.
@@ -144,6 +146,7 @@ impl Drop for Hearing {
 impl Shared {
     pub(super) fn new(status: Status, time: ClusterTime, now: Monotonic) -> Self {
         Self {
+            doorbell: Doorbell::default(),
             status: Mutex::new(Arc::new(status)),
             changed: Notify::new(),
             leader_changed: Notify::new(),
@@ -203,7 +206,8 @@ impl RaftHandle {
             return Err(ProposeError::TooLarge(command.len()));
         }
         let (reply, answer) = oneshot::channel();
-        self.request(Request::Propose(Proposal { command, first, reply }))?;
+        self.queue(Request::Propose(Proposal { command, first, reply }))?;
+        self.shared.doorbell.ring_soon().await;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
@@ -341,11 +345,16 @@ impl RaftHandle {
     /// Too many reads wait, or this member is stopping.
     pub async fn read_barrier(&self) -> Result<Index, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        self.request(Request::Read { reply })?;
+        self.queue(Request::Read { reply })?;
+        self.shared.doorbell.ring_soon().await;
         answer.await.map_err(|_| if self.requests.is_closed() { ProposeError::Stopping } else { ProposeError::Busy })
     }
 
     fn request(&self, request: Request) -> Result<(), ProposeError> {
+        self.queue(request).inspect(|()| self.shared.doorbell.ring())
+    }
+
+    fn queue(&self, request: Request) -> Result<(), ProposeError> {
         self.requests.try_send(request).map_err(|refused| match refused {
             TrySendError::Full(_) => ProposeError::Busy,
             TrySendError::Closed(_) => ProposeError::Stopping,
@@ -441,6 +450,7 @@ impl RaftHandle {
     pub async fn stop(&self) {
         let (reply, answer) = oneshot::channel();
         if self.requests.send(Request::Stop { reply }).await.is_ok() {
+            self.shared.doorbell.ring();
             let _ = answer.await;
         }
     }

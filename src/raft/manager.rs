@@ -286,6 +286,7 @@ struct Stopping {
 
 impl Manager {
     async fn run(mut self, mut inputs: Inputs) {
+        let shared = self.shared.clone();
         let mut done = Vec::new();
         let mut requests = Vec::new();
         let mut frames = Vec::new();
@@ -298,11 +299,7 @@ impl Manager {
                 _ = inputs.frames.recv_many(&mut frames, limits::INBOX_FRAMES_MAX) => {}
                 Some(news) = inputs.news.recv() => self.on_news(news),
                 Some(staged) = inputs.staged.recv() => self.on_staged(staged),
-                count = inputs.requests.recv_many(&mut requests, limits::BATCH_COMMANDS_MAX) => {
-                    if count == 0 {
-                        return;
-                    }
-                }
+                () = shared.doorbell.rung() => {}
                 () = &mut timer => {}
             }
             while let Ok(frame) = inputs.frames.try_recv() {
@@ -312,6 +309,11 @@ impl Manager {
                 && let Ok(request) = inputs.requests.try_recv()
             {
                 requests.push(request);
+            }
+            if requests.len() == limits::BATCH_COMMANDS_MAX {
+                shared.doorbell.ring();
+            } else if requests.is_empty() && inputs.requests.is_closed() {
+                return;
             }
             if let Err(fault) = self.round(&mut done, &mut frames, &mut requests) {
                 self.io.spawn.fail_stop(fault);
@@ -701,6 +703,12 @@ impl Manager {
         }
         // The state of whoever leads sets the pace.
         if !self.backlog.is_empty() {
+            return;
+        }
+        // An entry costs every member a sync and a commit, whatever it holds: small ones wait for those under way.
+        let is_small = self.proposals.len() < limits::BATCH_COMMANDS_MAX / 4
+            && self.proposals_bytes < limits::SMALL_BYTES_MAX as u64 * 4;
+        if is_small && status.last.0 >= status.commit.0 + limits::SMALL_ENTRIES_IN_FLIGHT_MAX {
             return;
         }
         if self.core.is_handing_over() {

@@ -25,7 +25,7 @@ pub struct Caller {
 impl Default for Caller {
     /// Nobody.
     fn default() -> Self {
-        Self { user: "".into(), since: None, is_member: false, has_certificate: false }
+        Self { user: Arc::default(), since: None, is_member: false, has_certificate: false }
     }
 }
 

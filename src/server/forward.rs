@@ -85,7 +85,6 @@ pub fn check_name(me: Identity, metadata: &MetadataMap) -> Result<(), Status> {
 pub type Done = (Bytes, Index);
 
 /// The connection to one leader.
-#[derive(Clone)]
 struct Way {
     leader: NodeId,
     channel: Channel,
@@ -99,7 +98,7 @@ pub struct Forwarder {
     io: Io,
     cluster: ClusterId,
     /// The connection to the last leader.
-    way: Mutex<Option<Way>>,
+    way: Mutex<Option<Arc<Way>>>,
 }
 
 impl Forwarder {
@@ -125,7 +124,9 @@ impl Forwarder {
         let clock = &self.io.clock;
         if !is_brief {
             let to = (self.cluster, leader);
-            let answers = call(clock.clone(), to, way.channel, way.failed, vec![(command, deadline)]).await;
+            let answers =
+                Box::pin(call(clock.clone(), to, way.channel.clone(), way.failed.clone(), vec![(command, deadline)]))
+                    .await;
             return answers.into_iter().next().unwrap_or_else(|| Err(unknown_outcome())).map(Some);
         }
         let not_sent = |code, why: &str| Err(not_done(code, format!("not done: {why}")));
@@ -150,8 +151,8 @@ impl Forwarder {
         &self,
         leader: NodeId,
         channel: impl FnOnce() -> Result<Option<Channel>, Status>,
-    ) -> Result<Option<Way>, Status> {
-        let is_good = |way: &&Way| way.leader == leader && !way.failed.load(Ordering::Relaxed);
+    ) -> Result<Option<Arc<Way>>, Status> {
+        let is_good = |way: &&Arc<Way>| way.leader == leader && !way.failed.load(Ordering::Relaxed);
         if let Some(way) = self.lock().as_ref().filter(is_good) {
             return Ok(Some(way.clone()));
         }
@@ -163,12 +164,12 @@ impl Forwarder {
             move |commands| Box::pin(call(clock.clone(), to, channel.clone(), failed.clone(), commands)) as BoxFuture<_>
         };
         let batcher = Batcher::new(&*self.io.spawn, "pass on", Bytes::len, carry);
-        let way = Way { leader, channel, batcher, failed };
+        let way = Arc::new(Way { leader, channel, batcher, failed });
         *self.lock() = Some(way.clone());
         Ok(Some(way))
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Way>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Arc<Way>>> {
         self.way.lock().expect("no code panics while it holds the way")
     }
 }

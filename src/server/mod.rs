@@ -7,12 +7,14 @@
 //! | `propose` | a checked command's way into the log, here or at the leader |
 //! | [`forward`] | commands from a follower to the leader, many in one call |
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
+//! | `budget` | the bytes that large answers may hold |
 //! | [`query`] | what can be asked of the state, with the rights that it takes |
 //! | `startup` | what holds calls back until a member that has just started has caught up |
 //! | [`desired`] | what the state wants of this member's own worker |
 //!
 //! A [`Server`] decides nothing about commands by itself: [`state::kind`](crate::state::kind) has the table.
 
+pub(crate) mod budget;
 pub mod caller;
 pub mod desired;
 pub mod forward;
@@ -30,6 +32,7 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
+use self::budget::Budget;
 use self::forward::{Forwarder, not_done};
 use self::startup::Startup;
 use crate::ids::{Address, NodeId};
@@ -83,6 +86,8 @@ pub struct Bounds {
     pub newest_format: u32,
     /// Time between progress notifications of an idle watch.
     pub progress_interval: Duration,
+    /// Bytes that large answers may hold together.
+    pub answer_budget: u64,
 }
 
 /// A running member as its services see it.
@@ -113,7 +118,9 @@ pub struct Server {
     /// Draws secrets.
     secrets: Mutex<RngStream>,
     /// Runs long reads.
-    readers: Pool,
+    pub(crate) readers: Pool,
+    pub(crate) budget: Budget,
+    logins: prepare::Logins,
     /// Hashes passwords.
     hashers: Pool,
 }
@@ -157,6 +164,8 @@ impl Server {
             ids,
             secrets,
             readers,
+            budget: Budget::new(bounds.answer_budget),
+            logins: Mutex::default(),
             hashers,
         })
     }

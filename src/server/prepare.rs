@@ -1,11 +1,19 @@
 //! What the member that takes a command fills in before it is proposed: apply draws no random numbers and hashes no passwords.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use ring::digest::{SHA256, digest};
+use tokio::sync::OnceCell;
 use tonic::Status;
 
 use super::Server;
-use crate::limits::PASSWORD_BYTES_MAX;
+use crate::limits::{AUTH_NAME_BYTES_MAX, PASSWORD_BYTES_MAX};
 use crate::proto::v1::{self, change_auth::Change, command::Kind};
 use crate::state::auth::Password;
+
+/// The checks of passwords that are under way, by a digest of name, stored hash and password.
+pub(super) type Logins = Mutex<BTreeMap<Vec<u8>, Weak<OnceCell<bool>>>>;
 
 impl Server {
     /// Fills in drawn ids, secrets, and the hash in place of a password.
@@ -55,6 +63,23 @@ impl Server {
             }
             bytes => Err(Status::invalid_argument(format!("password: {bytes} bytes; at most {PASSWORD_BYTES_MAX}"))),
         }
+    }
+
+    /// [`Self::is_password`] for a login. Equal logins share the check that is under way: after a restart all clients come at once.
+    pub(crate) async fn is_login(&self, name: &str, hash: Option<String>, password: String) -> Result<bool, Status> {
+        if name.len() > AUTH_NAME_BYTES_MAX || password.len() > PASSWORD_BYTES_MAX {
+            return Ok(false);
+        }
+        // With the name: else users that do not exist would share a check, and its time would tell so.
+        let key = digest(&SHA256, format!("{name:?} {hash:?} {password:?}").as_bytes()).as_ref().to_vec();
+        let check = {
+            let mut logins = self.logins.lock().expect("no code panics while it holds the logins");
+            logins.retain(|_, check| check.strong_count() > 0);
+            let check = logins.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+            logins.insert(key, Arc::downgrade(&check));
+            check
+        };
+        check.get_or_try_init(|| self.is_password(hash, password)).await.copied()
     }
 
     /// Whether a password matches a hash. Takes as long where there is no hash, so that the time does not tell which users exist.

@@ -48,14 +48,19 @@ impl Server {
     /// `UNAVAILABLE` and `RESOURCE_EXHAUSTED`: not done. `ABORTED`: the outcome is unknown, or this member forwarded the command
     /// and its own state has not caught up in time.
     pub async fn execute(&self, command: Checked, deadline: Monotonic) -> Result<v1::Reply, Status> {
+        self.execute_borrowed(&command, deadline).await
+    }
+
+    /// The same for a caller that may try again.
+    pub(crate) async fn execute_borrowed(&self, command: &Checked, deadline: Monotonic) -> Result<v1::Reply, Status> {
         let physical = match command.kind() {
             Kind::Compact(compact) if compact.physical => u64::try_from(compact.revision).ok(),
             _ => None,
         };
-        let (reply, _) = self.propose(&command, deadline, Source::Client).await?;
+        let (reply, _) = self.propose(command, deadline, Source::Client).await?;
         let reply = v1::Reply::decode(reply).map_err(|error| Status::internal(format!("decode a reply: {error}")))?;
         if let (Some(revision), Some(reply::Kind::Compact(_))) = (physical, &reply.kind) {
-            self.swept(revision, deadline).await?;
+            Box::pin(self.swept(revision, deadline)).await?;
         }
         Ok(reply)
     }
@@ -84,7 +89,7 @@ impl Server {
                 let channel = || Ok(self.address_of(leader)?.map(|address| self.channel(&address)));
                 let shares_call = traits.has_short_reply && !first;
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
-                match self.forwarder.pass_on(leader, channel, passed, deadline, moved).await? {
+                match Box::pin(self.forwarder.pass_on(leader, channel, passed, deadline, moved)).await? {
                     // The other commands of the call do not wait for it: it goes once more, alone.
                     Some((reply, _)) if is_postponed(&reply) && !first => first = true,
                     Some(done) => {

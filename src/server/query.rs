@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use tonic::Status;
 
+use super::budget::Room;
 use super::{Answered, Caller, ReadOptions, Server};
 use crate::error::Reject;
 use crate::ids::{Index, TaskId};
-use crate::limits::TICK;
+use crate::limits::{TICK, TXN_OPERATIONS_CEILING};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
@@ -16,7 +17,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::v1::{self, TaskPhase, get_task::By};
 use crate::scheduler;
 use crate::state::auth::Rights;
-use crate::state::kv::{NoAnswer, Store};
+use crate::state::kv::{NoAnswer, Store, check_txn_within};
 use crate::state::table::View;
 use crate::state::{command, event, job, lease, run, secret, task, worker};
 use crate::time::{ClusterTime, Monotonic};
@@ -37,6 +38,14 @@ pub trait Query: Send + 'static {
         false
     }
 
+    /// Bytes of memory that the answer will take; 0 for a query whose answers come in bounded pages.
+    ///
+    /// # Errors
+    /// Those of [`Self::answer`].
+    fn bytes(&self, _: &v1::Head, _: &View, _: Rights<'_>) -> Result<u64, NoAnswer> {
+        Ok(0)
+    }
+
     /// Answers it from a view, for a caller with these rights.
     ///
     /// # Errors
@@ -55,6 +64,17 @@ impl Server {
         caller: &Caller,
         deadline: Monotonic,
     ) -> Result<v1::QueryReply, Status> {
+        self.query_within(&mut Room::default(), query, caller, deadline).await
+    }
+
+    /// The same, which leaves a large answer's part of the budget in `room`.
+    pub(crate) async fn query_within(
+        &self,
+        room: &mut Room,
+        query: v1::QueryRequest,
+        caller: &Caller,
+        deadline: Monotonic,
+    ) -> Result<v1::QueryReply, Status> {
         use v1::{query_reply::Kind as Answer, query_request::Kind};
         fn told<T>((applied_index, answer): Answered<T>, kind: fn(T) -> Answer) -> v1::QueryReply {
             let rejected = |reject: Reject| Answer::Rejection(command::rejection(&reject));
@@ -63,8 +83,8 @@ impl Server {
         let kind = query.kind.ok_or_else(|| Status::invalid_argument("kind: missing, or from a newer version"))?;
         let options = ReadOptions { serializable: query.serializable, deadline };
         Ok(match kind {
-            Kind::Range(range) => told(self.read(options, caller, range).await?, Answer::Range),
-            Kind::Txn(txn) => told(self.read(options, caller, txn).await?, Answer::Txn),
+            Kind::Range(range) => told(self.read_within(room, options, caller, range).await?, Answer::Range),
+            Kind::Txn(txn) => told(self.read_within(room, options, caller, txn).await?, Answer::Txn),
             Kind::LeaseTimeToLive(asked) => {
                 told(self.time_to_live(options, caller, asked).await?, Answer::LeaseTimeToLive)
             }
@@ -121,6 +141,11 @@ impl Query for RangeRequest {
         self.range_end.is_empty()
     }
 
+    fn bytes(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<u64, NoAnswer> {
+        rights.read(&self.key, &self.range_end)?;
+        Store::of(head, rows).range_bytes(self)
+    }
+
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<RangeResponse, NoAnswer> {
         rights.read(&self.key, &self.range_end)?;
         Store::of(head, rows).range(self)
@@ -140,6 +165,12 @@ impl Query for TxnRequest {
         all <= BRIEF_OPERATIONS
             && self.compare.iter().all(|compare| compare.range_end.is_empty())
             && self.success.iter().chain(&self.failure).all(is_of_one)
+    }
+
+    fn bytes(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<u64, NoAnswer> {
+        rights.read_txn(self)?;
+        check_txn_within(self, TXN_OPERATIONS_CEILING)?;
+        Store::of(head, rows).txn_bytes(self)
     }
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<TxnResponse, NoAnswer> {

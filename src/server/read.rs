@@ -5,13 +5,17 @@
 //!   serializable ────────────────────────────────────────────────────────────────────────────────────┴─► view ──► answer
 //! ```
 
+use std::sync::Arc;
+
 use tonic::{Code, Request, Status};
 
+use super::budget::Room;
 use super::forward;
 use super::query::{Query, TimeToLive};
 use super::{Caller, Server, code_of};
 use crate::error::{Fault, Reject};
 use crate::ids::Index;
+use crate::io::Wanted;
 use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use crate::proto::v1::{self, TimeRequest, cluster_client::ClusterClient};
 use crate::state::auth::Rights;
@@ -85,27 +89,65 @@ impl Server {
         &self,
         options: ReadOptions,
         caller: &Caller,
-        mut query: Q,
+        query: Q,
+    ) -> Result<Answered<Q::Answer>, Status> {
+        self.read_within(&mut Room::default(), options, caller, query).await
+    }
+
+    /// The same, which leaves a large answer's part of the budget in `room`.
+    pub(crate) async fn read_within<Q: Query>(
+        &self,
+        room: &mut Room,
+        options: ReadOptions,
+        caller: &Caller,
+        query: Q,
     ) -> Result<Answered<Q::Answer>, Status> {
         self.confirm(options).await?;
         if query.is_brief() {
-            let answer = |head: &_, rows: &_, rights: Rights<'_>| query.answer(head, rows, rights);
-            return self.read_here(caller, options.deadline, answer).await;
+            let view = self.reader.shared_view().map_err(internal)?;
+            if let Attempt::Answered(answered) =
+                attempt(&view, caller, &query, Some(self.budget.small_bytes())).map_err(internal)?
+            {
+                return Ok(answered);
+            }
         }
+        Box::pin(self.read_on_pool(room, options.deadline, caller, query)).await
+    }
+
+    /// A large answer takes two jobs on one view: the first weighs it, and the second, with room, reads it.
+    async fn read_on_pool<Q: Query>(
+        &self,
+        room: &mut Room,
+        deadline: Monotonic,
+        caller: &Caller,
+        mut query: Q,
+    ) -> Result<Answered<Q::Answer>, Status> {
+        // A job has no deadline of its own: a read that nobody waits for is dropped, and ends.
+        let here = Arc::default();
+        let mut weighed = None;
         loop {
-            let (asked, caller, reader) = (query, caller.clone(), self.reader.clone());
-            // The view is taken when the read begins, not while it waits: a view keeps old pages alive.
-            let look = move |wanted| {
-                let view = reader.view_while(wanted);
-                let found = look_up(view, &caller, |head, rows, rights| asked.answer(head, rows, rights));
-                (asked, found)
+            let (caller, reader, wanted) = (caller.clone(), self.reader.clone(), Wanted::by(&here));
+            let most = weighed.is_none().then(|| self.budget.small_bytes());
+            let view = weighed.take();
+            let look = move |_| {
+                // The view is taken when the read begins, not while it waits: a view keeps old pages alive.
+                let view = view.map_or_else(|| reader.view_while(wanted).map(Box::new), Ok)?;
+                Ok((attempt(&view, &caller, &query, most)?, query, view))
             };
-            let found;
-            // It has no deadline of its own: a read that nobody waits for is dropped, and ends.
-            (query, found) = self.readers.run(look).await?;
-            match found.map_err(internal)? {
-                Ok(answered) => return Ok(answered),
-                Err(overtaken) => self.applied_beyond(overtaken, options.deadline).await?,
+            let (found, view);
+            (found, query, view) = self.readers.run(look).await?.map_err(internal)?;
+            match found {
+                Attempt::Answered(answered) => return Ok(answered),
+                Attempt::Large(bytes) if self.budget.try_grow(room, bytes) => weighed = Some(view),
+                Attempt::Large(bytes) => {
+                    drop((view, std::mem::take(room)));
+                    // An eighth more, for the range may grow meanwhile.
+                    *room = self.budget.wait(&*self.io.clock, bytes + bytes / 8, deadline).await?;
+                }
+                Attempt::Overtaken(index) => {
+                    drop(view);
+                    self.applied_beyond(index, deadline).await?;
+                }
             }
         }
     }
@@ -121,7 +163,8 @@ impl Server {
         answer: impl Fn(&v1::Head, &View, Rights<'_>) -> Result<T, NoAnswer>,
     ) -> Result<Answered<T>, Status> {
         loop {
-            match look_up(self.reader.view(), caller, &answer).map_err(internal)? {
+            let found = self.reader.shared_view().and_then(|view| look_up(&view, caller, &answer));
+            match found.map_err(internal)? {
                 Ok(answered) => return Ok(answered),
                 Err(overtaken) => self.applied_beyond(overtaken, deadline).await?,
             }
@@ -194,17 +237,49 @@ impl Server {
     }
 }
 
+/// The result of one attempt at a query.
+enum Attempt<T> {
+    Answered(Answered<T>),
+    /// The answer would take so many bytes, and was not read.
+    Large(u64),
+    /// A compaction is removing rows of the view at this index.
+    Overtaken(Index),
+}
+
+/// Answers a query, unless the answer takes more than `most` bytes.
+fn attempt<Q: Query>(
+    view: &(v1::Head, View),
+    caller: &Caller,
+    query: &Q,
+    most: Option<usize>,
+) -> Result<Attempt<Q::Answer>, Fault> {
+    let found = look_up(view, caller, |head, rows, rights| {
+        if let Some(most) = most {
+            let bytes = query.bytes(head, rows, rights)?;
+            if bytes > most as u64 {
+                return Ok(Err(bytes));
+            }
+        }
+        query.answer(head, rows, rights).map(Ok)
+    });
+    Ok(match found? {
+        Ok((index, Ok(Ok(answer)))) => Attempt::Answered((index, Ok(answer))),
+        Ok((index, Err(reject))) => Attempt::Answered((index, Err(reject))),
+        Ok((_, Ok(Err(bytes)))) => Attempt::Large(bytes),
+        Err(index) => Attempt::Overtaken(index),
+    })
+}
+
 /// Looks something up in a view, with the caller's rights in that view. If a compaction is removing the rows, returns the applied index
 /// of the view as the inner error.
 fn look_up<T>(
-    view: Result<(v1::Head, View), Fault>,
+    (head, rows): &(v1::Head, View),
     caller: &Caller,
     answer: impl Fn(&v1::Head, &View, Rights<'_>) -> Result<T, NoAnswer>,
 ) -> Result<Result<Answered<T>, Index>, Fault> {
-    let (head, rows) = view?;
     let index = head.applied_index;
     let rights = caller.rights(rows.auth()).map_err(NoAnswer::from);
-    match rights.and_then(|rights| answer(&head, &rows, rights)) {
+    match rights.and_then(|rights| answer(head, rows, rights)) {
         Ok(answer) => Ok(Ok((index, Ok(answer)))),
         Err(NoAnswer::Rejected(reject)) => {
             sometimes!(matches!(reject, Reject::Auth(_)), "a user was refused a look at what it may not read");

@@ -50,6 +50,11 @@ impl Startup {
 }
 
 impl Server {
+    /// Whether a read was confirmed since this member's start.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.startup.is_over()
+    }
+
     /// Waits until the first read since this member's start was confirmed.
     ///
     /// Without a leader for [`NO_LEADER_PATIENCE`], calls go on once the state has all that the member's log knows as committed:

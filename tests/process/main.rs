@@ -9,6 +9,7 @@ mod keeping;
 mod kept;
 mod kubernetes;
 mod leases;
+mod neighbours;
 mod pipelines;
 mod printing;
 mod running;
@@ -23,7 +24,6 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Command, Output, Stdio};
 
-use cairn::limits::JSON_READING_MAX;
 use running::{Running, node, run, text, three, until, voters};
 use serde_json::Value;
 use tokio_rustls::rustls;
@@ -644,26 +644,6 @@ fn metrics_count_what_happens_and_need_the_token() {
     }
     let refused = http_get(&node.address, "/metrics", "");
     assert!(refused.starts_with("HTTP/1.1 401") && !refused.contains("cairn_raft"), "{refused}");
-}
-
-#[test]
-fn who_logs_in_slowly_keeps_nobody_from_asking() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Running::member(dir.path(), "n", "127.0.0.1:0", &["--bootstrap"]);
-    let slow: Vec<_> = (0..JSON_READING_MAX)
-        .map(|_| {
-            let mut stream = TcpStream::connect(&node.address).unwrap();
-            let what = "POST /v3/auth/authenticate HTTP/1.1\r\nHost: n\r\nContent-Length: 10\r\n\r\n";
-            stream.write_all(what.as_bytes()).unwrap();
-            stream
-        })
-        .collect();
-    until("no more are heard out", || {
-        http(&node.address, "POST /v3/auth/authenticate", "", "{}").starts_with("HTTP/1.1 429")
-    });
-    let asked = http(&node.address, "POST /v3/kv/range", "", r#"{"key":"YQ=="}"#);
-    assert!(asked.starts_with("HTTP/1.1 200"), "{asked}");
-    drop(slow);
 }
 
 #[test]

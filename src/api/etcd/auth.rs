@@ -84,7 +84,7 @@ impl Auth for AuthService {
             return Err(Status::failed_precondition("etcdserver: authentication is not enabled"));
         }
         let row = auth.user(&name);
-        if !self.0.is_password(row.map(|row| row.password.clone()), password).await? {
+        if !self.0.is_login(&name, row.map(|row| row.password.clone()), password).await? {
             let text = "etcdserver: authentication failed, invalid user ID or password";
             return Err(Status::invalid_argument(text));
         }

@@ -21,24 +21,25 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, ORIGIN};
 use axum::http::uri::PathAndQuery;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use bytes::{Buf as _, BytesMut};
 use futures_util::{Stream, StreamExt as _, stream};
 use http::StatusCode;
-use http_body_util::BodyExt as _;
 use prost::Message as _;
-use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
-use serde_json::{Value, json};
+use prost_reflect::{DynamicMessage, MessageDescriptor};
+use serde_json::json;
 use tokio::sync::oneshot;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status, Streaming};
 
+pub use super::json::{Objects, of_json, to_json};
+use super::json::{write_encoded, write_json};
 use crate::api::admission;
+use crate::api::answer::{Answer, Large, PREFIX_BYTES};
 use crate::io::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, LOG_IN, LOG_IN_JSON, Shown, USER_TOKEN, USER_TOKEN_JSON, hear_out,
 };
-use crate::limits::{JSON_BYTES_MAX, JSON_READING_MAX, REQUEST_TIMEOUT};
+use crate::limits::REQUEST_TIMEOUT;
 use crate::proto::descriptors;
 use crate::server::{REQUIRES_LEADER, Server, asked_timeout};
 
@@ -139,109 +140,6 @@ impl Method {
     }
 }
 
-/// A message as JSON.
-pub fn to_json(message: &DynamicMessage) -> Vec<u8> {
-    let mut text = Vec::new();
-    write_json(message, &mut text);
-    text
-}
-
-fn write_json(message: &DynamicMessage, text: &mut Vec<u8>) {
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    message.serialize_with_options(&mut serde_json::Serializer::new(text), &options).expect("a message becomes JSON");
-}
-
-/// The message that JSON stands for. Fields that it does not have are not looked at, as with etcd.
-///
-/// # Errors
-/// It is no such message.
-pub fn of_json(message: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
-    let read = || {
-        let mut value = serde_json::from_slice(text)?;
-        forget_unknown(message, &mut value);
-        DynamicMessage::deserialize(message.clone(), value)
-    };
-    read().map_err(|error: serde_json::Error| Status::invalid_argument(format!("{}: {error}", message.name())))
-}
-
-/// Removes the fields that a message does not have. (What reads the rest can ignore them by itself, but then ignores values
-/// that there are not, too.)
-fn forget_unknown(message: &MessageDescriptor, value: &mut Value) {
-    let field = |name: &str| message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name));
-    match value {
-        Value::Array(values) => values.iter_mut().for_each(|value| forget_unknown(message, value)),
-        Value::Object(fields) => fields.retain(|name, value| {
-            let field = field(name);
-            if let Some(Kind::Message(inner)) = field.as_ref().map(|field| field.kind()) {
-                forget_unknown(&inner, value);
-            }
-            field.is_some()
-        }),
-        _ => {}
-    }
-}
-
-/// JSON objects, one after the other, of a body.
-pub struct Objects {
-    body: tonic::body::Body,
-    bytes: BytesMut,
-    /// How far it was looked at.
-    seen: usize,
-    depth: usize,
-    quoted: bool,
-    escaped: bool,
-}
-
-impl Objects {
-    /// Those of a body.
-    pub fn of(body: tonic::body::Body) -> Self {
-        Self { body, bytes: BytesMut::new(), seen: 0, depth: 0, quoted: false, escaped: false }
-    }
-
-    /// The next; `None` if there is none any more.
-    ///
-    /// # Errors
-    /// It is no object, is too large, or the body broke off.
-    pub async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
-        loop {
-            if self.depth == 0 {
-                let spaces = self.bytes.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
-                self.bytes.advance(spaces);
-            }
-            while let Some(byte) = self.bytes.get(self.seen).copied() {
-                if self.depth == 0 && byte != b'{' {
-                    let found = char::from(byte).escape_default();
-                    return Err(Status::invalid_argument(format!(
-                        "a request is a JSON object; it begins with {found}"
-                    )));
-                }
-                self.seen += 1;
-                match byte {
-                    _ if self.escaped => self.escaped = false,
-                    b'\\' if self.quoted => self.escaped = true,
-                    b'"' => self.quoted = !self.quoted,
-                    b'{' if !self.quoted => self.depth += 1,
-                    b'}' if !self.quoted => self.depth -= 1,
-                    _ => {}
-                }
-                if self.depth == 0 {
-                    let end = std::mem::take(&mut self.seen);
-                    return Ok(Some(self.bytes.split_to(end)));
-                }
-            }
-            if self.bytes.len() > JSON_BYTES_MAX {
-                let text = format!("a request as JSON has more than {JSON_BYTES_MAX} bytes");
-                return Err(Status::resource_exhausted(text));
-            }
-            match self.body.frame().await {
-                Some(frame) => self.bytes.extend_from_slice(&frame?.into_data().unwrap_or_default()),
-                None if self.bytes.is_empty() => return Ok(None),
-                None => return Err(Status::invalid_argument("a request as JSON ends before its object does")),
-            }
-        }
-    }
-}
-
 /// Has messages encoded of which only this tells what they are: those that come.
 #[derive(Clone)]
 pub struct Dynamic(pub MessageDescriptor);
@@ -284,7 +182,7 @@ impl Decoder for Dynamic {
 struct Gateway {
     server: Arc<Server>,
     services: Router,
-    /// How many requests are being read: of all who have shown who they are, and of those who log in, whom nobody knows yet.
+    /// How many large requests are being read: of all who have shown who they are, and of those who log in, whom nobody knows yet.
     reading: [Arc<AtomicUsize>; 2],
 }
 
@@ -325,13 +223,10 @@ impl Gateway {
             hear_out(&**clock, body).await;
             return Err(status);
         }
-        let mut objects = Objects::of(tonic::body::Body::new(body));
-        let first = {
-            let reading = &self.reading[usize::from(method.call == LOG_IN)];
-            let _entered = super::enter(reading, JSON_READING_MAX)?;
-            let late = |_| Status::deadline_exceeded(format!("a request was not there within {REQUEST_TIMEOUT:?}"));
-            clock.timeout(REQUEST_TIMEOUT, objects.next()).await.map_err(late)??
-        };
+        let reading = self.reading[usize::from(method.call == LOG_IN)].clone();
+        let mut objects = Objects::among(tonic::body::Body::new(body), reading);
+        let late = |_| Status::deadline_exceeded(format!("a request was not there within {REQUEST_TIMEOUT:?}"));
+        let first = clock.timeout(REQUEST_TIMEOUT, objects.next()).await.map_err(late)??;
         let first = match first {
             Some(object) => Some(of_json(&method.takes, &object)?),
             None if method.takes_many => None,
@@ -343,7 +238,7 @@ impl Gateway {
         let call = call.map(|()| stream::iter(first).chain(rest));
         let answered = self.pass_on(method, call, bad);
         match asked {
-            // A little before the transport loses its patience, whose answer would be one of gRPC.
+            // A little before the client gives up, so that it gets the reason.
             Some(asked) => {
                 let patience = asked.saturating_sub(MARGIN.min(asked / 10));
                 let late = |_| Status::deadline_exceeded("context deadline exceeded");
@@ -362,14 +257,31 @@ impl Gateway {
         let (path, codec) = (PathAndQuery::from_static(method.call), Dynamic(method.gives.clone()));
         // Answers are bounded, if at all, where they are given.
         let mut client = Grpc::new(self.services.clone()).max_decoding_message_size(usize::MAX);
-        if !method.gives_many {
-            let given = client.client_streaming(call, path, codec).await?;
-            return Ok(json_of(StatusCode::OK, to_json(given.get_ref())));
+        let (_, mut given, extensions) = client.streaming(call, path, codec).await?.into_parts();
+        if let Some(answer) = extensions.get().and_then(Large::take) {
+            return self.translate(method.gives.clone(), answer).await;
         }
-        let mut given = client.streaming(call, path, codec).await?.into_inner();
+        if !method.gives_many {
+            let given = given.message().await?.ok_or_else(|| Status::internal("the call gave no answer"))?;
+            return Ok(json_of(StatusCode::OK, to_json(&given)));
+        }
         // Whether all is well shows when there is something to be told.
         let first = given.message().await?.map(|first| Ok(line_of(&first)));
         Ok(json_of(StatusCode::OK, Body::from_stream(stream::iter(first).chain(lines(given, bad)))))
+    }
+
+    /// Turns a large answer into JSON on the pool. It keeps its room in the budget.
+    async fn translate(&self, kind: MessageDescriptor, answer: Answer) -> Result<Response, Status> {
+        let whole_max = self.server.budget.small_bytes();
+        let translate = move |_| {
+            let mut bytes = Vec::with_capacity(answer.bytes.len() * 3 / 2);
+            write_encoded(&kind, &answer.bytes[PREFIX_BYTES..], whole_max, &mut bytes)
+                .map(|()| Answer { bytes, ..answer })
+        };
+        // It may be the answer to a write, which must not be called refused.
+        let translated = self.server.readers.run(translate).await.map_err(|_| super::too_late())?;
+        let answer = translated.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(answer.into_json(&self.server).into_response())
     }
 }
 
@@ -486,6 +398,7 @@ mod tests {
     use http_body_util::StreamBody;
 
     use super::*;
+    use crate::limits::JSON_BYTES_MAX;
 
     /// What is found in a body that comes in these pieces, and how that ends.
     fn objects(pieces: &[&str]) -> (Vec<String>, Option<Code>) {
@@ -534,6 +447,20 @@ mod tests {
         assert!(read("/v3/kv/range", r#"{"key":"Zm9v"#).unwrap_err().contains("EOF"));
         let txn = r#"{"success":[{"request_put":{"key":"YQ==","x":1},"x":1}],"x":1}"#;
         assert_eq!(read("/v3/kv/txn", txn).unwrap(), r#"{"success":[{"request_put":{"key":"YQ=="}}]}"#);
+    }
+
+    #[test]
+    fn a_large_answer_is_the_same_json_as_a_small_one() {
+        let kind = Method::all().find(|method| method.path == "/v3/kv/txn").unwrap().gives;
+        let range = r#"{"header":{},"kvs":[{"key":"YQ==","version":"1","value":"Yg=="},{"key":"Yw=="}],"more":true,"count":"7"}"#;
+        let text =
+            format!(r#"{{"succeeded":true,"responses":[{{"response_range":{range}}},{{"response_put":{{}}}}]}}"#);
+        let encoded = of_json(&kind, text.as_bytes()).unwrap().encode_to_vec();
+        for whole_max in 0..=encoded.len() {
+            let mut written = Vec::new();
+            write_encoded(&kind, &encoded, whole_max, &mut written).unwrap();
+            assert_eq!(String::from_utf8(written).unwrap(), text, "{whole_max}");
+        }
     }
 
     #[test]

@@ -1,21 +1,17 @@
 //! What etcd's clients call: the keys.
 
-use std::sync::Arc;
+use prost::Message;
+use tonic::Status;
 
-use tonic::{Request, Response, Status};
-
-use super::{answer, only, rejected, sign, unread};
-use crate::proto::etcdserverpb::kv_server::Kv;
-use crate::proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-};
+use super::{Headed, execute, only, rejected, sign, unread};
+use crate::api::answer::Answer;
+use crate::api::dispatch::Call;
+use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 use crate::proto::v1::{command::Kind, reply};
+use crate::server::budget::Room;
+use crate::server::query::Query;
 use crate::server::{Caller, ReadOptions, Server};
 use crate::state::kv;
-
-/// The service.
-pub struct KvService(pub Arc<Server>);
 
 /// Whether a transaction may be answered from this member's own state: all its reads say so.
 fn is_serializable(txn: &TxnRequest) -> bool {
@@ -29,46 +25,51 @@ fn is_serializable(txn: &TxnRequest) -> bool {
         })
 }
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let (deadline, caller) = (self.0.deadline(&request), Caller::of(&request));
-        let range = request.into_inner();
-        kv::check_range(&range).map_err(|reject| rejected(&reject.into()))?;
-        let options = ReadOptions { serializable: range.serializable, deadline };
-        let (_, answer) = self.0.read(options, &caller, range).await.map_err(unread)?;
-        let reply = answer.map_err(|reject| rejected(&reject))?;
-        Ok(Response::new(sign(&self.0, reply)))
-    }
+pub(in crate::api) async fn range(mut call: Call) -> Result<Answer, Status> {
+    let range: RangeRequest = call.etcd_message().await?;
+    kv::check_range(&range).map_err(|reject| rejected(&reject.into()))?;
+    let options = ReadOptions { serializable: range.serializable, deadline: call.deadline };
+    read(&call.server, options, &call.caller, range).await
+}
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let (deadline, caller) = (self.0.deadline(&request), Caller::of(&request));
-        answer(&self.0, &caller, Kind::Put(request.into_inner()), deadline, only!(Put)).await
-    }
+pub(in crate::api) async fn put(mut call: Call) -> Result<Answer, Status> {
+    let request = call.etcd_message().await?;
+    let reply = execute(&call.server, &call.caller, Kind::Put(request), call.deadline, only!(Put)).await?;
+    Answer::of(&sign(&call.server, reply))
+}
 
-    async fn delete_range(
-        &self,
-        request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let (deadline, caller) = (self.0.deadline(&request), Caller::of(&request));
-        answer(&self.0, &caller, Kind::DeleteRange(request.into_inner()), deadline, only!(DeleteRange)).await
-    }
+pub(in crate::api) async fn delete_range(mut call: Call) -> Result<Answer, Status> {
+    let request = call.etcd_message().await?;
+    let reply =
+        execute(&call.server, &call.caller, Kind::DeleteRange(request), call.deadline, only!(DeleteRange)).await?;
+    Answer::of(&sign(&call.server, reply))
+}
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let (deadline, caller) = (self.0.deadline(&request), Caller::of(&request));
-        let txn = request.into_inner();
-        kv::check_txn_within(&txn, self.0.bounds.txn_operations).map_err(|reject| rejected(&reject.into()))?;
-        if kv::only_reads(&txn) {
-            let options = ReadOptions { serializable: is_serializable(&txn), deadline };
-            let (_, answer) = self.0.read(options, &caller, txn).await.map_err(unread)?;
-            let reply = answer.map_err(|reject| rejected(&reject))?;
-            return Ok(Response::new(sign(&self.0, reply)));
-        }
-        answer(&self.0, &caller, Kind::Txn(txn), deadline, only!(Txn)).await
-    }
+pub(in crate::api) async fn compact(mut call: Call) -> Result<Answer, Status> {
+    let request = call.etcd_message().await?;
+    let reply = execute(&call.server, &call.caller, Kind::Compact(request), call.deadline, only!(Compact)).await?;
+    Answer::of(&sign(&call.server, reply))
+}
 
-    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        let (deadline, caller) = (self.0.deadline(&request), Caller::of(&request));
-        answer(&self.0, &caller, Kind::Compact(request.into_inner()), deadline, only!(Compact)).await
+pub(in crate::api) async fn txn(mut call: Call) -> Result<Answer, Status> {
+    let txn: TxnRequest = call.etcd_message().await?;
+    kv::check_txn_within(&txn, call.server.bounds.txn_operations).map_err(|reject| rejected(&reject.into()))?;
+    if kv::only_reads(&txn) {
+        let options = ReadOptions { serializable: is_serializable(&txn), deadline: call.deadline };
+        return read(&call.server, options, &call.caller, txn).await;
     }
+    let reply = execute(&call.server, &call.caller, Kind::Txn(txn), call.deadline, only!(Txn)).await?;
+    Answer::of(&sign(&call.server, reply))
+}
+
+async fn read(
+    server: &Server,
+    options: ReadOptions,
+    caller: &Caller,
+    query: impl Query<Answer: Headed + Message>,
+) -> Result<Answer, Status> {
+    let mut room = Room::default();
+    let (_, answer) = server.read_within(&mut room, options, caller, query).await.map_err(unread)?;
+    let reply = answer.map_err(|reject| rejected(&reject))?;
+    Answer::of_read(server, sign(server, reply), room).await
 }

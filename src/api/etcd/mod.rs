@@ -5,7 +5,8 @@
 mod auth;
 mod errors;
 pub mod gateway;
-mod kv;
+mod json;
+pub(super) mod kv;
 mod lease;
 mod lock;
 mod maintenance;
@@ -33,7 +34,6 @@ use crate::time::Monotonic;
 
 pub use auth::AuthService;
 pub(super) use errors::{failed, no_leader, rejected, stopped, too_late, unread};
-pub use kv::KvService;
 pub use lease::LeaseService;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
@@ -114,7 +114,7 @@ pub async fn execute<T>(
     server.fill_in(&mut command).await?;
     let command = Checked::new(command).map_err(|reject| rejected(&reject))?;
     let reply = loop {
-        match server.execute(command.clone(), deadline).await {
+        match server.execute_borrowed(&command, deadline).await {
             // Whoever led is gone, or does not lead any more, and this member has not heard of the next.
             Err(status) if is_not_done(&status) && status.code() == Code::Unavailable => {
                 sometimes!("a request of one of etcd's clients waited for another leader");

@@ -284,8 +284,9 @@ impl Watching {
     /// Tells all watches one batch of what they have not been told.
     fn tell(&mut self) -> Result<(), Status> {
         let applied = self.server.raft.status().applied;
-        let (head, rows) = self.server.reader.view().map_err(internal)?;
-        let store = Store::of(&head, &rows);
+        let view = self.server.reader.shared_view().map_err(internal)?;
+        let (head, rows) = &*view;
+        let store = Store::of(head, rows);
         self.seen = applied.max(Index(head.applied_index));
         self.cancel_compacted(&store);
         self.cancel_forbidden(rows.auth(), store.revision());

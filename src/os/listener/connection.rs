@@ -1,0 +1,210 @@
+//! One connection: the TLS handshake, then HTTP/1.1 or HTTP/2.
+//!
+//! A connection that opens a stream of Raft messages moves to Raft's thread. Heartbeats then wait behind no client, and no message
+//! crosses threads.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tonic::body::Body;
+
+use super::gather::Gathered;
+use super::open::{Call, Entry, Order, State};
+use super::threads::Thread;
+use crate::io::{ClientName, Handler};
+use crate::os::network::{KEEPALIVE, WINDOW_BYTES};
+use crate::os::tls::{Shown, client_name};
+
+/// How long a server waits for a client's answer to a ping (etcd's value, too): clients stand still longer than members may.
+const CLIENT_PATIENCE: Duration = Duration::from_secs(20);
+/// Calls that a client has begun and given up while this node stood still: with more, the connection is closed, and all watches on it. h2's
+/// default is 20.
+const GIVEN_UP_MAX: usize = 10_000;
+/// Streams that this server resets because of a client's errors before it closes the connection (hyper's default, which tonic replaces by
+/// none).
+const RESETS_MAX: usize = 1_024;
+/// The call that carries Raft's messages.
+const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
+
+/// Where a connection runs.
+pub(super) struct Place {
+    pub(super) entry: Entry,
+    pub(super) thread: Arc<Thread>,
+    pub(super) home: Arc<Thread>,
+}
+
+/// Serves a connection until it ends.
+pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler: Handler, place: Place) {
+    let (state, home) = (place.entry.state.clone(), place.home.runtime.clone());
+    let Ok(stream) = TcpStream::from_std(stream) else { return };
+    let socket = Movable { stream: Some(stream), state: state.clone(), has_moved: false };
+    let mut serving = match tls {
+        None => serve(socket, None, handler, place).boxed(),
+        Some(tls) => tokio::select! {
+            biased;
+            accepted = tls.accept(socket) => match accepted {
+                Ok(stream) => {
+                    let name = client_name(&stream);
+                    serve(stream, name, handler, place).boxed()
+                }
+                Err(error) => return tracing::debug!(%error, "a connection was not encrypted"),
+            },
+            () = state.told(Order::Finish) => return,
+        },
+    };
+    let moves = poll_fn(|context| match serving.poll_unpin(context) {
+        Poll::Pending if state.is_peer.load(SeqCst) => Poll::Ready(true),
+        polled => polled.map(|()| false),
+    });
+    if moves.await {
+        state.has_moved.store(true, SeqCst);
+        home.spawn(serving);
+    }
+}
+
+async fn serve<S>(stream: S, name: Option<ClientName>, handler: Handler, place: Place)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let state = place.entry.state.clone();
+    let counted = state.clone();
+    let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+        if let Some(name) = &name {
+            request.extensions_mut().insert(name.clone());
+        }
+        if request.uri().path() == RAFT_STREAM {
+            counted.is_peer.store(true, SeqCst);
+        }
+        let call = counted.call();
+        let answer = handler(request.map(Body::new));
+        answer.map(|response| Ok::<_, Infallible>(response.map(|body| Counted { body, _call: call })))
+    });
+    let mut builder = Builder::new(Executor(Arc::new(place)));
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(None)
+        .keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(CLIENT_PATIENCE)
+        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
+        .max_local_error_reset_streams(RESETS_MAX)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(WINDOW_BYTES / 4);
+    let (gathered, stream) = Gathered::pair(stream);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        biased;
+        () = gathered.drive(connection.as_mut()) => return,
+        () = state.told(Order::Finish) => {}
+    }
+    // The client is told first (GOAWAY), so that it opens another connection for its next call.
+    connection.as_mut().graceful_shutdown();
+    let closed = async {
+        if !(state.is_told(Order::Yield) && state.is_idle()) {
+            state.told(Order::Abort).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = gathered.drive(connection) => {}
+        () = closed => {}
+    }
+}
+
+/// Runs the calls of a connection on its thread.
+#[derive(Clone)]
+struct Executor(Arc<Place>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, call: F) {
+        let Place { entry, thread, home } = &*self.0;
+        if entry.state.is_peer.load(SeqCst) { home } else { thread }.run(call);
+    }
+}
+
+/// The body of an answer: its call is under way until that has been sent.
+struct Counted {
+    body: Body,
+    _call: Call,
+}
+
+impl http_body::Body for Counted {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A socket that follows its connection to another runtime.
+struct Movable {
+    /// `None` if that failed.
+    stream: Option<TcpStream>,
+    state: Arc<State>,
+    has_moved: bool,
+}
+
+impl Movable {
+    fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        if !self.has_moved && self.state.has_moved.load(SeqCst) {
+            self.has_moved = true;
+            self.stream = self.stream.take().map(|stream| TcpStream::from_std(stream.into_std()?)).transpose()?;
+        }
+        self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+}
+
+impl AsyncRead for Movable {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Movable {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.stream()?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.stream()?.poll_write_vectored(context, slices)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_shutdown(context)
+    }
+}

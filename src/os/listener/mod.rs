@@ -1,0 +1,107 @@
+//! Accepts connections, and hands each to the thread that has the fewest.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `threads` | the threads, and the one task on each that runs its calls |
+//! | `connection` | one connection: TLS, HTTP, and the move of a member's stream to Raft's thread |
+//! | `gather` | one write for all answers of a round |
+//! | `open` | the table of open connections, and which is closed when descriptors get scarce |
+
+mod connection;
+mod gather;
+mod open;
+mod threads;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
+use nix::errno::Errno;
+use nix::sys::resource::{Resource, getrlimit};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tonic::service::Routes;
+
+use self::open::Table;
+use self::threads::Threads;
+pub(super) use self::threads::at_home;
+use super::network::KEEPALIVE;
+use super::tls::Shown;
+use crate::ids::Address;
+use crate::io::{BoxError, Handler, Listener, handler_of};
+
+/// Longest wait for a connection to close before another is tried.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Descriptors that connections leave to files, tasks and calls to other members: half of all, and at most so many.
+const DESCRIPTORS_KEPT: u64 = 1_024;
+
+/// A bound address.
+pub(super) struct Socket {
+    pub(super) address: Address,
+    pub(super) socket: TcpListener,
+    pub(super) tls: Option<Shown>,
+}
+
+#[async_trait]
+impl Listener for Socket {
+    fn address(&self) -> Address {
+        self.address.clone()
+    }
+
+    async fn serve(self: Box<Self>, routes: Routes, stop: BoxFuture<'static, ()>) -> Result<(), BoxError> {
+        self.serve_on(0, handler_of(routes), stop).await
+    }
+
+    async fn serve_on(
+        self: Box<Self>,
+        threads: usize,
+        handler: Handler,
+        stop: BoxFuture<'static, ()>,
+    ) -> Result<(), BoxError> {
+        let (threads, table) = (Threads::start(threads), Table::default());
+        tokio::select! {
+            biased;
+            () = stop => {}
+            () = self.accept(&threads, &table, &handler) => {}
+        }
+        drop(self);
+        table.close_all().await;
+        Ok(())
+    }
+}
+
+impl Socket {
+    async fn accept(&self, threads: &Threads, table: &Table, handler: &Handler) {
+        let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+        let most = usize::try_from(descriptors - DESCRIPTORS_KEPT.min(descriptors / 2)).unwrap_or(usize::MAX);
+        loop {
+            let stream = match self.socket.accept().await.and_then(|(stream, _)| prepared(stream)) {
+                Ok(stream) => stream,
+                Err(error) => {
+                    tracing::warn!(%error, "a connection was not accepted");
+                    if matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE)) {
+                        table.close_idlest();
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            while table.len() >= most {
+                table.close_idlest();
+                let _ = tokio::time::timeout(ACCEPT_PAUSE, table.fewer_than(most)).await;
+            }
+            let place = connection::Place { entry: table.enter(), thread: threads.least_used(), home: threads.home() };
+            let runtime = place.thread.runtime.clone();
+            runtime.spawn(connection::run(stream, self.tls.clone(), Arc::clone(handler), place));
+        }
+    }
+}
+
+/// A connection that does not wait to send, and ends when the other machine is gone: HTTP/2 finds that out by itself, HTTP/1.1 does not.
+fn prepared(stream: TcpStream) -> io::Result<std::net::TcpStream> {
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
+    stream.into_std()
+}

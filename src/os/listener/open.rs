@@ -1,0 +1,154 @@
+//! The open connections of a listener: which have calls under way, and since when the others are idle.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+use std::time::Instant;
+
+use futures_util::task::AtomicWaker;
+use tokio::sync::Notify;
+
+/// What a connection is told to do. A later order includes the earlier ones.
+#[derive(Clone, Copy)]
+pub(super) enum Order {
+    /// Take no new calls, and close after the others.
+    Finish = 1,
+    /// The same, and close at once if there are none: the descriptor is needed.
+    Yield,
+    /// Close at once.
+    Abort,
+}
+
+/// What is known of one connection.
+pub(super) struct State {
+    calls: AtomicUsize,
+    opened: Instant,
+    /// When its last call ended, in microseconds since it was opened.
+    idle_from: AtomicU64,
+    order: AtomicU8,
+    task: AtomicWaker,
+    /// It carries a member's Raft messages.
+    pub(super) is_peer: AtomicBool,
+    /// It has moved to Raft's thread.
+    pub(super) has_moved: AtomicBool,
+}
+
+impl State {
+    /// Counts a call for as long as the result lives.
+    pub(super) fn call(self: &Arc<Self>) -> Call {
+        self.calls.fetch_add(1, SeqCst);
+        Call(self.clone())
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.calls.load(SeqCst) == 0
+    }
+
+    pub(super) fn is_told(&self, order: Order) -> bool {
+        self.order.load(SeqCst) >= order as u8
+    }
+
+    /// Waits for an order; for the connection's own task.
+    pub(super) async fn told(&self, order: Order) {
+        poll_fn(|context| {
+            self.task.register(context.waker());
+            if self.is_told(order) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    fn tell(&self, order: Order) {
+        self.order.fetch_max(order as u8, SeqCst);
+        self.task.wake();
+    }
+}
+
+/// A call under way.
+pub(super) struct Call(Arc<State>);
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if self.0.calls.fetch_sub(1, SeqCst) == 1 {
+            self.0.idle_from.store(self.0.opened.elapsed().as_micros() as u64, SeqCst);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Shared {
+    open: Mutex<BTreeMap<u64, Arc<State>>>,
+    accepted: AtomicU64,
+    closed: Notify,
+}
+
+impl Shared {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<State>>> {
+        self.open.lock().expect("no code panics while it holds the connections")
+    }
+}
+
+/// All open connections. They are closed when this is dropped.
+#[derive(Default)]
+pub(super) struct Table(Arc<Shared>);
+
+/// A connection's row in the table.
+pub(super) struct Entry {
+    table: Arc<Shared>,
+    number: u64,
+    pub(super) state: Arc<State>,
+}
+
+impl Table {
+    pub(super) fn enter(&self) -> Entry {
+        let (calls, idle_from, order, task, is_peer, has_moved) = Default::default();
+        let state = Arc::new(State { calls, opened: Instant::now(), idle_from, order, task, is_peer, has_moved });
+        let number = self.0.accepted.fetch_add(1, SeqCst);
+        self.0.open().insert(number, state.clone());
+        Entry { table: self.0.clone(), number, state }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.open().len()
+    }
+
+    /// Has the connection closed that has been without a call for longest, if there is one.
+    pub(super) fn close_idlest(&self) {
+        let open = self.0.open();
+        let since = |state: &&Arc<State>| state.opened + std::time::Duration::from_micros(state.idle_from.load(SeqCst));
+        if let Some(state) = open.values().filter(|state| state.is_idle()).min_by_key(since) {
+            tracing::debug!(open = open.len(), "descriptors are scarce: an idle connection is closed");
+            state.tell(if state.is_told(Order::Yield) { Order::Abort } else { Order::Yield });
+        }
+    }
+
+    pub(super) async fn fewer_than(&self, count: usize) {
+        loop {
+            let closed = self.0.closed.notified();
+            if self.len() < count {
+                return;
+            }
+            closed.await;
+        }
+    }
+
+    /// Closes each connection when its calls have ended.
+    pub(super) async fn close_all(&self) {
+        self.0.open().values().for_each(|state| state.tell(Order::Finish));
+        self.fewer_than(1).await;
+    }
+}
+
+impl Drop for Table {
+    fn drop(&mut self) {
+        self.0.open().values().for_each(|state| state.tell(Order::Abort));
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.table.open().remove(&self.number);
+        self.table.closed.notify_waiters();
+    }
+}
