@@ -7,7 +7,7 @@ use cairn::sim::plan::Plan;
 use cairn::sim::record::trace::Stop;
 use cairn::sim::record::{diagram, export};
 use cairn::sim::run::Mode;
-use cairn::sim::run::shrink::{Case, shrink};
+use cairn::sim::run::shrink::{Case, failure, shrink};
 
 use super::{Files, child, usage, write, write_json};
 
@@ -96,9 +96,16 @@ fn size(case: &Case) -> String {
 pub fn smallest(seed: u64, go_on: &dyn Fn(usize) -> bool, mode: Mode) -> Result<Option<(Case, child::Done)>, String> {
     let (case, pool) = (Case::of_seed(seed, mode), child::Pool::new(mode));
     let run = |case: &Case| pool.run(child::Job::of(case));
-    let Some(failed) = run(&case)?.symptom else { return Ok(None) };
+    let way = |done: child::Done| Some(failure(&done.symptom?, &done.verdict));
+    let Some(failed) = way(run(&case)?) else { return Ok(None) };
     eprintln!("seed {seed}: {}", size(&case));
-    let shows = |case: &Case| run(case).is_ok_and(|done| done.symptom.as_ref() == Some(&failed));
+    // A case shows a planted bug only if the code passes it without.
+    let correct = mode.mutant.map(|_| child::Pool::new(Mode { mutant: None, ..mode }));
+    let passes =
+        |pool: &child::Pool, case: &Case| pool.run(child::Job::of(case)).is_ok_and(|done| done.symptom.is_none());
+    let shows = |case: &Case| {
+        run(case).is_ok_and(|done| way(done).as_ref() == Some(&failed)) && correct.iter().all(|pool| passes(pool, case))
+    };
     let mut progress = |case: &Case, tried: usize| eprintln!("{tried:>5} tried: {}", size(case));
     let small = shrink(case, &shows, go_on, &mut progress);
     let done = run(&small)?;

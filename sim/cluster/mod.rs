@@ -189,6 +189,8 @@ impl Cluster {
             .keep_tasks(self.plan.keeps_tasks)
             .election_timeout(self.plan.election_timeout_of(place))
             .voters_max(self.plan.voters_max);
+        // There a few keys make a large answer, which is weighed, read after other entries were applied, and sent in pieces.
+        let builder = if place.is_multiple_of(2) { builder.answer_budget(1 << 20) } else { builder };
         let life = async move {
             match builder.start().await {
                 Ok(_) if misled => {

@@ -15,6 +15,7 @@ pub mod services;
 pub mod stock;
 pub mod tasks;
 pub mod unauthenticated;
+pub mod user_leases;
 pub mod users;
 pub mod watchers;
 pub mod workflows;
@@ -75,6 +76,7 @@ impl Loads {
             Arc::<leases::LeaseHolders>::default(),
             Arc::<watchers::Watchers>::default(),
             Arc::<users::Users>::default(),
+            Arc::<user_leases::UserLeases>::default(),
         ])
     }
 

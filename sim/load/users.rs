@@ -118,16 +118,16 @@ fn is_there(error: &ClientError) -> bool {
     matches!(error, ClientError::Rejected(Reject::Auth(UserExists | RoleExists)))
 }
 
-fn add_user(name: &str) -> Change {
+pub(super) fn add_user(name: &str) -> Change {
     let (name, password) = (name.to_owned(), name.to_owned());
     Change::AddUser(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
 }
 
-fn add_role(name: &str) -> Change {
+pub(super) fn add_role(name: &str) -> Change {
     Change::AddRole(AuthRoleAddRequest { name: name.into() })
 }
 
-fn grant_role(user: &str, role: &str) -> Change {
+pub(super) fn grant_role(user: &str, role: &str) -> Change {
     Change::GrantRole(AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 

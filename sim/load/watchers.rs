@@ -1,17 +1,24 @@
 //! Load: clients that watch all keys, and note the events that they receive.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::{StreamExt as _, stream};
 
 use super::keys::{number, number_of_value};
 use super::{Load, json};
 use crate::client::{Client, ClientError};
 use crate::error::{KvReject, Reject};
-use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::io::Channel;
+use crate::proto::etcdserverpb::{
+    WatchCreateRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion,
+};
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 use crate::sim::cluster::CLIENT_TIMEOUT;
+use crate::sim::host::timer::sleep;
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::watches;
 use crate::sim::run::{Run, Verdict};
@@ -52,6 +59,18 @@ impl Log {
 #[derive(Default)]
 pub struct Watchers {
     logs: Mutex<Vec<Log>>,
+    /// Of watches that share a stream, by stream and id. They are not resumed.
+    shared: Mutex<BTreeMap<(usize, i64), Log>>,
+}
+
+fn all_keys(keys: u64, from: u64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: 0u64.to_be_bytes().to_vec().into(),
+        range_end: keys.to_be_bytes().to_vec().into(),
+        start_revision: from.cast_signed(),
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    }
 }
 
 fn told(event: &Event) -> Option<Told> {
@@ -75,6 +94,15 @@ impl Load for Watchers {
             let (watchers, keys) = (self.clone(), run.cluster.plan.keys);
             node.spawn(async move { watchers.watch(&client, keys, from).await });
         }
+        if run.cluster.plan.watchers > 0 {
+            let ((io, node), keys) = (run.caller(), run.cluster.plan.keys);
+            let endpoints = run.cluster.endpoints.clone();
+            node.spawn(async move {
+                for (number, address) in endpoints.iter().enumerate() {
+                    self.share(number, io.network.connect(address), keys).await;
+                }
+            });
+        }
     }
 
     /// Every watcher is told of all that is known to have changed.
@@ -94,15 +122,35 @@ impl Watchers {
         self.logs.lock().unwrap().clone()
     }
 
+    /// What the watches that shared a stream were told.
+    pub fn shared_logs(&self) -> Vec<Log> {
+        self.shared.lock().unwrap().values().cloned().collect()
+    }
+
+    /// Puts several watches on one stream, as etcd's Go client does, until that breaks. Some begin in the past while others are up to date.
+    async fn share(&self, number: usize, channel: Channel, keys: u64) -> Option<()> {
+        const STARTS: [u64; 4] = [0, 1, 0, 12];
+        let requests = stream::iter(STARTS).then(move |from| async move {
+            sleep(Duration::from_millis(400)).await;
+            WatchRequest { request_union: Some(RequestUnion::CreateRequest(all_keys(keys, from))) }
+        });
+        let mut answers = WatchClient::new(channel).watch(requests).await.ok()?.into_inner();
+        let mut starts = STARTS.into_iter();
+        loop {
+            let answer = answers.message().await.ok()??;
+            let mut shared = self.shared.lock().unwrap();
+            let log = shared.entry((number, answer.watch_id)).or_default();
+            if answer.created {
+                log.from =
+                    starts.next().filter(|from| *from > 0).unwrap_or(answer.header?.revision.cast_unsigned() + 1);
+            }
+            log.messages.push(answer.events.iter().filter_map(told).collect());
+        }
+    }
+
     /// Watches the first `keys` keys from a revision on, or from now on if that is 0, for as long as it is polled.
     pub async fn watch(&self, client: &Client, keys: u64, from: u64) {
-        let create = |from: u64| WatchCreateRequest {
-            key: 0u64.to_be_bytes().to_vec().into(),
-            range_end: keys.to_be_bytes().to_vec().into(),
-            start_revision: from.cast_signed(),
-            prev_kv: true,
-            ..WatchCreateRequest::default()
-        };
+        let create = |from| all_keys(keys, from);
         let mut watch = client.watch(create(from));
         let mut place = None;
         loop {

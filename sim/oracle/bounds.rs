@@ -10,12 +10,13 @@ use super::{Evidence, Oracle, Violations, quota};
 use crate::error::Fault;
 use crate::limits::{ATTEMPTS_KEPT, SESSION_WINDOW_MAX};
 use crate::node::machine::open_state;
-use crate::proto::v1::{Resources, Task, Worker, WorkerStatus};
+use crate::proto::mvccpb::KeyValue;
+use crate::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
 use crate::raft::log::Log;
 use crate::raft::tail::Retention;
 use crate::sim::host::world::Host;
-use crate::state::table::{ALL, Read, Table};
-use crate::state::{format, task, worker};
+use crate::state::table::{self, ALL, Read, Table};
+use crate::state::{format, run, task, worker};
 
 /// How many times the retention the log may hold: four behind a snapshot on its way, and one that is being forgotten.
 const RETENTIONS_MAX: u64 = 5;
@@ -76,18 +77,83 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
         return Ok(Some(format!("task {} keeps {} attempts, at most {ATTEMPTS_KEPT}", task.id, task.attempts.len())));
     }
     let workers = worker::all(&rows)?;
-    let live = workers.iter().filter(|worker| worker.status() != WorkerStatus::Offline).count();
-    let counters = [
-        ("sessions_live", head.sessions_live, count(Table::Sessions)?.len()),
-        ("tasks_pending", head.tasks_pending, count(Table::Pending)?.len()),
-        ("tasks_live", head.tasks_live, tasks.iter().filter(|task| !task::is_ended(task)).count()),
-        ("workers_live", head.workers_live, live),
-        ("alarms", head.alarms_no_space + head.alarms_corrupt, count(Table::Alarms)?.len()),
-    ];
-    if let Some((name, counted, there)) = counters.into_iter().find(|(_, counted, there)| *counted != *there as u64) {
-        return Ok(Some(format!("{name} is {counted}, and {there} are there")));
+    let counters = counters(&head, &rows, &tasks, &workers)?;
+    let mut counters = counters.into_iter().chain([("keys_bytes", state.reader().keys_bytes(), keys_bytes)]);
+    if let Some((name, counted, there)) = counters.find(|(_, counted, there)| counted != there) {
+        return Ok(Some(format!("{name} is {counted}, and the rows say {there}")));
     }
     Ok(workers.iter().find_map(|worker| over_reserved(worker, &tasks)))
+}
+
+/// Each counter of the head, with what the rows say of it. The pattern has no `..`: a new field needs a decision here.
+fn counters(
+    head: &Head,
+    rows: &impl Read,
+    tasks: &[Task],
+    workers: &[Worker],
+) -> Result<Vec<(&'static str, u64, u64)>, Fault> {
+    #[rustfmt::skip]
+    let Head {
+        revision, sessions_opened, sessions_live, members_added, tasks_submitted, tasks_live, tasks_pending, tasks_ended, tasks_forgotten,
+        attempts_assigned, workers_live, leases_live, alarms_no_space, alarms_corrupt, auth_revision, jobs, events, inputs_bytes,
+        runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows,
+        applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
+        term_began_ms: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
+        patient_until_ms: _,
+    } = *head;
+    let sum = |table, of: fn(&[u8], &[u8]) -> usize| {
+        let mut sum = 0;
+        rows.scan(table, ALL, &mut |key, value| {
+            sum += of(key, value) as u64;
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok::<_, Fault>(sum)
+    };
+    let (count, bytes) = (|table| sum(table, |_, _| 1), |table| sum(table, |_, value| value.len()));
+    // A counter that gives out numbers is at least the greatest that a row has.
+    let gives = |name, counter: u64, given: Vec<u64>| (name, counter, given.into_iter().fold(counter, u64::max));
+    let tokens = tasks.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token);
+    let ended: u64 = column(rows, Table::Runs, |row: v1::Run| run::is_ended(&row).into())?.iter().sum();
+    Ok(vec![
+        ("sessions_live", sessions_live, count(Table::Sessions)?),
+        ("tasks_pending", tasks_pending, count(Table::Pending)?),
+        ("tasks_live", tasks_live, tasks.iter().filter(|task| !task::is_ended(task)).count() as u64),
+        ("tasks_ended less tasks_forgotten", tasks_ended - tasks_forgotten, count(Table::Ended)?),
+        (
+            "workers_live",
+            workers_live,
+            workers.iter().filter(|worker| worker.status() != WorkerStatus::Offline).count() as u64,
+        ),
+        ("leases_live", leases_live, count(Table::Leases)?),
+        ("leases_live, by their ends", leases_live, count(Table::LeaseEnds)?),
+        ("alarms", alarms_no_space + alarms_corrupt, count(Table::Alarms)?),
+        ("jobs", jobs, count(Table::Jobs)?),
+        ("inputs_bytes", inputs_bytes, bytes(Table::Inputs)?),
+        ("runs_live", runs_live, count(Table::Runs)? - ended),
+        ("runs_ended", runs_ended, ended),
+        ("runs_bytes", runs_bytes, bytes(Table::RunEntries)?),
+        ("workflows", workflows, sum(Table::Served, |key, _| key.ends_with(&[0; 8]).into())?),
+        gives("revision", revision, column(rows, Table::Versions, |row: KeyValue| row.mod_revision.cast_unsigned())?),
+        gives("sessions_opened", sessions_opened, vec![sessions_live]),
+        gives("members_added", members_added, column(rows, Table::Members, |row: v1::Member| row.id)?),
+        gives("tasks_submitted", tasks_submitted, tasks.iter().map(|task| task.id).collect()),
+        gives("attempts_assigned", attempts_assigned, tokens.collect()),
+        gives("auth_revision", auth_revision, column(rows, Table::Users, |row: v1::UserRow| row.since)?),
+        gives("events", events, column(rows, Table::Events, |row: v1::Event| row.number)?),
+        gives("runs_started", runs_started, column(rows, Table::Runs, |row: v1::Run| row.number)?),
+        gives("run_changes", run_changes, column(rows, Table::Runs, |row: v1::Run| row.change)?),
+        gives("run_fences", run_fences, column(rows, Table::Runs, |row: v1::Run| row.fence)?),
+    ])
+}
+
+/// One number of each row of a table.
+fn column<M: Message + Default>(rows: &impl Read, table: Table, of: fn(M) -> u64) -> Result<Vec<u64>, Fault> {
+    let mut numbers = Vec::new();
+    table::each(rows, table, ALL, |row| {
+        numbers.push(of(row));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(numbers)
 }
 
 /// What is reserved of a worker is what its tasks have.

@@ -14,7 +14,8 @@ pub struct Watches;
 
 impl Oracle for Watches {
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
-        check(&evidence.loads.get::<Watchers>().logs(), evidence.records, violations);
+        let watchers = evidence.loads.get::<Watchers>();
+        check(&[watchers.logs(), watchers.shared_logs()].concat(), evidence.records, violations);
     }
 }
 

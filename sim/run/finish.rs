@@ -108,6 +108,7 @@ impl Run {
         if !self.serve(self.cluster.plan.keys).await {
             return Err(Verdict::Liveness(format!("a healed cluster did not serve within {RECOVERY_MAX:?}")));
         }
+        self.catch_up_under_load().await?;
         self.finish_serving().await?;
         self.finish_removals().await?;
         self.finish_moves().await?;
@@ -132,6 +133,28 @@ impl Run {
         let watched = self.cluster.watch.state().statuses.clone();
         membership::check_workers(&self.cluster.workers(), &watched, &self.cluster.watch.violations);
         self.check()
+    }
+
+    /// Members that were away get what they have missed while a client goes on writing.
+    async fn catch_up_under_load(&self) -> Result<(), Verdict> {
+        let (missed, _) = self.cluster.watch.state().oracles.get::<Canonical>().last();
+        let is_behind = |member: &&Arc<Member>| {
+            let stays = |id: &NodeId| member.host.is_up() && self.cluster.condemned().iter().all(|gone| gone.id != *id);
+            let applied =
+                member.id().filter(stays).and_then(|id| Some(self.cluster.watch.state().statuses.get(&id)?.applied));
+            applied.is_some_and(|applied| applied < missed)
+        };
+        let began = self.time.now_instant();
+        while let Some(host) = self.cluster.staying().find(is_behind).map(|member| member.host.id) {
+            if self.time.now_instant() - began > RECOVERY_MAX {
+                return Err(Verdict::Liveness(format!(
+                    "host {host} did not catch up under load within {RECOVERY_MAX:?}"
+                )));
+            }
+            self.serve(1).await;
+            sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
     }
 
     /// Clients have what they must have of a cluster that serves.

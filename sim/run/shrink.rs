@@ -37,7 +37,23 @@ impl Case {
     }
 }
 
-/// In what way a run failed: what a smaller one must do as well. `None` if it passed.
+/// In what way a run failed: what a smaller one must do as well. That is its oracle; of a crash or a lack of liveness, the words of the
+/// verdict's first line, without ids and numbers.
+pub fn failure(symptom: &str, verdict: &str) -> String {
+    match symptom {
+        "liveness" | "crash" => {
+            let words = verdict.lines().next().unwrap_or_default().split(|letter: char| !letter.is_alphanumeric());
+            let words = words.filter(|word| !word.is_empty() && word.chars().all(char::is_alphabetic));
+            words.take(FAILURE_WORDS).collect::<Vec<_>>().join(" ")
+        }
+        oracle => oracle.into(),
+    }
+}
+
+/// Words that name a failure; what follows them lists particulars.
+const FAILURE_WORDS: usize = 12;
+
+/// The oracle that noticed a failure, or its kind. `None` if the run passed.
 pub fn symptom(verdict: &Verdict) -> Option<&'static str> {
     match verdict {
         Verdict::Passed => None,
@@ -249,5 +265,17 @@ impl Shrinker<'_> {
                 && self.attempt_with(|plan| plan.faults[at].1 = shorter(&plan.faults[at].1))
             {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::failure;
+
+    #[test]
+    fn another_lack_of_liveness_is_another_failure() {
+        let of = |verdict| failure("liveness", verdict);
+        assert_eq!(of("a healed majority, [0, 2], did not serve"), of("a healed majority, [1], did not serve"));
+        assert_ne!(of("a healed cluster did not serve"), of("the cluster forms: not within 60s"));
     }
 }
