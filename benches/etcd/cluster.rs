@@ -1,7 +1,8 @@
 //! Three members as processes.
 
+use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -48,16 +49,14 @@ pub struct Cluster {
 }
 
 /// Starts one of our members, the founder if it is to join nobody.
-pub fn member(dir: &Path, listen: &str, join: Option<&str>, lease_reads: bool) -> Process {
+pub fn member(dir: &Path, listen: &str, join: Option<&str>, options: &[String]) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_node"));
     command.args(["start", "--listen", listen, "--keys-quota", "8Gi", "--role", "server", "--data-dir"]).arg(dir);
     match join {
         None => command.arg("--bootstrap"),
         Some(address) => command.args(["--join", address]),
     };
-    if lease_reads {
-        command.arg("--lease-reads");
-    }
+    command.args(options);
     Process::start(command)
 }
 
@@ -95,12 +94,12 @@ impl Cluster {
     }
 
     /// Of ours.
-    pub async fn cairn(dir: &Path, lease_reads: bool) -> Self {
+    pub async fn cairn(dir: &Path, options: &[String]) -> Self {
         let mut cluster = Self { name: "cairn", endpoints: free(3), processes: Vec::new() };
         for number in 0..3 {
             let first = (number > 0).then(|| cluster.endpoints[0].clone());
             let process =
-                member(&dir.join(format!("n{number}")), &cluster.endpoints[number], first.as_deref(), lease_reads);
+                member(&dir.join(format!("n{number}")), &cluster.endpoints[number], first.as_deref(), options);
             cluster.processes.push(process);
             until("a member answers", async || cluster.answers(number).await).await;
         }
@@ -145,14 +144,14 @@ impl Cluster {
 
     /// Processor time of all members so far, in seconds.
     pub fn processor(&self) -> f64 {
-        let ticks = |process: &Process| {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.child.id())).unwrap_or_default();
-            let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
-            let field = |number: usize| after.split_whitespace().nth(number).and_then(|text| text.parse().ok());
-            field(11).unwrap_or(0u64) + field(12).unwrap_or(0)
-        };
-        // Ticks of a hundredth on every Linux there is.
-        self.processes.iter().map(ticks).sum::<u64>() as f64 / 100.0
+        self.processes.iter().map(|process| seconds(Path::new(&format!("/proc/{}", process.child.id())))).sum()
+    }
+
+    /// Processor time of each thread of all members so far, in seconds.
+    pub fn threads(&self) -> BTreeMap<PathBuf, f64> {
+        let listed =
+            self.processes.iter().flat_map(|process| std::fs::read_dir(format!("/proc/{}/task", process.child.id())));
+        listed.flatten().flatten().map(|thread| (thread.path(), seconds(&thread.path()))).collect()
     }
 
     /// Bytes of memory that all members hold.
@@ -164,6 +163,14 @@ impl Cluster {
         };
         self.processes.iter().map(resident).sum::<u64>() << 10
     }
+}
+
+/// Processor time of the process or thread with this directory under `/proc`.
+fn seconds(dir: &Path) -> f64 {
+    let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
+    let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
+    // Ticks of a hundredth on every Linux there is.
+    after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
 }
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {

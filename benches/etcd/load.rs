@@ -77,6 +77,8 @@ pub struct Measured {
     pub p99: Duration,
     /// Processor time of the servers for one, in seconds.
     pub cost: f64,
+    /// The same of their busiest thread.
+    pub busiest: f64,
     /// How many failed.
     pub failures: usize,
 }
@@ -112,7 +114,7 @@ pub async fn prepare(cluster: &Cluster, kind: Kind) {
 }
 
 /// Sets keys, many in a transaction.
-async fn fill(cluster: &Cluster, keys: usize, key: fn(usize) -> Bytes) {
+pub async fn fill(cluster: &Cluster, keys: usize, key: fn(usize) -> Bytes) {
     let mut under_way = JoinSet::new();
     for first in (0..keys).step_by(BATCH) {
         if under_way.len() >= 16 {
@@ -138,12 +140,13 @@ pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64) ->
     let channels: Vec<Channel> = (0..clients.min(CONNECTIONS)).map(|number| cluster.channel(number)).collect();
     let tally = Rc::new(RefCell::new(Tally::default()));
     let local = LocalSet::new();
-    let (took, spent) = local
+    let (took, spent, busiest) = local
         .run_until(async {
             let (mut tasks, origin) = (JoinSet::new(), Instant::now());
             if kind == Kind::Watch {
                 watch(&channels, clients, origin, &tally).await;
             }
+            let threads = cluster.threads();
             let (began, before) = (Instant::now(), cluster.processor());
             let until = began + Duration::from_secs(seconds);
             let workers = if kind == Kind::Watch { WRITERS } else { clients };
@@ -159,7 +162,8 @@ pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64) ->
                 });
             }
             while tasks.join_next().await.is_some() {}
-            (began.elapsed(), cluster.processor() - before)
+            let spent = cluster.threads().into_iter().map(|(thread, now)| now - threads.get(&thread).unwrap_or(&0.0));
+            (began.elapsed(), cluster.processor() - before, spent.fold(0.0, f64::max))
         })
         .await;
     let mut tally = tally.take();
@@ -167,7 +171,7 @@ pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64) ->
     let at = |percent: usize| tally.times.get(tally.times.len() * percent / 100).copied().unwrap_or_default();
     let done = tally.times.len() as f64;
     let (p50, p99, failures) = (at(50), at(99), tally.failures);
-    Measured { rate: done / took.as_secs_f64(), p50, p99, cost: spent / done, failures }
+    Measured { rate: done / took.as_secs_f64(), p50, p99, cost: spent / done, busiest: busiest / done, failures }
 }
 
 impl Tally {

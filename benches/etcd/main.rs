@@ -13,6 +13,7 @@
 
 mod cluster;
 mod load;
+mod neighbours;
 mod own;
 #[path = "../../tests/foreign/peer.rs"]
 mod peer;
@@ -24,7 +25,7 @@ use load::{Kind, Measured};
 /// Measures etcd and Cairn in turns.
 #[derive(Parser)]
 struct Options {
-    /// What to measure: put, get, get-serializable, mixed, watch, keep-alive, own, large; everything but `large` without a name
+    /// What to measure: put, get, get-serializable, mixed, watch, keep-alive, own, large, neighbours; all but the last two without a name
     loads: Vec<String>,
     /// Clients at once
     #[arg(long, value_delimiter = ',', default_value = "1,64,256,1000")]
@@ -35,7 +36,7 @@ struct Options {
     /// Seconds of a turn
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    /// Keys of the load `large`
+    /// Keys of the loads `large` and `neighbours`
     #[arg(long, default_value_t = 1_000_000)]
     keys: usize,
     /// Watchers of the load `large`
@@ -44,6 +45,9 @@ struct Options {
     /// Have our leader answer reads under a lease
     #[arg(long)]
     lease_reads: bool,
+    /// Threads for connections of each of our members [default: one for each core]
+    #[arg(long)]
+    threads: Option<usize>,
     /// Passed by cargo
     #[arg(long, hide = true)]
     bench: bool,
@@ -67,14 +71,14 @@ async fn measure(options: &Options) {
     if options.loads == ["own"] {
         return;
     }
-    let mut clusters = [
-        Cluster::etcd(&dir.path().join("etcd")).await,
-        Cluster::cairn(&dir.path().join("cairn"), options.lease_reads).await,
-    ];
+    let threads = options.threads.map(|threads| format!("--connection-threads={threads}"));
+    let ours: Vec<String> = threads.into_iter().chain(options.lease_reads.then(|| "--lease-reads".into())).collect();
+    let mut clusters =
+        [Cluster::etcd(&dir.path().join("etcd")).await, Cluster::cairn(&dir.path().join("cairn"), &ours).await];
     let wanted = |kind: &Kind| options.loads.is_empty() || options.loads.iter().any(|name| name == kind.name());
     if Kind::ALL.iter().any(wanted) {
         println!(
-            "load              clients            etcd/s       cairn/s  ratio   p50 ms: etcd  cairn   p99 ms: etcd  cairn   µs/op: etcd  cairn"
+            "load              clients            etcd/s       cairn/s  ratio   p50 ms: etcd  cairn   p99 ms: etcd  cairn   µs/op: etcd  cairn  ratio   busiest thread: etcd  cairn"
         );
     }
     for kind in Kind::ALL.into_iter().filter(wanted) {
@@ -96,6 +100,11 @@ async fn measure(options: &Options) {
             clusters.iter().map(|cluster| format!("{} {} MiB", cluster.name, cluster.memory() >> 20)).collect();
         println!("memory of three members: {}", memory.join(", "));
     }
+    if options.loads.iter().any(|name| name == "neighbours") {
+        for cluster in clusters.iter().rev() {
+            neighbours::measure(cluster, options.keys).await;
+        }
+    }
     if options.loads.iter().any(|name| name == "large") {
         for cluster in &mut clusters {
             load::large(cluster, options.keys, options.watchers).await;
@@ -106,7 +115,7 @@ async fn measure(options: &Options) {
 fn report(kind: Kind, clients: usize, [etcd, cairn]: [Measured; 2]) {
     let millis = |span: std::time::Duration| span.as_secs_f64() * 1_000.0;
     println!(
-        "{:<17} {clients:>7}  {:>16.0}  {:>12.0}  {:>5.2}  {:>13.2}  {:>5.2}  {:>13.2}  {:>5.2}  {:>12.0}  {:>5.0}",
+        "{:<17} {clients:>7}  {:>16.0}  {:>12.0}  {:>5.2}  {:>13.2}  {:>5.2}  {:>13.2}  {:>5.2}  {:>12.0}  {:>5.0}  {:>5.2}  {:>21.1}  {:>5.1}",
         kind.name(),
         etcd.rate,
         cairn.rate,
@@ -117,6 +126,9 @@ fn report(kind: Kind, clients: usize, [etcd, cairn]: [Measured; 2]) {
         millis(cairn.p99),
         etcd.cost * 1e6,
         cairn.cost * 1e6,
+        cairn.cost / etcd.cost,
+        etcd.busiest * 1e6,
+        cairn.busiest * 1e6,
     );
     for (name, failures) in [("etcd", etcd.failures), ("cairn", cairn.failures)] {
         if failures > 0 {
