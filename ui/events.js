@@ -1,0 +1,32 @@
+// Events: what was decided, newest first.
+
+import { query } from "./api.js";
+import { field, filter, link, pager, table, time, workerLink } from "./widgets.js";
+
+const PAGE = 100;
+const AFTER_ALL = String(2n ** 64n - 1n);
+
+/** @type {Page} */
+export async function events(params) {
+  const { job, worker, kind, from = AFTER_ALL } = params;
+  const { events = [] } = await query("list_events", { job, worker, kind, before: from, limit: PAGE });
+  const rows = events.map((event) => [
+    time(event.at_ms),
+    link(event.kind, "events", { job, worker, kind: event.kind }),
+    event.job && link(event.job, "jobs", { name: event.job }),
+    event.task && link(event.task, "jobs", { task: event.task }),
+    workerLink(event.worker),
+    event.text,
+  ]);
+  const body = [
+    filter(
+      "events",
+      field("Job", { name: "job", value: job }),
+      field("Worker", { name: "worker", value: worker, type: "number", min: "1" }),
+      field("Kind", { name: "kind", value: kind }),
+    ),
+    table(["Time", "Kind", "Job", "Task", "Worker", "What"], rows.reverse(), "No events."),
+    pager("events", params, events.length === PAGE && events[0].number),
+  ];
+  return { title: "Events", body };
+}
