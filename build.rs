@@ -1,4 +1,4 @@
-//! Compiles `proto/` with protox, a protobuf compiler in Rust: no `protoc` is needed.
+//! Compiles `proto/` with protox, a protobuf compiler in Rust: no `protoc` is needed. Lists the files of `ui/`, which are embedded.
 
 #![allow(clippy::disallowed_methods)] // what is built has no disk but this
 
@@ -13,12 +13,27 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     compiler.include_imports(true).open_files(&files)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    std::fs::write(out.join("ui.rs"), dashboard()?)?;
     tonic_prost_build::configure()
         // Transports are chosen at the network seam, never by generated code.
         .build_transport(false)
         .bytes(".")
         .compile_fds(compiler.file_descriptor_set())?;
     Ok(())
+}
+
+/// An array with name and text of each file of the dashboard.
+fn dashboard() -> std::io::Result<String> {
+    println!("cargo:rerun-if-changed=ui");
+    let mut rows = Vec::new();
+    for entry in std::fs::read_dir("ui")? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if !name.starts_with('.') && [".html", ".css", ".js", ".svg"].iter().any(|end| name.ends_with(end)) {
+            rows.push(format!("({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/ui/\", {name:?})))"));
+        }
+    }
+    rows.sort();
+    Ok(format!("[{}]", rows.join(",")))
 }
 
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

@@ -5,9 +5,35 @@
 //! During apply a fault stops the node; it is never an answer.
 
 use std::fmt;
+use std::sync::Mutex;
+use std::time::Duration;
 
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, Token};
 use crate::limits::{READ_BYTES_MAX, REQUEST_BYTES_MAX, TXN_ALL_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
+use crate::time::Monotonic;
+
+/// Decides which of a stream of failures are logged: each reason when it is new, and once a minute while it lasts.
+pub(crate) struct Repeats(Mutex<Vec<(u64, Monotonic)>>);
+
+impl Repeats {
+    const PERIOD: Duration = Duration::from_secs(60);
+    /// Reasons in one period; further ones are not logged.
+    const REASONS_MAX: usize = 16;
+
+    pub(crate) const fn new() -> Self {
+        Self(Mutex::new(Vec::new()))
+    }
+
+    /// Whether a failure is to be logged. Numbers make no other reason: some count the seconds.
+    pub(crate) fn is_news(&self, reason: &str, now: Monotonic) -> bool {
+        let reason = xxhash_rust::xxh3::xxh3_64(reason.replace(|letter: char| letter.is_ascii_digit(), "").as_bytes());
+        let mut logged = self.0.lock().expect("no code panics while it holds the reasons");
+        logged.retain(|(_, at)| now.since(*at) < Self::PERIOD);
+        let is_news = logged.len() < Self::REASONS_MAX && logged.iter().all(|(known, _)| *known != reason);
+        logged.extend(is_news.then_some((reason, now)));
+        is_news
+    }
+}
 
 /// Why the replicated state refused a command. The variants are part of the replicated format: see
 /// `proto/cairn/v1/command.proto`.

@@ -453,6 +453,21 @@ pub const VOTERS_TARGET_MAX: usize = 5;
 /// How long a member may know no leader before it ends the streams of those who want one (etcd's default, too).
 pub const NO_LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
+/// How often a member samples its traffic, and measures the round trips to the others.
+pub const SAMPLE_PERIOD: Duration = Duration::from_secs(10);
+/// Samples that a member keeps: an hour.
+pub const SAMPLES_KEPT: usize = 360;
+/// Changes of leadership that a member remembers.
+pub const LEADER_CHANGES_KEPT: usize = 50;
+/// Spans that wait for the collector; more are dropped and counted.
+pub const SPANS_WAITING_MAX: usize = 8_192;
+/// Bytes of its latest log lines that a node keeps for bug reports.
+pub const LOG_LINES_BYTES_KEPT: usize = 256 * 1024;
+/// Attempts whose output one stream carries.
+pub const LOGS_AT_ONCE_MAX: usize = 50;
+/// The status warns so long before a certificate expires.
+pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 3_600);
+
 /// Raft's tick.
 pub const TICK: Duration = Duration::from_millis(100);
 /// Default election timeout; each node draws its own between one and two of it.

@@ -8,7 +8,7 @@ use std::process::Command;
 use cairn::sim::bugs::mutant::{self, Mutant};
 
 /// What a build needs.
-const PARTS: [&str; 7] = ["Cargo.toml", "Cargo.lock", "build.rs", "clippy.toml", "proto", "src", "sim"];
+const PARTS: [&str; 8] = ["Cargo.toml", "Cargo.lock", "build.rs", "clippy.toml", "proto", "src", "sim", "ui"];
 
 /// The package and its version, and the version that the copy has.
 const OWN_VERSION: &str = concat!("name = \"cairn\"\nversion = \"", env!("CARGO_PKG_VERSION"), "\"");

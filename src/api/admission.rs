@@ -43,7 +43,12 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const STREAMS: [&str; 3] = [WATCH, "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
 /// What operators ask when no majority is up.
-const ANSWERED_AT_ONCE: [&str; 2] = ["/cairn.v1.Cluster/Status", "/etcdserverpb.Maintenance/Status"];
+const ANSWERED_AT_ONCE: [&str; 4] = [
+    "/cairn.v1.Operator/Overview",
+    "/cairn.v1.Operator/Debug",
+    "/cairn.v1.Cluster/Status",
+    "/etcdserverpb.Maintenance/Status",
+];
 
 /// What a call needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +87,8 @@ fn need(path: &str) -> Need {
         ("etcdserverpb.Cluster", "MemberList") => Need::User,
         // Every user may list alarms; to raise and disarm them is a command, for which apply wants root.
         ("etcdserverpb.Maintenance", "Alarm") => Need::User,
-        ("cairn.v1.Cluster", "Status") => Need::User,
+        ("cairn.v1.Cluster", "Status") | ("cairn.v1.Operator", "Overview") => Need::User,
+        ("cairn.v1.Operator", "Report") => Need::Member,
         ("cairn.v1.Peer" | "cairn.v1.Work", _) | ("cairn.v1.Store", "PassOn") => Need::Member,
         ("cairn.v1.Cluster", "Join" | "Heard" | "Time" | "Move") => Need::Member,
         _ => Need::Root,
@@ -91,11 +97,31 @@ fn need(path: &str) -> Need {
 
 /// Who makes a call to a member that keeps the state, if that caller may make it.
 pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Status> {
+    // Routes of workflows have a refusal of their own.
+    if !parts.uri.path().starts_with("/v1/") {
+        refuse_pages(parts)?;
+    }
     let caller = admitted(server, parts).await?;
     if requires_leader(parts) && is_etcds(parts.uri.path()) && server.raft.status().leader.is_none() {
         return Err(no_leader());
     }
     Ok(caller)
+}
+
+/// Any web page can send the bytes of a gRPC call in its visitor's name. The member's own page calls as JSON.
+fn refuse_pages(parts: &Parts) -> Result<(), Status> {
+    match parts.headers.contains_key(http::header::ORIGIN) && parts.method != http::Method::GET {
+        true => Err(Status::permission_denied("web pages are not answered")),
+        false => Ok(()),
+    }
+}
+
+/// Whether a call is a client's, and neither a member's nor a health check.
+pub(super) fn is_of_client(parts: &Parts) -> bool {
+    let path = parts.uri.path();
+    let is_internal =
+        parts.headers.contains_key(FORWARDED) || parts.headers.contains_key(crate::raft::transport::CLUSTER);
+    path == LOG_IN || !is_internal && !matches!(need(path), Need::Nothing | Need::Member)
 }
 
 /// The refusal of a message that is too long, as etcd words it.
@@ -120,7 +146,7 @@ pub(super) fn too_long<B: Default>(response: Response<B>) -> Response<B> {
 /// Lets a call to a node that keeps no state, and so knows no users, through if a member makes it.
 pub(crate) async fn admit_members(State(clock): State<Arc<dyn Clock>>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
-    match need(parts.uri.path()) == Need::Nothing || is_member(&parts) {
+    match need(parts.uri.path()) == Need::Nothing || is_member(&parts) && refuse_pages(&parts).is_ok() {
         true => next.run(Request::from_parts(parts, body)).await,
         false => refused(&*clock, &parts.headers, body, Status::unauthenticated(TOKEN_NEEDED)).await,
     }

@@ -35,7 +35,7 @@ pub struct WorkService {
 impl WorkService {
     /// The service of a member.
     pub fn new(server: Arc<Server>) -> Self {
-        Self { server, watches: Arc::default() }
+        Self { watches: server.metrics.streams.worker.clone(), server }
     }
 
     /// Room for one more stream.

@@ -26,7 +26,7 @@ use crate::time::Monotonic;
 pub struct ClusterService(pub Arc<Server>);
 
 impl ClusterService {
-    fn status_now(&self, caller: &Caller) -> Result<StatusReply, Status> {
+    pub(super) fn status_now(&self, caller: &Caller) -> Result<StatusReply, Status> {
         let status = self.0.raft.status();
         let (head, rows) = self.0.reader.view().map_err(internal)?;
         // By how it changes it tells of rows.
@@ -60,6 +60,7 @@ impl ClusterService {
             short_of_space: self.0.short_of_space().map(|(free, _)| free),
             alarms_no_space: head.alarms_no_space,
             alarms_corrupt: head.alarms_corrupt,
+            certificate_seconds: self.0.io.certificate_seconds(),
         })
     }
 
@@ -281,7 +282,11 @@ impl ClusterService {
         let status = self.0.raft.status();
         controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if id == status.id {
-            self.0.raft.hand_over(None).await.map_err(|error| Status::unavailable(format!("not done: {error}")))?;
+            self.0
+                .raft
+                .hand_over_because(None, "it is being removed")
+                .await
+                .map_err(|error| Status::unavailable(format!("not done: {error}")))?;
             return Err(not_done(
                 Code::Unavailable,
                 "not done: the leader hands over before it goes; ask again".into(),

@@ -17,9 +17,11 @@ use tonic::metadata::MetadataMap;
 
 use super::answer::{Answer, PREFIX_BYTES};
 use super::etcd::kv;
+use super::observe::Observed;
 use super::{admission, store};
 use crate::io::{Handler, refused};
 use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
+use crate::metrics::spans::Context;
 use crate::server::{Caller, Server, asked_timeout};
 use crate::time::Monotonic;
 
@@ -29,6 +31,8 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) deadline: Monotonic,
     pub(super) metadata: MetadataMap,
+    /// Its span, if this member sends traces.
+    pub(super) span: Option<Context>,
     body: Body,
 }
 
@@ -66,12 +70,17 @@ fn admitted<F: Future<Output = Response<Body>> + Send>(
     request: Request<Body>,
     answer: impl FnOnce(Arc<Server>, Caller, Parts, Body) -> F + Send + 'static,
 ) -> BoxFuture<'static, Response<Body>> {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
+    let observed = Observed::begin(&server, &mut parts);
     Box::pin(async move {
-        match admission::admit(&server, &parts).await {
+        let response = match admission::admit(&server, &parts).await {
             Ok(caller) => answer(server, caller, parts, body).await,
             Err(status) => Box::pin(refused(&*server.io.clock, &parts.headers, body, status)).await,
+        };
+        if let Some(observed) = observed {
+            observed.end(&response);
         }
+        response
     })
 }
 
@@ -83,7 +92,8 @@ fn unary<F: Future<Output = Result<Answer, Status>> + Send + 'static>(
     admitted(server, request, move |server, caller, parts, body| {
         let metadata = MetadataMap::from_headers(parts.headers);
         let deadline = server.deadline_in(asked_timeout(&metadata));
-        let call = Call { server: server.clone(), caller, deadline, metadata, body };
+        let call =
+            Call { server: server.clone(), caller, deadline, metadata, span: parts.extensions.get().copied(), body };
         async move { method(call).await.map_or_else(Status::into_http, |answer| answer.into_grpc(&server)) }
     })
 }

@@ -13,17 +13,22 @@
 //! | `peer` | Raft's messages and snapshots |
 //! | `workflows` | runs of workflows over plain HTTP |
 //! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
+//! | `observe` | metrics and spans of all calls |
+//! | `dashboard`, `operator` | the files of the dashboard; what it and `cairn debug` ask |
 //! | `etcd` | etcd's clients |
 
 mod admission;
 mod answer;
 mod assignments;
 mod cluster;
+pub(crate) mod dashboard;
 mod dispatch;
 mod etcd;
 mod files;
 mod health;
 mod metrics;
+mod observe;
+pub(crate) mod operator;
 mod output;
 mod peer;
 mod probe;
@@ -38,7 +43,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 
-use crate::io::{AS_JSON, AS_JSON_OLDER, Handler, handler_of, routes_of};
+use crate::error::Repeats;
+use crate::io::{AS_JSON, AS_JSON_OLDER, DASHBOARD, Handler, Io, handler_of, routes_of};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
@@ -49,6 +55,7 @@ use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::health::health_server::HealthServer;
 use crate::proto::v1::cluster_server::ClusterServer;
 use crate::proto::v1::files_server::FilesServer;
+use crate::proto::v1::operator_server::OperatorServer;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::runs_server::RunsServer;
 use crate::proto::v1::store_server::StoreServer;
@@ -81,17 +88,29 @@ impl Drop for Entered {
     }
 }
 
+/// What the program around a member adds to its services.
+#[derive(Default)]
+pub(crate) struct Program {
+    pub(crate) pages: Option<dashboard::Pages>,
+    pub(crate) diagnostics: Option<operator::Diagnostics>,
+}
+
 /// All services of a member that keeps the state, which tells those who watch keys of so many changes at once.
 pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes {
-    routes_of(handler(node, health, events_max))
+    routes_of(handler(node, health, events_max, Program::default()))
 }
 
 /// The same as a handler.
-pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize) -> Handler {
-    let peer = PeerServer::new(peer::PeerService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, program: Program) -> Handler {
+    let peer =
+        PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let lock = etcd::LockService::new(node.clone());
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(peer)
+        .add_service(OperatorServer::new(operator::OperatorService {
+            server: node.clone(),
+            diagnostics: program.diagnostics,
+        }))
         .add_service(WatchServer::new(etcd::WatchService::new(node.clone(), events_max)))
         .add_service(LeaseServer::new(etcd::LeaseService::new(node.clone())))
         .add_service(LockServer::new(lock.clone()))
@@ -109,21 +128,32 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize) ->
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
     let calls = dispatch::handler(node.clone(), handler_of(routes.into()));
     let services = routes_of(calls.clone()).into_axum_router();
-    let json = handler_of(gateway::routes(node, &services).merge(services).into());
+    let web =
+        handler_of(gateway::routes(node, &services).merge(dashboard::routes(program.pages)).merge(services).into());
     Arc::new(move |request| {
-        let is_json = [AS_JSON, AS_JSON_OLDER].iter().any(|start| request.uri().path().starts_with(start));
-        if is_json { json(request) } else { calls(request) }
+        let is_web = [AS_JSON, AS_JSON_OLDER, DASHBOARD].iter().any(|start| request.uri().path().starts_with(start));
+        if is_web { web(request) } else { calls(request) }
     })
 }
 
 /// All services of a worker that keeps no state.
 pub fn worker_routes(worker: &WorkerService, health: &Health, metrics: &Arc<Metrics>) -> Routes {
+    worker_routes_on(None, worker, health, metrics)
+}
+
+/// The same, whose metrics have the process and the certificate of these seams.
+pub(crate) fn worker_routes_on(
+    io: Option<Io>,
+    worker: &WorkerService,
+    health: &Health,
+    metrics: &Arc<Metrics>,
+) -> Routes {
     let store = StoreServer::new(worker.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(store)
         .add_service(ClusterServer::new(worker.clone()))
         .add_service(TasksServer::new(worker.clone()))
         .prepare();
-    let routes = services.into_axum_router().fallback(probe::nowhere).merge(metrics::plain_route(metrics.clone()));
+    let routes = services.into_axum_router().fallback(probe::nowhere).merge(metrics::plain_route(metrics.clone(), io));
     Routes::from(routes.layer(from_fn_with_state(worker.clock.clone(), admission::admit_members)))
 }

@@ -6,6 +6,7 @@ use futures_util::stream::{self, BoxStream};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::error::Repeats;
 use crate::ids::{Index, NodeId, Term};
 use crate::limits::RECONNECT_PAUSE_MAX;
 use crate::proto::v1::{self, RaftFrame, RaftFrameReply, SnapshotChunk, SnapshotRequest};
@@ -17,11 +18,20 @@ use crate::state::member;
 use crate::time::WallTime;
 
 /// The service for peers.
-pub struct PeerService(pub Arc<Server>);
+pub struct PeerService(pub Arc<Server>, pub(super) Repeats);
 
 impl PeerService {
     /// Who calls, if it may.
     fn greet(&self, metadata: &MetadataMap) -> Result<Hello, Status> {
+        self.check_hello(metadata).inspect_err(|status| {
+            if self.1.is_news(status.message(), self.0.io.clock.now()) {
+                let from = Hello::read(metadata).map(|hello| hello.address.to_string()).unwrap_or_default();
+                tracing::warn!(from, why = status.message(), "a node was refused that calls as a member");
+            }
+        })
+    }
+
+    fn check_hello(&self, metadata: &MetadataMap) -> Result<Hello, Status> {
         let me = self.0.identity;
         let hello = Hello::read(metadata)
             .map_err(|name| Status::invalid_argument(format!("the metadata {name} is missing or makes no sense")))?;

@@ -50,7 +50,7 @@ async fn ailment(node: &Server, checks: &[Check], excluded: &[&str]) -> Option<&
     let head = node.reader.view().map(|(head, _)| head).ok();
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
         let fine = match check {
-            Check::Space => head.as_ref().is_some_and(|head| head.alarms_no_space == 0),
+            Check::Space => head.as_ref().is_some_and(|head| head.alarms_no_space == 0) && !node.is_short_of_space(),
             Check::Corruption(_) => head.as_ref().is_some_and(|head| head.alarms_corrupt == 0),
             Check::State => head.is_some(),
             Check::Majority => node.read_barrier(node.io.clock.now() + PATIENCE).await.is_ok(),
@@ -100,11 +100,14 @@ async fn probe(
 async fn health(node: Asking, request: Request) -> Response {
     let alone = parameters(&request).any(|parameter| parameter == ("serializable", "true"));
     let checks = [Check::Space, Check::Corruption("CORRUPT"), if alone { Check::State } else { Check::Majority }];
+    let short =
+        node.0.0.is_short_of_space().then(|| format!(": member {} is short of disk space", node.0.0.identity.id));
     probe(node, request, &checks, |ailment| match ailment {
         None => (JSON, r#"{"health":"true","reason":""}"#).into_response(),
         Some(name) => {
             let alarm = if ["NOSPACE", "CORRUPT"].contains(&name) { "ALARM " } else { "" };
-            let text = format!(r#"{{"health":"false","reason":"{alarm}{name}"}}"#);
+            let cause = short.filter(|_| name == "NOSPACE").unwrap_or_default();
+            let text = format!(r#"{{"health":"false","reason":"{alarm}{name}{cause}"}}"#);
             (StatusCode::SERVICE_UNAVAILABLE, JSON, text).into_response()
         }
     })

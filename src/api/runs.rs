@@ -24,7 +24,7 @@ pub struct RunsService {
 impl RunsService {
     /// The service of a member.
     pub fn new(server: Arc<Server>) -> Self {
-        Self { server, streams: Arc::default() }
+        Self { streams: server.metrics.streams.host.clone(), server }
     }
 }
 

@@ -15,7 +15,7 @@ use crate::server::budget::Room;
 use crate::server::forward;
 use crate::state::command::{self, Checked};
 use crate::state::kind::traits;
-use crate::state::kv;
+use crate::state::{format, kv, task};
 
 /// Says of a token that is good no more what this member would have said if it had heard of that before: whoever called logs in anew.
 fn check_token(rejection: &v1::Rejection) -> Result<(), Status> {
@@ -27,7 +27,7 @@ fn check_token(rejection: &v1::Rejection) -> Result<(), Status> {
 
 pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let mut command: Command = call.message().await?;
-    let Call { server, caller, deadline, metadata, .. } = call;
+    let Call { server, caller, deadline, metadata, span, .. } = call;
     forward::check_name(server.identity, &metadata)?;
     if command.kind.as_ref().is_some_and(|kind| traits(kind).sender.is_member()) && !caller.is_member {
         return Err(Status::permission_denied("only members ask for this, of themselves"));
@@ -45,6 +45,11 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
         })?;
     }
     server.fill_in(&mut command).await?;
+    if let (Some(span), Some(kind)) = (span, &mut command.kind)
+        && server.reader.shared_view().is_ok_and(|view| view.0.format >= format::SERVICES)
+    {
+        note_span(kind, &span.to_string());
+    }
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
     let command = Checked::new(command).map_err(invalid)?;
@@ -81,6 +86,18 @@ pub(super) async fn query(mut call: Call) -> Result<Answer, Status> {
         check_token(rejection)?;
     }
     Answer::of_read(&call.server, reply, room).await
+}
+
+/// Notes in a task the span of the call that submits it, if its specification has room for that.
+fn note_span(kind: &mut Kind, span: &str) {
+    if let Kind::SubmitTask(v1::SubmitTask { spec: Some(spec) })
+    | Kind::SubmitWith(v1::SubmitWith { spec: Some(spec), .. }) = kind
+    {
+        spec.env.push(v1::EnvVar { name: task::SUBMITTED_IN.into(), value: span.into() });
+        if task::check_spec(Some(spec)).is_err() {
+            spec.env.pop();
+        }
+    }
 }
 
 /// Checks that transactions have no more operations than this member takes.

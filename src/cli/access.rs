@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use crate::error::{Context, Fault};
-use crate::io::Io;
+use crate::io::{Io, Tokens};
 use crate::os::{self, Tls};
 
 /// The options for TLS and the cluster's token.
@@ -20,6 +20,7 @@ pub struct Access {
 }
 
 /// The files that a listening node needs for TLS.
+#[derive(Clone, Debug)]
 pub struct ServerTls {
     /// Its certificate.
     pub certificate: PathBuf,
@@ -32,21 +33,20 @@ pub struct ServerTls {
 impl Access {
     /// The [`Io`] of a client.
     pub fn client_io(&self) -> Result<Io, Fault> {
-        self.apply(os::client_io(self.tls(None)?)?)
+        let io = os::client_io(self.tls(None)?)?;
+        Ok(self.tokens()?.into_iter().fold(io, Io::with_tokens))
     }
 
-    /// The [`Io`] of a node.
-    pub fn node_io(&self, dir: &Path, server: Option<&ServerTls>) -> Result<Io, Fault> {
-        self.apply(os::io(dir, self.tls(server)?)?)
+    /// The tokens in their file.
+    pub fn tokens(&self) -> Result<Option<Tokens>, Fault> {
+        self.token_file
+            .as_ref()
+            .map(|path| read(path)?.parse().context(|| format!("read {}", path.display())))
+            .transpose()
     }
 
-    fn apply(&self, io: Io) -> Result<Io, Fault> {
-        let Some(path) = &self.token_file else { return Ok(io) };
-        let tokens = read(path)?.parse().context(|| format!("read {}", path.display()))?;
-        Ok(io.with_tokens(tokens))
-    }
-
-    fn tls(&self, server: Option<&ServerTls>) -> Result<Option<Tls>, Fault> {
+    /// The certificates in their files.
+    pub fn tls(&self, server: Option<&ServerTls>) -> Result<Option<Tls>, Fault> {
         let Some(ca) = &self.tls_ca else { return Ok(None) };
         let mut tls = Tls::trusting(&read(ca)?).context(|| format!("use the certificates in {}", ca.display()))?;
         if let Some(ServerTls { certificate, key, client_ca }) = server {

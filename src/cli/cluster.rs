@@ -7,6 +7,7 @@ use super::output;
 use super::units::{self, bytes_text};
 use super::{Connection, Failure, Output};
 use crate::client::Client;
+use crate::client::troubles::{is_from, troubles};
 use crate::ids::{Address, NodeId};
 use crate::proto::v1::{Member, MemberRole, StatusReply};
 use crate::state::member::is_server;
@@ -60,13 +61,10 @@ impl Cluster {
         let client = connection.client()?;
         match (self, connection.output) {
             (Self::Status, output) => {
-                let status = client.status().await?;
-                let rows = status.members.iter().filter_map(|row| row.member.clone());
-                let live: Vec<_> = rows.filter(|member| member.role() != MemberRole::Removed).collect();
-                let each = client.ask_each(&live).await;
+                let (status, each, troubles) = survey(&client).await?;
                 match output {
-                    Output::Json => output::json(&output::status_json(&status, &each)),
-                    _ => output::status_table(output, &status, &each),
+                    Output::Json => output::json(&output::status_json(&status, &each, &troubles)),
+                    _ => output::status_table(output, &status, &each, &troubles),
                 }
             }
             (Self::Add { address, standby }, output) => {
@@ -106,6 +104,20 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// The cluster's status, what each member says of itself, and the troubles that show in these.
+pub(super) async fn survey(client: &Client) -> Result<(StatusReply, output::Each, Vec<String>), Failure> {
+    let status = client.status().await?;
+    let rows = status.members.iter().filter_map(|row| row.member.clone());
+    let live: Vec<_> = rows.filter(|member| member.role() != MemberRole::Removed).collect();
+    let mut each = client.ask_addresses(&live).await;
+    let troubles =
+        troubles(&status, &each.iter().filter_map(|(id, answer)| Some((*id, &answer.as_ref()?.1))).collect());
+    for (id, answer) in &mut each {
+        answer.take_if(|(_, own)| !is_from(*id, &status, own));
+    }
+    Ok((status, each, troubles))
 }
 
 /// Defragments the members' databases, one member at a time.

@@ -1,6 +1,6 @@
 //! `cairn.toml`: the options of `cairn start` as a file. Options on the command line take precedence.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
@@ -20,6 +20,10 @@ pub struct Config {
     pub advertise: Option<String>,
     /// Threads that serve connections.
     pub connection_threads: Option<usize>,
+    /// What is logged; read anew when the file changes.
+    pub log_level: Option<String>,
+    /// Collector of traces.
+    pub otlp: Option<String>,
     /// Members of the cluster to join.
     pub join: Option<Vec<String>>,
     /// Found a new cluster if the data directory is empty.
@@ -73,6 +77,14 @@ pub struct Config {
 }
 
 impl Config {
+    /// Reads a file; without one, nothing is set.
+    pub fn read(path: Option<&Path>) -> Result<Self, Fault> {
+        path.map_or_else(
+            || Ok(Self::default()),
+            |path| Self::parse(&path.display().to_string(), &super::access::read(path)?),
+        )
+    }
+
     /// Parses the text of a file called `name`.
     ///
     /// # Errors
@@ -85,6 +97,15 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_packaged_sample_is_valid_with_all_its_keys() {
+        let sample = include_str!("../../packaging/cairn.toml").lines().filter(|line| !line.starts_with("# "));
+        let config =
+            Config::parse("sample", &sample.map(|line| line.trim_start_matches('#')).collect::<Vec<_>>().join("\n"))
+                .unwrap();
+        assert!(config.log_level.is_some() && config.bootstrap.is_none());
+    }
 
     #[test]
     fn unknown_keys_are_refused_by_name() {

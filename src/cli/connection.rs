@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Parser};
+use tower::ServiceExt as _;
 
 use super::access::Access;
 use super::{Failure, Output};
@@ -10,7 +11,8 @@ use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::host::Host;
 use crate::ids::Address;
-use crate::io::Io;
+use crate::io::{Channel, Io};
+use crate::metrics::spans;
 use crate::os;
 
 /// How to reach the cluster and how to print.
@@ -76,7 +78,9 @@ impl Connection {
     }
 
     pub fn connect(&self, io: Io, login: Option<&(String, String)>) -> Client {
-        let client = Client::new(io, &self.endpoints, self.command_timeout).with_notice(|why| {
+        let channels =
+            self.endpoints.iter().map(|address| (address.clone(), traced(io.network.connect(address)))).collect();
+        let client = Client::over(io, channels, self.command_timeout).with_notice(|why| {
             tell!("no member answers yet; still trying: {why}");
         });
         match login {
@@ -84,6 +88,16 @@ impl Connection {
             None => client,
         }
     }
+}
+
+/// A channel whose calls belong to the trace that this program's environment names, if it names one.
+fn traced(channel: Channel) -> Channel {
+    let context = std::env::var(spans::VARIABLE).ok().and_then(|text| http::HeaderValue::from_str(&text).ok());
+    let Some(context) = context else { return channel };
+    Channel::new(channel.map_request(move |mut request: http::Request<_>| {
+        request.headers_mut().insert(spans::HEADER, context.clone());
+        request
+    }))
 }
 
 /// The options as the environment has them, without a command line.

@@ -34,7 +34,8 @@ impl EventsCommand {
         let mut after = 0;
         let mut limit = self.limit;
         loop {
-            let events = client.list_events(ListEvents { after, job: job.clone(), limit }).await?;
+            let events =
+                client.list_events(ListEvents { after, job: job.clone(), limit, ..ListEvents::default() }).await?;
             after = events.last().map_or(after, |event| event.number);
             let is_first = std::mem::take(&mut limit) > 0;
             print_events(connection.output, &events, is_first && !self.follow);

@@ -76,9 +76,11 @@ fn hint(text: &str) -> Option<&'static str> {
         ("InvalidContentType", "What answers there does not speak TLS: leave out --tls-ca"),
         ("transport error", "Something answers there. If it speaks TLS, give --tls-ca"),
     ];
-    // These come from a member that answers: another member is down, or too few are up.
-    let answers =
-        ["which cannot be reached", "no leader is known", "no majority"].iter().any(|sign| text.contains(sign));
+    // This comes from a member that answers: another member is down.
+    let answers = text.contains("which cannot be reached");
+    if ["no leader is known", "no majority"].iter().any(|sign| text.contains(sign)) {
+        return Some("See which members are missing, and what to do: cairn cluster status");
+    }
     hints.into_iter().find(|(sign, _)| !answers && text.contains(sign)).map(|(_, hint)| hint)
 }
 

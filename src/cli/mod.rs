@@ -33,15 +33,19 @@ mod cluster;
 mod config;
 mod connection;
 mod credentials;
+mod debug;
 mod events;
 mod failure;
 mod follow;
+mod generate;
 mod job;
 mod kv;
 mod lease;
 mod lock;
 mod output;
+mod reload;
 mod run;
+mod serve;
 mod snapshot;
 mod start;
 mod task;
@@ -83,6 +87,11 @@ enum Command {
     /// Start a single node for development; its data is kept between runs
     #[command(after_help = "Examples:\n  cairn dev\n  cairn dev --data-dir /tmp/cairn --listen 127.0.0.1:7500")]
     Dev(start::Dev),
+    /// Found a cluster in an empty data directory, and exit
+    ///
+    /// Run it once, as the user that runs the node. A service that starts without --bootstrap cannot found a second cluster by accident.
+    #[command(after_help = "Example:\n  cairn init --data-dir /var/lib/cairn")]
+    Init(start::Init),
     /// Start a node: found a cluster, join one, or restart a member
     ///
     /// The data directory holds the identity of a member, so --bootstrap and --join are needed only at its first start.
@@ -277,6 +286,20 @@ enum Command {
         The authority and the token in the directory are reused, so that all nodes share them."
     )]
     Credentials(credentials::Credentials),
+    /// Collect information for a bug report
+    #[command(after_help = "Example:\n  cairn debug bundle report.tar.gz")]
+    Debug {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: debug::Debug,
+    },
+    /// Generate shell completions and manual pages
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  source <(cairn generate completions bash)\n  cairn generate man ~/.local/share/man/man1"
+    )]
+    Generate(generate::Generate),
     /// Supervise one attempt of a task; started by a node
     #[command(hide = true)]
     Shim {
@@ -363,6 +386,9 @@ pub fn main() -> i32 {
     let result = runtime.block_on(async {
         match cli.command {
             Command::Dev(dev) => dev.run().await.map(|()| 0),
+            Command::Init(init) => init.run().await.map(|()| 0),
+            Command::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
             Command::Start(start) => start.run().await.map(|()| 0),
             Command::Credentials(credentials) => credentials.run().map(|()| 0),
             Command::Run { connection, spec } => run::run(&connection, &spec).await,

@@ -128,7 +128,7 @@ fn health_name(member: &Member, answer: Option<&(bool, StatusReply)>) -> &'stati
 }
 
 /// The status of a cluster as one document.
-pub fn status_json(status: &StatusReply, each: &Each) -> Value {
+pub fn status_json(status: &StatusReply, each: &Each, troubles: &[String]) -> Value {
     let members = status.members.iter().filter_map(|row| {
         let member = row.member.as_ref()?;
         let answer = each.get(&NodeId(member.id)).and_then(Option::as_ref);
@@ -166,6 +166,7 @@ pub fn status_json(status: &StatusReply, each: &Each) -> Value {
         "format": status.format.max(format::FIRST),
         "newest_format": newest_format(status),
         "alarms": status.alarms_no_space + status.alarms_corrupt,
+        "troubles": troubles,
         "members": members.collect::<Vec<_>>(),
     })
 }
@@ -176,10 +177,10 @@ fn newest_format(status: &StatusReply) -> Option<u32> {
 }
 
 /// The status of a cluster for people; simply, that of its members alone.
-pub fn status_table(output: Output, status: &StatusReply, each: &Each) {
+pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles: &[String]) {
     if output == Output::Table {
         print_cluster(status);
-        for trouble in troubles(status, each) {
+        for trouble in troubles {
             say!("{trouble}\n");
         }
     }
@@ -213,44 +214,6 @@ pub fn status_table(output: Output, status: &StatusReply, each: &Each) {
     };
     let rows: Vec<_> = status.members.iter().filter(is_shown).filter_map(row).collect();
     table(output, &["ID", "ADDRESS", "ROLE", "LEADER", "HEALTH", "LOG", "APPLIED", "VERSION"], &rows);
-}
-
-/// What keeps the cluster from doing its work, and what to do about it.
-fn troubles(status: &StatusReply, each: &Each) -> Vec<String> {
-    let mut troubles = Vec::new();
-    let voters: Vec<u64> = status
-        .members
-        .iter()
-        .filter_map(|row| row.member.as_ref())
-        .filter(|member| member.role() == MemberRole::Voter)
-        .map(|member| member.id)
-        .collect();
-    let answers = voters.iter().filter(|id| each.get(&NodeId(**id)).is_some_and(Option::is_some)).count();
-    if status.leader == 0 && !voters.is_empty() {
-        let (needed, all) = (voters.len() / 2 + 1, voters.len());
-        troubles.push(format!(
-            "No leader: {needed} of {all} voters are needed, and {answers} answer. Start those that are down. If a majority is lost for \
-             good, begin a new cluster from a backup: cairn snapshot restore"
-        ));
-    }
-    for (id, own) in each.iter().filter_map(|(id, answer)| Some((id, &answer.as_ref()?.1))) {
-        if let Some(free) = own.short_of_space {
-            let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };
-            let free = bytes_text(free);
-            troubles.push(format!("Member {id} is short of space, with {free} free: {what}. Make room there."));
-        }
-    }
-    if status.alarms_no_space > 0 {
-        troubles.push(
-            "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
-             disarm"
-                .into(),
-        );
-    }
-    if status.alarms_corrupt > 0 {
-        troubles.push("The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list".into());
-    }
-    troubles
 }
 
 fn print_cluster(status: &StatusReply) {

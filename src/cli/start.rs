@@ -1,7 +1,6 @@
-//! `cairn dev` and `cairn start`: run a node until a signal stops it.
+//! The options of `cairn dev`, `cairn init` and `cairn start`.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -10,6 +9,7 @@ use serde::Deserialize;
 use super::Failure;
 use super::access::{Access, ServerTls};
 use super::config::Config;
+use super::serve::{Options, serve};
 use super::units::{Amount, bytes, cpu, history, quota, span, whole};
 use crate::controller::History;
 use crate::error::{Context, Fault};
@@ -18,15 +18,12 @@ use crate::limits::{
     CONNECTION_THREADS_MAX, ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL,
     TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
 };
-use crate::node::{self, Node, NodeBuilder, Origin};
+use crate::node::{self, Origin};
 use crate::os;
 use crate::raft::tail::Retention;
 use crate::state::format;
 use crate::state::worker::check_features;
 use crate::worker::WorkerConfig;
-
-/// How long an orderly stop may take before the process exits anyway.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Headings of the options of `cairn start`.
 const CLUSTER: &str = "Cluster";
@@ -68,6 +65,34 @@ pub struct Dev {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:7400")]
     listen: Address,
+    /// Serve the dashboard from this directory, a copy of the repository's ui/, to see changes without compiling
+    #[arg(long, value_name = "DIR")]
+    ui: Option<PathBuf>,
+    /// Send traces to the gRPC port of an OpenTelemetry collector, such as http://127.0.0.1:4317
+    #[arg(long, value_name = "ENDPOINT")]
+    otlp: Option<String>,
+}
+
+/// Options of `cairn init`.
+#[derive(Args)]
+pub struct Init {
+    /// Data directory of the first member
+    #[arg(long, env = "CAIRN_DATA_DIR")]
+    data_dir: PathBuf,
+}
+
+impl Init {
+    pub(super) async fn run(self) -> Result<(), Failure> {
+        // The member announces its real address when it starts.
+        let address = "127.0.0.1:0".parse().expect("an address");
+        let identity = node::found(&os::io(&self.data_dir, None)?, &address).await?;
+        say!(
+            "founded cluster {}; start its first member: cairn start --data-dir {}",
+            identity.cluster.hex(),
+            self.data_dir.display()
+        );
+        Ok(())
+    }
 }
 
 /// Options of `cairn start`.
@@ -88,6 +113,9 @@ pub struct Start {
     /// Threads that serve the connections of a member; with 0 they share Raft's thread [default: one for each core]
     #[arg(long, value_parser = whole::<usize>("number of threads", 0..=CONNECTION_THREADS_MAX as u64))]
     connection_threads: Option<usize>,
+    /// Send traces to the gRPC port of an OpenTelemetry collector, such as http://127.0.0.1:4317
+    #[arg(long, env = "CAIRN_OTLP", value_name = "ENDPOINT")]
+    otlp: Option<String>,
     /// Found a new cluster if the data directory is empty
     #[arg(long, conflicts_with = "join", help_heading = CLUSTER)]
     bootstrap: bool,
@@ -190,6 +218,11 @@ impl Dev {
             listen: self.listen,
             advertise: None,
             threads: 1,
+            otlp: self.otlp,
+            log_level: None,
+            config: None,
+            reloads: false,
+            ui: self.ui,
             origin: Origin::Bootstrap,
             access: Access::default(),
             server_tls: None,
@@ -218,6 +251,7 @@ impl Dev {
             say!("\nTry, in another terminal:");
             say!("  cairn run{endpoints} -- sh -c 'echo hello; sleep 1; echo bye'");
             say!("  cairn kv{endpoints} put greeting hello\n  cairn kv{endpoints} get greeting\n  cairn cluster{endpoints} status");
+            say!("\nThe dashboard is at http://{}/ui", node.address());
             say!("\nCtrl-C stops it.");
         })
         .await
@@ -245,13 +279,7 @@ impl Start {
 
     /// Merges the command line with the configuration file.
     fn resolve(self) -> Result<(PathBuf, Role, Options), Fault> {
-        let config = match &self.config {
-            Some(path) => {
-                let text = os::read_text(path).context(|| format!("read {}", path.display()))?;
-                Config::parse(&path.display().to_string(), &text)?
-            }
-            None => Config::default(),
-        };
+        let config = Config::read(self.config.as_deref())?;
         let address = |text: Option<String>, key: &str| {
             text.map(|text| text.parse::<Address>()).transpose().context(|| format!("read {key}"))
         };
@@ -385,6 +413,11 @@ impl Start {
             format_max: format_max.unwrap_or(format::NEWEST),
             listen,
             advertise,
+            otlp: self.otlp.or(config.otlp),
+            log_level: config.log_level,
+            config: self.config,
+            reloads: true,
+            ui: None,
             threads: self
                 .connection_threads
                 .or(config.connection_threads)
@@ -394,129 +427,5 @@ impl Start {
             election_timeout: timeout.unwrap_or(ELECTION_TIMEOUT),
         };
         Ok((data_dir, role, options))
-    }
-}
-
-struct Options {
-    listen: Address,
-    advertise: Option<Address>,
-    threads: usize,
-    origin: Origin,
-    access: Access,
-    server_tls: Option<ServerTls>,
-    insecure: bool,
-    election_timeout: Duration,
-    retention: Retention,
-    role: node::Role,
-    worker: WorkerConfig,
-    keep_tasks: bool,
-    floor: u64,
-    keys_quota: u64,
-    txn_operations: usize,
-    history: History,
-    progress_interval: Duration,
-    standby: bool,
-    lease_reads: bool,
-    format_max: u32,
-}
-
-/// Runs a node until a signal stops it in order; a second signal ends the process at once.
-async fn serve(data_dir: &Path, options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
-    os::start_logging();
-    os::raise_file_limit();
-    check_exposure(&options).map_err(Failure::usage)?;
-    let mut io = options.access.node_io(data_dir, options.server_tls.as_ref())?;
-    if options.role != node::Role::Server {
-        io.launcher = Some(Arc::new(os::shims(data_dir)?));
-    }
-    let clock = io.clock.clone();
-    let is_worker = options.role == node::Role::Worker;
-    let mut builder = NodeBuilder::new(io, options.listen)
-        .connection_threads(options.threads)
-        .origin(options.origin)
-        .election_timeout(options.election_timeout)
-        .log_kept(options.retention)
-        .free_space_floor(options.floor)
-        .keys_quota(options.keys_quota)
-        .txn_operations_max(options.txn_operations)
-        .history(options.history)
-        .watch_progress_interval(options.progress_interval)
-        .standby(options.standby)
-        .lease_reads(options.lease_reads)
-        .newest_format(options.format_max)
-        .role(options.role)
-        .worker(options.worker)
-        .keep_tasks(options.keep_tasks);
-    if let Some(advertise) = options.advertise {
-        builder = builder.advertise(advertise);
-    }
-    let signal = || async { os::stop_signal().await.context(|| "wait for signals".into()) };
-    let node = tokio::select! {
-        biased;
-        result = signal() => return result.map_err(Failure::from),
-        node = builder.start() => node?,
-    };
-    let id = node.identity().id;
-    let mut removed = false;
-    let ready = tokio::select! {
-        biased;
-        result = signal() => result.map(|()| false)?,
-        () = node.removed() => {
-            removed = true;
-            false
-        }
-        () = node.wait_ready() => true,
-    };
-    if ready {
-        announce(&node);
-        tokio::select! {
-            biased;
-            result = signal() => result?,
-            () = node.removed() => removed = true,
-        }
-    }
-    match removed {
-        true => tell!("removed from the cluster; stopping"),
-        false => tell!("stopping; a second Ctrl-C ends it at once"),
-    }
-    tokio::select! {
-        biased;
-        result = signal() => {
-            result?;
-            os::exit(130)
-        }
-        stopped = clock.timeout(STOP_TIMEOUT, node.stop()) => {
-            stopped.context(|| format!("stop in order within {STOP_TIMEOUT:?}"))?;
-        }
-    }
-    if removed {
-        let what = if is_worker { "worker" } else { "member" };
-        return Err(Fault::new(format!(
-            "{what} {id} was removed from the cluster for ever; to take this machine in again, start it with an empty \
-             data directory and --join"
-        ))
-        .into());
-    }
-    tell!("stopped");
-    Ok(())
-}
-
-/// Refuses an address beyond this machine without TLS and a token: a client that reaches a node can have it run any command.
-fn check_exposure(options: &Options) -> Result<(), Fault> {
-    let Options { listen, advertise, access, .. } = options;
-    let missing = match (&access.tls_ca, &access.token_file) {
-        (None, None) => "connections are not encrypted, and no token is asked for",
-        (None, Some(_)) => "connections are not encrypted",
-        (Some(_), None) => "no token is asked for",
-        (Some(_), Some(_)) => return Ok(()),
-    };
-    let exposed = [Some(listen), advertise.as_ref()].into_iter().flatten().find(|address| !address.is_loopback());
-    match exposed {
-        Some(address) if !options.insecure => Err(Fault::new(format!(
-            "{address} can be reached from other machines, and {missing}: anyone there could control this node. Make \
-             certificates and a token with `cairn credentials` for `cairn start`, use a loopback address, or say --insecure \
-             if the network is yours alone"
-        ))),
-        _ => Ok(()),
     }
 }

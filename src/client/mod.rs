@@ -15,6 +15,7 @@ mod lock;
 mod maintenance;
 mod runs;
 mod tasks;
+pub(crate) mod troubles;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -259,6 +260,26 @@ impl Client {
     /// Asks each of these members itself, all at once: whether it serves, and what it knows; `None` of one that does not
     /// answer within a second.
     pub async fn ask_each(&self, members: &[v1::Member]) -> BTreeMap<NodeId, Option<(bool, v1::StatusReply)>> {
+        let answers = self.ask_addresses(members).await.into_iter();
+        // Another member may have its address now.
+        answers.map(|(id, answer)| (id, answer.filter(|(_, status)| status.id == id.0))).collect()
+    }
+
+    /// A member's files for a bug report, or why there are none.
+    pub(crate) async fn debug_files(&self, member: &v1::Member) -> Result<Vec<v1::DebugFile>, String> {
+        let address = member.address.parse::<Address>().map_err(|error| error.to_string())?;
+        let client = v1::operator_client::OperatorClient::new(self.signed(self.io.network.connect(&address)));
+        let mut client = client.max_decoding_message_size(crate::limits::MESSAGE_BYTES_MAX);
+        let answer = self.io.clock.timeout(self.timeout, client.debug(v1::DebugRequest {})).await;
+        let answer = answer.map_err(|_| format!("no answer within {:?}", self.timeout))?;
+        answer.map(|reply| reply.into_inner().files).map_err(|status| crate::io::ChannelError::explain(&status))
+    }
+
+    /// Health and status of whichever node answers at each member's address.
+    pub(crate) async fn ask_addresses(
+        &self,
+        members: &[v1::Member],
+    ) -> BTreeMap<NodeId, Option<(bool, v1::StatusReply)>> {
         let ask = |member: &v1::Member| {
             let channel = member.address.parse().ok().map(|address| self.signed(self.io.network.connect(&address)));
             async move {
@@ -271,8 +292,7 @@ impl Client {
         };
         let answers = members.iter().map(|member| {
             let answer = self.io.clock.timeout(ASK_TIMEOUT, ask(member));
-            // Another member may have its address now.
-            async move { (NodeId(member.id), answer.await.ok().flatten().filter(|(_, status)| status.id == member.id)) }
+            async move { (NodeId(member.id), answer.await.ok().flatten()) }
         });
         join_all(answers).await.into_iter().collect()
     }

@@ -8,7 +8,7 @@
 use std::fmt;
 use std::io;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -23,6 +23,7 @@ use tower::ServiceExt;
 
 use super::clock::Clock;
 use super::network::{BoxError, Channel, Handler, Listener, Network, handler_of};
+use crate::error::Repeats;
 use crate::ids::Address;
 use crate::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
@@ -43,6 +44,9 @@ pub const LIVEZ: &str = "/livez";
 pub const READYZ: &str = "/readyz";
 /// And where they ask for the version.
 pub const VERSION: &str = "/version";
+
+/// Where the dashboard is. Its files need no token.
+pub const DASHBOARD: &str = "/ui";
 
 /// The metadata with the token of a user; etcd's clients send it so.
 pub const USER_TOKEN: &str = "token";
@@ -78,8 +82,16 @@ pub struct ClientName(pub Arc<str>);
 
 /// The tokens of a cluster: the first is sent, any of them is taken. While members change over to a new one, each takes
 /// both.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Tokens(Vec<HeaderValue>);
+#[derive(Clone)]
+pub struct Tokens(Arc<RwLock<Arc<[HeaderValue]>>>);
+
+impl PartialEq for Tokens {
+    fn eq(&self, other: &Self) -> bool {
+        self.all() == other.all()
+    }
+}
+
+impl Eq for Tokens {}
 
 /// Why a text holds no tokens.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -113,20 +125,31 @@ impl FromStr for Tokens {
         if tokens.is_empty() {
             return Err(TokenError { line: 1, why: "there is none".into() });
         }
-        Ok(Self(tokens))
+        Ok(Self(Arc::new(RwLock::new(tokens.into()))))
     }
 }
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} tokens", self.0.len())
+        write!(f, "{} tokens", self.all().len())
     }
 }
 
 impl Tokens {
+    /// Puts others in the place of these, in every copy: calls that begin from now on send and take those.
+    pub fn replace(&self, others: &Self) {
+        let others = others.all();
+        *self.0.write().expect("no code panics while it holds the tokens") = others;
+    }
+
+    fn all(&self) -> Arc<[HeaderValue]> {
+        self.0.read().expect("no code panics while it holds the tokens").clone()
+    }
+
     /// Looks at all of them, so that the time it takes tells nothing.
     fn take(&self, presented: &HeaderValue) -> bool {
-        let matches = self.0.iter().map(|token| token.as_bytes().ct_eq(presented.as_bytes()));
+        let all = self.all();
+        let matches = all.iter().map(|token| token.as_bytes().ct_eq(presented.as_bytes()));
         matches.fold(0.into(), |any: subtle::Choice, one| any | one).into()
     }
 }
@@ -146,19 +169,26 @@ struct Guarded {
 impl Network for Guarded {
     async fn bind(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
         let inner = self.network.bind(address).await?;
-        Ok(Box::new(GuardedListener { inner, guard: Guard { clock: self.clock.clone(), tokens: self.tokens.clone() } }))
+        Ok(Box::new(GuardedListener {
+            inner,
+            guard: Guard { clock: self.clock.clone(), tokens: self.tokens.clone(), refusals: Repeats::new() },
+        }))
     }
 
     fn connect(&self, address: &Address) -> Channel {
-        let token = self.tokens.0[0].clone();
+        let tokens = self.tokens.clone();
         Channel::new(self.network.connect(address).map_request(move |mut request: http::Request<_>| {
-            request.headers_mut().insert(AUTHORIZATION, token.clone());
+            request.headers_mut().insert(AUTHORIZATION, tokens.all()[0].clone());
             request
         }))
     }
 
     fn scheme(&self) -> &'static str {
         self.network.scheme()
+    }
+
+    fn certificate_expiry(&self) -> Option<crate::time::WallTime> {
+        self.network.certificate_expiry()
     }
 }
 
@@ -189,6 +219,7 @@ impl Listener for GuardedListener {
 }
 
 struct Guard {
+    refusals: Repeats,
     clock: Arc<dyn Clock>,
     tokens: Tokens,
 }
@@ -208,6 +239,7 @@ impl Guard {
         let (refusal, shown) = match request.headers().get(AUTHORIZATION) {
             _ if path.starts_with(OPEN_TO_ALL)
                 || [HEALTH, LIVEZ, READYZ, VERSION].contains(&path)
+                || path.starts_with(DASHBOARD) && request.method().is_safe()
                 || request.method() == http::Method::OPTIONS =>
             {
                 (None, Shown::Nothing)
@@ -223,6 +255,13 @@ impl Guard {
             return inner(request);
         };
         let (parts, body) = request.into_parts();
+        let is_node = ["/cairn.v1.Peer/", "/cairn.v1.Work/", "/cairn.v1.Cluster/Join"]
+            .iter()
+            .any(|start| parts.uri.path().starts_with(start));
+        if is_node && self.refusals.is_news(refusal, self.clock.now()) {
+            let from = parts.headers.get("cairn-address").and_then(|address| address.to_str().ok());
+            tracing::warn!(from, why = refusal, "a node was refused that calls as a member");
+        }
         let clock = self.clock.clone();
         let status = Status::unauthenticated(refusal);
         Box::pin(async move { refused(&*clock, &parts.headers, body, status).await })

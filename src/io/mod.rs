@@ -16,8 +16,8 @@ mod spawn;
 use std::sync::Arc;
 
 pub use access::{
-    AS_JSON, AS_JSON_OLDER, BEARER, ClientName, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ, Shown, TOKEN_NEEDED,
-    TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
+    AS_JSON, AS_JSON_OLDER, BEARER, ClientName, DASHBOARD, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ, Shown,
+    TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
 };
 pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};
@@ -47,6 +47,11 @@ pub struct Io {
 }
 
 impl Io {
+    /// Seconds until this node's certificate expires; negative once it has.
+    pub(crate) fn certificate_seconds(&self) -> Option<i64> {
+        Some((self.network.certificate_expiry()?.0.cast_signed() - self.clock.wall().0.cast_signed()) / 1_000)
+    }
+
     /// The same, with a network on which calls carry these tokens and are answered only if they do.
     pub fn with_tokens(self, tokens: Tokens) -> Self {
         Self { network: access::guarded(self.network, self.clock.clone(), tokens), ..self }

@@ -16,6 +16,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
 
 use crate::ids::Address;
+use crate::time::WallTime;
 
 /// Any error below a channel.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -33,6 +34,15 @@ pub enum ChannelError {
 }
 
 impl ChannelError {
+    /// The message of a failed call with its deepest cause: the transport's own says little.
+    pub(crate) fn explain(status: &tonic::Status) -> String {
+        let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
+        match causes.last().map(ToString::to_string).filter(|cause| !status.message().contains(cause)) {
+            Some(cause) => format!("{}: {cause}", status.message()),
+            None => status.message().into(),
+        }
+    }
+
     /// Whether a call failed because no connection was made.
     pub fn is_connect(status: &tonic::Status) -> bool {
         let mut source = std::error::Error::source(status);
@@ -85,6 +95,11 @@ pub trait Network: Send + Sync + 'static {
     /// What the URL of an address begins with: whether nodes speak TLS.
     fn scheme(&self) -> &'static str {
         "http"
+    }
+
+    /// When the certificate that this node shows expires.
+    fn certificate_expiry(&self) -> Option<WallTime> {
+        None
     }
 }
 

@@ -13,6 +13,7 @@
 mod controllers;
 mod join;
 pub mod machine;
+mod observe;
 mod restore;
 mod space;
 mod worker_only;
@@ -41,6 +42,7 @@ use crate::ids::{Address, Incarnation, NodeId};
 use crate::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
 use crate::limits;
 use crate::metrics::Metrics;
+use crate::metrics::spans::Tracer;
 use crate::proto::v1::{JoinReply, Member, MemberRole};
 use crate::raft::core::{Flow, Status, genesis};
 use crate::raft::log::{Identity, Log};
@@ -125,6 +127,8 @@ pub struct NodeBuilder {
     entry_reads: u64,
     answer_budget: u64,
     threads: usize,
+    collector: Option<Channel>,
+    program: api::Program,
     observer: Arc<dyn Observer>,
 }
 
@@ -158,6 +162,8 @@ impl NodeBuilder {
             entry_reads: limits::READ_BYTES_MAX,
             answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
+            collector: None,
+            program: api::Program::default(),
             observer: Arc::new(()),
         }
     }
@@ -315,6 +321,17 @@ impl NodeBuilder {
         self
     }
 
+    /// Sends a span for each call and each attempt to the OpenTelemetry collector behind this channel, by OTLP over gRPC.
+    pub fn otlp(mut self, collector: Channel) -> Self {
+        self.collector = Some(collector);
+        self
+    }
+
+    pub(crate) fn program(mut self, program: api::Program) -> Self {
+        self.program = program;
+        self
+    }
+
     /// Has an observer told what the member does.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = observer;
@@ -370,6 +387,7 @@ impl NodeBuilder {
         }
         let reader = machine.reader();
         let metrics = Metrics::new();
+        let (tracer, sending) = observe::trace(&io, self.collector, identity, &metrics).unzip();
         let setup = Setup {
             io: io.clone(),
             identity,
@@ -407,9 +425,9 @@ impl NodeBuilder {
         };
         let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
         let health = Health::default();
-        let handler = api::handler(&server, &health, self.events_max);
+        let handler = api::handler(&server, &health, self.events_max, self.program);
         let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
-        let tasks = vec![
+        let mut tasks = vec![
             manager,
             listening,
             io.spawn.spawn(
@@ -421,15 +439,30 @@ impl NodeBuilder {
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
             io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
             io.spawn.spawn("readiness", Box::pin(ready(server.clone(), health.clone()))),
+            io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];
+        tasks.extend(sending);
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
-        let start = |outputs| Worker::start(io.clone(), called, config, server.clone(), outputs);
+        let start = |outputs| Worker::start_traced(io.clone(), called, config, server.clone(), outputs, tracer.clone());
         let worker = outputs.map(start);
         tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
         let life = Life::Member { server, incarnation };
         let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
-        Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tasks })
+        Ok(Node {
+            io,
+            identity,
+            health,
+            address,
+            advertised,
+            handler,
+            life,
+            worker,
+            keeps_tasks,
+            serving,
+            tracer,
+            tasks,
+        })
     }
 
     /// Whether all that it was told is within its bounds.
@@ -530,6 +563,21 @@ impl Serving {
     }
 }
 
+/// Founds a cluster in an empty data directory, without starting its member.
+pub(crate) async fn found(io: &Io, address: &Address) -> Result<Identity, Fault> {
+    let mut log = Log::open(&*io.disk)?;
+    if let Some(Identity { cluster, id }) = log.identity()? {
+        return Err(Fault::new(format!(
+            "{} holds member {id} of cluster {} already; nothing has changed",
+            io.disk.describe(),
+            cluster.hex()
+        )));
+    }
+    let uuid = log.uuid(|| draw_uuid(io))?;
+    let joins = Joins::Server { standby: false, format: format::NEWEST };
+    establish(io, &mut log, &Origin::Bootstrap, &uuid, (address, joins)).await
+}
+
 async fn establish(
     io: &Io,
     log: &mut Log,
@@ -540,8 +588,9 @@ async fn establish(
     match origin {
         Origin::Existing => {
             return Err(Fault::new(format!(
-                "{} holds no member of a cluster: to found a new cluster start with --bootstrap, to enter an existing one \
-             with --join and the address of a member",
+                "{} holds no member of a cluster. To found a new cluster, run `cairn init` once, or start with --bootstrap; to enter an \
+                 existing one, start with --join and the address of a member. If a member's data was here and is lost, found none: remove \
+                 that member (`cairn cluster remove`), and join",
                 io.disk.describe()
             )));
         }
@@ -606,6 +655,7 @@ pub struct Node {
     worker: Option<Worker>,
     keeps_tasks: bool,
     serving: Serving,
+    tracer: Option<Arc<Tracer>>,
     tasks: Vec<TaskHandle>,
 }
 
@@ -723,6 +773,9 @@ impl Node {
         let _ = self.serving.stop.send(());
         // Streams of peers end when their other end does; nobody waits for them.
         let _ = self.io.clock.timeout(limits::TICK * 5, self.serving.ended).await;
+        if let Some(tracer) = self.tracer {
+            let _ = self.io.clock.timeout(limits::TICK * 5, tracer.flush()).await;
+        }
         drop(self.tasks);
     }
 }

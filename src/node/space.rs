@@ -128,7 +128,7 @@ async fn hand_over(server: &Server) {
         let answer = clock.timeout(SPACE_PERIOD, client.status(request)).await;
         let has_room =
             matches!(answer, Ok(Ok(own)) if own.get_ref().id == id.0 && own.get_ref().short_of_space.is_none());
-        if has_room && server.raft.hand_over(Some(*id)).await.is_ok() {
+        if has_room && server.raft.hand_over_because(Some(*id), "it is short of disk space").await.is_ok() {
             sometimes!("a leader that was short of space asked another to lead");
             tracing::warn!(to = %id, "this member leads and is short of space: another is asked to lead");
             return;

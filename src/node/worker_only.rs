@@ -57,24 +57,26 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
     let (health, metrics) = (Health::default(), Metrics::new());
     let life = io.rng.stream("life").bits();
     let service = WorkerService { life, remote: remote.clone(), outputs: outputs.clone(), clock: io.clock.clone() };
-    let handler = io::handler_of(api::worker_routes(&service, &health, &metrics));
+    let handler = io::handler_of(api::worker_routes_on(Some(io.clone()), &service, &health, &metrics));
     let (serving, server) = Serving::start(&io, listener, handler.clone(), 0);
     let keeper = own(&*io.spawn, "log", Keeper { log, spawn: io.spawn.clone() }, 1);
-    let tasks = vec![
+    let (tracer, sending) = super::observe::trace(&io, builder.collector, identity, &metrics).unzip();
+    let mut tasks = vec![
         server,
         io.spawn.spawn("watch", Box::pin(remote.clone().run())),
         io.spawn.spawn("address", Box::pin(announce(io.clone(), remote.clone(), life))),
         io.spawn.spawn("servers", Box::pin(keep_servers(remote.clone(), servers, keeper))),
         io.spawn.spawn("readiness", Box::pin(ready(remote.clone(), health.clone()))),
     ];
+    tasks.extend(sending);
     let keeps_tasks = builder.keeps_tasks;
     let config = WorkerConfig { host: address.host().into(), ..builder.worker };
-    let worker = Worker::start(io.clone(), (identity.id, life), config, remote.clone(), outputs);
+    let worker = Worker::start_traced(io.clone(), (identity.id, life), config, remote.clone(), outputs, tracer.clone());
     tracing::info!(cluster = identity.cluster.hex(), worker = %identity.id, %bound, "started");
     let life = Life::Worker(remote);
     let worker = Some(worker);
     let (address, advertised) = (bound, address);
-    Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tasks })
+    Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tracer, tasks })
 }
 
 /// A leader of an older version takes everyone for a learner.

@@ -14,6 +14,7 @@ pub(crate) mod guest;
 mod health;
 mod launcher;
 mod listener;
+pub(crate) mod log;
 mod monitor;
 mod network;
 mod ports;
@@ -23,7 +24,7 @@ pub mod stderr;
 pub mod stdout;
 mod tls;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -37,8 +38,10 @@ use crate::node::{Node, NodeBuilder, Origin};
 pub use clock::SystemClock;
 pub use disk::DataDir;
 pub use launcher::Shims;
+pub use log::start_logging;
 pub use network::Sockets;
 pub use spawn::Tasks;
+pub(crate) use tls::Flaw;
 pub use tls::Tls;
 
 /// The real world for one node whose data lies under `dir`, made if it does not exist. Call it within a tokio runtime.
@@ -204,6 +207,16 @@ pub(crate) async fn interrupted() -> std::io::Result<()> {
     }
 }
 
+/// Whether the next SIGHUP stops the process.
+static HEEDS_HANGUP: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(!is_ignored(Signal::SIGHUP)));
+
+/// The SIGHUPs of a process without a controlling terminal, which then do not stop it; `None` if it has one.
+pub(crate) fn reload_signal() -> Option<tokio::signal::unix::Signal> {
+    std::fs::File::open("/dev/tty").err()?;
+    HEEDS_HANGUP.store(false, Ordering::Relaxed);
+    tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok()
+}
+
 /// Resolves when the user asks the process to stop, or has left its terminal (SIGHUP, unless that is ignored, as `nohup` has it).
 /// The latter once: the shell and the kernel both say so.
 ///
@@ -211,7 +224,6 @@ pub(crate) async fn interrupted() -> std::io::Result<()> {
 /// The signal handler cannot be installed.
 pub async fn stop_signal() -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    static HEEDS_HANGUP: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(!is_ignored(Signal::SIGHUP)));
     let hangup = async {
         match HEEDS_HANGUP.load(Ordering::Relaxed) {
             true => signal(SignalKind::hangup())?.recv().await,
@@ -350,16 +362,6 @@ pub fn write_new(path: &Path, text: &str, secret: bool) -> std::io::Result<()> {
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
-}
-
-/// Sends log lines to standard error: warnings, or what the variable `CAIRN_LOG` asks for (`info`, `cairn=debug`, …).
-pub fn start_logging() {
-    use tracing_subscriber::EnvFilter;
-    let filter = EnvFilter::try_from_env("CAIRN_LOG").unwrap_or_else(|_| EnvFilter::new("warn"));
-    // Fails only if logging was started before, and then it goes on.
-    let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Stderr).with_ansi(colours);
-    let _ = log.try_init();
 }
 
 #[cfg(test)]

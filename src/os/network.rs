@@ -1,8 +1,8 @@
 //! TCP: taking an address, and channels over tonic's transport.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,9 +11,10 @@ use tonic::transport::Endpoint;
 use tower::{ServiceExt, service_fn};
 
 use super::listener::{Socket, at_home};
-use super::tls::Tls;
+use super::tls::{Settings, Tls};
 use crate::ids::Address;
 use crate::io::{Channel, ChannelError, Listener, Network};
+use crate::time::WallTime;
 
 /// How long a connection attempt may take.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,7 +38,7 @@ impl Network for Sockets {
             match TcpListener::bind(candidate).await {
                 Ok(socket) => {
                     let address = address.with_port(socket.local_addr()?.port());
-                    let tls = self.tls.as_ref().and_then(|tls| tls.shown.clone());
+                    let tls = self.tls.clone();
                     return Ok(Box::new(Socket { address, socket, tls }));
                 }
                 Err(error) => last = explain(error),
@@ -50,41 +51,60 @@ impl Network for Sockets {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
+    fn certificate_expiry(&self) -> Option<WallTime> {
+        Some(self.tls.as_ref()?.settings().shown.as_ref()?.expiry)
+    }
+
     fn connect(&self, address: &Address) -> Channel {
-        let scheme = self.scheme();
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).and_then(|endpoint| match &self.tls {
-            Some(tls) => endpoint.tls_config(tls.trusted.clone().domain_name(address.host())),
-            None => Ok(endpoint),
-        });
-        let endpoint = endpoint.map(|endpoint| {
-            let endpoint = endpoint
-                .connect_timeout(CONNECT_TIMEOUT)
-                .tcp_nodelay(true)
-                .tcp_keepalive(Some(KEEPALIVE))
-                .http2_keep_alive_interval(KEEPALIVE)
-                .keep_alive_timeout(KEEPALIVE)
-                .keep_alive_while_idle(true)
-                .initial_connection_window_size(WINDOW_BYTES)
-                .initial_stream_window_size(WINDOW_BYTES / 4);
-            at_home(|| endpoint.connect_lazy())
-        });
-        match endpoint {
-            Ok(channel) => {
-                let has_answered = Arc::new(AtomicBool::new(false));
-                let answered = has_answered.clone();
-                let channel = channel.map_response(move |response| {
-                    answered.store(true, Ordering::Relaxed);
-                    response
-                });
-                Channel::new(channel.map_err(move |error| classify(error, has_answered.load(Ordering::Relaxed))))
+        let Some(tls) = self.tls.clone() else { return channel(address, None) };
+        // A channel trusts the authorities that it was made with: when they are replaced, so is it.
+        let (address, settings) = (address.clone(), tls.settings());
+        let made = Arc::new(Mutex::new((channel(&address, Some(&settings)), settings)));
+        Channel::new(service_fn(move |request| {
+            let (settings, mut made) =
+                (tls.settings(), made.lock().expect("no code panics while it holds the channel"));
+            if !Arc::ptr_eq(&made.1, &settings) {
+                *made = (channel(&address, Some(&settings)), settings);
             }
-            Err(error) => {
-                let text = format!("{address} is not an address one can connect to: {error}");
-                Channel::new(service_fn(move |_| {
-                    let text = text.clone();
-                    async move { Err(ChannelError::Connect(text.into())) }
-                }))
-            }
+            made.0.clone().oneshot(request)
+        }))
+    }
+}
+
+fn channel(address: &Address, tls: Option<&Settings>) -> Channel {
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).and_then(|endpoint| match tls {
+        Some(tls) => endpoint.tls_config(tls.trusted.clone().domain_name(address.host())),
+        None => Ok(endpoint),
+    });
+    let endpoint = endpoint.map(|endpoint| {
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .tcp_keepalive(Some(KEEPALIVE))
+            .http2_keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE)
+            .keep_alive_while_idle(true)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .initial_stream_window_size(WINDOW_BYTES / 4);
+        at_home(|| endpoint.connect_lazy())
+    });
+    match endpoint {
+        Ok(channel) => {
+            let has_answered = Arc::new(AtomicBool::new(false));
+            let answered = has_answered.clone();
+            let channel = channel.map_response(move |response| {
+                answered.store(true, Ordering::Relaxed);
+                response
+            });
+            Channel::new(channel.map_err(move |error| classify(error, has_answered.load(Ordering::Relaxed))))
+        }
+        Err(error) => {
+            let text = format!("{address} is not an address one can connect to: {error}");
+            Channel::new(service_fn(move |_| {
+                let text = text.clone();
+                async move { Err(ChannelError::Connect(text.into())) }
+            }))
         }
     }
 }

@@ -73,6 +73,7 @@ pub(super) enum Request {
     },
     HandOver {
         to: Option<NodeId>,
+        why: &'static str,
         reply: Reply<NodeId>,
     },
     Defragment {
@@ -244,8 +245,17 @@ impl RaftHandle {
     /// # Errors
     /// This member does not lead, or there is no such voter.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, ProposeError> {
+        self.hand_over_because(to, "an operator asked for it").await
+    }
+
+    /// The same, with the reason for the log.
+    pub(crate) async fn hand_over_because(
+        &self,
+        to: Option<NodeId>,
+        why: &'static str,
+    ) -> Result<NodeId, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        self.request(Request::HandOver { to, reply })?;
+        self.request(Request::HandOver { to, why, reply })?;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
@@ -361,9 +371,9 @@ impl RaftHandle {
         })
     }
 
-    /// Takes messages of a peer; false if they were dropped because too many wait.
+    /// Takes messages of a peer; false if they were dropped because too many wait. A member that has stopped ignores them.
     pub fn deliver(&self, messages: Vec<Message>) -> bool {
-        self.frames.try_send(messages).is_ok()
+        !matches!(self.frames.try_send(messages), Err(TrySendError::Full(_)))
     }
 
     /// A chunk of the snapshot at an index and term, for a life of a member that is behind.

@@ -22,6 +22,7 @@ use super::log::{Identity, Log};
 use super::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Machine, Now};
 use super::reads::{Reads, lease_span};
 use super::snapshot::{self, Served, SnapshotJob, SnapshotOwner, Snapshots};
+use super::succession::Succession;
 use super::tail::Retention;
 use super::transport::{News, Transport};
 use crate::entry::{Body, Entry, Outcome, Step};
@@ -188,6 +189,7 @@ pub fn start<M: Machine, S: Snapshots>(setup: Setup<M, S>) -> Result<(RaftHandle
         logged_at: io.clock.now(),
         waiters: BTreeMap::new(),
         anchor: None,
+        succession: Succession::default(),
         cluster_time,
         defragmenting: None,
         stopping: None,
@@ -259,6 +261,7 @@ struct Manager {
     anchor: Option<(Term, ClusterTime, Monotonic)>,
     cluster_time: ClusterTime,
     reads: Reads,
+    succession: Succession,
     defragmenting: Option<Defragmenting>,
     stopping: Option<Stopping>,
     /// A checkpoint that compaction waits for is under way.
@@ -286,6 +289,9 @@ struct Stopping {
 
 impl Manager {
     async fn run(mut self, mut inputs: Inputs) {
+        if let Some(first) = self.succession.on_status(&self.status, self.io.clock.now(), self.io.clock.wall()) {
+            self.metrics.history.note_leader(first);
+        }
         let shared = self.shared.clone();
         let mut done = Vec::new();
         let mut requests = Vec::new();
@@ -354,7 +360,9 @@ impl Manager {
             self.on_done(done)?;
         }
         for message in frames.drain(..).flatten() {
-            if let Err(error) = self.reads.step(&mut self.core, message, self.io.clock.now()) {
+            let now = self.io.clock.now();
+            self.succession.on_message(&message, now);
+            if let Err(error) = self.reads.step(&mut self.core, message, now) {
                 sometimes!("a message made no sense and was refused");
                 tracing::error!(%error, "a message was refused");
             }
@@ -614,9 +622,9 @@ impl Manager {
                 }
             },
             Request::Read { reply } => self.reads.add(reply),
-            Request::HandOver { to, reply } => {
+            Request::HandOver { to, why, reply } => {
                 let refusal = if self.core.leads() { ProposeError::Busy } else { self.refusal(Refused::NotLeader) };
-                let _ = reply.send(self.core.hand_over(to).ok_or(refusal));
+                let _ = reply.send(self.hand_over(to, why).ok_or(refusal));
             }
             Request::Defragment { reply } => {
                 if self.defragmenting.is_none() {
@@ -631,6 +639,10 @@ impl Manager {
         }
     }
 
+    fn hand_over(&mut self, to: Option<NodeId>, why: &'static str) -> Option<NodeId> {
+        self.core.hand_over(to).inspect(|_| self.succession.on_transfer(why, self.io.clock.now()))
+    }
+
     fn refusal(&self, refused: Refused) -> ProposeError {
         match refused {
             Refused::NotLeader => ProposeError::NotLeader(self.core.status().leader),
@@ -640,6 +652,8 @@ impl Manager {
 
     fn tick(&mut self) {
         let now = self.io.clock.now();
+        self.metrics.tick_delays.observe(now.since(self.next_tick));
+        self.succession.on_tick(&self.status, now);
         // After a pause the missed ticks are not made up for: other members' clocks have run, ours must not rush.
         self.next_tick = now + limits::TICK;
         self.core.tick();
@@ -660,7 +674,7 @@ impl Manager {
         }
         let patience = limits::TICK * self.core.election_ticks() as u32 * OWNERS_PATIENCE;
         let (log, state) = (now.since(self.logged_at) > patience, now.since(self.applied_at) > patience);
-        if self.core.leads() && (log || state) && self.core.hand_over(None).is_some() {
+        if self.core.leads() && (log || state) && self.hand_over(None, "its disk stalls").is_some() {
             sometimes!(log, "a leader whose log did not get on asked another to lead");
             sometimes!(state, "a leader whose state did not get on asked another to lead");
             let what = if log { "log" } else { "state" };
@@ -842,6 +856,9 @@ impl Manager {
         self.observer.on_status(self.life, &status);
         if (status.role, status.leader, status.term) != (self.status.role, self.status.leader, self.status.term) {
             tracing::info!(role = status.role.name(), term = %status.term, leader = ?status.leader.map(|id| id.0), "role");
+            if let Some(change) = self.succession.on_status(&status, self.io.clock.now(), self.io.clock.wall()) {
+                self.metrics.history.note_leader(change);
+            }
         }
         let metrics = &self.metrics;
         if status.leader.is_some() && status.leader != self.status.leader {
@@ -868,7 +885,7 @@ impl Manager {
         sometimes!(changing, "a leader that was stopped ended a change of members first");
         if !changing && !stopping.handed_over {
             stopping.handed_over = true;
-            self.core.hand_over(None);
+            self.core.hand_over(None).inspect(|_| self.succession.on_transfer("it stops", self.io.clock.now()));
         }
         let ready = waited || !self.core.leads() || self.core.is_alone() && !changing;
         if !stopping.checkpointing && !self.checkpointing && ready {

@@ -29,6 +29,7 @@ pub mod manager;
 pub mod owner;
 pub mod reads;
 pub mod snapshot;
+mod succession;
 pub mod tail;
 pub mod transport;
 pub mod validate;

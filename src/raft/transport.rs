@@ -16,17 +16,15 @@ use tonic::metadata::MetadataMap;
 
 use super::codec;
 use super::log::Identity;
+use crate::error::Repeats;
 use crate::ids::{Address, ClusterId, Incarnation, NodeId};
-use crate::io::{Clock, Io, TaskHandle};
+use crate::io::{ChannelError, Clock, Io, TaskHandle};
 use crate::limits::{
     APPEND_BYTES_MAX, FORMAT_FIRST, FRAME_MESSAGES_MAX, MEMBERS_MAX, PEER_QUEUE_MAX, RECONNECT_PAUSE_MAX,
     RECONNECT_PAUSE_MIN,
 };
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
-
-/// Of how many failed attempts in a row one is told of.
-const WARN_EVERY: u32 = 32;
 
 /// The metadata that names the cluster a call is of.
 pub const CLUSTER: &str = "cairn-cluster";
@@ -215,7 +213,7 @@ async fn run_link(
 ) {
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
     let mut pause = RECONNECT_PAUSE_MIN;
-    let mut failures = 0u32;
+    let failures = Repeats::new();
     for address in addresses.iter().cycle() {
         let opened = io.clock.now();
         // Frames wait here only while the connection takes them slower than they come.
@@ -231,12 +229,10 @@ async fn run_link(
                     if status.metadata().contains_key(REMOVED) {
                         let _ = news.try_send(News::Removed);
                     }
-                    // Said when it begins, and now and then while it lasts.
-                    if failures.is_multiple_of(WARN_EVERY) {
-                        let why = status.message();
+                    let why = ChannelError::explain(&status);
+                    if failures.is_news(&why, io.clock.now()) {
                         tracing::warn!(to = %hello.to, %address, why, "there is no way to a member");
                     }
-                    failures = failures.wrapping_add(1);
                 }
                 Either::Left((Ok(_), _)) => tracing::debug!(to = %hello.to, "peer closed the stream"),
                 Either::Right((Feed::QueueClosed, _)) => return,
@@ -246,7 +242,7 @@ async fn run_link(
         // A full queue of reports already says it.
         let _ = news.try_send(News::Unreachable(hello.to));
         if io.clock.now().since(opened) > RECONNECT_PAUSE_MAX {
-            (pause, failures) = (RECONNECT_PAUSE_MIN, 0);
+            pause = RECONNECT_PAUSE_MIN;
         }
         let millis = pause.as_millis() as u64;
         io.clock.sleep(Duration::from_millis(millis / 2 + jitter.range(0, millis))).await;

@@ -190,8 +190,14 @@ impl Server {
     /// Waits until a leader is known.
     async fn await_leader(&self, deadline: Monotonic) -> Result<NodeId, Status> {
         let leader = self.raft.wait(|status| status.leader);
-        let text = "not done: no leader is known; is a majority of the members up?";
-        let nobody = |_| not_done(Code::Unavailable, text.into());
+        let nobody = |_| {
+            let voters = self.raft.status().voters.len().max(1);
+            let text = format!(
+                "not done: no leader is known; is a majority of the members up? {} of {voters} voters are needed",
+                voters / 2 + 1
+            );
+            not_done(Code::Unavailable, text)
+        };
         self.io.clock.deadline(deadline, leader).await.map_err(nobody)
     }
 

@@ -57,7 +57,10 @@ impl Server {
             Kind::Compact(compact) if compact.physical => u64::try_from(compact.revision).ok(),
             _ => None,
         };
+        let began = self.io.clock.now();
         let (reply, _) = self.propose(command, deadline, Source::Client).await?;
+        let count = if let Kind::Batch(batch) = command.kind() { batch.commands.len() as u32 } else { 1 };
+        self.metrics.history.writes.observe(self.io.clock.now().since(began), count);
         let reply = v1::Reply::decode(reply).map_err(|error| Status::internal(format!("decode a reply: {error}")))?;
         if let (Some(revision), Some(reply::Kind::Compact(_))) = (physical, &reply.kind) {
             Box::pin(self.swept(revision, deadline)).await?;
@@ -185,7 +188,8 @@ impl Server {
                 self.metrics.commands_refused.inc();
                 let (place, mib) = (self.io.disk.describe(), |bytes: u64| bytes >> 20);
                 let text = format!(
-                    "{SHORT_OF_SPACE}: {place} has {} MiB left, the floor is {} MiB; make room there, or lower --free-space-floor",
+                    "{SHORT_OF_SPACE}: at member {}, which leads, {place} has {} MiB left, the floor is {} MiB; make room there, or lower --free-space-floor",
+                    self.identity.id,
                     mib(free),
                     mib(floor)
                 );
@@ -202,7 +206,10 @@ impl Server {
             return Ok(());
         }
         sometimes!("keys and their history took more than they may");
-        tracing::error!(quota = self.bounds.keys_quota, "keys take more than they may: what adds to them is refused");
+        tracing::error!(
+            quota = self.bounds.keys_quota,
+            "keys take more than they may: puts are refused. Delete keys, compact, and then: cairn alarm disarm"
+        );
         let raise = Bytes::from(controller::raise_no_space(self.identity.id).encode_to_vec());
         match self.io.clock.deadline(deadline, self.raft.propose(raise, false)).await {
             // A member that no longer leads cannot propose the command either.

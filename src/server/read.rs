@@ -102,16 +102,19 @@ impl Server {
         caller: &Caller,
         query: Q,
     ) -> Result<Answered<Q::Answer>, Status> {
+        let began = self.io.clock.now();
+        let note = || self.metrics.history.reads.observe(self.io.clock.now().since(began), 1);
         self.confirm(options).await?;
         if query.is_brief() {
             let view = self.reader.shared_view().map_err(internal)?;
             if let Attempt::Answered(answered) =
                 attempt(&view, caller, &query, Some(self.budget.small_bytes())).map_err(internal)?
             {
+                note();
                 return Ok(answered);
             }
         }
-        Box::pin(self.read_on_pool(room, options.deadline, caller, query)).await
+        Box::pin(self.read_on_pool(room, options.deadline, caller, query)).await.inspect(|_| note())
     }
 
     /// A large answer takes two jobs on one view: the first weighs it, and the second, with room, reads it.

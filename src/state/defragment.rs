@@ -79,6 +79,25 @@ impl Notes {
     }
 }
 
+/// Whether the disk has room for the new file, or why not.
+///
+/// Its size is estimated by the rows, for the old file may be mostly holes. Only a sixteenth of the `floor` must remain: a member below its
+/// floor gets space back this way.
+pub(crate) fn room(disk: &dyn Disk, reader: &StateReader, floor: u64) -> Result<Result<(), String>, Fault> {
+    let (_, view) = reader.view()?;
+    let mut rows = reader.keys_bytes();
+    for table in TABLES.into_iter().filter(|table| *table != Table::Versions) {
+        view.scan(table, super::table::ALL, &mut |key, value| {
+            rows += (key.len() + value.len()) as u64;
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    // Pages may be half full, and an empty database takes space, too.
+    let estimate = rows * 2 + (4 << 20);
+    let file = super::machine::file_bytes(disk).context(|| "the size of the state".into())?;
+    super::snapshot::room_for(disk, estimate.min(file), floor / 16)
+}
+
 /// Writes a state anew.
 pub struct Defragmenter {
     disk: Arc<dyn Disk>,

@@ -65,6 +65,9 @@ fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
 /// # Errors
 /// The database failed.
 pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsReply, Fault> {
+    if asked.worker > 0 || asked.before > 0 || !asked.kind.is_empty() {
+        return search(rows, asked);
+    }
     let mut events = Vec::new();
     if asked.job.is_empty() {
         let after = match asked.limit {
@@ -86,6 +89,25 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
         events.extend(table::find::<Event>(rows, Table::Events, &number_key(*number))?);
     }
     Ok(v1::ListEventsReply { events })
+}
+
+/// The newest page of the events that pass all filters. The table is bounded, so it is read whole.
+fn search(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsReply, Fault> {
+    let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { JOBS_PAGE_MAX.min(asked.limit as usize) };
+    let mut events = std::collections::VecDeque::new();
+    let range = (Bound::Excluded(number_key(asked.after).to_vec()), Bound::Unbounded);
+    table::each(rows, Table::Events, range, |event: Event| {
+        if asked.before > 0 && event.number >= asked.before {
+            return Ok(ControlFlow::Break(()));
+        }
+        let is = |asked: &str, found: &str| asked.is_empty() || asked == found;
+        if is(&asked.job, &event.job) && is(&asked.kind, &event.kind) && [0, event.worker].contains(&asked.worker) {
+            events.push_back(event);
+            events.drain(..events.len().saturating_sub(limit));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(v1::ListEventsReply { events: events.into() })
 }
 
 fn newest(rows: &impl Read) -> Result<u64, Fault> {

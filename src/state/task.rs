@@ -33,6 +33,9 @@ use crate::limits::{
 use crate::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec, exit::Reason};
 use crate::time::ClusterTime;
 
+/// The variable of a specification with the span of the call that submitted it. Specifications that differ only there are the same.
+pub(crate) const SUBMITTED_IN: &str = "CAIRN_TRACEPARENT";
+
 /// Whether a task may go from one phase to another. `None` is before it was submitted.
 pub fn is_legal(from: Option<TaskPhase>, to: TaskPhase) -> bool {
     use TaskPhase::{Assigned, Failed, Lost, Pending, Running, Stopped, Succeeded};
@@ -389,7 +392,11 @@ pub(super) fn submit(
     }
     let mut spec = request.spec.clone().unwrap_or_default();
     if let Some(live) = find_name(&apply.rows, &spec.name)?.filter(|task| !is_ended(task)) {
-        if live.spec.as_ref() == Some(&spec) {
+        let untraced = |mut spec: TaskSpec| {
+            spec.env.retain(|variable| variable.name != SUBMITTED_IN || !apply.has(format::SERVICES));
+            spec
+        };
+        if live.spec.map(untraced) == Some(untraced(spec.clone())) {
             return Ok(Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false }));
         }
         let text = format!(

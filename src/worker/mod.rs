@@ -16,6 +16,7 @@
 mod executor;
 pub mod files;
 pub mod health;
+mod trace;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +36,7 @@ use crate::limits::{
     CONTROL_PERIOD, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE, KILL_GRACE, REQUEST_TIMEOUT, TICK, WORKER_AWAY,
     WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD, WORKER_RENEWAL,
 };
+use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
     HealthChange, HealthCheck, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
     SetWorkerStatus, Snapshot, Task, TaskPhase, WorkerStatus, command::Kind, exit::Reason, reply,
@@ -211,6 +213,7 @@ struct Shared {
     /// What virtual machines are made from, and what of that is on its way.
     files: Option<FileStore>,
     fetches: Fetches,
+    tracer: Option<Arc<Tracer>>,
 }
 
 /// A running worker. Dropping it ends its tasks; what it runs goes on until its deadline.
@@ -229,10 +232,36 @@ impl Worker {
         desired: Arc<dyn Desired>,
         hands: Outputs,
     ) -> Self {
+        Self::start_traced(io, (id, life), config, desired, hands, None)
+    }
+
+    /// The same, with a span for each attempt.
+    pub(crate) fn start_traced(
+        io: Io,
+        (id, life): (NodeId, u64),
+        config: WorkerConfig,
+        desired: Arc<dyn Desired>,
+        hands: Outputs,
+        tracer: Option<Arc<Tracer>>,
+    ) -> Self {
         let (lease, looked, draining, removed, hastened, fetches) = Default::default();
         let files = FileStore::open(&io);
-        let shared =
-            Shared { io, id, config, desired, hands, lease, looked, draining, removed, hastened, life, files, fetches };
+        let shared = Shared {
+            io,
+            id,
+            config,
+            desired,
+            hands,
+            lease,
+            looked,
+            draining,
+            removed,
+            hastened,
+            life,
+            files,
+            fetches,
+            tracer,
+        };
         let shared = Arc::new(shared);
         let spawn = &shared.io.spawn;
         let lease = spawn.spawn("worker lease", Box::pin(keep_lease(shared.clone())));
@@ -439,7 +468,9 @@ impl Shared {
             files.extend(files::lacks(self, task).await.map(|lacks| (task.id, lacks)));
         }
         let wanted = tasks.iter().filter_map(|task| {
-            let launch = Launch { host: self.config.host.clone(), ..launch(task)? };
+            let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
+            let span = self.tracer.as_ref().and_then(|_| trace::context(task));
+            launch.env.extend(span.map(|span| (spans::VARIABLE.into(), span.to_string())));
             let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len());
             let lacks = match &*task.missing_key {
                 "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| files.remove(&task.id)),
@@ -583,7 +614,15 @@ async fn run_rounds(shared: Arc<Shared>) {
         });
         let reports = news.map(|(task, found)| {
             let (token, ended, shared) = (found.token, found.exit.is_some(), &shared);
-            async move { shared.report(epoch, task.id, found).await.then_some((token, ended)) }
+            let traced = shared.tracer.as_ref().zip(found.exit.as_ref());
+            let span = traced.and_then(|(tracer, exit)| Some((tracer, trace::span(&task, exit, clock.wall())?)));
+            async move {
+                let is_told = shared.report(epoch, task.id, found).await;
+                if let Some((tracer, span)) = span.filter(|_| is_told) {
+                    tracer.record(span);
+                }
+                is_told.then_some((token, ended))
+            }
         });
         told.extend(join_all(reports).await.into_iter().flatten());
         clock.sleep(WORKER_PAUSE).await;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, ORIGIN};
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap};
 use axum::http::uri::PathAndQuery;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -34,12 +34,13 @@ use tonic::{Code, Status, Streaming};
 
 pub use super::json::{Objects, of_json, to_json};
 use super::json::{write_encoded, write_json};
-use crate::api::admission;
 use crate::api::answer::{Answer, Large, PREFIX_BYTES};
+use crate::api::{admission, dashboard};
 use crate::io::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, LOG_IN, LOG_IN_JSON, Shown, USER_TOKEN, USER_TOKEN_JSON, hear_out,
 };
 use crate::limits::REQUEST_TIMEOUT;
+use crate::metrics::spans;
 use crate::proto::descriptors;
 use crate::server::{REQUIRES_LEADER, Server, asked_timeout};
 
@@ -98,6 +99,14 @@ const METHODS: [(&str, &str); 51] = [
     ("/v3/auth/role/revoke", "/etcdserverpb.Auth/RoleRevokePermission"),
 ];
 
+/// What the dashboard calls besides. These paths belong to its files, and change with them.
+const DASHBOARD_METHODS: [(&str, &str); 4] = [
+    ("/ui/api/query", "/cairn.v1.Store/Query"),
+    ("/ui/api/execute", "/cairn.v1.Store/Execute"),
+    ("/ui/api/overview", "/cairn.v1.Operator/Overview"),
+    ("/ui/api/logs", "/cairn.v1.Operator/Logs"),
+];
+
 /// What is left of the time that a client gives, for the answer that there was too little.
 const MARGIN: Duration = Duration::from_millis(100);
 
@@ -124,7 +133,11 @@ pub struct Method {
 impl Method {
     /// All of them.
     pub fn all() -> impl Iterator<Item = Self> {
-        METHODS.into_iter().map(|(path, call)| {
+        Self::of(&METHODS)
+    }
+
+    fn of(methods: &'static [(&str, &str)]) -> impl Iterator<Item = Self> {
+        methods.iter().map(|&(path, call)| {
             let (service, name) = call[1..].split_once('/').expect("a call is of a service");
             let service = descriptors().get_service_by_name(service).expect("a service that is called is in proto/");
             let method = service.methods().find(|method| method.name() == name).expect("and so is its method");
@@ -190,11 +203,11 @@ struct Gateway {
 pub fn routes(server: &Arc<Server>, services: &Router) -> Router {
     let (server, services, reading) = (server.clone(), services.clone(), Default::default());
     let gateway = Arc::new(Gateway { server, services, reading });
-    Method::all().fold(Router::new(), |routes, method| {
+    Method::all().chain(Method::of(&DASHBOARD_METHODS)).fold(Router::new(), |routes, method| {
         let (path, answer) = (method.path, post(call).with_state((gateway.clone(), Arc::new(method))));
         // By the older name, too, as etcd does.
         let older = path.replacen(AS_JSON, AS_JSON_OLDER, 1);
-        routes.route(path, answer.clone()).route(&older, answer)
+        if older == path { routes } else { routes.route(&older, answer.clone()) }.route(path, answer)
     })
 }
 
@@ -205,10 +218,7 @@ async fn call(State((gateway, method)): State<(Arc<Gateway>, Arc<Method>)>, requ
 impl Gateway {
     async fn answer(&self, method: &Method, request: Request) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
-        if parts.headers.contains_key(ORIGIN) {
-            // Any page that a person looks at could ask in that person's name.
-            return Err(Status::permission_denied("web pages are not answered"));
-        }
+        dashboard::check_origin(&self.server, &parts)?;
         sometimes!("a call came as JSON");
         let mut call = tonic::Request::new(());
         *call.metadata_mut() = metadata(&parts.headers);
@@ -347,7 +357,7 @@ fn line_of(message: &DynamicMessage) -> Vec<u8> {
 /// What of the headers concerns the call.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut kept = HeaderMap::new();
-    for (header, name) in METADATA {
+    for (header, name) in METADATA.into_iter().chain([(spans::HEADER, spans::HEADER)]) {
         if let Some(value) = headers.get(header) {
             kept.insert(name, value.clone());
         }

@@ -26,7 +26,7 @@ pub struct LeaseService {
 impl LeaseService {
     /// The service of a member.
     pub fn new(server: Arc<Server>) -> Self {
-        Self { server, streams: Arc::default() }
+        Self { streams: server.metrics.streams.keep_alive.clone(), server }
     }
 }
 

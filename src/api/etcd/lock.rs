@@ -99,7 +99,7 @@ async fn only_if(server: &Server, caller: &Caller, holds: Compare, then: Operati
 impl LockService {
     /// The services of a member.
     pub fn new(server: Arc<Server>) -> Self {
-        Self { server, waiting: Arc::default() }
+        Self { waiting: server.metrics.streams.lock.clone(), server }
     }
 
     /// Enters a line.

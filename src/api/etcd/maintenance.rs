@@ -28,6 +28,7 @@ use crate::raft::core::Role;
 use crate::raft::snapshot::Copied;
 use crate::server::query::HashUpto;
 use crate::server::{CONFIRMED, Caller, OWN, ReadOptions, Server, VIEW, internal};
+use crate::state::defragment;
 use crate::state::kv::signed;
 use crate::state::{alarm, backup, machine, snapshot};
 
@@ -43,7 +44,7 @@ pub struct MaintenanceService {
 impl MaintenanceService {
     /// The service of a member.
     pub fn new(server: Arc<Server>) -> Self {
-        Self { server, backups: Arc::default() }
+        Self { backups: server.metrics.streams.backup.clone(), server }
     }
 }
 
@@ -129,7 +130,11 @@ impl Reading {
                 self.writer = Some(writer);
                 frame.into()
             }
-            None => writer.end().into(),
+            None => {
+                self.server.metrics.backups.inc();
+                self.server.metrics.last_backup.set(signed(self.server.io.clock.wall().0 / 1_000));
+                writer.end().into()
+            }
         };
         self.remaining = self.remaining.saturating_sub(blob.len() as u64);
         let header = header(&self.server, signed(self.head.revision));
@@ -192,7 +197,13 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
-        room_for_copy(&self.server)?;
+        let server = self.server.clone();
+        let room = move |_| defragment::room(&*server.io.disk, &server.reader, server.bounds.free_space_floor);
+        self.server.readers.run(room).await?.map_err(internal)?.map_err(|why| {
+            Status::resource_exhausted(format!(
+                "{why}; make room there, or delete keys and compact them (cairn kv compact REVISION --physical), and try again"
+            ))
+        })?;
         let why = match self.server.raft.defragment().await {
             Ok(Step::Whole | Step::Replaced) => {
                 return Ok(Response::new(DefragmentResponse { header: header(&self.server, 0) }));

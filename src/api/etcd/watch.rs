@@ -48,7 +48,7 @@ pub struct WatchService {
 impl WatchService {
     /// The service of a member that reads so many changes at once.
     pub fn new(server: Arc<Server>, events_max: usize) -> Self {
-        Self { server, streams: Arc::default(), events_max }
+        Self { streams: server.metrics.streams.watch.clone(), server, events_max }
     }
 }
 
@@ -98,6 +98,7 @@ struct Watch {
     fragment: bool,
     /// When it is to be told that there was nothing, if it wants to hear so.
     progress_at: Option<Monotonic>,
+    _counted: Option<Entered>,
 }
 
 /// A stream.
@@ -261,6 +262,7 @@ impl Watching {
             puts: !filtered(FilterType::Noput),
             deletes: !filtered(FilterType::Nodelete),
             prev_kv: create.prev_kv,
+            _counted: Entered::among(&self.server.metrics.watches, usize::MAX),
             fragment: create.fragment,
             progress_at: create
                 .progress_notify

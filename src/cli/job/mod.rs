@@ -200,7 +200,7 @@ pub(super) async fn run(
     // Before anything is sent.
     check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
     guest::send(&client, sources).await?;
-    let known = client.list_events(ListEvents { job: spec.name.clone(), limit: 1, after: 0 }).await?;
+    let known = client.list_events(ListEvents { job: spec.name.clone(), limit: 1, ..ListEvents::default() }).await?;
     let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
     if spec.service.is_some() {
         let after = known.last().map_or(0, |event| event.number);

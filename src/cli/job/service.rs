@@ -198,7 +198,7 @@ pub(super) async fn wait(
     // What failed before this was typed says nothing of now.
     let before = if changed { 0 } else { attempts(&find(client, name).await?.1) };
     loop {
-        let events = client.list_events(ListEvents { after, job: name.into(), limit: 0 }).await?;
+        let events = client.list_events(ListEvents { after, job: name.into(), ..ListEvents::default() }).await?;
         after = events.last().map_or(after, |event| event.number);
         events.iter().for_each(|event| tell!("{}: {}", event.kind, event.text));
         let (job, reply) = find(client, name).await?;

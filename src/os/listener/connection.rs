@@ -25,7 +25,9 @@ use tonic::body::Body;
 use super::gather::Gathered;
 use super::open::{Call, Entry, Order, State};
 use super::threads::Thread;
-use crate::io::{ClientName, Handler};
+use crate::error::Repeats;
+use crate::io::{ClientName, Clock as _, Handler};
+use crate::os::SystemClock;
 use crate::os::network::{KEEPALIVE, WINDOW_BYTES};
 use crate::os::tls::{Shown, client_name};
 
@@ -50,6 +52,7 @@ pub(super) struct Place {
 /// Serves a connection until it ends.
 pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler: Handler, place: Place) {
     let (state, home) = (place.entry.state.clone(), place.home.runtime.clone());
+    let from = stream.peer_addr().map(|address| address.ip().to_string()).unwrap_or_default();
     let Ok(stream) = TcpStream::from_std(stream) else { return };
     let socket = Movable { stream: Some(stream), state: state.clone(), has_moved: false };
     let mut serving = match tls {
@@ -61,7 +64,7 @@ pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler
                     let name = client_name(&stream);
                     serve(stream, name, handler, place).boxed()
                 }
-                Err(error) => return tracing::debug!(%error, "a connection was not encrypted"),
+                Err(error) => return note_handshake(&from, &error),
             },
             () = state.told(Order::Finish) => return,
         },
@@ -73,6 +76,14 @@ pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler
     if moves.await {
         state.has_moved.store(true, SeqCst);
         home.spawn(serving);
+    }
+}
+
+/// Logs a handshake that TLS itself has ended. Checks of the port only connect, and are not logged.
+fn note_handshake(from: &str, error: &io::Error) {
+    static FAILURES: Repeats = Repeats::new();
+    if error.kind() == io::ErrorKind::InvalidData && FAILURES.is_news(&error.to_string(), SystemClock.now()) {
+        tracing::warn!(from, %error, "a TLS handshake failed; an alert means that the caller refuses this node's certificate");
     }
 }
 

@@ -28,7 +28,7 @@ use self::open::Table;
 use self::threads::Threads;
 pub(super) use self::threads::at_home;
 use super::network::KEEPALIVE;
-use super::tls::Shown;
+use super::tls::Tls;
 use crate::ids::Address;
 use crate::io::{BoxError, Handler, Listener, handler_of};
 
@@ -41,7 +41,7 @@ const DESCRIPTORS_KEPT: u64 = 1_024;
 pub(super) struct Socket {
     pub(super) address: Address,
     pub(super) socket: TcpListener,
-    pub(super) tls: Option<Shown>,
+    pub(super) tls: Option<Tls>,
 }
 
 #[async_trait]
@@ -94,7 +94,8 @@ impl Socket {
             }
             let place = connection::Place { entry: table.enter(), thread: threads.least_used(), home: threads.home() };
             let runtime = place.thread.runtime.clone();
-            runtime.spawn(connection::run(stream, self.tls.clone(), Arc::clone(handler), place));
+            let shown = self.tls.as_ref().and_then(|tls| tls.settings().shown.clone());
+            runtime.spawn(connection::run(stream, shown, Arc::clone(handler), place));
         }
     }
 }

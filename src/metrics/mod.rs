@@ -1,18 +1,40 @@
 //! What a node counts of itself, by name. No seam: counting in memory touches nothing outside, and each node has its own,
 //! so that nodes that share a process do not mix.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+pub(crate) mod calls;
+pub(crate) mod history;
+pub(crate) mod spans;
+
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::io::Process;
+
+/// The target of log lines that are no warnings, and are shown at the default level all the same.
+pub(crate) const NOTICE: &str = "cairn::notice";
+
+/// Values by one label.
+pub(crate) type Labelled = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
+
+/// How many streams of each kind are open. Their services bound them by these numbers.
+#[derive(Debug, Default)]
+pub(crate) struct Streams {
+    pub(crate) watch: Arc<AtomicUsize>,
+    pub(crate) keep_alive: Arc<AtomicUsize>,
+    pub(crate) lock: Arc<AtomicUsize>,
+    pub(crate) backup: Arc<AtomicUsize>,
+    pub(crate) worker: Arc<AtomicUsize>,
+    pub(crate) host: Arc<AtomicUsize>,
+}
 
 /// A value that goes up and down.
 pub type Level = Gauge<i64, std::sync::atomic::AtomicI64>;
@@ -87,6 +109,17 @@ pub struct Metrics {
     pub free_floor: Level,
     /// Runs of workflows that have not ended.
     pub runs_live: Level,
+    pub(crate) calls: calls::Calls,
+    pub(crate) streams: Streams,
+    pub(crate) watches: Arc<AtomicUsize>,
+    pub(crate) tick_delays: Times,
+    pub(crate) round_trips: Labelled,
+    pub(crate) backups: Count,
+    pub(crate) last_backup: Level,
+    pub(crate) spans_dropped: Count,
+    pub(crate) history: history::History,
+    /// Set at the start of a node that sends traces.
+    pub(crate) tracer: OnceLock<Arc<spans::Tracer>>,
 }
 
 impl Metrics {
@@ -120,6 +153,20 @@ impl Metrics {
             log_writes: add_times(r, "log_write", "Durable writes of the log, each with one sync"),
             commands: add_times(r, "command", "Commands answered as leader, from proposal to applied"),
             reads: add_times(r, "read_barrier", "Confirmed reads"),
+            calls: calls::Calls::new(r),
+            tick_delays: add_times(r, "raft_tick_delay", "How late Raft's loop ran its ticks"),
+            round_trips: add(
+                r,
+                "peer_round_trip_seconds",
+                "The last round trip to each member; +Inf without an answer",
+            ),
+            backups: add(r, "backups", "Backups that the member has sent to their end"),
+            last_backup: add(r, "backup_last_timestamp_seconds", "When it sent the last; 0 if none since its start"),
+            spans_dropped: add(r, "spans_dropped", "Spans that did not reach the collector"),
+            streams: Streams::default(),
+            watches: Arc::default(),
+            history: history::History::default(),
+            tracer: OnceLock::new(),
             registry,
         })
     }

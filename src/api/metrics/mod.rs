@@ -1,5 +1,7 @@
 //! `GET /metrics`, over HTTP/1.1 and HTTP/2: what this member counts, as Prometheus reads it.
 
+mod census;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -10,7 +12,9 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 
-use crate::io::Process;
+use self::census::Census;
+use crate::error::Fault;
+use crate::io::Io;
 use crate::metrics::Metrics;
 use crate::server::Server;
 
@@ -23,22 +27,21 @@ pub fn route(node: Arc<Server>) -> Router {
 }
 
 /// The route of a worker without state: what concerns log and state stays at zero.
-pub fn plain_route(metrics: Arc<Metrics>) -> Router {
-    Router::new()
-        .route(
-            METRICS,
-            get(async |State(metrics): State<Arc<Metrics>>, request: HeaderMap| text(&metrics, None, &request)),
-        )
-        .with_state(metrics)
+pub fn plain_route(metrics: Arc<Metrics>, io: Option<Io>) -> Router {
+    let show = async move |request: HeaderMap| match &io {
+        Some(io) => answer(Census::of_node(io).text() + &metrics.text_with(io.spawn.process()), &request),
+        None => answer(metrics.text(), &request),
+    };
+    Router::new().route(METRICS, get(move |request| async move { show(request).await }))
 }
 
 /// Answers in the classic text format, as etcd does, unless the request accepts OpenMetrics.
-fn text(metrics: &Metrics, process: Option<Process>, request: &HeaderMap) -> Response {
+fn answer(text: String, request: &HeaderMap) -> Response {
     let accepts =
         |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
     let (kind, text) = match request.get_all(ACCEPT).iter().any(accepts) {
-        true => ("application/openmetrics-text; version=1.0.0; charset=utf-8", metrics.text_with(process)),
-        false => ("text/plain; version=0.0.4; charset=utf-8", classic(&metrics.text_with(process))),
+        true => ("application/openmetrics-text; version=1.0.0; charset=utf-8", text),
+        false => ("text/plain; version=0.0.4; charset=utf-8", classic(&text)),
     };
     ([(CONTENT_TYPE, kind)], text).into_response()
 }
@@ -66,10 +69,17 @@ fn classic(text: &str) -> String {
 }
 
 async fn show(State(node): State<Arc<Server>>, request: HeaderMap) -> Response {
-    let head = match node.reader.view() {
-        Ok((head, _)) => head,
-        Err(fault) => return (StatusCode::INTERNAL_SERVER_ERROR, fault.to_string()).into_response(),
-    };
+    let member = node.clone();
+    match node.readers.run(move |_| text(&member)).await {
+        Ok(Ok(text)) => answer(text, &request),
+        Ok(Err(fault)) => (StatusCode::INTERNAL_SERVER_ERROR, fault.to_string()).into_response(),
+        Err(status) => (StatusCode::SERVICE_UNAVAILABLE, status.message().to_owned()).into_response(),
+    }
+}
+
+/// All metrics of a member, in the OpenMetrics format. For the pool.
+pub(super) fn text(node: &Server) -> Result<String, Fault> {
+    let (head, _) = node.reader.view()?;
     let metrics = &node.metrics;
     for (level, value) in [
         (&metrics.tasks_pending, head.tasks_pending),
@@ -84,12 +94,13 @@ async fn show(State(node): State<Arc<Server>>, request: HeaderMap) -> Response {
     ] {
         level.set(i64::try_from(value).unwrap_or(i64::MAX));
     }
-    text(metrics, node.io.spawn.process(), &request)
+    Ok(Census::of_member(node)?.text() + &metrics.text_with(node.io.spawn.process()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::io::Process;
 
     #[test]
     fn the_classic_format_names_counters_by_their_samples() {

@@ -1,0 +1,149 @@
+//! The metrics that are counted when they are asked for: those of the state, of open streams, and of the certificate.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+
+use crate::error::Fault;
+use crate::io::Io;
+use crate::metrics::{Labelled, Streams};
+use crate::proto::v1::{JobSummary, ListJobs, RunPhase, Task, TaskPhase};
+use crate::server::Server;
+use crate::state::table::{self, Table, View};
+use crate::state::{job, machine, task};
+
+/// Metrics for one answer.
+pub(super) struct Census(Registry);
+
+impl Census {
+    /// Those that every node has.
+    pub(super) fn of_node(io: &Io) -> Self {
+        let mut census = Self(Registry::with_prefix("cairn"));
+        if let Some(seconds) = io.certificate_seconds() {
+            census.0.register(
+                "certificate_expiry_days",
+                "Days until the node's certificate expires",
+                ConstGauge::new(seconds as f64 / 86_400.0),
+            );
+        }
+        census
+    }
+
+    /// Those of a member. It reads all tasks: run it on the pool.
+    pub(super) fn of_member(server: &Server) -> Result<Self, Fault> {
+        let mut census = Self::of_node(&server.io);
+        let ((head, rows), status) = (server.reader.view()?, server.raft.status());
+        for (name, help, value) in [
+            ("keys_revision", "The newest revision", head.revision),
+            ("keys_compacted_revision", "The oldest revision that can be read", head.compacted),
+            (
+                "state_file_bytes",
+                "Size of the state's files",
+                machine::file_bytes(&*server.io.disk).unwrap_or_default(),
+            ),
+            ("leases", "Leases on keys", head.leases_live),
+            ("watches", "Watches of keys at this member", server.metrics.watches.load(Ordering::Relaxed) as u64),
+            ("answers_bytes", "Bytes of the budget that large answers hold", server.budget.used() as u64),
+            ("raft_voters", "Members that vote", status.voters.len() as u64),
+        ] {
+            census.0.register(name, help, ConstGauge::new(value.cast_signed()));
+        }
+        let Streams { watch, keep_alive, lock, backup, worker, host } = &server.metrics.streams;
+        let streams = [
+            ("watch", watch),
+            ("keep_alive", keep_alive),
+            ("lock", lock),
+            ("backup", backup),
+            ("worker", worker),
+            ("host", host),
+        ];
+        census.add(
+            "streams",
+            "Open streams",
+            "kind",
+            streams.map(|(kind, open)| (kind, open.load(Ordering::Relaxed) as u64)),
+        );
+        let lags = status.matched.iter().map(|(id, matched)| (id, status.last.0.saturating_sub(matched.0)));
+        census.add("peer_lag_entries", "At the leader: entries that each member lacks", "peer", lags);
+        census.count_tasks(&rows)?;
+        census.count_jobs(&rows)?;
+        Ok(census)
+    }
+
+    /// The text in the OpenMetrics format, without its end mark.
+    pub(super) fn text(&self) -> String {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode_registry(&mut text, &self.0)
+            .expect("writing to a string does not fail");
+        text
+    }
+
+    fn add(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &'static str,
+        values: impl IntoIterator<Item = (impl ToString, u64)>,
+    ) {
+        let family = Labelled::default();
+        for (key, value) in values {
+            family.get_or_create(&[(label, key.to_string())]).set(value as f64);
+        }
+        self.0.register(name, help, family);
+    }
+
+    fn count_tasks(&mut self, rows: &View) -> Result<(), Fault> {
+        let mut phases: BTreeMap<_, _> =
+            (1..).map_while(|number| Some((TaskPhase::try_from(number).ok()?, 0))).collect();
+        let mut failures = 0;
+        table::each(rows, Table::Tasks, table::ALL, |task: Task| {
+            *phases.entry(task.phase()).or_default() += 1;
+            failures += if task::is_ended(&task) { 0 } else { i64::from(task.failures) };
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let phases = phases.into_iter().map(|(phase, count)| (format!("{phase:?}").to_lowercase(), count));
+        self.add("tasks", "Tasks that the cluster remembers", "phase", phases);
+        self.0.register("task_failures", "Failed attempts of tasks that have not ended", ConstGauge::new(failures));
+        Ok(())
+    }
+
+    fn count_jobs(&mut self, rows: &View) -> Result<(), Fault> {
+        let mut phases = BTreeMap::from(
+            ["stopped", "healthy", "degraded", "scheduled", "running", "succeeded", "failed"].map(|phase| (phase, 0)),
+        );
+        let (mut failed, mut missing) = (Vec::new(), Vec::new());
+        let mut asked = ListJobs::default();
+        while let page = job::list(rows, &asked)?.jobs
+            && !page.is_empty()
+        {
+            for JobSummary { job, spec, run, healthy } in page {
+                let (job, service) = (job.unwrap_or_default(), spec.and_then(|spec| spec.service));
+                let phase = match (service, run.unwrap_or_default().phase()) {
+                    _ if job.stopped => "stopped",
+                    (Some(service), _) if healthy < service.count => {
+                        missing.push((job.name.clone(), u64::from(service.count - healthy)));
+                        "degraded"
+                    }
+                    (Some(_), _) => "healthy",
+                    (None, RunPhase::Failed) => {
+                        failed.push((job.name.clone(), 1));
+                        "failed"
+                    }
+                    (None, RunPhase::Running) => "running",
+                    (None, RunPhase::Succeeded) => "succeeded",
+                    (None, RunPhase::Unspecified | RunPhase::Stopped) => "scheduled",
+                };
+                *phases.entry(phase).or_default() += 1;
+                asked.after = job.name;
+            }
+        }
+        self.add("jobs", "Jobs", "phase", phases);
+        // Names of jobs are labels of DNS: they need no escaping.
+        self.add("job_failed", "1 for each job whose newest run has failed", "name", failed);
+        self.add("job_instances_missing", "Healthy instances that each degraded service lacks", "name", missing);
+        Ok(())
+    }
+}

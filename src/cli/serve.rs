@@ -1,0 +1,204 @@
+//! The life of a node in this process, from its options to its end.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Failure;
+use super::access::{Access, ServerTls};
+use super::reload::Reloader;
+use crate::api::Program;
+use crate::api::dashboard::Pages;
+use crate::controller::History;
+use crate::error::{Context, Fault};
+use crate::ids::Address;
+use crate::io::{Channel, Io, Network as _};
+use crate::node::{self, Node, NodeBuilder, Origin};
+use crate::os::{self, Sockets, Tls};
+use crate::proto::v1::DebugFile;
+use crate::raft::tail::Retention;
+use crate::worker::WorkerConfig;
+
+/// How long an orderly stop may take before the process exits anyway.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a node runs with. Bug reports contain all of it: secrets are named by their files only.
+#[derive(Debug)]
+pub struct Options {
+    pub listen: Address,
+    pub advertise: Option<Address>,
+    pub threads: usize,
+    pub origin: Origin,
+    pub access: Access,
+    pub server_tls: Option<ServerTls>,
+    pub insecure: bool,
+    pub election_timeout: Duration,
+    pub retention: Retention,
+    pub role: node::Role,
+    pub worker: WorkerConfig,
+    pub keep_tasks: bool,
+    pub floor: u64,
+    pub keys_quota: u64,
+    pub txn_operations: usize,
+    pub history: History,
+    pub progress_interval: Duration,
+    pub standby: bool,
+    pub lease_reads: bool,
+    pub format_max: u32,
+    pub otlp: Option<String>,
+    pub log_level: Option<String>,
+    pub config: Option<PathBuf>,
+    /// Whether files are read anew; without that SIGHUP always stops the node.
+    pub reloads: bool,
+    /// The directory with the dashboard's files.
+    pub ui: Option<PathBuf>,
+}
+
+/// Runs a node until a signal stops it in order; a second signal ends the process at once.
+pub(super) async fn serve(data_dir: &Path, options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
+    os::start_logging();
+    os::raise_file_limit();
+    check_exposure(&options).map_err(Failure::usage)?;
+    os::log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
+    let mut reloader = Reloader::default();
+    let host = options.advertise.as_ref().unwrap_or(&options.listen).host();
+    let tls =
+        options.server_tls.as_ref().map(|server| reloader.tls(&options.access, server, host)).transpose()?.flatten();
+    let tokens = reloader.tokens(&options.access)?;
+    if let Some(config) = &options.config {
+        reloader.log_level(config.clone());
+    }
+    let collector =
+        options.otlp.as_ref().map(|endpoint| collector(endpoint, tls.as_ref())).transpose().map_err(Failure::usage)?;
+    let program = program(data_dir, &options).map_err(Failure::usage)?;
+    let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
+    let _reloading = options.reloads.then(|| reloader.start(&io));
+    if options.role != node::Role::Server {
+        io.launcher = Some(Arc::new(os::shims(data_dir)?));
+    }
+    let clock = io.clock.clone();
+    let is_worker = options.role == node::Role::Worker;
+    let mut builder = NodeBuilder::new(io, options.listen)
+        .connection_threads(options.threads)
+        .program(program)
+        .origin(options.origin)
+        .election_timeout(options.election_timeout)
+        .log_kept(options.retention)
+        .free_space_floor(options.floor)
+        .keys_quota(options.keys_quota)
+        .txn_operations_max(options.txn_operations)
+        .history(options.history)
+        .watch_progress_interval(options.progress_interval)
+        .standby(options.standby)
+        .lease_reads(options.lease_reads)
+        .newest_format(options.format_max)
+        .role(options.role)
+        .worker(options.worker)
+        .keep_tasks(options.keep_tasks);
+    if let Some(collector) = collector {
+        builder = builder.otlp(collector);
+    }
+    let advertises = options.advertise.is_some();
+    if let Some(advertise) = options.advertise {
+        builder = builder.advertise(advertise);
+    }
+    let signal = || async { os::stop_signal().await.context(|| "wait for signals".into()) };
+    let node = tokio::select! {
+        biased;
+        result = signal() => return result.map_err(Failure::from),
+        node = builder.start() => node?,
+    };
+    let _checking = advertises.then(|| node.check_advertised());
+    let id = node.identity().id;
+    let mut removed = false;
+    let ready = tokio::select! {
+        biased;
+        result = signal() => result.map(|()| false)?,
+        () = node.removed() => {
+            removed = true;
+            false
+        }
+        () = node.wait_ready() => true,
+    };
+    if ready {
+        announce(&node);
+        tokio::select! {
+            biased;
+            result = signal() => result?,
+            () = node.removed() => removed = true,
+        }
+    }
+    match removed {
+        true => tell!("removed from the cluster; stopping"),
+        false => tell!("stopping; a second Ctrl-C ends it at once"),
+    }
+    tokio::select! {
+        biased;
+        result = signal() => {
+            result?;
+            os::exit(130)
+        }
+        stopped = clock.timeout(STOP_TIMEOUT, node.stop()) => {
+            stopped.context(|| format!("stop in order within {STOP_TIMEOUT:?}"))?;
+        }
+    }
+    if removed {
+        let what = if is_worker { "worker" } else { "member" };
+        return Err(Fault::new(format!(
+            "{what} {id} was removed from the cluster for ever; to take this machine in again, start it with an empty \
+             data directory and --join"
+        ))
+        .into());
+    }
+    tell!("stopped");
+    Ok(())
+}
+
+/// A channel to the collector of traces. It does not carry the cluster's token.
+fn collector(endpoint: &str, tls: Option<&Tls>) -> Result<Channel, String> {
+    let bad =
+        || format!("otlp {endpoint:?}: write the address of a collector's gRPC port, such as http://127.0.0.1:4317");
+    let (scheme, address) = endpoint.split_once("://").unwrap_or(("http", endpoint));
+    let address: Address = address.trim_end_matches('/').parse().map_err(|_| bad())?;
+    let tls = match scheme {
+        "http" => None,
+        "https" => Some(
+            tls.cloned().ok_or_else(|| format!("otlp {endpoint:?}: the collector's authority must be in --tls-ca"))?,
+        ),
+        _ => return Err(bad()),
+    };
+    Ok(Sockets { tls }.connect(&address))
+}
+
+fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {
+    if let Some(dir) = options.ui.as_ref().filter(|dir| !dir.join("index.html").is_file()) {
+        return Err(format!("--ui {}: there is no index.html; name a copy of the repository's ui/", dir.display()));
+    }
+    let pages = options.ui.clone().map(|dir| Arc::new(move |name: &str| os::read_text(&dir.join(name)).ok()) as Pages);
+    let configuration = format!("data_dir: {data_dir:?}\n{options:#?}\n");
+    let diagnostics = move || {
+        let files = [("configuration.txt", configuration.clone()), ("log.txt", os::log::recent())];
+        files.map(|(name, text)| DebugFile { name: name.into(), text }).into()
+    };
+    Ok(Program { pages, diagnostics: Some(Arc::new(diagnostics)) })
+}
+
+/// Refuses an address beyond this machine without TLS and a token: a client that reaches a node can have it run any command.
+fn check_exposure(options: &Options) -> Result<(), Fault> {
+    let Options { listen, advertise, access, .. } = options;
+    let missing = match (&access.tls_ca, &access.token_file) {
+        (None, None) => "connections are not encrypted, and no token is asked for",
+        (None, Some(_)) => "connections are not encrypted",
+        (Some(_), None) => "no token is asked for",
+        (Some(_), Some(_)) => return Ok(()),
+    };
+    let exposed = [Some(listen), advertise.as_ref()].into_iter().flatten().find(|address| !address.is_loopback());
+    match exposed {
+        Some(address) if !options.insecure => Err(Fault::new(format!(
+            "{address} can be reached from other machines, and {missing}: anyone there could control this node. Make \
+             certificates and a token with `cairn credentials` for `cairn start`, use a loopback address, or say --insecure \
+             if the network is yours alone"
+        ))),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,72 @@
+//! What keeps a cluster from working, and what to do about it: for `cairn cluster status` and the dashboard.
+
+use std::collections::BTreeMap;
+
+use crate::ids::{ClusterId, NodeId};
+use crate::limits::CERTIFICATE_WARNING;
+use crate::proto::v1::{MemberRole, StatusReply};
+
+/// Whether an answer is from this member of the cluster whose `status` this is: another node may have its address.
+pub(crate) fn is_from(id: NodeId, status: &StatusReply, answer: &StatusReply) -> bool {
+    (answer.cluster_id, answer.id) == (status.cluster_id, id.0)
+}
+
+/// The troubles that a member's status shows, with the `answers` from the address of each member.
+pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, &StatusReply>) -> Vec<String> {
+    let mut troubles = Vec::new();
+    let members = status.members.iter().filter_map(|row| row.member.as_ref());
+    let voters: Vec<_> =
+        members.filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
+    let is_silent = |id: &&NodeId| answers.get(id).is_none_or(|answer| !is_from(**id, status, answer));
+    let silent: Vec<String> = voters.iter().filter(is_silent).map(ToString::to_string).collect();
+    let count = format!(
+        "{} of {} voters are needed, and {} answer",
+        voters.len() / 2 + 1,
+        voters.len(),
+        voters.len() - silent.len()
+    );
+    if status.leader == 0 && !voters.is_empty() {
+        troubles.push(format!(
+            "No leader: {count}. Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
+             --serializable), stop all members, and begin a new cluster from it: cairn snapshot restore"
+        ));
+    } else if !silent.is_empty() {
+        let silent = silent.join(", ");
+        troubles.push(format!("Member {silent} does not answer: {count}. Start it; if it runs, the members' logs say why it is not reached."));
+    }
+    for (id, own) in answers {
+        if own.cluster_id != status.cluster_id {
+            troubles.push(format!(
+                "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
+                 --bootstrap. Stop it, remove the member (cairn cluster remove {id}), and start it with an empty data directory and --join.",
+                ClusterId(own.cluster_id).hex()
+            ));
+        }
+        if !is_from(*id, status, own) {
+            continue;
+        }
+        if let Some(free) = own.short_of_space {
+            let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };
+            troubles
+                .push(format!("Member {id} is short of space, with {} MiB free: {what}. Make room there.", free >> 20));
+        }
+        if let Some(seconds) =
+            own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())
+        {
+            let when = if seconds < 0 { "has expired".into() } else { format!("expires in {} hours", seconds / 3_600) };
+            troubles
+                .push(format!("The certificate of member {id} {when}. Replace its files: the member reloads them."));
+        }
+    }
+    if status.alarms_no_space > 0 {
+        troubles.push(
+            "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
+             disarm"
+                .into(),
+        );
+    }
+    if status.alarms_corrupt > 0 {
+        troubles.push("The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list".into());
+    }
+    troubles
+}

@@ -1,0 +1,102 @@
+//! The last hour of a member, in memory: samples of its traffic, and changes of leadership.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use crate::limits::{LEADER_CHANGES_KEPT, SAMPLES_KEPT};
+use crate::proto::v1::{LeaderChange, Sample, Traffic};
+use crate::time::WallTime;
+
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    pub(crate) writes: Latencies,
+    pub(crate) reads: Latencies,
+    samples: Mutex<VecDeque<Sample>>,
+    leader_changes: Mutex<VecDeque<LeaderChange>>,
+}
+
+impl History {
+    /// Ends a period that has lasted so long.
+    pub(crate) fn sample(&self, at: WallTime, period: Duration) {
+        let sample =
+            Sample { at_ms: at.0, writes: Some(self.writes.take(period)), reads: Some(self.reads.take(period)) };
+        keep(&self.samples, sample, SAMPLES_KEPT);
+    }
+
+    pub(crate) fn note_leader(&self, change: LeaderChange) {
+        keep(&self.leader_changes, change, LEADER_CHANGES_KEPT);
+    }
+
+    pub(crate) fn samples(&self) -> Vec<Sample> {
+        lock(&self.samples).clone().into()
+    }
+
+    pub(crate) fn leader_changes(&self) -> Vec<LeaderChange> {
+        lock(&self.leader_changes).clone().into()
+    }
+}
+
+fn keep<T>(list: &Mutex<VecDeque<T>>, item: T, most: usize) {
+    let mut list = lock(list);
+    if list.len() == most {
+        list.pop_front();
+    }
+    list.push_back(item);
+}
+
+fn lock<T>(list: &Mutex<T>) -> MutexGuard<'_, T> {
+    list.lock().expect("no code panics while it holds the history")
+}
+
+/// The times of requests in the current period: for each power of two in microseconds, eight buckets.
+#[derive(Debug, Default)]
+pub(crate) struct Latencies([[AtomicU32; 8]; 28]);
+
+impl Latencies {
+    /// Notes `count` requests that took so long.
+    pub(crate) fn observe(&self, took: Duration, count: u32) {
+        let micros = took.as_micros().clamp(8, (1 << 31) - 1) as usize;
+        let power = micros.ilog2() as usize - 3;
+        self.0[power][(micros >> power) - 8].fetch_add(count, Relaxed);
+    }
+
+    fn take(&self, period: Duration) -> Traffic {
+        let mut all = 0;
+        let sum = |bucket: &AtomicU32| {
+            all += u64::from(bucket.swap(0, Relaxed));
+            all
+        };
+        let upto: Vec<u64> = self.0.as_flattened().iter().map(sum).collect();
+        let percentile = |percent: u64| {
+            let bucket = upto.partition_point(|count| count * 100 < all * percent) as u32;
+            if all == 0 { 0 } else { (9 + bucket % 8) << (bucket / 8) }
+        };
+        Traffic {
+            per_second: all as f64 / period.as_secs_f64(),
+            p50_micros: percentile(50),
+            p99_micros: percentile(99),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_have_percentiles_and_last_an_hour() {
+        let (history, period) = (History::default(), Duration::from_secs(10));
+        history.writes.observe(Duration::from_millis(1), 98);
+        history.writes.observe(Duration::from_millis(100), 1);
+        history.writes.observe(Duration::MAX, 1);
+        history.sample(WallTime(0), period);
+        assert_eq!(
+            history.samples()[0].writes,
+            Some(Traffic { per_second: 10.0, p50_micros: 1_024, p99_micros: 106_496 })
+        );
+        (1..=360).for_each(|at| history.sample(WallTime(at), period));
+        assert_eq!((history.samples()[0].at_ms, history.samples()[0].writes), (1, Some(Traffic::default())));
+    }
+}

@@ -1,0 +1,83 @@
+//! What a node measures by itself: its traffic, the round trips to the others, and whether its own address leads to it.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tonic::Request;
+
+use super::Node;
+use crate::ids::{ClusterId, NodeId};
+use crate::io::{Channel, ChannelError, Io, TaskHandle};
+use crate::limits::{NO_LEADER_PATIENCE, SAMPLE_PERIOD};
+use crate::metrics::Metrics;
+use crate::metrics::spans::Tracer;
+use crate::proto::v1::cluster_client::ClusterClient;
+use crate::proto::v1::{HeardRequest, StatusRequest};
+use crate::raft::log::Identity;
+use crate::server::{FORWARDED, Server};
+
+/// Samples for as long as the member lives.
+pub(super) async fn sample(server: Arc<Server>) {
+    let (clock, metrics) = (&server.io.clock, &server.metrics);
+    let period = SAMPLE_PERIOD.as_millis() as u64;
+    let mut began = clock.now();
+    loop {
+        // At round times, so that the samples of all members can be added; after at least half a period.
+        let wait = period * 3 / 2 - (clock.wall().0 + period / 2) % period;
+        clock.sleep(std::time::Duration::from_millis(wait)).await;
+        let now = clock.now();
+        metrics.history.sample(clock.wall(), now.since(std::mem::replace(&mut began, now)));
+        let status = server.raft.status();
+        let others: Vec<NodeId> =
+            status.voters.iter().chain(&status.learners).copied().filter(|id| *id != status.id).collect();
+        let times = join_all(others.iter().map(|id| round_trip(&server, *id))).await;
+        metrics.round_trips.clear();
+        for (id, seconds) in others.iter().zip(times) {
+            metrics.round_trips.get_or_create(&[("peer", id.to_string())]).set(seconds.unwrap_or(f64::INFINITY));
+        }
+    }
+}
+
+/// Seconds that a call to a member takes, if that member answers it.
+async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
+    let clock = &server.io.clock;
+    let mut client = ClusterClient::new(server.channel(&server.address_of(to).ok()??));
+    let began = clock.now();
+    let call = client.heard(HeardRequest { id: server.identity.id.0 });
+    let reply = clock.timeout(SAMPLE_PERIOD / 4, call).await.ok()?.ok()?.into_inner();
+    ((reply.cluster_id, reply.id) == (server.identity.cluster.0, to.0)).then(|| clock.now().since(began).as_secs_f64())
+}
+
+/// Has a node record spans and send them, if there is a collector.
+pub(super) fn trace(
+    io: &Io,
+    collector: Option<Channel>,
+    identity: Identity,
+    metrics: &Metrics,
+) -> Option<(Arc<Tracer>, TaskHandle)> {
+    let tracer = Tracer::new(io, collector?, identity.cluster, identity.id, metrics.spans_dropped.clone());
+    let _ = metrics.tracer.set(tracer.clone());
+    Some((tracer.clone(), io.spawn.spawn("spans", Box::pin(tracer.run()))))
+}
+
+impl Node {
+    /// Calls this node at its advertised address, and warns if that fails. It is no error: behind NAT only others may get there.
+    pub(crate) fn check_advertised(&self) -> TaskHandle {
+        let (io, address, identity) = (self.io.clone(), self.advertised.clone(), self.identity);
+        let check = async move {
+            let mut request = Request::new(StatusRequest {});
+            request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
+            let mut client = ClusterClient::new(io.network.connect(&address));
+            let why = match io.clock.timeout(NO_LEADER_PATIENCE, client.status(request)).await {
+                Ok(Ok(reply)) => match (ClusterId(reply.get_ref().cluster_id), NodeId(reply.get_ref().id)) {
+                    found if found == (identity.cluster, identity.id) => return,
+                    (cluster, id) => format!("member {id} of cluster {} answers there", cluster.hex()),
+                },
+                Ok(Err(status)) => ChannelError::explain(&status),
+                Err(_) => format!("no answer within {NO_LEADER_PATIENCE:?}"),
+            };
+            tracing::warn!(%address, why, "this node does not reach itself at its advertised address; check --advertise");
+        };
+        self.io.spawn.spawn("advertised address", Box::pin(check))
+    }
+}

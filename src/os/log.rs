@@ -1,0 +1,79 @@
+//! The log of this process: its level, which can change, and its latest lines.
+
+use std::collections::VecDeque;
+use std::io::{IsTerminal as _, Write};
+use std::sync::{Mutex, OnceLock};
+
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
+
+use super::stderr::Stderr;
+use crate::limits::LOG_LINES_BYTES_KEPT;
+use crate::metrics::NOTICE;
+
+const VARIABLE: &str = "CAIRN_LOG";
+
+static LEVEL: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+static RECENT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
+
+/// Sends log lines to standard error: warnings and notices, or what the variable `CAIRN_LOG` asks for (`info`, `cairn=debug`, …).
+pub fn start_logging() {
+    let (filter, handle) = reload::Layer::new(EnvFilter::try_from_env(VARIABLE).unwrap_or_else(|_| default_level()));
+    let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let log = Registry::default()
+        .with(filter)
+        .with(fmt::layer().with_writer(|| Stderr).with_ansi(colours))
+        .with(fmt::layer().with_writer(|| Recent).with_ansi(false));
+    // Fails only if logging was started before, and then it goes on.
+    if log.try_init().is_ok() {
+        let _ = LEVEL.set(handle);
+    }
+}
+
+fn default_level() -> EnvFilter {
+    EnvFilter::new(format!("warn,{NOTICE}=info"))
+}
+
+/// Sets the level; `None` is the default. `CAIRN_LOG` takes precedence.
+///
+/// # Errors
+/// The text is no level. A bare word is not taken for a module's name: a misspelt level would silence the log.
+pub(crate) fn set_level(level: Option<&str>) -> Result<(), String> {
+    let parse = |text: &str| {
+        let is_directive = |part: &str| part.contains('=') || !part.is_empty() && part.parse::<LevelFilter>().is_ok();
+        let filter = EnvFilter::try_new(text).ok().filter(|_| text.split(',').all(is_directive));
+        filter.ok_or_else(|| {
+            format!("log_level {text:?}: write error, warn, info, debug or trace, or such as warn,cairn=debug")
+        })
+    };
+    let filter = level.map(parse).transpose()?.unwrap_or_else(default_level);
+    match LEVEL.get().filter(|_| std::env::var_os(VARIABLE).is_none()) {
+        Some(handle) => handle.reload(filter).map_err(|error| error.to_string()),
+        None => Ok(()),
+    }
+}
+
+/// The latest lines.
+pub(crate) fn recent() -> String {
+    String::from_utf8_lossy(RECENT.lock().expect("no code panics while it holds the lines").make_contiguous())
+        .into_owned()
+}
+
+struct Recent;
+
+impl Write for Recent {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let mut recent = RECENT.lock().expect("no code panics while it holds the lines");
+        recent.extend(bytes);
+        while recent.len() > LOG_LINES_BYTES_KEPT {
+            while recent.pop_front().is_some_and(|byte| byte != b'\n') {}
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
