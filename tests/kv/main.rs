@@ -680,3 +680,34 @@ fn sweeping_is_bounded_and_ends() {
     assert_eq!(swept, [1_000, 1_000, 1_000, 750]);
     assert_eq!(real.versions().0, 1_250);
 }
+
+#[test]
+fn sweeping_is_bounded_by_bytes() {
+    let mut real = Real::new();
+    real.run(Kind::RaiseFormat(v1::RaiseFormat { to: cairn::state::format::NEWEST, members: Vec::new() })).unwrap();
+    for _ in 0..8 {
+        real.run(Kind::Put(PutRequest { key: "k".into(), value: vec![0; 1_000].into(), ..Default::default() }))
+            .unwrap();
+    }
+    real.run(Kind::Compact(CompactionRequest { revision: 9, physical: false })).unwrap();
+    for left in [5, 2, 1] {
+        real.run(Kind::SweepVersions(v1::SweepVersions { bytes_max: 2_500 })).unwrap();
+        assert_eq!(real.versions().0, left);
+    }
+}
+
+/// A page takes its count from the page before only if revision and range are the same.
+#[test]
+fn pages_count_the_keys_that_follow() {
+    let mut real = Real::new();
+    for key in b'a'..=b'j' {
+        real.run(Kind::Put(PutRequest { key: vec![key].into(), ..Default::default() })).unwrap();
+    }
+    let (head, rows) = real.state.reader().view().unwrap();
+    let count = |key: &'static str, end: &'static str, revision| {
+        let range = RangeRequest { key: key.into(), range_end: end.into(), revision, limit: 2, ..Default::default() };
+        cairn::state::kv::Store::of(&head, &rows).range(&range).unwrap().count
+    };
+    assert_eq!(["a", "b\0", "d\0", "f\0", "h\0"].map(|key| count(key, "z", 0)), [10, 8, 6, 4, 2]);
+    assert_eq!((count("b\0", "h", 0), count("b\0", "z", 7)), (5, 4));
+}

@@ -9,7 +9,10 @@ mod keeping;
 mod kept;
 mod kubernetes;
 mod leases;
+mod monitoring;
 mod neighbours;
+mod operating;
+mod pages;
 mod pipelines;
 mod printing;
 mod running;
@@ -132,13 +135,14 @@ fn a_leader_that_is_short_of_space_lets_another_lead() {
     let dir = tempfile::tempdir().unwrap();
     let first = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--free-space-floor", "1000000Gi"]);
     let refused = first.kv(&["put", "k", "v", "--command-timeout", "2"]);
-    assert!(text(&refused.stderr).contains("space"), "{}", text(&refused.stderr));
+    assert!(text(&refused.stderr).contains("space is left: at member 1"), "{}", text(&refused.stderr));
     let join = ["--join", &first.address.clone()];
     let others = ["n2", "n3"].map(|name| Running::member(dir.path(), name, "127.0.0.1:0", &join));
     until("another leads", || others[0].status()["leader"].as_u64().is_some_and(|leader| leader != 1));
     until("it takes what is put", || first.kv(&["put", "k", "v"]).status.success());
     let status = text(&run(&["cluster", "status", "--endpoints", &others[1].address]).stdout);
     assert!(status.contains("Member 1 is short of space"), "{status}");
+    assert!(http_get(&first.address, "/health", "").contains("member 1 is short of disk space"));
 }
 
 #[test]

@@ -1,0 +1,134 @@
+//! Alerts in a real Prometheus (Debian's `prometheus`), and traces at a collector.
+
+use std::sync::{Arc, Mutex};
+
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
+use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::trace::v1::Span;
+use tonic::transport::server::TcpIncoming;
+
+use super::*;
+
+/// A Prometheus that scrapes these nodes, with the packaged rules but for their waiting times.
+fn prometheus(dir: &std::path::Path, nodes: &[&Running]) -> Running {
+    let rules = include_str!("../../packaging/prometheus/alerts.yml").lines().filter(|line| !line.contains(" for: "));
+    fs::write(dir.join("alerts.yml"), rules.collect::<Vec<_>>().join("\n")).unwrap();
+    let targets: Vec<_> = nodes.iter().map(|node| &node.address).collect();
+    let config = serde_json::json!({
+        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+        "rule_files": ["alerts.yml"],
+        "scrape_configs": [{ "job_name": "cairn", "static_configs": [{ "targets": targets }] }],
+    });
+    fs::write(dir.join("prometheus.yml"), config.to_string()).unwrap();
+    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let mut command = Command::new("prometheus");
+    command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=series", "--web.listen-address", &address]);
+    let running =
+        Running { child: command.current_dir(dir).stderr(Stdio::null()).spawn().expect("install prometheus"), address };
+    until("Prometheus listens", || TcpStream::connect(&running.address).is_ok());
+    running
+}
+
+#[test]
+fn alerts_fire_for_a_short_disk_a_failed_job_and_no_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = three(dir.path());
+    let short = Running::member(
+        dir.path(),
+        "n4",
+        "127.0.0.1:0",
+        &["--join", &nodes[0].address, "--free-space-floor", "1000000Gi"],
+    );
+    let prometheus = prometheus(dir.path(), &[&nodes[0], &nodes[1], &nodes[2], &short]);
+    let finds = |query: &str| {
+        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        http_get(&prometheus.address, &format!("/api/v1/query?query={encoded}"), "").contains(r#""value":"#)
+    };
+    let fires = |name: &str| finds(&format!(r#"ALERTS{{alertname="{name}",alertstate="firing"}}"#));
+    until("a disk is short", || fires("CairnDiskShort"));
+    until("nothing else is wrong", || !fires("CairnJobFailed") && !fires("CairnNoLeader"));
+
+    let job = dir.path().join("job.toml");
+    fs::write(&job, "name = 'broken'\ncommand = ['false']").unwrap();
+    assert_eq!(run(&["job", "run", job.to_str().unwrap(), "--endpoints", &nodes[0].address]).status.code(), Some(1));
+    until("a job has failed", || fires("CairnJobFailed"));
+
+    let grafana: Value = serde_json::from_str(include_str!("../../packaging/prometheus/grafana.json")).unwrap();
+    for panel in grafana["panels"].as_array().unwrap() {
+        let query =
+            panel["targets"][0]["expr"].as_str().unwrap().replace("$job", "cairn").replace("$__rate_interval", "1m");
+        until(&query, || finds(&query));
+    }
+
+    nodes.drain(1..).for_each(Running::kill);
+    until("there is no leader", || fires("CairnNoLeader"));
+}
+
+#[derive(Clone, Default)]
+struct Collector(Arc<Mutex<Vec<Span>>>);
+
+#[tonic::async_trait]
+impl TraceService for Collector {
+    async fn export(
+        &self,
+        request: tonic::Request<ExportTraceServiceRequest>,
+    ) -> tonic::Result<tonic::Response<ExportTraceServiceResponse>> {
+        assert!(!request.metadata().contains_key("authorization"), "the collector got the cluster's token");
+        let scopes = request.into_inner().resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
+        self.0.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans));
+        Ok(tonic::Response::new(ExportTraceServiceResponse::default()))
+    }
+}
+
+impl Collector {
+    /// Serves until the tests end, and returns its URL.
+    fn start(&self) -> String {
+        let runtime = cairn::os::runtime().unwrap();
+        let incoming = runtime.block_on(async { TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap() });
+        let url = format!("http://{}", incoming.local_addr().unwrap());
+        let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(self.clone()));
+        std::thread::spawn(move || runtime.block_on(server.serve_with_incoming(incoming)));
+        url
+    }
+
+    fn span(&self, id: &str) -> Span {
+        let find = || self.0.lock().unwrap().iter().find(|span| hex(&span.span_id) == id).cloned();
+        until("the span arrives", || find().is_some());
+        find().unwrap()
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[test]
+fn a_trace_leads_from_the_client_through_its_call_to_the_task() {
+    let (dir, collector) = (tempfile::tempdir().unwrap(), Collector::default());
+    let token = dir.path().join("token");
+    fs::write(&token, "0123456789abcdef").unwrap();
+    let member = Running::member(
+        dir.path(),
+        "n",
+        "127.0.0.1:0",
+        &["--bootstrap", "--otlp", &collector.start(), "--token-file", token.to_str().unwrap()],
+    );
+    let (trace, client) = ("1".repeat(32), "2".repeat(16));
+    let traced = |args: &[&str]| {
+        let mut command = node();
+        command.env("CAIRN_ENDPOINTS", &member.address).env("CAIRN_TOKEN_FILE", &token);
+        command.env("TRACEPARENT", format!("00-{trace}-{client}-01")).args(args).output().unwrap()
+    };
+    let newest = format!("format {}", cairn::state::format::NEWEST);
+    until("the newest format", || text(&traced(&["cluster", "status"]).stdout).contains(&newest));
+    let given = text(&traced(&["run", "--name", "traced", "--", "sh", "-c", "echo $TRACEPARENT; exit 3"]).stdout);
+    let task = collector.span(given.split('-').nth(2).unwrap());
+    let call = collector.span(&hex(&task.parent_span_id));
+    assert_eq!((&*task.name, &*task.status.unwrap().message), ("task traced", "exit status 3"));
+    assert_eq!((&*call.name, hex(&call.parent_span_id)), ("cairn.v1.Store/Execute", client.clone()));
+    assert_eq!([hex(&task.trace_id), hex(&call.trace_id)], [&*trace; 2]);
+    for _ in 0..2 {
+        let submitted = traced(&["task", "submit", "--name", "same", "--memory", "100000Gi", "--", "true"]);
+        assert!(submitted.status.success(), "a span made it another specification: {submitted:?}");
+    }
+}
