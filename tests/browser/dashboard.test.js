@@ -136,7 +136,7 @@ test("the cluster shows its traffic and why its leader changed, also on a phone"
   await cluster.cairn("cluster", "transfer-leader", "2");
   await see("member 1 transferred leadership: an operator asked for it");
   await see(/Writes a second [\d.,]+/, "figcaption");
-  await page.screenshot({ path: join(TARGET, "dashboard.png") });
+  await page.screenshot({ path: join(TARGET, "dashboard.png"), fullPage: true });
   const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
   const light = await background();
   await page.emulateMedia({ colorScheme: "dark" });
