@@ -166,8 +166,8 @@ pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 pub const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Versions that one command sweeps away after a compaction, at most.
 pub const SWEEP_ROWS_MAX: usize = 1_000;
-/// Bytes of versions after which such a command ends, from format 5 on.
-pub const SWEEP_BYTES_MAX: u64 = 2 * 1024 * 1024;
+/// Bytes of versions after which such a command ends, from format 6 on.
+pub const SWEEP_BYTES_MAX: u64 = 512 * 1024;
 /// Such commands under way at once: as much is to go as may come.
 pub const SWEEPS_AT_ONCE: usize = 4;
 /// Keys that it looks at for that.

@@ -84,7 +84,8 @@ impl World {
         let members = WORKERS.map(|id| v1::Member { id, role: v1::MemberRole::Voter.into(), ..v1::Member::default() });
         let change = v1::MemberChange { members: members.collect() }.encode_to_vec().into();
         world.entry(Body::Members { conf_state: Bytes::new(), change });
-        world.apply(Kind::RaiseFormat(v1::RaiseFormat { to: 5, members: WORKERS.collect() }));
+        world
+            .apply(Kind::RaiseFormat(v1::RaiseFormat { to: cairn::state::format::NEWEST, members: WORKERS.collect() }));
         world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1_700_000_000_000, after_outage: false }));
         world
     }

@@ -46,7 +46,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     }
     server.fill_in(&mut command).await?;
     if let (Some(span), Some(kind)) = (span, &mut command.kind)
-        && server.reader.shared_view().is_ok_and(|view| view.0.format >= format::SERVICES)
+        && server.reader.shared_view().is_ok_and(|view| view.0.format >= format::TRACED)
     {
         note_span(kind, &span.to_string());
     }

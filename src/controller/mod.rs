@@ -98,7 +98,7 @@ pub fn turn_runs(head: &v1::Head, rows: &impl Read, soon: ClusterTime) -> Result
 
 /// The command that removes some of what was compacted from the database; `None` if nothing is left.
 pub fn sweep(head: &v1::Head) -> Option<v1::Command> {
-    let bytes_max = if head.format >= format::SERVICES { crate::limits::SWEEP_BYTES_MAX } else { 0 };
+    let bytes_max = if head.format >= format::SWEPT_BY_BYTES { crate::limits::SWEEP_BYTES_MAX } else { 0 };
     let kind = Kind::SweepVersions(v1::SweepVersions { bytes_max });
     kv::is_sweeping(head).then_some(command::plain(ROOT, kind))
 }

@@ -11,7 +11,8 @@
 //! | 2 | that formats are begun |
 //! | 3 | sessions are called what was drawn for them, the answers that they keep are bounded, and so is what an entry reads; a token that is good no more is looked at again, as are all of before users were enabled; what was lost more than once waits |
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
-//! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows; sweeps are bounded by bytes |
+//! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
+//! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
@@ -30,13 +31,19 @@ use crate::proto::v1;
 pub use crate::limits::FORMAT_FIRST as FIRST;
 
 /// The newest that this version takes part in.
-pub const NEWEST: u32 = 5;
+pub const NEWEST: u32 = 6;
 /// The first in which sessions are called what was drawn for them, and what is kept and read is bounded.
 pub(crate) const BOUNDED: u32 = 3;
 /// The first with calendar time.
 pub(crate) const CALENDAR: u32 = 4;
 /// The first with services.
 pub(crate) const SERVICES: u32 = 5;
+/// The first in which sweeps are bounded by bytes.
+pub(crate) const SWEPT_BY_BYTES: u32 = 6;
+/// The first in which a name never stands for two disks.
+pub(crate) const UNIQUE_DISKS: u32 = 6;
+/// The first in which a task notes the span that submitted it.
+pub(crate) const TRACED: u32 = 6;
 /// All of them.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -8,7 +8,7 @@
 //! ```
 
 use super::machine::Apply;
-use super::{calendar, worker};
+use super::{calendar, format, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::limits::{FILE_BYTES_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX, VOLUMES_MAX};
@@ -102,6 +102,17 @@ pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
     instance.is_none_or(|instance| worker.volumes.contains(&instance.volume))
 }
 
+/// Notes whether an attempt that is assigned makes the disk. Its worker may have that without the state's knowledge, after a restore.
+pub(super) fn on_assigned(apply: &Apply<'_>, instance: &mut v1::Instance, to: NodeId) -> Result<(), Fault> {
+    if apply.has(format::UNIQUE_DISKS) {
+        if worker::find(&apply.rows, to)?.is_some_and(|worker| worker.volumes.contains(&instance.volume)) {
+            instance.home = to.0;
+        }
+        instance.makes_disk = instance.home == 0;
+    }
+    Ok(())
+}
+
 /// Decides where the disk is after an attempt has ended.
 ///
 /// An attempt that did not begin may leave an empty disk behind. The next attempt makes one under another name, so that a name never
@@ -111,15 +122,16 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: R
     let (Some(instance), Some(attempt)) = (instance, task.attempts.last()) else { return Ok(()) };
     let worker = worker::find(&apply.rows, NodeId(attempt.worker))?;
     let has_disk = worker.as_ref().is_some_and(|worker| worker.volumes.contains(&instance.volume));
+    let renames = apply.has(format::UNIQUE_DISKS);
     match reason {
-        Reason::NotStarted if has_disk || !instance.makes_disk => {}
+        Reason::NotStarted if has_disk || renames && !instance.makes_disk => {}
         Reason::NotStarted => instance.home = 0,
         // It has begun there, however briefly.
-        Reason::Exited | Reason::TimedOut | Reason::Suspended => instance.home = attempt.worker,
-        _ if has_disk => instance.home = attempt.worker,
+        Reason::Exited | Reason::TimedOut => instance.home = attempt.worker,
+        _ if has_disk && renames => instance.home = attempt.worker,
         _ => {}
     }
-    if instance.home > 0 {
+    if instance.home > 0 || !instance.makes_disk {
         return Ok(());
     }
     let now = calendar::now(&apply.head).unwrap_or_default().0;

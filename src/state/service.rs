@@ -355,7 +355,7 @@ pub(super) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
     if has_begun && !instance.volume.is_empty() {
         instance.home = worker;
     } else if !instance.volume.is_empty() {
-        instance.makes_disk = instance.home == 0;
+        super::guest::on_assigned(apply, instance, NodeId(worker))?;
     }
     let kind = if has_begun { "started" } else { "scheduled" };
     let ports: String = ports.iter().map(|port| format!(", {} is port {}", port.name, port.number)).collect();

@@ -393,7 +393,7 @@ pub(super) fn submit(
     let mut spec = request.spec.clone().unwrap_or_default();
     if let Some(live) = find_name(&apply.rows, &spec.name)?.filter(|task| !is_ended(task)) {
         let untraced = |mut spec: TaskSpec| {
-            spec.env.retain(|variable| variable.name != SUBMITTED_IN || !apply.has(format::SERVICES));
+            spec.env.retain(|variable| variable.name != SUBMITTED_IN || !apply.has(format::TRACED));
             spec
         };
         if live.spec.map(untraced) == Some(untraced(spec.clone())) {

@@ -120,7 +120,8 @@ fn row_bytes(len: usize) -> u64 {
 
 /// The newest version at a revision, unless the key does not exist there.
 fn live(versions: &[Version], revision: u64) -> Option<Version> {
-    let after = versions.partition_point(|version| version.at.revision <= revision);
+    let is_seen = |version: &Version| version.at.revision <= revision;
+    let after = if versions.last().is_some_and(is_seen) { versions.len() } else { versions.partition_point(is_seen) };
     versions[..after].last().copied().filter(|version| version.count > 0)
 }
 
@@ -258,6 +259,11 @@ impl KeyIndex {
         revision: u64,
         mut each: impl FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> (usize, Option<Bytes>) {
+        if range_end.is_empty() {
+            let found = self.keys.get_key_value(key);
+            let _ = found.and_then(|(key, versions)| Some(each(key, live(&versions.all, revision)?)));
+            return (found.is_some().into(), None);
+        }
         let mut looked = 0;
         for (key, versions) in bounds(key, range_end).into_iter().flat_map(|range| self.keys.range::<[u8], _>(range)) {
             if looked == SELECT_KEYS_MAX {
