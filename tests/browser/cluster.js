@@ -1,12 +1,14 @@
 // Three members as processes, with a token and two users: root, and ann, who may read the keys below `ann/`.
 
-import { execFile, spawn } from "node:child_process";
+import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
+
+import { chromium } from "playwright-core";
 
 export const PASSWORD = "a password";
 export const TOKEN = "0123456789abcdef";
@@ -23,11 +25,12 @@ export class Cluster {
   /** @type {import("node:child_process").ChildProcess[]} the members first */
   children = [];
 
-  async start() {
+  /** @param {string[]} options of each member */
+  async start(...options) {
     writeFileSync(this.env.CAIRN_TOKEN_FILE, TOKEN);
     for (const name of ["n1", "n2", "n3"]) {
       const origin = this.addresses.length > 0 ? ["--join", this.addresses[0]] : ["--bootstrap"];
-      const child = this.spawn("cairn", "start", "--data-dir", name, "--listen", "127.0.0.1:0", ...origin);
+      const child = this.spawn("cairn", "start", "--data-dir", name, "--listen", "127.0.0.1:0", ...origin, ...options);
       const [line] = await once(child.stdout, "data", { signal: AbortSignal.timeout(60_000) });
       this.addresses.push(String(line).trim().split(" ready on ")[1]);
     }
@@ -91,3 +94,10 @@ export class Cluster {
     rmSync(this.dir, { recursive: true, force: true, maxRetries: 5 });
   }
 }
+
+/** Starts the Chromium that `CHROMIUM` names, or the one on the path. Only root runs it without its sandbox. */
+export const launch = () =>
+  chromium.launch({
+    executablePath: process.env.CHROMIUM ?? String(execFileSync("which", ["chromium"])).trim(),
+    chromiumSandbox: process.getuid?.() !== 0,
+  });

@@ -2,21 +2,15 @@
 // They need the release build with the example `orders`, and the guest that `cargo test --test guests` makes.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 
-import { chromium } from "playwright-core";
-
-import { Cluster, PASSWORD, TARGET, TOKEN } from "./cluster.js";
+import { Cluster, PASSWORD, TARGET, TOKEN, launch } from "./cluster.js";
 
 const MARKUP = "<script>alert(1)</script><img src=x>";
 
 const cluster = new Cluster();
-const browser = await chromium.launch({
-  executablePath: process.env.CHROMIUM ?? String(execFileSync("which", ["chromium"])).trim(),
-  chromiumSandbox: process.getuid?.() !== 0,
-});
+const browser = await launch();
 const page = await browser.newPage({ viewport: { width: 1200, height: 720 }, locale: "en-GB" });
 page.setDefaultTimeout(60_000);
 /** @type {string[]} */
