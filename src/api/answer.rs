@@ -42,39 +42,44 @@ impl Answer {
         Ok(Self { bytes, room: Room::default() })
     }
 
-    /// The result of a read: if it needed room, it is encoded and freed on the pool.
+    /// The result of a read: unless it is modest, it is encoded and freed on the pool.
     pub(super) async fn of_read(server: &Server, message: impl Message + 'static, room: Room) -> Result<Self, Status> {
         match room.bytes() {
-            0 => Self::of(&message),
+            bytes if server.budget.is_modest(bytes as u64) => Ok(Self { room, ..Self::of(&message)? }),
             _ => Box::pin(server.readers.run(move |_| Ok(Self { room, ..Self::of(&message)? }))).await?,
         }
     }
 
     /// The response to a call of gRPC.
-    pub(super) fn into_grpc(self, server: &Server) -> http::Response<Body> {
+    pub(super) fn into_grpc(self, server: &Server) -> Result<http::Response<Body>, Status> {
         self.into_response(server, const { HeaderValue::from_static("application/grpc") }, true)
     }
 
     /// The response with a JSON document.
-    pub(super) fn into_json(self, server: &Server) -> http::Response<Body> {
+    pub(super) fn into_json(self, server: &Server) -> Result<http::Response<Body>, Status> {
         self.into_response(server, const { HeaderValue::from_static("application/json") }, false)
     }
 
-    fn into_response(mut self, server: &Server, kind: HeaderValue, has_status: bool) -> http::Response<Body> {
+    fn into_response(
+        mut self,
+        server: &Server,
+        kind: HeaderValue,
+        has_status: bool,
+    ) -> Result<http::Response<Body>, Status> {
         let mut response = http::Response::new(());
         response.headers_mut().insert(CONTENT_TYPE, kind);
         let left = self.bytes.len();
         let source = if left <= server.budget.small_bytes() {
             Source::Whole(self.bytes.into())
         } else {
-            server.budget.settle(&mut self.room, left);
+            server.budget.settle(&mut self.room, left)?;
             let clock = server.io.clock.clone();
             let held = Arc::new(Mutex::new(Held { answer: Some(self), taken_at: clock.now() }));
             response.extensions_mut().insert(Large(Arc::downgrade(&held)));
             let watchdog = server.io.spawn.spawn("answer", Box::pin(give_up(clock.clone(), Arc::downgrade(&held))));
             Source::Pieces { held, clock, piece_bytes: server.budget.piece_bytes(), _watchdog: watchdog }
         };
-        response.map(|()| Body::new(Sending { source, left, has_status }))
+        Ok(response.map(|()| Body::new(Sending { source, left, has_status })))
     }
 }
 
@@ -150,7 +155,13 @@ impl http_body::Body for Sending {
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.left > 0 {
-            return Poll::Ready(Some(self.next_piece().map(Frame::data)));
+            let frame = self.next_piece().map(Frame::data).or_else(|status| {
+                self.left = 0;
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                if std::mem::take(&mut self.has_status) { Ok(Frame::trailers(trailers)) } else { Err(status) }
+            });
+            return Poll::Ready(Some(frame));
         }
         Poll::Ready(std::mem::take(&mut self.has_status).then(|| {
             let mut trailers = HeaderMap::with_capacity(1);

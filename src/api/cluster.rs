@@ -279,6 +279,8 @@ impl ClusterService {
         if member.role() == MemberRole::Removed {
             return Ok(RemoveReply {});
         }
+        // The voters must be no older than the view: Raft's status is published after the state has changed.
+        self.0.applied_beyond(Index(head.applied_index.saturating_sub(1)), deadline).await?;
         let status = self.0.raft.status();
         controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if id == status.id {

@@ -94,7 +94,7 @@ fn unary<F: Future<Output = Result<Answer, Status>> + Send + 'static>(
         let deadline = server.deadline_in(asked_timeout(&metadata));
         let call =
             Call { server: server.clone(), caller, deadline, metadata, span: parts.extensions.get().copied(), body };
-        async move { method(call).await.map_or_else(Status::into_http, |answer| answer.into_grpc(&server)) }
+        async move { method(call).await.and_then(|answer| answer.into_grpc(&server)).unwrap_or_else(Status::into_http) }
     })
 }
 

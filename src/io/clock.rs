@@ -1,10 +1,11 @@
 //! Time as one node sees it.
 
 use std::future::Future;
-use std::pin::pin;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::BoxFuture;
 
 use crate::time::{Monotonic, WallTime};
 
@@ -36,12 +37,12 @@ impl dyn Clock {
     ///
     /// # Errors
     /// [`Elapsed`] at the deadline.
-    pub async fn deadline<F: Future>(&self, deadline: Monotonic, future: F) -> Result<F::Output, Elapsed> {
-        // A future that is ready at once needs no timer.
-        match select(pin!(future), pin!(async { self.sleep_until(deadline).await })).await {
-            Either::Left((output, _)) => Ok(output),
-            Either::Right(((), _)) => Err(Elapsed),
-        }
+    pub fn deadline<F: Future>(
+        &self,
+        deadline: Monotonic,
+        future: F,
+    ) -> impl Future<Output = Result<F::Output, Elapsed>> {
+        Deadline { future, clock: self, at: deadline, timer: None }
     }
 
     /// The same as `deadline`, counted from now.
@@ -50,5 +51,28 @@ impl dyn Clock {
     /// [`Elapsed`] after `span`.
     pub async fn timeout<F: Future>(&self, span: Duration, future: F) -> Result<F::Output, Elapsed> {
         self.deadline(self.now() + span, future).await
+    }
+}
+
+pin_project_lite::pin_project! {
+    /// Written by hand, for an `async fn` would hold the future twice. A future that is ready at once gets no timer.
+    struct Deadline<'a, F> {
+        #[pin]
+        future: F,
+        clock: &'a dyn Clock,
+        at: Monotonic,
+        timer: Option<BoxFuture<'static, ()>>,
+    }
+}
+
+impl<F: Future> Future for Deadline<'_, F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        if let Poll::Ready(output) = this.future.poll(context) {
+            return Poll::Ready(Ok(output));
+        }
+        this.timer.get_or_insert_with(|| this.clock.sleep_until(*this.at)).as_mut().poll(context).map(|()| Err(Elapsed))
     }
 }

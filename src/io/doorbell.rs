@@ -2,7 +2,8 @@
 //!
 //! A wake-up across threads costs more than a request. An owner that is woken for each also makes batches of one.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
+use std::thread::ThreadId;
 
 use tokio::sync::Notify;
 
@@ -10,8 +11,8 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(crate) struct Doorbell {
     rung: Notify,
-    /// A task is about to ring.
-    promised: AtomicBool,
+    /// The threads on which a task is about to ring. No thread relies on another, which may be busy.
+    promised: Mutex<Vec<ThreadId>>,
 }
 
 impl Doorbell {
@@ -22,18 +23,23 @@ impl Doorbell {
 
     /// Rings when the other ready tasks of this thread have run, unless one has promised that already. It also rings if it is cancelled.
     pub(crate) async fn ring_soon(&self) {
-        struct Promise<'a>(&'a Doorbell);
+        struct Promise<'a>(&'a Doorbell, ThreadId);
         impl Drop for Promise<'_> {
             fn drop(&mut self) {
-                // A swap, to see what those have queued who relied on the promise.
-                self.0.promised.swap(false, Ordering::AcqRel);
+                self.0.promised().retain(|thread| *thread != self.1);
                 self.0.ring();
             }
         }
-        if !self.promised.swap(true, Ordering::AcqRel) {
-            let _promise = Promise(self);
+        let thread = std::thread::current().id();
+        if !self.promised().contains(&thread) {
+            self.promised().push(thread);
+            let _promise = Promise(self, thread);
             tokio::task::yield_now().await;
         }
+    }
+
+    fn promised(&self) -> MutexGuard<'_, Vec<ThreadId>> {
+        self.promised.lock().expect("no code panics while it holds the promises")
     }
 
     /// Waits until it has rung since the last wait.

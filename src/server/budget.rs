@@ -12,11 +12,36 @@ use crate::time::Monotonic;
 /// The budget. Readers get room in the order in which they asked, so that a large answer is not passed for ever.
 pub(crate) struct Budget {
     bytes: u32,
-    free: Arc<Semaphore>,
+    /// An eighth, for answers up to a 128th: single values and pages do not wait behind whole ranges.
+    modest: Part,
+    /// The rest, for larger ones.
+    large: Part,
+    /// As much again, for answers that could not be weighed before they existed: those to writes.
+    unweighed: Part,
     waiting: Semaphore,
 }
 
-/// A part of the budget, returned when this is dropped.
+struct Part {
+    bytes: u32,
+    free: Arc<Semaphore>,
+}
+
+impl Part {
+    fn new(bytes: u32) -> Self {
+        Self { bytes, free: Arc::new(Semaphore::new(bytes as usize)) }
+    }
+
+    /// An answer that is larger than the part takes all of it.
+    fn share(&self, bytes: u64) -> u32 {
+        bytes.min(self.bytes.into()) as u32
+    }
+
+    fn try_take(&self, bytes: u64) -> Option<Room> {
+        self.free.clone().try_acquire_many_owned(self.share(bytes)).ok().map(|held| Room(Some(held)))
+    }
+}
+
+/// Bytes of the budget, returned when this is dropped.
 #[derive(Default)]
 pub(crate) struct Room(Option<OwnedSemaphorePermit>);
 
@@ -24,19 +49,13 @@ impl Room {
     pub(crate) fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
-
-    fn add(&mut self, more: OwnedSemaphorePermit) {
-        match &mut self.0 {
-            Some(held) => held.merge(more),
-            None => self.0 = Some(more),
-        }
-    }
 }
 
 impl Budget {
     pub(super) fn new(bytes: u64) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Self { bytes, free: Arc::new(Semaphore::new(bytes as usize)), waiting: Semaphore::new(QUERIES_WAITING_MAX) }
+        let [modest, large, unweighed] = [bytes / 8, bytes - bytes / 8, bytes].map(Part::new);
+        Self { bytes, modest, large, unweighed, waiting: Semaphore::new(QUERIES_WAITING_MAX) }
     }
 
     /// Answers up to so many bytes need no room.
@@ -56,18 +75,25 @@ impl Budget {
 
     /// Bytes that answers hold.
     pub(crate) fn used(&self) -> usize {
-        self.bytes as usize - self.free.available_permits()
+        [&self.modest, &self.large, &self.unweighed]
+            .iter()
+            .map(|part| part.bytes as usize - part.free.available_permits())
+            .sum()
     }
 
-    /// An answer above the budget takes all of it.
-    fn share(&self, bytes: u64) -> u32 {
-        bytes.min(self.bytes.into()) as u32
+    /// Whether an answer is no larger than a single value can be.
+    pub(crate) fn is_modest(&self, bytes: u64) -> bool {
+        bytes <= u64::from(self.bytes / 128)
     }
 
-    /// Grows a room to `bytes` if that needs no waiting.
+    fn part(&self, bytes: u64) -> &Part {
+        if self.is_modest(bytes) { &self.modest } else { &self.large }
+    }
+
+    /// Sees that a room has `bytes`, if that needs no waiting.
     pub(super) fn try_grow(&self, room: &mut Room, bytes: u64) -> bool {
-        let more = self.share(bytes).saturating_sub(room.bytes() as u32);
-        more == 0 || self.free.clone().try_acquire_many_owned(more).map(|more| room.add(more)).is_ok()
+        let part = self.part(bytes);
+        room.bytes() >= part.share(bytes) as usize || part.try_take(bytes).map(|taken| *room = taken).is_some()
     }
 
     /// Waits for room.
@@ -82,15 +108,50 @@ impl Budget {
             ))
         };
         let _waiting = self.waiting.try_acquire().map_err(|_| refused())?;
-        let room = clock.deadline(deadline, self.free.clone().acquire_many_owned(self.share(bytes))).await;
+        let part = self.part(bytes);
+        let room = clock.deadline(deadline, part.free.clone().acquire_many_owned(part.share(bytes))).await;
         room.ok().and_then(Result::ok).map(|room| Room(Some(room))).ok_or_else(refused)
     }
 
-    /// Fits a room to an answer that exists already, and cannot be refused: it takes what is free.
-    pub(crate) fn settle(&self, room: &mut Room, bytes: usize) {
-        match room.bytes().checked_sub(bytes) {
-            Some(spare) => drop(room.0.as_mut().and_then(|held| held.split(spare))),
-            None => drop(self.try_grow(room, bytes.min(room.bytes() + self.free.available_permits()) as u64)),
+    /// Fits a room to an answer that is encoded. One that was weighed grows by what is free.
+    ///
+    /// # Errors
+    /// `ABORTED` if the answer was not weighed, and there is no room for it.
+    pub(crate) fn settle(&self, room: &mut Room, bytes: usize) -> Result<(), Status> {
+        let Some(held) = &mut room.0 else {
+            let modest = self.is_modest(bytes as u64).then(|| self.modest.try_take(bytes as u64)).flatten();
+            let dropped = || {
+                Status::aborted(format!(
+                    "the request was carried out, but there is no room for its answer of {bytes} bytes"
+                ))
+            };
+            *room = modest.or_else(|| self.unweighed.try_take(bytes as u64)).ok_or_else(dropped)?;
+            return Ok(());
+        };
+        drop(held.split(held.num_permits().saturating_sub(bytes)));
+        let free = held.semaphore().clone();
+        let more = (bytes - held.num_permits()).min(free.available_permits());
+        if let Ok(more) = free.try_acquire_many_owned(more as u32) {
+            held.merge(more);
         }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_answer_has_its_bound() {
+        let budget = Budget::new(1_024);
+        let [mut huge, mut large, mut modest, mut written] = Default::default();
+        assert!(budget.try_grow(&mut huge, 5_000), "it is admitted alone");
+        assert!(!budget.try_grow(&mut large, 100) && budget.try_grow(&mut modest, 8));
+        assert!(budget.settle(&mut written, 1_000).is_ok() && budget.settle(&mut large, 100).is_err());
+        budget.settle(&mut huge, 500).unwrap();
+        assert_eq!(budget.used(), 1_508);
+        drop((huge, modest, written));
+        assert_eq!(budget.used(), 0);
     }
 }

@@ -267,7 +267,7 @@ pub fn asked_timeout(metadata: &MetadataMap) -> Option<Duration> {
 }
 
 /// Parses gRPC's timeout header: up to eight digits and a unit.
-fn parse_timeout(text: &str) -> Option<Duration> {
+pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
     Some(match unit {

@@ -107,9 +107,13 @@ impl Server {
         self.confirm(options).await?;
         if query.is_brief() {
             let view = self.reader.shared_view().map_err(internal)?;
-            if let Attempt::Answered(answered) =
-                attempt(&view, caller, &query, Some(self.budget.small_bytes())).map_err(internal)?
+            let mut found = attempt(&view, caller, &query, Some(self.budget.small_bytes())).map_err(internal)?;
+            // One large value does not queue behind long reads.
+            if matches!(found, Attempt::Large(bytes) if self.budget.is_modest(bytes) && self.budget.try_grow(room, bytes))
             {
+                found = attempt(&view, caller, &query, None).map_err(internal)?;
+            }
+            if let Attempt::Answered(answered) = found {
                 note();
                 return Ok(answered);
             }
@@ -214,7 +218,7 @@ impl Server {
     }
 
     /// Waits until more has been applied: the read met rows that a compaction is removing, and the next view shows its result.
-    async fn applied_beyond(&self, seen: Index, deadline: Monotonic) -> Result<(), Status> {
+    pub(crate) async fn applied_beyond(&self, seen: Index, deadline: Monotonic) -> Result<(), Status> {
         let applied = self.raft.wait_or_end(|status| (status.applied > seen).then_some(()));
         let late = |_| Status::unavailable("this member's state does not get on");
         let applied = self.io.clock.deadline(deadline, applied).await.map_err(late)?;

@@ -52,16 +52,12 @@ fn readers_that_stall_hold_the_budget_until_they_are_given_up() {
     let (node, _dir) = alone();
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_400_000));
     assert_eq!(status(&send(&node, "POST /v3/kv/put", &put, 0)), "200");
-    // 100 times a value of 1 MiB: two such answers fill the budget.
-    let large = format!(r#"{{"success":[{}]}}"#, [r#"{"request_range":{"key":"YQ=="}}"#; 100].join(","));
+    // 80 times a value of 1 MiB: two such answers fill the budget.
+    let large = format!(r#"{{"success":[{}]}}"#, [r#"{"request_range":{"key":"YQ=="}}"#; 80].join(","));
     let stalled = [(); 2].map(|()| send(&node, "POST /v3/kv/txn", &large, 0));
     assert_eq!(stalled.each_ref().map(status), ["200"; 2]);
     assert_eq!(status(&send(&node, "POST /v3/kv/txn", &large, 0)), "429");
-    assert_eq!(
-        status(&send(&node, RANGE, r#"{"key":"YQ==","keys_only":true}"#, 0)),
-        "200",
-        "short answers need no room"
-    );
+    assert_eq!(status(&send(&node, RANGE, r#"{"key":"YQ=="}"#, 0)), "200", "a single value does not wait");
     until("a stalled answer is given up", || status(&send(&node, "POST /v3/kv/txn", &large, 0)) == "200");
 }
 

@@ -248,7 +248,7 @@ impl Gateway {
         let call = call.map(|()| stream::iter(first).chain(rest));
         let answered = self.pass_on(method, call, bad);
         match asked {
-            // A little before the client gives up, so that it gets the reason.
+            // A little before the transport loses its patience, whose answer would be one of gRPC.
             Some(asked) => {
                 let patience = asked.saturating_sub(MARGIN.min(asked / 10));
                 let late = |_| Status::deadline_exceeded("context deadline exceeded");
@@ -291,7 +291,7 @@ impl Gateway {
         // It may be the answer to a write, which must not be called refused.
         let translated = self.server.readers.run(translate).await.map_err(|_| super::too_late())?;
         let answer = translated.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(answer.into_json(&self.server).into_response())
+        Ok(answer.into_json(&self.server)?.into_response())
     }
 }
 

@@ -26,10 +26,11 @@ use super::gather::Gathered;
 use super::open::{Call, Entry, Order, State};
 use super::threads::Thread;
 use crate::error::Repeats;
-use crate::io::{ClientName, Clock as _, Handler};
+use crate::io::{ClientName, Clock as _, Handler, is_grpc};
 use crate::os::SystemClock;
 use crate::os::network::{KEEPALIVE, WINDOW_BYTES};
 use crate::os::tls::{Shown, client_name};
+use crate::server::parse_timeout;
 
 /// How long a server waits for a client's answer to a ping (etcd's value, too): clients stand still longer than members may.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(20);
@@ -97,14 +98,28 @@ where
         if let Some(name) = &name {
             request.extensions_mut().insert(name.clone());
         }
-        if request.uri().path() == RAFT_STREAM {
-            counted.is_peer.store(true, SeqCst);
-        }
+        let is_raft = request.uri().path() == RAFT_STREAM && is_grpc(request.headers());
+        let timeout = request.headers().get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
         let call = counted.call();
-        let answer = handler(request.map(Body::new));
-        answer.map(|response| Ok::<_, Infallible>(response.map(|body| Counted { body, _call: call })))
+        let mut answer = handler(request.map(Body::new));
+        // A caller that is no member is refused at once. A member's stream is answered when it ends.
+        match is_raft.then(|| (&mut answer).now_or_never()) {
+            Some(Some(refusal)) => answer = std::future::ready(refusal).boxed(),
+            Some(None) => counted.is_peer.store(true, SeqCst),
+            None => {}
+        }
+        async move {
+            let expired = |_| tonic::Status::cancelled("Timeout expired").into_http();
+            let response = match timeout {
+                Some(timeout) => tokio::time::timeout(timeout, answer).await.unwrap_or_else(expired),
+                None => answer.await,
+            };
+            Ok::<_, Infallible>(response.map(|body| Counted { body, _call: call }))
+        }
     });
     let mut builder = Builder::new(Executor(Arc::new(place)));
+    // With a timer, the head of a request must come within 30 s.
+    builder.http1().timer(TokioTimer::new());
     builder
         .http2()
         .timer(TokioTimer::new())

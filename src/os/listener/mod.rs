@@ -27,10 +27,12 @@ use tonic::service::Routes;
 use self::open::Table;
 use self::threads::Threads;
 pub(super) use self::threads::at_home;
+use super::SystemClock;
 use super::network::KEEPALIVE;
 use super::tls::Tls;
+use crate::error::Repeats;
 use crate::ids::Address;
-use crate::io::{BoxError, Handler, Listener, handler_of};
+use crate::io::{BoxError, Clock as _, Handler, Listener, handler_of};
 
 /// Longest wait for a connection to close before another is tried.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -76,6 +78,7 @@ impl Socket {
     async fn accept(&self, threads: &Threads, table: &Table, handler: &Handler) {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
         let most = usize::try_from(descriptors - DESCRIPTORS_KEPT.min(descriptors / 2)).unwrap_or(usize::MAX);
+        let warnings = Repeats::new();
         loop {
             let stream = match self.socket.accept().await.and_then(|(stream, _)| prepared(stream)) {
                 Ok(stream) => stream,
@@ -89,6 +92,12 @@ impl Socket {
                 }
             };
             while table.len() >= most {
+                if warnings.is_news("", SystemClock.now()) {
+                    tracing::warn!(
+                        most,
+                        "too many connections: idle ones are closed, and new ones wait; raise the limit of open files"
+                    );
+                }
                 table.close_idlest();
                 let _ = tokio::time::timeout(ACCEPT_PAUSE, table.fewer_than(most)).await;
             }

@@ -5,10 +5,13 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
+
+/// A connection that is idle for less may be about to call, or still be sending its last answer.
+const IDLE_MIN: Duration = Duration::from_millis(500);
 
 /// What a connection is told to do. A later order includes the earlier ones.
 #[derive(Clone, Copy)]
@@ -116,8 +119,10 @@ impl Table {
     /// Has the connection closed that has been without a call for longest, if there is one.
     pub(super) fn close_idlest(&self) {
         let open = self.0.open();
-        let since = |state: &&Arc<State>| state.opened + std::time::Duration::from_micros(state.idle_from.load(SeqCst));
-        if let Some(state) = open.values().filter(|state| state.is_idle()).min_by_key(since) {
+        let since = |state: &&Arc<State>| state.opened + Duration::from_micros(state.idle_from.load(SeqCst));
+        if let Some(state) = open.values().filter(|state| state.is_idle()).min_by_key(since)
+            && since(&state).elapsed() >= IDLE_MIN
+        {
             tracing::debug!(open = open.len(), "descriptors are scarce: an idle connection is closed");
             state.tell(if state.is_told(Order::Yield) { Order::Abort } else { Order::Yield });
         }
