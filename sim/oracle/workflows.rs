@@ -16,7 +16,7 @@ use crate::error::KvReject;
 use crate::host::{self, Stop};
 use crate::io::RngStream;
 use crate::proto::v1::change_run::Change;
-use crate::proto::v1::{RunState, SignalRun, StartRun};
+use crate::proto::v1::{ListRuns, RetryRun, RunState, SignalRun, StartRun};
 use crate::sim::load::workflows::NAME;
 
 /// Runs that were started are over after this, once all is healed.
@@ -164,6 +164,14 @@ fn flat<'a>(came: &'a [Came], steps: &mut Vec<(&'a str, u64)>, signals: &mut Vec
     }
 }
 
+/// Retries the runs that are stuck because the load has killed their hosts too often, as an operator would.
+async fn retry_orphans(client: &Client) {
+    let stuck = client.list_runs(ListRuns { state: RunState::Stuck.into(), ..ListRuns::default() }).await;
+    for run in stuck.unwrap_or_default().runs.iter().filter(|run| run.trouble.contains("hosts were lost")) {
+        let _ = client.change_run(&run.workflow, &run.id, Change::Retry(RetryRun {})).await;
+    }
+}
+
 /// Waits until all runs have ended, and looks at what came of them.
 ///
 /// # Errors
@@ -182,7 +190,8 @@ pub async fn check(
             patience.pause(&format!("run {id} cannot be started")).await?;
         }
         let (run, end) = loop {
-            match client.within(ENDED_MAX, client.run_result(NAME, &id.to_string())).await {
+            retry_orphans(client).await;
+            match client.within(ENDED_MAX / 4, client.run_result(NAME, &id.to_string())).await {
                 Some(Ok(ended)) => break ended,
                 other => patience.pause(&format!("run {id} does not end: {other:?}")).await?,
             }

@@ -684,7 +684,7 @@ fn sweeping_is_bounded_and_ends() {
 #[test]
 fn sweeping_is_bounded_by_bytes() {
     let mut real = Real::new();
-    real.run(Kind::RaiseFormat(v1::RaiseFormat { to: cairn::state::format::NEWEST, members: Vec::new() })).unwrap();
+    real.run(Kind::RaiseFormat(v1::RaiseFormat { to: cairn::state::format::NEWEST, members: vec![1, 2] })).unwrap();
     for _ in 0..8 {
         real.run(Kind::Put(PutRequest { key: "k".into(), value: vec![0; 1_000].into(), ..Default::default() }))
             .unwrap();
