@@ -51,7 +51,9 @@ async function refresh(isNewPage = false) {
     if (own !== turn) return;
     if (error instanceof api.LoginNeeded) {
       overview = undefined;
-      return draw(login());
+      draw(login());
+      if (!(document.activeElement instanceof HTMLInputElement)) part("input").focus();
+      return;
     }
     if (error instanceof api.Unreachable) drawGone(error);
     else draw({ title: section.label, body: alarm(error instanceof Error ? error.message : String(error)) });
@@ -90,7 +92,7 @@ function login() {
   const hint = h(
     "p",
     { class: "muted" },
-    "Without a user, enter the cluster's token as the password. Reloading the page logs you out.",
+    "Without a user, enter the cluster's token as the password: that needs no majority. Reloading the page logs you out.",
   );
   return {
     title: "Log in",

@@ -68,6 +68,7 @@ async function jobPage(name, params, overview) {
     facts({
       State: state(stateOf({ job, spec, run: runs.at(-1), healthy: healthy.length })),
       Runs: kindOf(spec),
+      "Time zone": spec.schedule && (spec.timezone ?? "UTC"),
       Version: job.version,
       History: link("Events", "events", { job: name }),
     }),

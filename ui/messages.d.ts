@@ -57,6 +57,7 @@ interface Guest {
 interface JobSpec {
   name: string;
   schedule?: string;
+  timezone?: string;
   service?: { count: number };
   steps: { options?: { guest?: Guest } }[];
 }

@@ -12,7 +12,7 @@ export const isLive = (task) => ["pending", "assigned", "running"].includes(word
 export const workerOf = (task) => (word(task.phase) === "pending" ? undefined : task.attempts?.at(-1)?.worker);
 
 /**
- * The word that `cairn job status` has for an instance.
+ * The state of a task in a word.
  * @param {Task} task
  */
 export function health(task) {
@@ -22,7 +22,7 @@ export function health(task) {
   if (task.instance.retired_ms) return "leaving";
   if (word(task.phase) === "pending") return task.attempts ? "restarting" : "waiting";
   if (task.instance.healthy) return "healthy";
-  return word(task.phase) === "assigned" ? "starting" : "unhealthy";
+  return task.instance.trouble ? "unhealthy" : "starting";
 }
 
 /**

@@ -67,7 +67,7 @@ export function table(columns, rows, empty = "None.") {
     h(
       "tr",
       {},
-      cells.map((cell) => h("td", {}, cell)),
+      cells.map((cell, place) => h("td", { "data-column": columns[place] }, cell)),
     ),
   );
   return h("div", { class: "table" }, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
