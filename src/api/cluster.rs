@@ -71,6 +71,10 @@ impl ClusterService {
         let members = member::all(&rows).map_err(internal)?;
         let cluster_id = self.0.identity.cluster.0;
         let (mut servers, others): (Vec<Member>, Vec<Member>) = members.into_iter().partition(member::is_server);
+        // After `cairn init`, the founder's row has no port until its first announcement.
+        if servers.iter().any(|member| member.address.ends_with(":0")) {
+            return Err(Status::unavailable("the cluster has just been founded; ask again"));
+        }
         let is_worker = request.role() == MemberRole::Worker;
         let role = if is_worker { MemberRole::Worker } else { MemberRole::Unspecified };
         let taken_in =

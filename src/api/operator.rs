@@ -10,7 +10,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::output::{Pieces, TasksService};
 use super::{ClusterService, metrics};
-use crate::client::troubles::{is_from, troubles};
+use crate::client::troubles::{explained, is_from, troubles};
 use crate::error::Fault;
 use crate::ids::NodeId;
 use crate::limits::{JOBS_PAGE_MAX, LOGS_AT_ONCE_MAX};
@@ -46,20 +46,20 @@ impl OperatorService {
         })
     }
 
-    async fn report_of(&self, member: &v1::Member) -> Option<(NodeId, MemberReport)> {
-        let channel = self.server.channel(&member.address.parse().ok()?);
+    async fn report_of(&self, member: &v1::Member) -> Result<MemberReport, Status> {
+        let channel = self.server.channel(&member.address.parse().map_err(|_| Status::internal("that is no address"))?);
         let report = match OperatorClient::new(channel.clone()).report(v1::ReportRequest {}).await {
             Ok(report) => report.into_inner(),
             // An older version has its status only.
             Err(status) if status.code() == Code::Unimplemented => {
                 let mut request = Request::new(v1::StatusRequest {});
                 request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
-                let status = ClusterClient::new(channel).status(request).await.ok()?.into_inner();
+                let status = ClusterClient::new(channel).status(request).await?.into_inner();
                 MemberReport { status: Some(v1::StatusReply { digest: 0, ..status }), ..MemberReport::default() }
             }
-            Err(_) => return None,
+            Err(status) => return Err(status),
         };
-        Some((NodeId(member.id), report))
+        Ok(report)
     }
 }
 
@@ -74,19 +74,21 @@ impl v1::operator_server::Operator for OperatorService {
         let status = own.status.clone().unwrap_or_default();
         let members = status.members.iter().filter_map(|row| row.member.as_ref());
         let others = members.filter(|member| member::is_server(member) && member.id != status.id);
-        let asked: Vec<_> =
-            others.map(|member| self.server.io.clock.timeout(PATIENCE, self.report_of(member))).collect();
-        let mut reports = vec![(NodeId(status.id), own)];
-        reports.extend(join_all(asked).await.into_iter().flatten().flatten());
-        let troubles = troubles(
-            &status,
-            &reports.iter().filter_map(|(id, report)| Some((*id, report.status.as_ref()?))).collect(),
-        );
-        reports.retain(|(id, report)| report.status.as_ref().is_some_and(|own| is_from(*id, &status, own)));
-        Ok(Response::new(v1::OverviewReply {
-            reports: reports.into_iter().map(|(_, report)| report).collect(),
-            troubles,
-        }))
+        let mut asked = Vec::new();
+        for member in others {
+            let answer = self.server.io.clock.timeout(PATIENCE, self.report_of(member));
+            asked.push(async move { (NodeId(member.id), explained(answer.await)) });
+        }
+        let mut answers = vec![(NodeId(status.id), Ok(own))];
+        answers.extend(join_all(asked).await);
+        let statuses = answers
+            .iter()
+            .filter_map(|(id, answer)| Some((*id, answer.as_ref().map(|report| report.status.as_ref()).transpose()?)));
+        let troubles = troubles(&status, &statuses.collect());
+        let is_own = |id, report: &MemberReport| report.status.as_ref().is_some_and(|own| is_from(id, &status, own));
+        let reports =
+            answers.into_iter().filter_map(|(id, answer)| answer.ok().filter(|report| is_own(id, report))).collect();
+        Ok(Response::new(v1::OverviewReply { reports, troubles }))
     }
 
     type LogsStream = BoxStream<'static, Result<LogsPiece, Status>>;

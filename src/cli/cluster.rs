@@ -111,12 +111,13 @@ pub(super) async fn survey(client: &Client) -> Result<(StatusReply, output::Each
     let status = client.status().await?;
     let rows = status.members.iter().filter_map(|row| row.member.clone());
     let live: Vec<_> = rows.filter(|member| member.role() != MemberRole::Removed).collect();
-    let mut each = client.ask_addresses(&live).await;
+    let answers = client.ask_addresses(&live).await;
     let troubles =
-        troubles(&status, &each.iter().filter_map(|(id, answer)| Some((*id, &answer.as_ref()?.1))).collect());
-    for (id, answer) in &mut each {
-        answer.take_if(|(_, own)| !is_from(*id, &status, own));
-    }
+        troubles(&status, &answers.iter().map(|(id, answer)| (*id, answer.as_ref().map(|(_, own)| own))).collect());
+    let each = answers
+        .into_iter()
+        .map(|(id, answer)| (id, answer.ok().filter(|(_, own)| is_from(id, &status, own))))
+        .collect();
     Ok((status, each, troubles))
 }
 

@@ -72,6 +72,10 @@ impl Failure {
 /// What the user can do when no member could be reached. It goes by the text of the transport's error, which has no code for this.
 fn hint(text: &str) -> Option<&'static str> {
     let hints = [
+        (
+            "log in: request timed out",
+            "A login needs a majority of the voters. With --token-file instead of --user, `cairn cluster status` shows which are missing",
+        ),
         ("tcp connect error", "Is a node running there? Start one with: cairn dev"),
         ("InvalidContentType", "What answers there does not speak TLS: leave out --tls-ca"),
         ("transport error", "Something answers there. If it speaks TLS, give --tls-ca"),

@@ -262,7 +262,7 @@ impl Client {
     pub async fn ask_each(&self, members: &[v1::Member]) -> BTreeMap<NodeId, Option<(bool, v1::StatusReply)>> {
         let answers = self.ask_addresses(members).await.into_iter();
         // Another member may have its address now.
-        answers.map(|(id, answer)| (id, answer.filter(|(_, status)| status.id == id.0))).collect()
+        answers.map(|(id, answer)| (id, answer.ok().filter(|(_, status)| status.id == id.0))).collect()
     }
 
     /// A member's files for a bug report, or why there are none.
@@ -275,24 +275,24 @@ impl Client {
         answer.map(|reply| reply.into_inner().files).map_err(|status| crate::io::ChannelError::explain(&status))
     }
 
-    /// Health and status of whichever node answers at each member's address.
+    /// Health and status of whichever node answers at each member's address, or why none does.
     pub(crate) async fn ask_addresses(
         &self,
         members: &[v1::Member],
-    ) -> BTreeMap<NodeId, Option<(bool, v1::StatusReply)>> {
+    ) -> BTreeMap<NodeId, Result<(bool, v1::StatusReply), String>> {
         let ask = |member: &v1::Member| {
             let channel = member.address.parse().ok().map(|address| self.signed(self.io.network.connect(&address)));
             async move {
-                let channel = channel?;
-                let check = HealthCheckRequest::default();
-                let health = HealthClient::new(channel.clone()).check(check).await.ok()?.into_inner();
-                let status = ClusterClient::new(channel).status(v1::StatusRequest {}).await.ok()?.into_inner();
-                Some((health.status() == ServingStatus::Serving, status))
+                let channel = channel.ok_or_else(|| Status::invalid_argument("that is no address"))?;
+                let health =
+                    HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await?.into_inner();
+                let status = ClusterClient::new(channel).status(v1::StatusRequest {}).await?.into_inner();
+                Ok((health.status() == ServingStatus::Serving, status))
             }
         };
         let answers = members.iter().map(|member| {
             let answer = self.io.clock.timeout(ASK_TIMEOUT, ask(member));
-            async move { (NodeId(member.id), answer.await.ok().flatten()) }
+            async move { (NodeId(member.id), troubles::explained(answer.await)) }
         });
         join_all(answers).await.into_iter().collect()
     }

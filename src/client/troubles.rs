@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{ClusterId, NodeId};
+use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
 use crate::proto::v1::{MemberRole, StatusReply};
 
@@ -11,30 +12,43 @@ pub(crate) fn is_from(id: NodeId, status: &StatusReply, answer: &StatusReply) ->
     (answer.cluster_id, answer.id) == (status.cluster_id, id.0)
 }
 
-/// The troubles that a member's status shows, with the `answers` from the address of each member.
-pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, &StatusReply>) -> Vec<String> {
+/// A member's answer, or why there is none.
+pub(crate) fn explained<T>(answer: Result<Result<T, tonic::Status>, Elapsed>) -> Result<T, String> {
+    answer.map_err(|_| "it takes too long".to_owned())?.map_err(|status| ChannelError::explain(&status))
+}
+
+/// Members that do not answer and are named; a cluster may have a thousand workers.
+const SILENT_MAX: usize = 5;
+
+/// The troubles that a member's status shows, with the `answers` from the address of each member, or why there are none.
+pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusReply, &String>>) -> Vec<String> {
     let mut troubles = Vec::new();
     let members = status.members.iter().filter_map(|row| row.member.as_ref());
     let voters: Vec<_> =
-        members.filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
-    let is_silent = |id: &&NodeId| answers.get(id).is_none_or(|answer| !is_from(**id, status, answer));
-    let silent: Vec<String> = voters.iter().filter(is_silent).map(ToString::to_string).collect();
+        members.clone().filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
+    let is_up = |id: &&NodeId| matches!(answers.get(id), Some(Ok(answer)) if is_from(**id, status, answer));
     let count = format!(
-        "{} of {} voters are needed, and {} answer",
+        "{} of {} voters are needed, and {} can be reached",
         voters.len() / 2 + 1,
         voters.len(),
-        voters.len() - silent.len()
+        voters.iter().filter(is_up).count()
     );
     if status.leader == 0 && !voters.is_empty() {
         troubles.push(format!(
             "No leader: {count}. Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
              --serializable), stop all members, and begin a new cluster from it: cairn snapshot restore"
         ));
-    } else if !silent.is_empty() {
-        let silent = silent.join(", ");
-        troubles.push(format!("Member {silent} does not answer: {count}. Start it; if it runs, the members' logs say why it is not reached."));
     }
-    for (id, own) in answers {
+    let joined = members.filter(|member| member.role() != MemberRole::Expected);
+    for (member, why) in
+        joined.filter_map(|member| Some((member, answers.get(&NodeId(member.id))?.err()?))).take(SILENT_MAX)
+    {
+        let (id, address) = (member.id, &member.address);
+        troubles.push(format!(
+            "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token."
+        ));
+    }
+    for (id, own) in answers.iter().filter_map(|(id, answer)| Some((id, answer.ok()?))) {
         if own.cluster_id != status.cluster_id {
             troubles.push(format!(
                 "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
@@ -48,7 +62,7 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, &StatusR
         if let Some(free) = own.short_of_space {
             let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };
             troubles
-                .push(format!("Member {id} is short of space, with {} MiB free: {what}. Make room there.", free >> 20));
+                .push(format!("Member {id} is short of space, with {} MiB free: {what}. Make room there, or delete keys, compact and defragment.", free >> 20));
         }
         if let Some(seconds) =
             own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())

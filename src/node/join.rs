@@ -256,10 +256,10 @@ pub(crate) async fn announce(server: Arc<Server>, uuid: [u8; 16], address: Addre
                 failures = 0;
             }
             // A state that does not have this member yet says nothing about where the cluster has it.
-            Ok(_) => {
+            Ok(known) => {
                 if let Err(status) = move_to(&server, &request, &seeds).await {
                     failures = failures.wrapping_add(1);
-                    if failures % WARN_EVERY == WARN_FIRST {
+                    if failures % WARN_EVERY == WARN_FIRST && known.as_ref() != Some(&address) {
                         let why = status.message();
                         tracing::warn!(why, "the cluster does not know yet where this member is; trying on");
                     }

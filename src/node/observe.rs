@@ -8,7 +8,7 @@ use tonic::Request;
 use super::Node;
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{Channel, ChannelError, Io, TaskHandle};
-use crate::limits::{NO_LEADER_PATIENCE, SAMPLE_PERIOD};
+use crate::limits::{CERTIFICATE_WARNING, NO_LEADER_PATIENCE, SAMPLE_PERIOD};
 use crate::metrics::Metrics;
 use crate::metrics::spans::Tracer;
 use crate::proto::v1::cluster_client::ClusterClient;
@@ -21,7 +21,18 @@ pub(super) async fn sample(server: Arc<Server>) {
     let (clock, metrics) = (&server.io.clock, &server.metrics);
     let period = SAMPLE_PERIOD.as_millis() as u64;
     let mut began = clock.now();
+    let mut warned = None;
     loop {
+        let left =
+            server.io.certificate_seconds().filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed());
+        let days = left.map(|seconds| seconds.div_euclid(86_400));
+        match days.filter(|_| std::mem::replace(&mut warned, days) != days) {
+            Some(..0) => {
+                tracing::error!("this member's certificate has expired: new connections fail; replace its files")
+            }
+            Some(days_left) => tracing::warn!(days_left, "this member's certificate expires soon; replace its files"),
+            None => {}
+        }
         // At round times, so that the samples of all members can be added; after at least half a period.
         let wait = period * 3 / 2 - (clock.wall().0 + period / 2) % period;
         clock.sleep(std::time::Duration::from_millis(wait)).await;

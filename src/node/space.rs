@@ -4,7 +4,8 @@
 //!   free ≥ floor ──────────► everything is taken
 //!   free < floor ──────────► puts, new sessions and new tasks are refused while this member leads, and a voter with room is asked to lead
 //!   free < floor / 2 ──────► the ballast is given up, at boot, too: its space is for what is under way
-//!   free ≥ floor + ballast ► taken again, and the ballast set aside again
+//!   free ≥ floor + 1/16 ───► everything is taken again
+//!   free ≥ floor + ballast ► the ballast is set aside again
 //! ```
 
 use std::sync::Arc;
@@ -34,7 +35,7 @@ enum Step {
 fn step(free: u64, floor: u64, refusing: bool) -> Step {
     match free {
         free if free < floor => Step::Refuse,
-        free if refusing && free >= floor.saturating_add(BALLAST_BYTES) => Step::Accept,
+        free if refusing && free >= floor.saturating_add(floor / 16) => Step::Accept,
         _ => Step::Stay,
     }
 }
@@ -71,12 +72,12 @@ impl Keeper {
         let Ok(free) = disk.free_bytes() else { return };
         self.server.metrics.free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
         match step(free, self.floor, self.refusing) {
-            Step::Stay if self.refusing => {}
+            Step::Stay if self.refusing => self.server.set_short_of_space(Some((free, self.floor))),
             Step::Stay => self.set_aside(free),
             Step::Accept => {
                 self.refusing = false;
                 self.server.set_short_of_space(None);
-                tracing::info!(free, "there is space again");
+                tracing::info!(target: crate::metrics::NOTICE, free, "there is space again");
             }
             Step::Refuse => {
                 if !self.refusing {
@@ -147,7 +148,7 @@ mod tests {
         assert_eq!(step(FLOOR - 1, FLOOR, false), Step::Refuse);
         assert_eq!(step(FLOOR - 1, FLOOR, true), Step::Refuse);
         assert_eq!(step(FLOOR, FLOOR, true), Step::Stay, "a little more is not enough");
-        assert_eq!(step(FLOOR + BALLAST_BYTES, FLOOR, true), Step::Accept);
+        assert_eq!(step(FLOOR + FLOOR / 16, FLOOR, true), Step::Accept);
         assert_eq!(step(0, 0, false), Step::Stay, "no floor, no care");
     }
 }

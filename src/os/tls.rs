@@ -92,7 +92,7 @@ impl Tls {
         let settings = self.settings();
         let Some(Shown { chain, expiry, .. }) = &settings.shown else { return Ok(()) };
         if let Some(ago) = super::wall_ms().checked_sub(expiry.0) {
-            return Err(Flaw::Expired(ago / 86_400_000));
+            return Err(Flaw::Expired(ago.div_ceil(3_600_000)));
         }
         let refused = |why: &dyn std::fmt::Display| Flaw::Refused(why.to_string());
         let mut roots = RootCertStore::empty();
@@ -117,7 +117,7 @@ impl Tls {
 /// What is wrong with a node's certificate.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Flaw {
-    #[error("it expired {0} days ago; make another with `cairn credentials`")]
+    #[error("it expired {0} h ago; make another with `cairn credentials`")]
     Expired(u64),
     #[error("other members will refuse it: {0}")]
     Refused(String),

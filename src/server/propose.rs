@@ -188,7 +188,7 @@ impl Server {
                 self.metrics.commands_refused.inc();
                 let (place, mib) = (self.io.disk.describe(), |bytes: u64| bytes >> 20);
                 let text = format!(
-                    "{SHORT_OF_SPACE}: at member {}, which leads, {place} has {} MiB left, the floor is {} MiB; make room there, or lower --free-space-floor",
+                    "{SHORT_OF_SPACE}: at member {}, which leads, {place} has {} MiB left, the floor is {} MiB; make room there, a sixteenth above the floor, or lower --free-space-floor",
                     self.identity.id,
                     mib(free),
                     mib(floor)
