@@ -1,4 +1,4 @@
-//! A pool of threads for long work. The thread that answers calls also ticks Raft, so nothing long may run there.
+//! A pool of threads for long work. A thread that answers calls has many of them, so nothing long may run there.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
