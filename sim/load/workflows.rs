@@ -46,7 +46,9 @@ async fn live(rng: &mut RngStream, io: &Io, client: &Client, effects: &Effects) 
 #[async_trait(?Send)]
 impl Load for Workflows {
     fn start(self: Arc<Self>, run: &Run) {
-        if run.cluster.plan.submitters == 0 || !run.rng("workflows").chance(250) {
+        // Runs put keys that stay, for which a plan's quota has no room: no compaction would end its alarm.
+        let plan = &run.cluster.plan;
+        if plan.submitters == 0 || plan.keys_quota.is_some() || !run.rng("workflows").chance(250) {
             return;
         }
         self.is_on.store(true, Ordering::Relaxed);
