@@ -28,7 +28,7 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
         members.clone().filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
     let is_up = |id: &&NodeId| matches!(answers.get(id), Some(Ok(answer)) if is_from(**id, status, answer));
     let count = format!(
-        "{} of {} voters are needed, and {} can be reached",
+        "{} of {} voters are needed, and {} answer",
         voters.len() / 2 + 1,
         voters.len(),
         voters.iter().filter(is_up).count()
