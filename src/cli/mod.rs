@@ -10,7 +10,7 @@
 //! | 70 | the node stopped itself because it could not continue safely |
 //! | 141 | the reader of the output has gone |
 //!
-//! To add a command: a file here with its arguments and its `run`, a variant of `Command` with an example, an arm in [`main`], a test
+//! To add a command: a file in its subject's folder with its arguments and its `run`, a variant of `Command` with an example, an arm in [`main`], a test
 //! in `tests/process`, and a line in the page under `docs/` that its users read.
 
 /// Prints a line to standard output.
@@ -26,34 +26,17 @@ macro_rules! tell {
 }
 
 mod access;
-mod alarm;
-mod auth;
-mod bench;
-mod cluster;
-mod config;
+mod admin;
 mod connection;
-mod credentials;
-mod debug;
-mod events;
 mod failure;
-mod follow;
 mod generate;
 mod job;
-mod kv;
-mod lease;
-mod lock;
+mod node;
 mod output;
-mod reload;
-mod run;
-mod serve;
-mod snapshot;
-mod start;
+mod store;
 mod task;
-mod txn;
 mod units;
 mod vm;
-mod watch;
-mod worker;
 mod workflow;
 
 use std::ffi::OsString;
@@ -61,9 +44,14 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use self::admin::{alarm, auth, cluster, debug, snapshot, worker};
 use self::connection::Connection;
 use self::failure::Failure;
+use self::job::events;
+use self::node::{credentials, start};
 use self::output::Output;
+use self::store::{bench, kv, lease, lock};
+use self::task::run;
 use crate::os;
 
 /// Consensus node with an etcd-compatible key-value store and a task scheduler

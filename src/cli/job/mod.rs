@@ -1,6 +1,6 @@
 //! `cairn job`.
 
-pub(super) mod guest;
+pub(super) mod events;
 mod runs;
 pub(super) mod service;
 mod spec;
@@ -11,11 +11,11 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use self::guest::Sources;
 use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
 use self::spec::read_file;
 use super::output;
 use super::units::{time_text, whole};
+use super::vm::spec::Sources;
 use super::{Connection, Failure, Output};
 use crate::client::Client;
 use crate::limits::INSTANCES_MAX;

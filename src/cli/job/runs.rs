@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{LOOK, find};
-use crate::cli::follow::show;
+use crate::cli::task::follow::show;
 use crate::cli::units::time_text;
 use crate::cli::{Failure, task};
 use crate::client::Client;

@@ -10,7 +10,7 @@ use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde_json::{Value, json};
 
 use super::{LOOK, find, newest};
-use crate::cli::follow::{Follower, follow, print_once};
+use crate::cli::task::follow::{Follower, follow, print_once};
 use crate::cli::units::time_text;
 use crate::cli::{Connection, Failure, Output, output, task};
 use crate::client::Client;

@@ -6,8 +6,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
-use super::guest::{DEFAULT_MEMORY, Machine, Sources};
 use crate::cli::task::{Spec, SpecFile};
+use crate::cli::vm::spec::{DEFAULT_MEMORY, Sources, VmSpec};
 use crate::error::{Context, Fault};
 use crate::os;
 use crate::proto::v1::{
@@ -134,7 +134,7 @@ fn read_step(name: &str, mut table: Table, path: &Path, sources: &mut Sources) -
     let mut forwards = Vec::new();
     let ports = take_ports(&mut table, &mut forwards)?;
     let (secrets, health, machine) =
-        (take_secrets(&mut table)?, take_health(&mut table)?, take::<Machine>(&mut table, "vm")?);
+        (take_secrets(&mut table)?, take_health(&mut table)?, take::<VmSpec>(&mut table, "vm")?);
     if machine.is_some() && !table.contains_key("memory") {
         table.insert("memory".into(), format!("{}Mi", DEFAULT_MEMORY >> 20).into());
     }

@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::Write;
 use std::time::Duration;
 
-use super::task::name;
-use super::{Failure, output};
+use super::name;
+use crate::cli::{Failure, output};
 use crate::client::{Client, ClientError};
 use crate::ids::TaskId;
 use crate::limits::OUTPUT_BYTES_KEPT;
@@ -19,7 +19,7 @@ const LOOK_MAX: Duration = Duration::from_millis(200);
 const WAITS_TOLD: u32 = 9;
 
 /// Gets what a task writes to its standard output.
-pub(super) trait Follower {
+pub(in crate::cli) trait Follower {
     /// An attempt begins.
     fn begin(&mut self, attempt: u64);
     /// It has written something.
@@ -104,7 +104,7 @@ impl Follower for Tail {
 
 /// Prints what an attempt (the latest, without its number) has written so far, or its last lines alone; then, if it `follows`, what the
 /// task writes until it has ended.
-pub(super) async fn show(
+pub(in crate::cli) async fn show(
     client: &Client,
     id: TaskId,
     attempt: Option<u64>,
@@ -136,7 +136,11 @@ pub(super) async fn show(
 }
 
 /// Gives what the latest attempt at a task has written so far to a follower.
-pub(super) async fn print_once(client: &Client, task: &Task, to: &mut (dyn Follower + Send)) -> Result<(), Failure> {
+pub(in crate::cli) async fn print_once(
+    client: &Client,
+    task: &Task,
+    to: &mut (dyn Follower + Send),
+) -> Result<(), Failure> {
     let Some(token) = task.attempts.last().map(|attempt| attempt.token) else { return Ok(()) };
     let request = OutputRequest { task: task.id, token, ..OutputRequest::default() };
     copy(client, request, &mut 0, to).await?;
@@ -144,7 +148,11 @@ pub(super) async fn print_once(client: &Client, task: &Task, to: &mut (dyn Follo
 }
 
 /// Gives a task's output to its follower until the task has ended, or nobody reads any more.
-pub(super) async fn follow(client: &Client, id: TaskId, to: &mut (dyn Follower + Send)) -> Result<Task, Failure> {
+pub(in crate::cli) async fn follow(
+    client: &Client,
+    id: TaskId,
+    to: &mut (dyn Follower + Send),
+) -> Result<Task, Failure> {
     follow_from(client, id, (0, 0), to).await
 }
 

@@ -1,5 +1,8 @@
 //! `cairn run` and `cairn task`.
 
+pub(super) mod follow;
+pub(super) mod run;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,7 +11,7 @@ use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::follow::show;
+use self::follow::show;
 use super::output;
 use super::units::{Amount, bytes, bytes_text, cpu, memory, span, time_text, whole};
 use super::{Connection, Failure, Output};

@@ -3,9 +3,9 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use super::output;
-use super::units::{self, bytes_text};
-use super::{Connection, Failure, Output};
+use crate::cli::output;
+use crate::cli::units::{self, bytes_text};
+use crate::cli::{Connection, Failure, Output};
 use crate::client::Client;
 use crate::client::troubles::{is_from, troubles};
 use crate::ids::{Address, NodeId};
@@ -57,7 +57,7 @@ pub enum Cluster {
 }
 
 impl Cluster {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         match (self, connection.output) {
             (Self::Status, output) => {
@@ -107,7 +107,7 @@ impl Cluster {
 }
 
 /// The cluster's status, what each member says of itself, and the troubles that show in these.
-pub(super) async fn survey(client: &Client) -> Result<(StatusReply, output::Each, Vec<String>), Failure> {
+pub(in crate::cli) async fn survey(client: &Client) -> Result<(StatusReply, output::Each, Vec<String>), Failure> {
     let status = client.status().await?;
     let rows = status.members.iter().filter_map(|row| row.member.clone());
     let live: Vec<_> = rows.filter(|member| member.role() != MemberRole::Removed).collect();

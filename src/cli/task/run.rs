@@ -18,8 +18,8 @@ use std::io;
 use std::time::Duration;
 
 use super::follow::{Follower, follow};
-use super::task::{Spec, status_of};
-use super::{Connection, Failure, called_as};
+use super::{Spec, status_of};
+use crate::cli::{Connection, Failure, called_as};
 use crate::client::{Client, ClientError};
 use crate::error::Context;
 use crate::ids::TaskId;
@@ -36,7 +36,7 @@ const READER_GONE: i32 = 141;
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Runs a task and gives its exit status.
-pub(super) async fn run(connection: &Connection, spec: &Spec) -> Result<i32, Failure> {
+pub(in crate::cli) async fn run(connection: &Connection, spec: &Spec) -> Result<i32, Failure> {
     let mut submitted = None;
     let result = run_task(connection, spec, &mut submitted).await;
     match result {
@@ -113,7 +113,7 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
 }
 
 /// Where the output goes, and what is wrong with it.
-pub(super) struct Output {
+pub(in crate::cli) struct Output {
     out: TaskOutput,
     reader_has_gone: bool,
     /// The task goes on without a reader.

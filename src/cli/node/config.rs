@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::start::Role;
-use super::units::Amount;
+use crate::cli::units::Amount;
 use crate::error::{Context, Fault};
 
 /// The keys of `cairn.toml`. An unknown key is an error.
@@ -81,7 +81,7 @@ impl Config {
     pub fn read(path: Option<&Path>) -> Result<Self, Fault> {
         path.map_or_else(
             || Ok(Self::default()),
-            |path| Self::parse(&path.display().to_string(), &super::access::read(path)?),
+            |path| Self::parse(&path.display().to_string(), &crate::cli::access::read(path)?),
         )
     }
 
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn the_packaged_sample_is_valid_with_all_its_keys() {
-        let sample = include_str!("../../packaging/cairn.toml").lines().filter(|line| !line.starts_with("# "));
+        let sample = include_str!("../../../packaging/cairn.toml").lines().filter(|line| !line.starts_with("# "));
         let config =
             Config::parse("sample", &sample.map(|line| line.trim_start_matches('#')).collect::<Vec<_>>().join("\n"))
                 .unwrap();

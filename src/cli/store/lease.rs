@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::output::{self, printable};
-use super::units::ttl;
-use super::{Connection, Failure, Output};
+use crate::cli::output::{self, printable};
+use crate::cli::units::ttl;
+use crate::cli::{Connection, Failure, Output};
 use crate::ids::LeaseId;
 
 /// The commands for leases.
@@ -53,7 +53,7 @@ pub enum Lease {
 }
 
 impl Lease {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let mut patient = client.clone();
         match self {

@@ -8,11 +8,11 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::output::{self, bytes_json, printable};
 use super::txn::Txn;
-use super::units;
 use super::watch::Watch;
-use super::{Connection, Failure, Output};
+use crate::cli::output::{self, bytes_json, printable};
+use crate::cli::units;
+use crate::cli::{Connection, Failure, Output};
 use crate::client::{ClientError, revision, with_prefix};
 use crate::error::{AuthReject, Context as _};
 use crate::ids::{LeaseId, Revision};
@@ -176,7 +176,7 @@ impl From<Sort> for SortTarget {
 }
 
 impl Kv {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let denied = ClientError::Rejected(AuthReject::Denied.into());
         match (self.carry_out(connection).await, self.what()) {
             (Err(Failure::Client(error)), Some((verb, key))) if error == denied => {
@@ -406,13 +406,13 @@ fn print_event(event: &Event, output: Output) {
     }
 }
 
-pub(super) fn print(output: Output, rows: &[KeyValue]) {
+pub(in crate::cli) fn print(output: Output, rows: &[KeyValue]) {
     let row = |row: &KeyValue| vec![row.key.clone(), row.mod_revision.to_string().into(), row.value.clone()];
     output::table(output, &["KEY", "REVISION", "VALUE"], &rows.iter().map(row).collect::<Vec<_>>());
 }
 
 /// A key as a JSON object.
-pub(super) fn key_json(row: &KeyValue) -> Value {
+pub(in crate::cli) fn key_json(row: &KeyValue) -> Value {
     let mut document = json!({
         "key": bytes_json(&row.key),
         "value": bytes_json(&row.value),

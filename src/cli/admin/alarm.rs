@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::output;
-use super::{Connection, Failure, Output};
+use crate::cli::output;
+use crate::cli::{Connection, Failure, Output};
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// The commands for alarms.
@@ -30,7 +30,7 @@ fn as_json(alarm: &AlarmMember) -> Value {
 }
 
 impl Alarm {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let mut alarms = client.alarms().await?;
         let disarms = matches!(self, Self::Disarm);

@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 
-use super::Failure;
-use super::access::{Access, ServerTls};
 use super::config::Config;
 use super::serve::{Options, serve};
-use super::units::{Amount, bytes, cpu, history, quota, span, whole};
+use crate::cli::Failure;
+use crate::cli::access::{Access, ServerTls};
+use crate::cli::units::{Amount, bytes, cpu, history, quota, span, whole};
 use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
@@ -82,7 +82,7 @@ pub struct Init {
 }
 
 impl Init {
-    pub(super) async fn run(self) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
         // The member announces its real address when it starts.
         let address = "127.0.0.1:0".parse().expect("an address");
         let identity = node::found(&os::io(&self.data_dir, None)?, &address).await?;
@@ -207,7 +207,7 @@ pub struct Start {
 }
 
 impl Dev {
-    pub(super) async fn run(self) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
         let fresh = self.fresh.then(os::FreshDir::new).transpose()?;
         let data_dir = match self.data_dir {
             _ if let Some(dir) = &fresh => dir.path().to_owned(),
@@ -267,7 +267,7 @@ fn default_dir() -> Result<PathBuf, Fault> {
 }
 
 impl Start {
-    pub(super) async fn run(self) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
         let (data_dir, role, options) = self.resolve().map_err(Failure::usage)?;
         serve(&data_dir, options, |node| {
             let identity = node.identity();

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::access::{Access, ServerTls, read};
 use super::config::Config;
+use crate::cli::access::{Access, ServerTls, read};
 use crate::error::{Context, Fault};
 use crate::io::{Io, TaskHandle, Tokens, Worker, own};
 use crate::metrics::NOTICE;

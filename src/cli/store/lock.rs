@@ -6,11 +6,11 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 
-use super::failure::client_status;
-use super::output::{self, bytes_json, printable};
-use super::units::ttl;
 use super::watch::Watch;
-use super::{Connection, Failure, Output};
+use crate::cli::failure::client_status;
+use crate::cli::output::{self, bytes_json, printable};
+use crate::cli::units::ttl;
+use crate::cli::{Connection, Failure, Output};
 use crate::client::{Client, HeldLease, Line, Turn};
 use crate::error::Context;
 use crate::limits::LEASE_TTL_MIN;
@@ -68,7 +68,7 @@ async fn wait_turn(client: &Client, lease: &mut HeldLease, name: &str, says: &st
 }
 
 impl LockCommand {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
         let mut lease = client.hold_lease(self.ttl).await?;
         let status = match wait_turn(&client, &mut lease, &self.name, "").await {
@@ -126,7 +126,7 @@ impl LockCommand {
 }
 
 impl ElectCommand {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
         let Some(value) = &self.value else { return self.listen(&client, connection).await };
         let mut lease = client.hold_lease(self.ttl).await?;

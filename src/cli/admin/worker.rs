@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::units::{self, bytes_text};
-use super::{Connection, Failure, Output};
-use super::{job, output, task};
+use crate::cli::units::{self, bytes_text};
+use crate::cli::{Connection, Failure, Output};
+use crate::cli::{job, output, task};
 use crate::client::Client;
 use crate::ids::NodeId;
 use crate::proto::v1::{Member, MemberRole, Worker, WorkerStatus};
@@ -49,7 +49,7 @@ fn status_name(status: WorkerStatus) -> &'static str {
 }
 
 impl WorkerCommand {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let as_json = connection.output == Output::Json;
         let set = match self {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use super::output;
-use super::units::whole;
-use super::{Connection, Failure, Output};
+use crate::cli::output;
+use crate::cli::units::whole;
+use crate::cli::{Connection, Failure, Output};
 use crate::client::{Client, ClientError};
 use crate::error::{Context, Fault};
 use crate::io::Clock;
@@ -57,7 +57,7 @@ struct Tally {
 }
 
 impl Load {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let sync = os::time_syncs(&self.disk, SYNCS)
             .context(|| format!("time the disk under {}", self.disk.display()))
             .map(|mut times| percentile(&mut times, 50))?;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
-use super::output;
-use super::units::{bytes_text, whole};
-use super::{Connection, Failure, Output};
+use crate::cli::output;
+use crate::cli::units::{bytes_text, whole};
+use crate::cli::{Connection, Failure, Output};
 use crate::error::{Context, Fault, ImportError};
 use crate::ids::{Address, ClusterId};
 use crate::limits::REVISIONS_SKIPPED_MAX;
@@ -113,7 +113,7 @@ fn print(file: &Path, checked: &Checked, output: Output) {
 }
 
 impl Snapshot {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         match self {
             Self::Save { file, serializable } => {
                 let what = || format!("write {}", file.display());

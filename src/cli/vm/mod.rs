@@ -1,5 +1,7 @@
 //! `cairn vm`: jobs that are virtual machines.
 
+pub(super) mod spec;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,11 +9,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::follow::show;
-use super::job::guest::{DEFAULT_MEMORY, Machine};
+use self::spec::{DEFAULT_MEMORY, VmSpec};
 use super::job::{self, newest, service};
 use super::output;
 use super::task::DEFAULT_CPU;
+use super::task::follow::show;
 use super::units::{Amount, bytes, bytes_text, cpu, memory, time_text, whole};
 use super::{Connection, Failure, Output};
 use crate::client::{Client, ClientError};
@@ -170,7 +172,7 @@ impl Create {
             let text = format!("there is a job {0} already; see: cairn job status {0}", self.name);
             return Err(Failure::Refused(text));
         }
-        let machine = Machine {
+        let machine = VmSpec {
             image: self.image.clone(),
             kernel: self.kernel.clone(),
             initrd: self.initrd.clone(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Connection, Failure};
+use crate::cli::{Connection, Failure};
 use crate::client::{ClientError, KeyWatch};
 use crate::proto::mvccpb::Event;
 

@@ -5,8 +5,8 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::output::{self, printable};
-use super::{Connection, Failure, Output};
+use crate::cli::output::{self, printable};
+use crate::cli::{Connection, Failure, Output};
 use crate::client::{ClientError, with_prefix};
 use crate::error::{AuthReject, Context, Fault, Reject};
 use crate::os;
@@ -214,7 +214,7 @@ fn new_password(name: &str) -> Result<String, Failure> {
 }
 
 impl Auth {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let change = match self {
             Self::Status => {

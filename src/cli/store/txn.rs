@@ -7,8 +7,8 @@ use clap::{Args, Parser};
 use serde_json::{Value, json};
 
 use super::kv::{key_json, print};
-use super::output;
-use super::{Connection, Failure, Output, parse};
+use crate::cli::output;
+use crate::cli::{Connection, Failure, Output, parse};
 use crate::client::{revision, with_prefix};
 use crate::error::Context as _;
 use crate::ids::LeaseId;
@@ -75,7 +75,7 @@ enum Operation {
 }
 
 impl Txn {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let given = [&self.conditions, &self.done, &self.otherwise].map(Clone::clone);
         let parts = if given.iter().all(Vec::is_empty) { from_input()? } else { given };
         let txn = request(&parts).map_err(Failure::Usage)?;

@@ -8,9 +8,9 @@ use rcgen::{
     date_time_ymd,
 };
 
-use super::Failure;
-use super::access::read;
-use super::units::whole;
+use crate::cli::Failure;
+use crate::cli::access::read;
+use crate::cli::units::whole;
 use crate::error::{Context, Fault};
 use crate::io::Tokens;
 use crate::os;

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Failure;
-use super::access::{Access, ServerTls};
 use super::reload::Reloader;
 use crate::api::Program;
 use crate::api::dashboard::Pages;
+use crate::cli::Failure;
+use crate::cli::access::{Access, ServerTls};
 use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
@@ -55,7 +55,11 @@ pub struct Options {
 }
 
 /// Runs a node until a signal stops it in order; a second signal ends the process at once.
-pub(super) async fn serve(data_dir: &Path, options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
+pub(in crate::cli) async fn serve(
+    data_dir: &Path,
+    options: Options,
+    announce: impl FnOnce(&Node),
+) -> Result<(), Failure> {
     os::start_logging();
     os::raise_file_limit();
     check_exposure(&options).map_err(Failure::usage)?;

@@ -23,7 +23,7 @@ pub(in crate::cli) type Sources = Vec<(File, PathBuf)>;
 /// The machine in a file: `vm = { … }`.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table, such as { kernel = \"vmlinuz\" }")]
-pub(in crate::cli) struct Machine {
+pub(in crate::cli) struct VmSpec {
     pub(in crate::cli) image: Option<PathBuf>,
     pub(in crate::cli) kernel: Option<PathBuf>,
     pub(in crate::cli) initrd: Option<PathBuf>,
@@ -35,7 +35,7 @@ pub(in crate::cli) struct Machine {
     pub(in crate::cli) ssh_keys: Vec<String>,
 }
 
-impl Machine {
+impl VmSpec {
     /// Makes a task that reserves the guest's memory into that guest. Says which files have to be sent.
     pub(in crate::cli) fn settle(
         self,

@@ -8,7 +8,8 @@ use flate2::{Compression, write::GzEncoder};
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::{Connection, Failure, cluster, output};
+use super::cluster;
+use crate::cli::{Connection, Failure, output};
 use crate::error::Context;
 use crate::os::{self, file::NewFile};
 use crate::state::member::is_server;
@@ -26,7 +27,7 @@ pub enum Debug {
 }
 
 impl Debug {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let Self::Bundle { file } = self;
         let client = connection.client()?;
         let (status, each, troubles) = cluster::survey(&client).await?;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::output;
-use super::units::{time_text, whole};
-use super::{Connection, Failure, Output};
+use crate::cli::output;
+use crate::cli::units::{time_text, whole};
+use crate::cli::{Connection, Failure, Output};
 use crate::proto::v1::{Event, ListEvents};
 
 /// Pause between two looks.
@@ -28,7 +28,7 @@ pub struct EventsCommand {
 }
 
 impl EventsCommand {
-    pub(super) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let job = self.job.clone().unwrap_or_default();
         let mut after = 0;

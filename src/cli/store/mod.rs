@@ -1,0 +1,8 @@
+//! Commands of the key-value store: keys, transactions, watches, leases and locks.
+
+pub(super) mod bench;
+pub(super) mod kv;
+pub(super) mod lease;
+pub(super) mod lock;
+mod txn;
+mod watch;
