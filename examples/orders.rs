@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use cairn::host::{Host, Run, Step, Stop};
+use cairn::workflow::{Host, Run, Step, Stop};
 use serde::Deserialize;
 
 #[derive(Deserialize)]

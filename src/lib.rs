@@ -11,7 +11,7 @@
 //! | 3 decide | [`scheduler`], [`controller`] |
 //! | 4 act | [`worker`] |
 //! | 5 serve | [`server`], [`pool`], [`batcher`], [`client`] |
-//! | 6 face | [`api`], [`host`] |
+//! | 6 face | [`api`], [`workflow`] |
 //! | 7 node | [`node`] |
 //! | 8 edge | [`cli`], [`os`] |
 //!
@@ -124,7 +124,7 @@ pub mod pool;
 pub mod server;
 
 pub mod api;
-pub mod host;
+pub mod workflow;
 
 pub mod node;
 
@@ -135,7 +135,7 @@ pub mod os;
 pub use os::open;
 
 mod released;
-#[doc(hidden)]
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use released::*;
 
 #[cfg(all(feature = "sim", not(madsim)))]

@@ -1,4 +1,16 @@
-//! Paths that modules had in released versions, for programs that embed a node.
+//! Paths of earlier releases, which programs that embed a node or host workflows may import.
+//!
+//! The crate's root exports the public modules of this file. Each `in_*` module is exported by the module that it names.
+
+/// Is [`crate::workflow`].
+pub mod host {
+    pub use crate::workflow::{Call, Host, Restart, Run, Step, StepCall, Stop, history};
+
+    /// Is [`crate::workflow::testing`].
+    pub mod trial {
+        pub use crate::workflow::testing::{TestCluster as Trial, seeds};
+    }
+}
 
 /// Is [`crate::server::forward`].
 pub mod forward {
@@ -27,4 +39,30 @@ pub mod shared {
 /// Is [`crate::pool`].
 pub mod threads {
     pub use crate::pool::Pool as Threads;
+}
+
+pub(crate) mod in_io {
+    pub use crate::io::Blobs as Files;
+}
+
+pub(crate) mod in_node {
+    /// The replicated state as Raft's state machine.
+    pub mod machine {
+        pub use crate::node::state_machine::*;
+    }
+}
+
+pub(crate) mod in_raft_owner {
+    pub use crate::raft::owner::StateMachine as Machine;
+}
+
+pub(crate) mod in_state {
+    pub use crate::state::{vm as guest, workflow as run};
+}
+
+pub(crate) mod in_worker {
+    /// The blob store of a node.
+    pub mod files {
+        pub use crate::worker::blobs::{BlobStore as FileStore, hex};
+    }
 }

@@ -33,7 +33,7 @@ use cairn::state::auth::Auth;
 use cairn::state::kv::{NoAnswer, Store};
 use cairn::state::machine::State;
 use cairn::state::table::View;
-use cairn::state::{command, event, job, member, run, service, task, worker};
+use cairn::state::{command, event, job, member, service, task, worker, workflow};
 use cairn::time::ClusterTime;
 use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 use prost::Message as _;
@@ -374,7 +374,7 @@ impl Runner for StateRunner {
             }
             "runs" => {
                 let (head, rows) = self.state.reader().view()?;
-                return Ok(run::list(&head, &rows, &v1::ListRuns::default())?
+                return Ok(workflow::list(&head, &rows, &v1::ListRuns::default())?
                     .runs
                     .iter()
                     .map(|run| show_run(run, &rows))
@@ -396,7 +396,7 @@ fn show_run(run: &v1::Run, rows: &View) -> String {
     };
     let (state, trouble) = (run.state(), &run.trouble);
     let mut text = format!("{}/{} version {} {state:?}, {host} {trouble}\n", run.workflow, run.id, run.version);
-    for entry in run::entries(rows, run, 0).unwrap() {
+    for entry in workflow::entries(rows, run, 0).unwrap() {
         let (kind, call, value) = (entry.kind(), entry.call, entry.value.len());
         writeln!(text, "  {kind:?} {call} {:?}: {value} bytes {}", entry.name, entry.error).unwrap();
     }

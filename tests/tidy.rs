@@ -10,9 +10,9 @@ const FLOORS: &[(usize, &[&str])] = &[
     (1, &["io", "proto", "metrics"]),
     (2, &["state", "raft"]),
     (3, &["scheduler", "controller"]),
-    (4, &["worker", "vm"]),
+    (4, &["worker"]),
     (5, &["server", "client", "batcher", "pool"]),
-    (6, &["api", "host", "http"]),
+    (6, &["api", "workflow"]),
     (7, &["node"]),
     (8, &["cli", "os", "released"]),
 ];
@@ -54,7 +54,8 @@ fn reached(line: &str) -> impl Iterator<Item = &str> {
 fn climbs(module: &str, text: &str) -> Vec<String> {
     let own = floor(module).unwrap_or_else(|| panic!("src/{module} is on no floor: add it to FLOORS"));
     let mut found = Vec::new();
-    for (number, line) in code(text) {
+    // A module may export the old names of its own items.
+    for (number, line) in code(text).filter(|(_, line)| !line.starts_with("pub use crate::released::in_")) {
         for other in reached(line).filter(|other| *other != module) {
             let Some(other_floor) = floor(other) else { continue };
             let strange = STRANGERS.contains(&(module, other));

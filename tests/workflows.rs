@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use cairn::host::{Host, Run, Stop, history, trial};
+use cairn::workflow::{Host, Run, Stop, history, testing};
 use serde_json::json;
 use tokio::select;
 
@@ -29,15 +29,16 @@ async fn order(run: Run, item: String) -> Result<String, Stop> {
 #[test]
 fn whatever_fails_each_step_counts_once() {
     let died = Arc::new(Mutex::new(0));
-    trial::seeds(SEEDS, |trial| {
-        let mut trial = trial.workflow("orders", 1, order).step("charge", |_| Ok("paid")).step("ship", |_| Ok("sent"));
-        trial.start("orders", "1", "tea");
-        trial.signal("orders", "1", "approved", "ann");
-        assert_eq!(trial.result("orders", "1"), Ok("tea: paid, approved by ann".to_owned()));
-        assert_eq!((trial.keys("charge").len(), trial.keys("ship").len()), (1, 1));
-        assert_eq!(trial.get("sold/tea").as_deref(), Some(&b"1"[..]));
-        assert_eq!(trial.history("orders", "1").len(), 7);
-        *died.lock().unwrap() += usize::from(trial.hosts() > 1);
+    testing::seeds(SEEDS, |cluster| {
+        let mut cluster =
+            cluster.workflow("orders", 1, order).step("charge", |_| Ok("paid")).step("ship", |_| Ok("sent"));
+        cluster.start("orders", "1", "tea");
+        cluster.signal("orders", "1", "approved", "ann");
+        assert_eq!(cluster.result("orders", "1"), Ok("tea: paid, approved by ann".to_owned()));
+        assert_eq!((cluster.keys("charge").len(), cluster.keys("ship").len()), (1, 1));
+        assert_eq!(cluster.get("sold/tea").as_deref(), Some(&b"1"[..]));
+        assert_eq!(cluster.history("orders", "1").len(), 7);
+        *died.lock().unwrap() += usize::from(cluster.hosts() > 1);
     });
     assert!(*died.lock().unwrap() > SEEDS as usize / 10, "hosts hardly ever die");
 }
@@ -57,13 +58,13 @@ fn what_comes_first_wins_also_when_it_is_run_again() {
         }
         Ok(won)
     }
-    trial::seeds(SEEDS, |trial| {
-        let mut trial = trial.workflow("race", 1, race).step("note", |_| Ok(""));
-        trial.start("race", "1", ());
+    testing::seeds(SEEDS, |cluster| {
+        let mut cluster = cluster.workflow("race", 1, race).step("note", |_| Ok(""));
+        cluster.start("race", "1", ());
         for (at, signal) in ["two", "one", "one", "two", "two"].into_iter().enumerate() {
-            trial.signal("race", "1", signal, format!("{signal}-{at}"));
+            cluster.signal("race", "1", signal, format!("{signal}-{at}"));
         }
-        let won: Vec<String> = trial.result("race", "1").unwrap();
+        let won: Vec<String> = cluster.result("race", "1").unwrap();
         let mut first = won[..5].to_vec();
         first.sort();
         assert_eq!(
@@ -73,7 +74,7 @@ fn what_comes_first_wins_also_when_it_is_run_again() {
                 &["nobody"; 3].map(String::from)[..]
             )
         );
-        assert_eq!(Host::replay(&trial.history("race", "1"), race), Ok(()));
+        assert_eq!(Host::replay(&cluster.history("race", "1"), race), Ok(()));
     });
 }
 
@@ -82,11 +83,11 @@ fn steps_go_side_by_side() {
     async fn both(run: Run, (): ()) -> Result<(String, String), Stop> {
         tokio::try_join!(step(&run, "left"), step(&run, "right"))
     }
-    trial::seeds(SEEDS, |trial| {
-        let mut trial = trial.workflow("both", 1, both).step("left", |_| Ok("l")).step("right", |_| Ok("r"));
-        trial.start("both", "1", ());
-        assert_eq!(trial.result("both", "1"), Ok(("l".to_owned(), "r".to_owned())));
-        assert_eq!((trial.keys("left").len(), trial.keys("right").len()), (1, 1));
+    testing::seeds(SEEDS, |cluster| {
+        let mut cluster = cluster.workflow("both", 1, both).step("left", |_| Ok("l")).step("right", |_| Ok("r"));
+        cluster.start("both", "1", ());
+        assert_eq!(cluster.result("both", "1"), Ok(("l".to_owned(), "r".to_owned())));
+        assert_eq!((cluster.keys("left").len(), cluster.keys("right").len()), (1, 1));
     });
 }
 
@@ -102,13 +103,13 @@ fn what_was_done_is_undone_when_it_is_cancelled() {
             other => other,
         }
     }
-    trial::seeds(SEEDS, |trial| {
-        let mut trial = trial.workflow("trip", 1, trip).step("book", |_| Ok("")).step("give back", |_| Ok(""));
-        trial.start("trip", "1", ());
+    testing::seeds(SEEDS, |cluster| {
+        let mut cluster = cluster.workflow("trip", 1, trip).step("book", |_| Ok("")).step("give back", |_| Ok(""));
+        cluster.start("trip", "1", ());
         // Whether it comes before the booking or after it.
-        trial.cancel("trip", "1");
-        assert_eq!(trial.result::<String>("trip", "1"), Err("cancelled".to_owned()));
-        assert!(trial.keys("give back").len() <= trial.keys("book").len());
+        cluster.cancel("trip", "1");
+        assert_eq!(cluster.result::<String>("trip", "1"), Err("cancelled".to_owned()));
+        assert!(cluster.keys("give back").len() <= cluster.keys("book").len());
     });
 }
 
@@ -125,15 +126,15 @@ fn runs_start_runs_and_wait_for_them() {
         }
         step(&run, "work").await.map(|done| format!("{name} {done}"))
     }
-    trial::seeds(SEEDS, |trial| {
-        let trial = trial.workflow("parent", 1, parent).workflow("child", 1, child);
-        let mut trial = trial.step("work", |_| Ok("done"));
+    testing::seeds(SEEDS, |cluster| {
+        let cluster = cluster.workflow("parent", 1, parent).workflow("child", 1, child);
+        let mut cluster = cluster.step("work", |_| Ok("done"));
         let long = "b".repeat(200);
-        trial.start("parent", "good", ["a", &long]);
-        trial.start("parent", "bad", ["c", "bad"]);
-        assert_eq!(trial.result("parent", "good"), Ok(vec!["a done".to_owned(), format!("{long} done")]));
-        assert_eq!(trial.result::<Vec<String>>("parent", "bad"), Err("it is bad".to_owned()));
-        assert!(trial.keys("work").len() <= 3);
+        cluster.start("parent", "good", ["a", &long]);
+        cluster.start("parent", "bad", ["c", "bad"]);
+        assert_eq!(cluster.result("parent", "good"), Ok(vec!["a done".to_owned(), format!("{long} done")]));
+        assert_eq!(cluster.result::<Vec<String>>("parent", "bad"), Err("it is bad".to_owned()));
+        assert!(cluster.keys("work").len() <= 3);
     });
 }
 
@@ -144,12 +145,12 @@ fn a_run_without_end_begins_anew_and_loses_no_signal() {
         let sum = so_far + more;
         if left == 1 { Ok(sum) } else { Err(run.restart(&(sum, left - 1))) }
     }
-    trial::seeds(SEEDS, |trial| {
-        let mut trial = trial.workflow("count", 1, count);
-        trial.start("count", "1", (0, 5));
-        (1..=5).for_each(|number| trial.signal("count", "1", "add", number));
-        assert_eq!(trial.result("count", "1"), Ok(15));
-        assert!(trial.history("count", "1").len() <= 4);
+    testing::seeds(SEEDS, |cluster| {
+        let mut cluster = cluster.workflow("count", 1, count);
+        cluster.start("count", "1", (0, 5));
+        (1..=5).for_each(|number| cluster.signal("count", "1", "add", number));
+        assert_eq!(cluster.result("count", "1"), Ok(15));
+        assert!(cluster.history("count", "1").len() <= 4);
     });
 }
 
@@ -176,12 +177,12 @@ fn other_code_than_recorded_is_stuck_and_says_why() {
         let (noted, slept) = tokio::join!(later, run.sleep(Duration::from_secs(1)));
         slept.and(noted)
     }
-    let mut trial = trial::Trial::new(1).calm().workflow("orders", 1, order);
-    trial = trial.step("charge", |_| Ok("paid")).step("ship", |_| Ok("sent"));
-    trial.start("orders", "1", "tea");
-    trial.signal("orders", "1", "approved", "ann");
-    trial.result::<String>("orders", "1").unwrap();
-    let entries = trial.history("orders", "1");
+    let mut cluster = testing::TestCluster::new(1).calm().workflow("orders", 1, order);
+    cluster = cluster.step("charge", |_| Ok("paid")).step("ship", |_| Ok("sent"));
+    cluster.start("orders", "1", "tea");
+    cluster.signal("orders", "1", "approved", "ann");
+    cluster.result::<String>("orders", "1").unwrap();
+    let entries = cluster.history("orders", "1");
     let text = json!(entries.iter().map(history::to_json).collect::<Vec<_>>()).to_string();
     assert_eq!(history::read(&text).unwrap(), entries);
     assert_eq!(Host::replay(&entries, order), Ok(()));
@@ -191,8 +192,8 @@ fn other_code_than_recorded_is_stuck_and_says_why() {
     let why = Host::replay(&entries, hasty).unwrap_err();
     assert!(why.contains(r#"was change "put sold/tea""#), "{why}");
 
-    let mut trial = trial::Trial::new(1).calm().workflow("impatient", 1, impatient);
-    trial.start("impatient", "1", ());
-    let why = trial.result::<String>("impatient", "1").unwrap_err();
+    let mut cluster = testing::TestCluster::new(1).calm().workflow("impatient", 1, impatient);
+    cluster.start("impatient", "1", ());
+    let why = cluster.result::<String>("impatient", "1").unwrap_err();
     assert!(why.contains(r#"step "note" after waiting for something that is not in its journal"#), "{why}");
 }

@@ -7,7 +7,7 @@ import { events } from "./events.js";
 import { jobs } from "./jobs.js";
 import { keys } from "./keys.js";
 import * as logs from "./logs.js";
-import { machines } from "./machines.js";
+import { vms } from "./vms.js";
 import { act, address, alarm, field, form } from "./widgets.js";
 import { workflows } from "./workflows.js";
 
@@ -17,7 +17,7 @@ const PERIOD_MS = 2_000;
 const SECTIONS = [
   { name: "cluster", label: "Cluster", page: cluster },
   { name: "jobs", label: "Jobs", page: jobs },
-  { name: "machines", label: "Virtual machines", page: machines },
+  { name: "machines", label: "Virtual machines", page: vms },
   { name: "workflows", label: "Workflows", page: workflows },
   { name: "keys", label: "Keys", page: keys },
   { name: "events", label: "Events", page: events },

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn::client::Client;
-use cairn::host::{Host, Run, Stop};
 use cairn::os;
 use cairn::proto::v1::StartRun;
 use cairn::proto::v1::change_run::Change;
+use cairn::workflow::{Host, Run, Stop};
 use clap::Parser;
 use futures_util::future::join_all;
 

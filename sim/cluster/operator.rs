@@ -7,7 +7,7 @@ use std::time::Duration;
 use madsim::time::TimeHandle;
 
 use crate::ids::{Address, NodeId};
-use crate::node::machine::open_state;
+use crate::node::state_machine::open_state;
 use crate::proto::v1::{self, Worker, WorkerStatus};
 use crate::raft::log::Log;
 use crate::sim::cluster::{Cluster, Condemned, JOINT_PATIENCE, Member, wait};

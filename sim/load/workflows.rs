@@ -9,12 +9,12 @@ use async_trait::async_trait;
 
 use super::Load;
 use crate::client::{Client, ClientError};
-use crate::host::Host;
 use crate::io::{Io, RngStream};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::host::timer::sleep;
 use crate::sim::oracle::workflows::{self, Effects, Started};
 use crate::sim::run::{Run, Verdict};
+use crate::workflow::Host;
 
 /// The workflow that all runs are of.
 pub const NAME: &str = "effects";

@@ -9,14 +9,14 @@ use prost::Message;
 use super::{Evidence, Oracle, Violations, quota};
 use crate::error::Fault;
 use crate::limits::{ATTEMPTS_KEPT, SESSION_WINDOW_MAX};
-use crate::node::machine::open_state;
+use crate::node::state_machine::open_state;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
 use crate::raft::log::Log;
 use crate::raft::tail::Retention;
 use crate::sim::host::world::Host;
 use crate::state::table::{self, ALL, Read, Table};
-use crate::state::{format, run, task, worker};
+use crate::state::{format, task, worker, workflow};
 
 /// How many times the retention the log may hold: four behind a snapshot on its way, and one that is being forgotten.
 const RETENTIONS_MAX: u64 = 5;
@@ -113,7 +113,7 @@ fn counters(
     // A counter that gives out numbers is at least the greatest that a row has.
     let gives = |name, counter: u64, given: Vec<u64>| (name, counter, given.into_iter().fold(counter, u64::max));
     let tokens = tasks.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token);
-    let ended: u64 = column(rows, Table::Runs, |row: v1::Run| run::is_ended(&row).into())?.iter().sum();
+    let ended: u64 = column(rows, Table::Runs, |row: v1::Run| workflow::is_ended(&row).into())?.iter().sum();
     Ok(vec![
         ("sessions_live", sessions_live, count(Table::Sessions)?),
         ("tasks_pending", tasks_pending, count(Table::Pending)?),

@@ -4,7 +4,7 @@
 
 use super::promise::Promised;
 use super::{Evidence, Oracle, Violations};
-use crate::node::machine::open_state;
+use crate::node::state_machine::open_state;
 use crate::raft::log::Log;
 use crate::sim::host::network::HostId;
 use crate::sim::host::world::Host;

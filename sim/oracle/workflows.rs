@@ -13,11 +13,11 @@ use super::Violations;
 use super::jobs::Patience;
 use crate::client::Client;
 use crate::error::KvReject;
-use crate::host::{self, Stop};
 use crate::io::RngStream;
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::{ListRuns, RetryRun, RunState, SignalRun, StartRun};
 use crate::sim::load::workflows::NAME;
+use crate::workflow::{self, Stop};
 
 /// Runs that were started are over after this, once all is healed.
 const ENDED_MAX: Duration = Duration::from_secs(120);
@@ -72,12 +72,12 @@ pub fn draw(rng: &mut RngStream, is_child: bool) -> Vec<Op> {
     ops
 }
 
-async fn step(run: &host::Run, effects: &Effects) -> Result<Came, Stop> {
+async fn step(run: &workflow::Run, effects: &Effects) -> Result<Came, Stop> {
     let (key, token) = run.step("effect", |step| try_effect(step, effects.clone())).await?;
     Ok(Came::Step(key, token))
 }
 
-async fn try_effect(step: host::Step, effects: Effects) -> Result<(String, u64), String> {
+async fn try_effect(step: workflow::Step, effects: Effects) -> Result<(String, u64), String> {
     effects.lock().unwrap().entry(step.key.clone()).or_default().push(step.token);
     match step.token % 3 {
         0 => Err("it failed after it had happened".into()),
@@ -89,7 +89,7 @@ async fn try_effect(step: host::Step, effects: Effects) -> Result<(String, u64),
 ///
 /// # Errors
 /// It is cancelled, or a change is refused.
-pub fn work(run: host::Run, ops: Vec<Op>, effects: Effects) -> BoxFuture<'static, Result<Vec<Came>, Stop>> {
+pub fn work(run: workflow::Run, ops: Vec<Op>, effects: Effects) -> BoxFuture<'static, Result<Vec<Came>, Stop>> {
     Box::pin(async move {
         let mut came = Vec::new();
         for (number, op) in ops.into_iter().enumerate() {

@@ -20,11 +20,11 @@
 mod admission;
 mod answer;
 mod assignments;
+mod blobs;
 mod cluster;
 pub(crate) mod dashboard;
 mod dispatch;
 mod etcd;
-mod files;
 mod health;
 mod metrics;
 mod observe;
@@ -32,10 +32,9 @@ pub(crate) mod operator;
 mod output;
 mod peer;
 mod probe;
-mod runs;
 mod store;
 mod worker_only;
-mod workflows;
+mod workflow;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -120,11 +119,12 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         .add_service(MaintenanceServer::new(etcd::MaintenanceService::new(node.clone())))
         .add_service(ClusterServer::new(ClusterService(node.clone())))
         .add_service(TasksServer::new(output::TasksService(node.clone())))
-        .add_service(FilesServer::new(files::FilesService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .add_service(RunsServer::new(runs::RunsService::new(node.clone())))
+        .add_service(FilesServer::new(blobs::FilesService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
-    let plain = metrics::route(node.clone()).merge(probe::routes(node.clone())).merge(workflows::routes(node.clone()));
+    let plain =
+        metrics::route(node.clone()).merge(probe::routes(node.clone())).merge(workflow::http::routes(node.clone()));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
     let calls = dispatch::handler(node.clone(), handler_of(routes.into()));
     let services = routes_of(calls.clone()).into_axum_router();

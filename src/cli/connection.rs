@@ -9,11 +9,11 @@ use super::access::Access;
 use super::{Failure, Output};
 use crate::client::Client;
 use crate::error::{Context, Fault};
-use crate::host::Host;
 use crate::ids::Address;
 use crate::io::{Channel, Io};
 use crate::metrics::spans;
 use crate::os;
+use crate::workflow::Host;
 
 /// How to reach the cluster and how to print.
 #[derive(Args)]

@@ -7,13 +7,13 @@ use super::output;
 use super::units::time_text;
 use super::{Connection, Failure, Output};
 use crate::client::Client;
-use crate::host::history;
 use crate::limits::{RUN_BYTES_MAX, RUN_ENTRIES_MAX};
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::{
     CancelRun, GetRunReply, ListRuns, RetryRun, Run, RunEntry, RunName, RunState, SignalRun, StartRun,
 };
+use crate::workflow::history;
 
 /// Which run.
 #[derive(Args)]
@@ -47,7 +47,7 @@ pub enum WorkflowCommand {
     Status(Name),
     /// Show a run's journal: steps with their results, sleeps and signals
     ///
-    /// What -o json prints can be tried with other code, see `cairn::host::Host::replay`.
+    /// What -o json prints can be tried with other code, see `cairn::workflow::Host::replay`.
     History(Name),
     /// Send a run a signal
     Signal {

@@ -13,10 +13,10 @@ mod kv;
 mod leases;
 mod lock;
 mod maintenance;
-mod runs;
 mod tasks;
 pub(crate) mod troubles;
 mod watch;
+mod workflows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

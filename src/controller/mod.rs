@@ -21,7 +21,7 @@ use crate::raft::core::{Role, Status};
 use crate::scheduler;
 use crate::state::auth::ROOT;
 use crate::state::table::{Read, View};
-use crate::state::{calendar, command, format, kv, lease, member, run, secret, service, session, task, worker};
+use crate::state::{calendar, command, format, kv, lease, member, secret, service, session, task, worker, workflow};
 use crate::time::{ClusterTime, WallTime};
 
 /// Entries that a learner may lack and still count as caught up.
@@ -93,7 +93,7 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
 /// # Errors
 /// The database failed.
 pub fn turn_runs(head: &v1::Head, rows: &impl Read, soon: ClusterTime) -> Result<Option<v1::Command>, Fault> {
-    Ok(run::is_due(head, rows, soon)?.then(|| command::plain(ROOT, Kind::TurnRuns(v1::TurnRuns {}))))
+    Ok(workflow::is_due(head, rows, soon)?.then(|| command::plain(ROOT, Kind::TurnRuns(v1::TurnRuns {}))))
 }
 
 /// The command that removes some of what was compacted from the database; `None` if nothing is left.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Files;
+use super::Blobs;
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{Exit, Guest, HealthCheck, Limits, Resources, Snapshot, exit::Reason};
@@ -164,7 +164,7 @@ pub trait Launcher: Send + Sync + 'static {
     }
 
     /// What virtual machines are made from; `None` where none are.
-    fn files(&self) -> Option<Arc<dyn Files>> {
+    fn files(&self) -> Option<Arc<dyn Blobs>> {
         None
     }
 

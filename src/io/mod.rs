@@ -4,10 +4,10 @@
 //! [`Io`] bundles them. The caller builds one per node and hands it down by constructor; there is no global.
 
 mod access;
+mod blobs;
 mod clock;
 mod disk;
 mod doorbell;
-mod files;
 mod launcher;
 mod network;
 mod rng;
@@ -19,15 +19,18 @@ pub use access::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, DASHBOARD, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ, Shown,
     TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
 };
+pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};
 pub(crate) use doorbell::Doorbell;
-pub use files::Files;
 pub use launcher::{Found, Launch, Launcher, LogPiece, NamedPort, SnapshotOrder};
 pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
 pub(crate) use rng::scale;
 pub use rng::{Rng, RngStream};
 pub use spawn::{BlockingLoop, Process, Spawn, TaskHandle, Wanted, Worker, own};
+
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::released::in_io::*;
 
 /// Everything a node may touch.
 #[derive(Clone)]

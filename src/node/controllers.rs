@@ -13,7 +13,7 @@ use crate::ids::Index;
 use crate::limits;
 use crate::pool::Pool;
 use crate::server::Server;
-use crate::state::{calendar, member, run};
+use crate::state::{calendar, member, workflow};
 use crate::time::Monotonic;
 
 /// Runs the controllers, once in each control period: expiry, compaction, formats, promotion of learners.
@@ -96,7 +96,7 @@ pub(super) async fn turn_runs(server: Arc<Server>) {
             let look = || {
                 let (head, rows) = server.reader.view()?;
                 let soon = server.raft.cluster_time();
-                let due = run::next_due(&rows)?.zip(calendar::steady_at(&head, soon));
+                let due = workflow::next_due(&rows)?.zip(calendar::steady_at(&head, soon));
                 let due = due.map(|(due, now)| Duration::from_millis(due.0.saturating_sub(now.0)));
                 Ok((controller::turn_runs(&head, &rows, soon)?, due))
             };

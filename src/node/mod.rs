@@ -12,13 +12,16 @@
 
 mod controllers;
 mod join;
-pub mod machine;
 mod observe;
 mod restore;
 mod space;
+pub(crate) mod state_machine;
 mod worker_only;
 
 pub use restore::restore;
+
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::released::in_node::*;
 
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
@@ -33,7 +36,7 @@ use tokio::sync::oneshot;
 use tower::service_fn;
 
 use self::join::{Joins, Whereabouts};
-use self::machine::StateSnapshots;
+use self::state_machine::StateSnapshots;
 use crate::api::{self, Health};
 use crate::client::{Client, Remote};
 use crate::controller::{Historian, History};
@@ -47,7 +50,7 @@ use crate::proto::v1::{JoinReply, Member, MemberRole};
 use crate::raft::core::{Flow, Status, genesis};
 use crate::raft::log::{Identity, Log};
 use crate::raft::manager::{self, Observer, Setup};
-use crate::raft::owner::Machine;
+use crate::raft::owner::StateMachine;
 use crate::raft::tail::Retention;
 use crate::server::{Bounds, Server};
 use crate::state::{format, member};
@@ -370,7 +373,7 @@ impl NodeBuilder {
         };
         // Before the state is opened: if the log is damaged, nothing more is touched.
         let changed = if was_member { log.changed_members()? } else { Vec::new() };
-        let machine = machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
+        let machine = state_machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
         let seeds = match self.origin {
             Origin::Join(seeds) => seeds,
             Origin::Existing | Origin::Bootstrap => Vec::new(),

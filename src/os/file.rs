@@ -33,7 +33,7 @@ pub fn digest(path: &Path) -> io::Result<(String, u64)> {
         digest.update(&piece);
         len += piece.len() as u64;
     }
-    Ok((crate::worker::files::hex(digest.finish().as_ref()), len))
+    Ok((crate::worker::blobs::hex(digest.finish().as_ref()), len))
 }
 
 /// A file, piece by piece. What goes wrong comes with the path, and is the last.

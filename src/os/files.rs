@@ -17,7 +17,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use crate::io::Files;
+use crate::io::Blobs;
 use crate::limits::FILES_BYTES_KEPT;
 use crate::proto::v1::{self, Guest};
 
@@ -99,7 +99,7 @@ impl FileDir {
     }
 }
 
-impl Files for FileDir {
+impl Blobs for FileDir {
     fn has(&self, hash: &str) -> io::Result<bool> {
         let path = self.files.join(plain(hash)?);
         match File::options().write(true).open(&path) {
@@ -114,7 +114,7 @@ impl Files for FileDir {
         let is_made = |file: &v1::File| {
             volume.join(&file.hash).exists() || guest.image.as_ref() == Some(file) && volume.join(DISK).exists()
         };
-        for file in crate::state::guest::files(guest).filter(|file| !is_made(file)) {
+        for file in crate::state::vm::files(guest).filter(|file| !is_made(file)) {
             if !self.has(&file.hash)? {
                 return Ok(Some(file.clone()));
             }

@@ -43,7 +43,7 @@ use super::health::{self, Check};
 use super::monitor::{ANSWER, ORDER, Order, numbers};
 use super::ports::Ports;
 use crate::ids::Token;
-use crate::io::{Clock, Files, Found, Launch, Launcher, LogPiece, NamedPort, SnapshotOrder};
+use crate::io::{Blobs, Clock, Found, Launch, Launcher, LogPiece, NamedPort, SnapshotOrder};
 use crate::proto::v1::{Exit, Resources, Snapshot, exit::Reason};
 use crate::scheduler::{LIMITS, VM};
 use crate::time::Monotonic;
@@ -436,7 +436,7 @@ impl Launcher for Shims {
         vm.into_iter().chain(cgroup::top().map(|_| LIMITS)).map(str::to_owned).collect()
     }
 
-    fn files(&self) -> Option<Arc<dyn Files>> {
+    fn files(&self) -> Option<Arc<dyn Blobs>> {
         Some(self.files.clone())
     }
 

@@ -19,7 +19,7 @@ use super::codec;
 use super::core::{Announced, Compaction, Core, CoreConfig, Effects, Flow, Refused, Role, Status};
 use super::handle::{Proposal, ProposeError, RaftHandle, Reply, Request, Shared};
 use super::log::{Identity, Log};
-use super::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Machine, Now};
+use super::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Now, StateMachine};
 use super::reads::{Reads, lease_span};
 use super::snapshot::{self, Served, SnapshotJob, SnapshotOwner, Snapshots};
 use super::succession::Succession;
@@ -100,7 +100,9 @@ pub struct Setup<M, S> {
 ///
 /// # Errors
 /// Log or state are corrupt or contradict each other.
-pub fn start<M: Machine, S: Snapshots>(setup: Setup<M, S>) -> Result<(RaftHandle, Incarnation, TaskHandle), Fault> {
+pub fn start<M: StateMachine, S: Snapshots>(
+    setup: Setup<M, S>,
+) -> Result<(RaftHandle, Incarnation, TaskHandle), Fault> {
     let Setup {
         io,
         identity,

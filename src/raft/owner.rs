@@ -1,6 +1,9 @@
 //! The owners of what blocks: one of the log, one of the state. Each runs on a thread of its own, takes all that queued
 //! up at once, and reports back to the manager; neither ever waits for the other.
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::released::in_raft_owner::*;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -19,7 +22,7 @@ use crate::proto::v1::RaftSnapshot;
 use crate::time::ClusterTime;
 
 /// What the log drives: anything that computes the same from the same entries.
-pub trait Machine: Send + 'static {
+pub trait StateMachine: Send + 'static {
     /// Applies entries, which follow each other without a gap: the first at least, and fewer than all if what there is to answer becomes
     /// long. Gives what came of those that were applied.
     ///
@@ -221,7 +224,7 @@ pub(super) struct ApplyOwner<M> {
     spawn: Arc<dyn Spawn>,
 }
 
-impl<M: Machine> ApplyOwner<M> {
+impl<M: StateMachine> ApplyOwner<M> {
     pub(super) fn new(machine: M, done: mpsc::Sender<Done>, spawn: Arc<dyn Spawn>) -> Self {
         Self { machine: Some(machine), left: VecDeque::new(), waits: false, done, spawn }
     }
@@ -274,7 +277,7 @@ impl<M: Machine> ApplyOwner<M> {
     }
 }
 
-impl<M: Machine> Worker for ApplyOwner<M> {
+impl<M: StateMachine> Worker for ApplyOwner<M> {
     type Job = ApplyJob;
 
     fn run(&mut self, jobs: &mut Vec<ApplyJob>) {

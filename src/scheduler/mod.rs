@@ -12,9 +12,9 @@ use crate::limits::ASSIGN_TASKS_MAX;
 use crate::proto::v1::assign_tasks::Assignment;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{Attempt, Exit, Resources, Task, Worker, WorkerStatus};
-use crate::state::guest::is_at_home;
 use crate::state::service::silent_from;
 use crate::state::task::{fixed_ports, understanding, wanted};
+use crate::state::vm::is_at_home;
 use crate::state::worker::{is_available, remaining};
 use crate::time::ClusterTime;
 

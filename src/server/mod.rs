@@ -49,7 +49,7 @@ use crate::state::machine::StateReader;
 use crate::state::member;
 use crate::time::Monotonic;
 use crate::worker::Outputs;
-use crate::worker::files::FileStore;
+use crate::worker::blobs::BlobStore;
 
 pub use self::caller::Caller;
 pub use self::read::{Answered, ReadOptions, internal};
@@ -103,7 +103,7 @@ pub struct Server {
     /// The output of attempts that ran here; `None` if this member runs no tasks.
     pub outputs: Option<Outputs>,
     /// What virtual machines are made from.
-    pub files: Option<FileStore>,
+    pub files: Option<BlobStore>,
     /// What this member counts.
     pub metrics: Arc<Metrics>,
     /// The bounds that it was started with.
@@ -147,7 +147,7 @@ impl Server {
         let hashers = Pool::new(&*io.spawn, "passwords", 1, PASSWORDS_WAITING_MAX);
         let forwarder = Forwarder::new(io.clone(), identity.cluster);
         let startup = Startup::new(io.clock.now(), raft.status().commit);
-        let files = FileStore::open(&io);
+        let files = BlobStore::open(&io);
         Arc::new(Self {
             files,
             startup,

@@ -19,7 +19,7 @@ use crate::scheduler;
 use crate::state::auth::Rights;
 use crate::state::kv::{NoAnswer, Store, check_txn_within};
 use crate::state::table::View;
-use crate::state::{command, event, job, lease, run, secret, task, worker};
+use crate::state::{command, event, job, lease, secret, task, worker, workflow};
 use crate::time::{ClusterTime, Monotonic};
 
 /// A read-only transaction with at most so many comparisons and operations, each of one key, is answered at once.
@@ -308,8 +308,8 @@ impl Query for v1::GetRun {
     }
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetRunReply, NoAnswer> {
-        rights.read(&run::path(&self.workflow, &self.id), b"")?;
-        Ok(run::get(head, rows, self)?)
+        rights.read(&workflow::path(&self.workflow, &self.id), b"")?;
+        Ok(workflow::get(head, rows, self)?)
     }
 }
 
@@ -317,8 +317,8 @@ impl Query for v1::ListRuns {
     type Answer = v1::ListRunsReply;
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListRunsReply, NoAnswer> {
-        let (start, end) = run::paths(&self.workflow);
+        let (start, end) = workflow::paths(&self.workflow);
         rights.read(&start, &end)?;
-        Ok(run::list(head, rows, self)?)
+        Ok(workflow::list(head, rows, self)?)
     }
 }

@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::kind::{Batching, traits};
 use super::machine::Apply;
-use super::{alarm, auth, calendar, format, job, kv, lease, run, service, session, task, worker};
+use super::{alarm, auth, calendar, format, job, kv, lease, service, session, task, worker, workflow};
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
 use crate::limits::{COMMAND_BYTES_MAX, TXN_OPERATIONS_CEILING};
@@ -116,9 +116,9 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::StopTask(_) | command::Kind::AssignTasks(_) => Ok(()),
         command::Kind::SetWorkerStatus(_) | command::Kind::ExpireWorkers(_) | command::Kind::StopJob(_) => Ok(()),
         command::Kind::ReportHealth(_) => Ok(()),
-        command::Kind::RecordRuns(record) => run::check_records(record),
-        command::Kind::ChangeRun(change) => run::check_change(change),
-        command::Kind::KeepHost(keep) => run::check_host(keep),
+        command::Kind::RecordRuns(record) => workflow::check_records(record),
+        command::Kind::ChangeRun(change) => workflow::check_change(change),
+        command::Kind::KeepHost(keep) => workflow::check_host(keep),
     }
 }
 
@@ -235,10 +235,10 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ChangeInstances(change) => {
             Ok(reply::Kind::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? }))
         }
-        command::Kind::ChangeRun(change) => run::change(apply, change, &change.key)?.map(reply::Kind::ChangeRun),
-        command::Kind::KeepHost(keep) => run::keep_host(apply, keep, user)?.map(reply::Kind::KeepHost),
-        command::Kind::RecordRuns(record) => run::record(apply, record, user)?.map(reply::Kind::RecordRuns),
-        command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: run::turn(apply)? })),
+        command::Kind::ChangeRun(change) => workflow::change(apply, change, &change.key)?.map(reply::Kind::ChangeRun),
+        command::Kind::KeepHost(keep) => workflow::keep_host(apply, keep, user)?.map(reply::Kind::KeepHost),
+        command::Kind::RecordRuns(record) => workflow::record(apply, record, user)?.map(reply::Kind::RecordRuns),
+        command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
         command::Kind::OpenSession(open) => session::open(apply, open, user)?.map(reply::Kind::OpenSession),
         command::Kind::KeepSession(_) => Ok(reply::Kind::KeepSession(v1::KeepSessionReply {})),
         command::Kind::CloseSession(close) => session::close(apply, SessionId(close.session), user)?

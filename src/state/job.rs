@@ -18,7 +18,7 @@ use super::event::{self, job_key, job_prefix, numbers_of_job};
 use super::machine::Apply;
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
-use super::{calendar, format, guest, publish, service, task};
+use super::{calendar, format, publish, service, task, vm};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{
@@ -255,8 +255,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     if let Err(reject) = publish::check_free(apply, spec, before.as_ref())? {
         return Ok(Err(reject));
     }
-    let may_be =
-        found.as_ref().zip(before.as_ref()).map_or(Ok(()), |(job, before)| guest::check_put(job, before, spec));
+    let may_be = found.as_ref().zip(before.as_ref()).map_or(Ok(()), |(job, before)| vm::check_put(job, before, spec));
     if let Err(reject) = may_be {
         return Ok(Err(reject));
     }
@@ -275,7 +274,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     if apply.has(format::SERVICES) {
         job.removed = false;
     }
-    if job.volume.is_empty() && guest::of(spec).is_some() {
+    if job.volume.is_empty() && vm::of(spec).is_some() {
         // Another of the same name, later, has another disk.
         job.volume = format!("{}-{}", job.name, now.0);
     }
@@ -448,7 +447,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
-    guest::on_removed(apply, job)?;
+    vm::on_removed(apply, job)?;
     for version in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
         apply.rows.remove(Table::JobVersions, &job_key(&job.name, version))?;
     }

@@ -13,7 +13,6 @@ pub mod command;
 pub mod defragment;
 pub mod event;
 pub mod format;
-pub mod guest;
 pub mod job;
 pub mod kind;
 pub mod kv;
@@ -21,7 +20,6 @@ pub mod lease;
 pub mod machine;
 pub mod member;
 pub(crate) mod publish;
-pub mod run;
 pub mod schedule;
 pub mod secret;
 pub mod service;
@@ -30,4 +28,9 @@ mod shared_view;
 pub mod snapshot;
 pub mod table;
 pub mod task;
+pub mod vm;
 pub mod worker;
+pub mod workflow;
+
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::released::in_state::*;

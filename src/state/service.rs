@@ -16,7 +16,7 @@ use prost::Message as _;
 use super::event::{self, job_prefix};
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key};
-use super::{calendar, guest, job, publish, task, worker};
+use super::{calendar, job, publish, task, vm, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{
@@ -66,7 +66,7 @@ pub(super) fn check(spec: &JobSpec) -> Result<(), Reject> {
         if service.count != 1 || service.exclusive {
             return invalid("count", "a virtual machine has one instance, which is never there twice".into());
         }
-        guest::check(guest, &step.task.unwrap_or_default(), &options)?;
+        vm::check(guest, &step.task.unwrap_or_default(), &options)?;
     }
     if service.spread.len() > FEATURE_BYTES_MAX || service.spread.contains('=') {
         return invalid("spread", format!("{:?}; write the name of a label, such as \"zone\"", service.spread));
@@ -317,7 +317,7 @@ pub(super) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spe
 
 /// An attempt at an instance has ended.
 pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
-    super::guest::on_attempt_ended(apply, task, exit.reason())?;
+    vm::on_attempt_ended(apply, task, exit.reason())?;
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let Some(instance) = task.instance.as_mut() else { return Ok(()) };
@@ -355,7 +355,7 @@ pub(super) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
     if has_begun && !instance.volume.is_empty() {
         instance.home = worker;
     } else if !instance.volume.is_empty() {
-        super::guest::on_assigned(apply, instance, NodeId(worker))?;
+        vm::on_assigned(apply, instance, NodeId(worker))?;
     }
     let kind = if has_begun { "started" } else { "scheduled" };
     let ports: String = ports.iter().map(|port| format!(", {} is port {}", port.name, port.number)).collect();

@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, format, guest, job, service, worker};
+use super::{calendar, format, job, service, vm, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{
@@ -523,7 +523,7 @@ pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result
             let spec = task.spec.as_ref();
             let features = spec.is_some_and(|spec| spec.features.iter().all(|name| worker.features.contains(name)));
             let understands = worker.understands >= understanding(task.options.as_ref());
-            let is_at_home = guest::is_at_home(&task, &worker);
+            let is_at_home = vm::is_at_home(&task, &worker);
             worker.epoch == assignment.epoch
                 && worker::is_available(&worker, now)
                 && features

@@ -24,7 +24,7 @@ use crate::time::ClusterTime;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, number_key};
-use super::{format, guest, member, service, task};
+use super::{format, member, service, task, vm};
 
 /// Whether a worker may go from one status to another. `None` is before it registered.
 pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
@@ -218,7 +218,7 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
         worker.understands = register.understands;
     }
     if apply.has(format::SERVICES) {
-        guest::note(worker, register);
+        vm::note(worker, register);
     }
 }
 

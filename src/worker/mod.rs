@@ -13,10 +13,13 @@
 //! An attempt's deadline is the lease's: a worker that cannot reach the cluster, or is frozen, needs to do nothing for
 //! its attempts to end in time. And before it asks for a lease, what it sees must be up to date.
 
+pub(crate) mod blobs;
 mod executor;
-pub mod files;
 pub mod health;
 mod trace;
+
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::released::in_worker::*;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,8 +30,8 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
 
+use self::blobs::{BlobStore, Fetches};
 use self::executor::{Executor, Job, Wanted};
-use self::files::{Fetches, FileStore};
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, TaskId, Token};
 use crate::io::{Clock, Found, Io, Launch, LogPiece, SnapshotOrder, TaskHandle, own};
@@ -211,7 +214,7 @@ struct Shared {
     /// What it is called in this life.
     life: u64,
     /// What virtual machines are made from, and what of that is on its way.
-    files: Option<FileStore>,
+    files: Option<BlobStore>,
     fetches: Fetches,
     tracer: Option<Arc<Tracer>>,
 }
@@ -245,7 +248,7 @@ impl Worker {
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
         let (lease, looked, draining, removed, hastened, fetches) = Default::default();
-        let files = FileStore::open(&io);
+        let files = BlobStore::open(&io);
         let shared = Shared {
             io,
             id,
@@ -465,7 +468,7 @@ impl Shared {
         let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
         let mut files = BTreeMap::new();
         for task in tasks.iter() {
-            files.extend(files::lacks(self, task).await.map(|lacks| (task.id, lacks)));
+            files.extend(blobs::lacks(self, task).await.map(|lacks| (task.id, lacks)));
         }
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };

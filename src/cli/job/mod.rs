@@ -199,7 +199,7 @@ pub(super) async fn run(
     let client = connection.client()?;
     // Before anything is sent.
     check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
-    guest::send(&client, sources).await?;
+    crate::cli::vm::spec::send(&client, sources).await?;
     let known = client.list_events(ListEvents { job: spec.name.clone(), limit: 1, ..ListEvents::default() }).await?;
     let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
     if spec.service.is_some() {

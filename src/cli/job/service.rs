@@ -19,9 +19,9 @@ use crate::limits::{SERVICE_LASTS, UPDATE_FAILURES};
 use crate::proto::descriptors;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, ListEvents, Service, Task, TaskPhase, get_task::By};
-use crate::state::guest;
 use crate::state::service::is_alike;
 use crate::state::task::{current, is_ended};
+use crate::state::vm;
 
 /// A service's part of its specification.
 pub(super) fn json(service: &Service) -> Value {
@@ -446,7 +446,7 @@ fn effect(before: Option<&JobSpec>, spec: &JobSpec, reply: &GetJobReply) -> Stri
         () => {
             let options = spec.steps.first().and_then(|step| step.options.as_ref());
             let fixed = options.is_some_and(|options| options.ports.iter().any(|port| port.number > 0));
-            let is_one = spec.service.as_ref().is_some_and(|service| service.exclusive) || guest::of(spec).is_some();
+            let is_one = spec.service.as_ref().is_some_and(|service| service.exclusive) || vm::of(spec).is_some();
             let gap = match (is_one, fixed) {
                 (true, _) => "; each old one ends before its successor begins, so there is a gap",
                 (_, true) => "; where no other worker has the port free, the old one ends first, and there is a gap",

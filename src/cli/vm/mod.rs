@@ -24,8 +24,8 @@ use crate::proto::v1::{
     File, GetJobReply, GuestPort, JobSpec, JobStep, Port, Resources, Service, Snapshot, SnapshotsRequest, Task,
     TaskOptions, TaskPhase, TaskSpec, TypeRequest, exit::Reason, get_task::By, snapshots_request::Order,
 };
-use crate::state::guest;
 use crate::state::task::{current, is_ended};
+use crate::state::vm;
 
 /// Pause between two looks whether a machine is off.
 const LOOK: Duration = Duration::from_millis(200);
@@ -241,7 +241,7 @@ impl Seen {
 async fn find(client: &Client, name: &str) -> Result<Seen, Failure> {
     let reply = client.get_job(name).await?;
     let spec = newest(&reply);
-    if guest::of(&spec).is_none() {
+    if vm::of(&spec).is_none() {
         return Err(Failure::Refused(format!("there is no virtual machine {name}; see: cairn vm list")));
     }
     Ok(Seen { spec, reply })
@@ -256,7 +256,7 @@ impl VmCommand {
             Self::List => {
                 let mut all = Vec::new();
                 for summary in job::all(&client).await? {
-                    if summary.spec.as_ref().and_then(guest::of).is_some() {
+                    if summary.spec.as_ref().and_then(vm::of).is_some() {
                         all.push(find(&client, &summary.spec.unwrap_or_default().name).await?);
                     }
                 }
@@ -371,7 +371,7 @@ struct Shown {
 }
 
 fn shown(seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
-    let guest = guest::of(&seen.spec).cloned().unwrap_or_default();
+    let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let attempt = seen.task().and_then(current);
     let worker = attempt.map(|attempt| attempt.worker);
     let address = seen.task().map_or("-".into(), |task| service::address(task, hosts));
@@ -411,7 +411,7 @@ async fn list(connection: &Connection, client: &Client, all: &[Seen]) -> Result<
 
 async fn status(connection: &Connection, client: &Client, seen: &Seen) -> Result<(), Failure> {
     let Shown { row, mut document } = shown(seen, &service::hosts(client).await?);
-    let guest = guest::of(&seen.spec).cloned().unwrap_or_default();
+    let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let job = seen.reply.job.clone().unwrap_or_default();
     let mut why = String::new();
     if let Some(task) = seen.task() {

@@ -25,7 +25,7 @@ use prost::Message;
 use super::kind::{KeyRequest, Sender, traits};
 use super::machine::Apply;
 use super::table::{ALL, Read, Table};
-use super::{kv, run};
+use super::{kv, workflow};
 use crate::error::{AuthReject, Context, Fault};
 use crate::ids::LeaseId;
 use crate::proto::authpb::Permission;
@@ -290,7 +290,7 @@ impl Rights<'_> {
             Sender::KeyUser(KeyRequest::Delete(delete)) => self.delete(delete),
             Sender::KeyUser(KeyRequest::Txn(txn)) => self.txn(txn, leased),
             Sender::KeyUser(KeyRequest::Lease(lease)) => leased(lease),
-            Sender::KeyUser(KeyRequest::Run(change)) => self.write(&run::path(&change.workflow, &change.id), b""),
+            Sender::KeyUser(KeyRequest::Run(change)) => self.write(&workflow::path(&change.workflow, &change.id), b""),
             Sender::Root | Sender::Each => self.all(),
         }
     }

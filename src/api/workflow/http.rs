@@ -21,7 +21,7 @@ use crate::proto::v1::{ChangeRun, GetRun, RunState, StartRun, query_reply, query
 use crate::proto::v1::{Command, QueryRequest, Rejection};
 use crate::server::{Caller, Server};
 use crate::state::command::{self, Checked};
-use crate::state::run;
+use crate::state::workflow;
 
 /// The routes of a member that keeps the state.
 pub fn routes(node: Arc<Server>) -> Router {
@@ -121,11 +121,11 @@ async fn show(
             return answer(StatusCode::NOT_FOUND, &json!({ "error": format!("run {workflow}/{id} does not exist") }));
         };
         let last = run.entries.saturating_sub(1);
-        if run::is_ended(&run) && from != last {
+        if workflow::is_ended(&run) && from != last {
             from = last;
             continue;
         }
-        let end = entries.last().filter(|_| run::is_ended(&run));
+        let end = entries.last().filter(|_| workflow::is_ended(&run));
         let result = end.and_then(|end| serde_json::from_slice::<Value>(&end.value).ok());
         let state = match run.state() {
             RunState::Stuck => "stuck",

@@ -8,13 +8,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::proto::v1::{FetchFile, FilePiece, FindFile, FindFileReply, SendFileReply, files_server};
 use crate::server::Server;
-use crate::worker::files::{FileStore, pieces};
+use crate::worker::blobs::{BlobStore, pieces};
 
 /// The service for files.
 pub struct FilesService(pub Arc<Server>);
 
 impl FilesService {
-    fn store(&self) -> Result<&FileStore, Status> {
+    fn store(&self) -> Result<&BlobStore, Status> {
         self.0.files.as_ref().ok_or_else(|| Status::unimplemented("this server keeps no files"))
     }
 

@@ -9,7 +9,7 @@
 //! | `run` | what a handler can do |
 //! | `calls` | which call is answered next |
 //! | `turns` | handing a journal to a handler |
-//! | `trial` | the test kit |
+//! | `testing` | the test kit |
 //! | `history` | journals as JSON |
 //! | `serve` | the host's lease, and the way of entries and records |
 
@@ -17,7 +17,7 @@ mod calls;
 pub mod history;
 mod run;
 mod serve;
-pub mod trial;
+pub mod testing;
 mod turns;
 
 use std::pin::pin;

@@ -14,19 +14,19 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Status};
 
 use super::{Desired, Shared};
-use crate::io::{Files, Io, TaskHandle, Worker, own};
+use crate::io::{Blobs, Io, TaskHandle, Worker, own};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1::files_client::FilesClient;
 use crate::proto::v1::{FetchFile, File, FilePiece, Task, TaskPhase};
 
-type Job = Box<dyn FnOnce(&dyn Files) + Send>;
+type Job = Box<dyn FnOnce(&dyn Blobs) + Send>;
 
 /// How long a look at what runs waits for the owner of the files.
 const PATIENCE: Duration = Duration::from_millis(100);
 /// Waiting questions to the owner of the files.
 const JOBS_MAX: usize = 16;
 
-struct Owner(Arc<dyn Files>);
+struct Owner(Arc<dyn Blobs>);
 
 impl Worker for Owner {
     type Job = Job;
@@ -38,9 +38,9 @@ impl Worker for Owner {
 
 /// The files of this machine. Cheap to copy.
 #[derive(Clone)]
-pub struct FileStore(mpsc::Sender<Job>);
+pub struct BlobStore(mpsc::Sender<Job>);
 
-impl FileStore {
+impl BlobStore {
     /// Starts their owner; `None` where there is none.
     pub fn open(io: &Io) -> Option<Self> {
         let files = io.launcher.as_ref()?.files()?;
@@ -53,7 +53,7 @@ impl FileStore {
     /// What it says.
     pub async fn ask<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&dyn Files) -> std_io::Result<T> + Send + 'static,
+        ask: impl FnOnce(&dyn Blobs) -> std_io::Result<T> + Send + 'static,
     ) -> std_io::Result<T> {
         let gone = || std_io::Error::other("the files of this machine are not looked after any more");
         let (reply, answer) = oneshot::channel();
@@ -163,7 +163,7 @@ pub(super) async fn lacks(shared: &Arc<Shared>, task: &Task) -> Option<String> {
     Some(String::new())
 }
 
-async fn fetch(io: &Io, desired: &dyn Desired, store: Option<&FileStore>, file: &File) -> Result<(), String> {
+async fn fetch(io: &Io, desired: &dyn Desired, store: Option<&BlobStore>, file: &File) -> Result<(), String> {
     let Some(store) = store else { return Err("this worker keeps no files".into()) };
     let mut said = Vec::new();
     for address in desired.servers() {
@@ -185,7 +185,7 @@ async fn fetch(io: &Io, desired: &dyn Desired, store: Option<&FileStore>, file: 
 }
 
 /// A file in pieces, as it is sent.
-pub(crate) fn pieces(store: FileStore, hash: String) -> impl Stream<Item = Result<FilePiece, Status>> + Send {
+pub(crate) fn pieces(store: BlobStore, hash: String) -> impl Stream<Item = Result<FilePiece, Status>> + Send {
     futures_util::stream::try_unfold(0_u64, move |offset| {
         let (store, hash) = (store.clone(), hash.clone());
         async move {

@@ -7,13 +7,13 @@ use std::sync::atomic::AtomicUsize;
 use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status};
 
-use super::Entered;
+use crate::api::Entered;
 use crate::ids::Index;
 use crate::limits::{RUN_HOSTS_MAX, RUN_NEWS_MAX, RUN_PAGE_BYTES, RUNS_FOLLOWED_MAX, WATCH_PERIOD};
 use crate::proto::v1::{self, FollowReply, FollowRequest, Run, RunNews};
 use crate::server::{Caller, Server, internal};
-use crate::state::run;
 use crate::state::table::View;
+use crate::state::workflow;
 
 /// The service for hosts of workflows.
 pub struct RunsService {
@@ -67,10 +67,10 @@ impl Following {
         loop {
             let (head, rows) = self.server.reader.view().map_err(internal)?;
             self.seen = Index(head.applied_index);
-            if !run::has_host(&rows, self.host, &self.user).map_err(internal)? {
+            if !workflow::has_host(&rows, self.host, &self.user).map_err(internal)? {
                 return Err(Status::not_found(format!("host {:016x} is not known here", self.host)));
             }
-            let (runs, change) = run::changed(&rows, self.host, self.after, RUN_NEWS_MAX).map_err(internal)?;
+            let (runs, change) = workflow::changed(&rows, self.host, self.after, RUN_NEWS_MAX).map_err(internal)?;
             if !runs.is_empty() || clock.now() >= until {
                 return self.tell(&rows, runs, change);
             }
@@ -96,7 +96,7 @@ impl Following {
             // Of a run that is new here a short journal comes along.
             let from = before.or((run.bytes < RUN_PAGE_BYTES as u64 / 8).then_some(0)).unwrap_or(run.entries);
             let entries = match from < run.entries {
-                true => run::entries(rows, &run, from).map_err(internal)?,
+                true => workflow::entries(rows, &run, from).map_err(internal)?,
                 false => Vec::new(),
             };
             bytes += entries.iter().map(|entry| entry.value.len() + 64).sum::<usize>() + 256;

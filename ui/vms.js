@@ -10,8 +10,8 @@ import { act, facts, link, pager, row, state, table, workerLink } from "./widget
 const PAGE = 20;
 
 /** @type {Page} */
-export async function machines(params, overview) {
-  if (params.name) return machinePage(params.name, overview);
+export async function vms(params, overview) {
+  if (params.name) return vmPage(params.name, overview);
   const names = [];
   for (let after = params.from, goesOn = true; goesOn && names.length <= PAGE;) {
     const { jobs = [], more = false } = await query("list_jobs", { after });
@@ -52,7 +52,7 @@ async function getMachine(name) {
  * @param {Overview} overview
  * @returns {Promise<Shown>}
  */
-async function machinePage(name, overview) {
+async function vmPage(name, overview) {
   const { job, spec, guest, task, now } = await getMachine(name);
   const tasks = task ? [task] : [];
   const body = [

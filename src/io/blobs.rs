@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::proto::v1::{File, Guest};
 
 /// The files of one machine. Calls may take as long as the disk does: only an owner makes them.
-pub trait Files: Send + Sync + 'static {
+pub trait Blobs: Send + Sync + 'static {
     /// Whether a file is here, as a whole.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! A test kit: runs handlers in virtual time, with hosts that die and steps that fail before or after they have happened.
 //!
 //! ```
-//! use cairn::host::{Run, Stop, trial};
+//! use cairn::workflow::{Run, Stop, testing};
 //!
 //! async fn order(run: Run, item: String) -> Result<String, Stop> {
 //!     let paid: String = run.step("charge", |_| async { Err("no test pays") as Result<String, _> }).await?;
@@ -9,13 +9,13 @@
 //!     Ok(format!("{item}: {paid}, approved by {who}"))
 //! }
 //!
-//! trial::seeds(20, |trial| {
-//!     let mut trial = trial.workflow("orders", 1, order).step("charge", |_| Ok("paid"));
-//!     trial.start("orders", "1", "tea");
-//!     trial.signal("orders", "1", "approved", "ann");
-//!     assert_eq!(trial.result("orders", "1"), Ok("tea: paid, approved by ann".to_owned()));
+//! testing::seeds(20, |cluster| {
+//!     let mut cluster = cluster.workflow("orders", 1, order).step("charge", |_| Ok("paid"));
+//!     cluster.start("orders", "1", "tea");
+//!     cluster.signal("orders", "1", "approved", "ann");
+//!     assert_eq!(cluster.result("orders", "1"), Ok("tea: paid, approved by ann".to_owned()));
 //!     // However often it was tried: under one key, so that it counts once.
-//!     assert_eq!(trial.keys("charge").len(), 1);
+//!     assert_eq!(cluster.keys("charge").len(), 1);
 //! });
 //! ```
 //!
@@ -54,7 +54,7 @@ use crate::proto::v1::{
 };
 use crate::state::kv::Store;
 use crate::state::machine::State;
-use crate::state::{command, format, run};
+use crate::state::{command, format, workflow};
 use crate::time::{ClusterTime, Monotonic, WallTime};
 
 /// Names the seed that is to be tried alone.
@@ -68,10 +68,10 @@ const TURNS_MAX: u32 = 100_000;
 ///
 /// # Panics
 /// As `test` does.
-pub fn seeds(count: u64, test: impl Fn(Trial)) {
+pub fn seeds(count: u64, test: impl Fn(TestCluster)) {
     let alone = std::env::var(SEED).ok().and_then(|seed| seed.parse::<u64>().ok());
     for seed in alone.map_or(0..count, |seed| seed..seed + 1) {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(Trial::new(seed)))) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(TestCluster::new(seed)))) {
             panic!("seed {seed}: {}; to try it alone: {SEED}={seed}", text(&*panic));
         }
     }
@@ -123,14 +123,14 @@ impl World {
         };
         self.dies |= self.may_die && matches!(fault, Fault::DiesBefore | Fault::DiesAfter);
         if matches!(fault, Fault::FailsBefore | Fault::DiesBefore) {
-            return Some(Err("the trial had it fail before it happened".into()));
+            return Some(Err("the cluster had it fail before it happened".into()));
         }
         let result = effect(step);
         if result.is_ok() {
             self.done.push((name.into(), step.clone()));
         }
         match fault {
-            Fault::FailsAfter | Fault::DiesAfter => Some(Err("the trial had it fail after it had happened".into())),
+            Fault::FailsAfter | Fault::DiesAfter => Some(Err("the cluster had it fail after it had happened".into())),
             _ => Some(result),
         }
     }
@@ -175,7 +175,7 @@ struct Active {
 }
 
 /// A cluster in memory, and a host that may die at any step.
-pub struct Trial {
+pub struct TestCluster {
     state: State,
     index: u64,
     time: Arc<Time>,
@@ -186,20 +186,20 @@ pub struct Trial {
     after: u64,
 }
 
-impl Trial {
-    /// A trial that goes as this seed has it.
+impl TestCluster {
+    /// A cluster that goes as this seed has it.
     pub fn new(seed: u64) -> Self {
         let mut seeded = [0; 32];
         seeded[..8].copy_from_slice(&seed.to_le_bytes());
-        let rng = Rng::from_seed(seeded).stream("trial");
+        let rng = Rng::from_seed(seeded).stream("cluster");
         let world = World { effects: BTreeMap::new(), done: Vec::new(), rng, faults: true, dies: false, may_die: true };
         let state = State::open(Arc::new(Memory::default()), Index(0)).expect("a state in memory opens");
         let (time, world, handlers, active) =
             (Arc::default(), Arc::new(Mutex::new(world)), Handlers::new(), BTreeMap::new());
-        let mut trial = Self { state, index: 0, time, world, handlers, host: 0, active, after: 0 };
-        trial.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format::NEWEST, members: Vec::new() }));
-        trial.apply(Kind::SetCalendar(SetCalendar { now_ms: BEGINS_MS, after_outage: false }));
-        trial
+        let mut cluster = Self { state, index: 0, time, world, handlers, host: 0, active, after: 0 };
+        cluster.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format::NEWEST, members: Vec::new() }));
+        cluster.apply(Kind::SetCalendar(SetCalendar { now_ms: BEGINS_MS, after_outage: false }));
+        cluster
     }
 
     /// The same, in which nothing fails by itself.
@@ -299,13 +299,13 @@ impl Trial {
     pub fn result<T: DeserializeOwned>(&mut self, workflow: &str, id: &str) -> Result<T, String> {
         for _ in 0..TURNS_MAX {
             let (_, rows) = self.state.reader().view().expect("a state in memory can be read");
-            let found = run::find(&rows, workflow, id).expect("a state in memory can be read");
+            let found = workflow::find(&rows, workflow, id).expect("a state in memory can be read");
             let found = found.unwrap_or_else(|| panic!("run {workflow}/{id} does not exist"));
             if found.state() == RunState::Stuck {
                 return Err(found.trouble);
             }
-            if run::is_ended(&found) {
-                let end = run::entries(&rows, &found, found.entries - 1).expect("a state in memory can be read");
+            if workflow::is_ended(&found) {
+                let end = workflow::entries(&rows, &found, found.entries - 1).expect("a state in memory can be read");
                 let end = end.into_iter().next_back().expect("a run that has ended has an end");
                 return match found.state() {
                     RunState::Succeeded => decode(&end.value).map_err(|_| "the result is of another type".to_owned()),
@@ -321,8 +321,8 @@ impl Trial {
     /// The journal of a run.
     pub fn history(&self, workflow: &str, id: &str) -> Vec<RunEntry> {
         let (_, rows) = self.state.reader().view().expect("a state in memory can be read");
-        let found = run::find(&rows, workflow, id).expect("a state in memory can be read");
-        found.map(|run| run::entries(&rows, &run, 0).expect("a state in memory can be read")).unwrap_or_default()
+        let found = workflow::find(&rows, workflow, id).expect("a state in memory can be read");
+        found.map(|run| workflow::entries(&rows, &run, 0).expect("a state in memory can be read")).unwrap_or_default()
     }
 
     fn now(&self) -> ClusterTime {
@@ -359,13 +359,13 @@ impl Trial {
     fn turn(&mut self, waited_for: &v1::Run) {
         self.keep_host();
         let (head, rows) = self.state.reader().view().expect("a state in memory can be read");
-        if run::is_due(&head, &rows, self.now()).expect("a state in memory can be read") {
+        if workflow::is_due(&head, &rows, self.now()).expect("a state in memory can be read") {
             drop(rows);
             self.apply(Kind::TurnRuns(TurnRuns {}));
             return;
         }
         self.hear(&rows);
-        let due = run::next_due(&rows).expect("a state in memory can be read");
+        let due = workflow::next_due(&rows).expect("a state in memory can be read");
         drop(rows);
         let may_die = self.active.values().all(|active| active.run.losses + 1 < RUN_LOSSES_MAX);
         self.world().may_die = may_die;
@@ -407,7 +407,8 @@ impl Trial {
     /// Gives the host its runs, with their new entries.
     fn hear(&mut self, rows: &crate::state::table::View) {
         loop {
-            let (runs, after) = run::changed(rows, self.host, self.after, 100).expect("a state in memory can be read");
+            let (runs, after) =
+                workflow::changed(rows, self.host, self.after, 100).expect("a state in memory can be read");
             self.after = after;
             if runs.is_empty() {
                 return;
@@ -428,7 +429,7 @@ impl Trial {
                 active.run = run.clone();
                 let turns = &mut active.turns;
                 while turns.has() < run.entries {
-                    turns.push(run::entries(rows, &run, turns.has()).expect("a state in memory can be read"));
+                    turns.push(workflow::entries(rows, &run, turns.has()).expect("a state in memory can be read"));
                 }
             }
         }

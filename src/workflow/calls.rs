@@ -16,7 +16,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::run::{Step, Stop};
-use super::trial::World;
+use super::testing::World;
 use crate::io::Clock;
 use crate::limits::{REQUEST_BYTES_MAX, RUN_ERROR_BYTES_MAX};
 use crate::proto::v1::run_entry::Kind;

@@ -13,7 +13,7 @@ use crate::proto::v1::{
     ChangeRun, ChangeRunReply, FollowReply, FollowRequest, GetRun, GetRunReply, ListRuns, ListRunsReply, Run, RunEntry,
     RunState, command::Kind, query_reply, query_request, reply, run_entry,
 };
-use crate::state::run;
+use crate::state::workflow;
 
 /// How long a member waits for a run to end before it answers that it has not: less than one may take to answer.
 const WAIT: Duration = Duration::from_secs(2);
@@ -72,9 +72,9 @@ impl Client {
             }
             let last = entries.into_iter().last().filter(|last| last.kind() == run_entry::Kind::End);
             match last {
-                Some(last) if run::is_ended(&run) => return Ok((run, last)),
+                Some(last) if workflow::is_ended(&run) => return Ok((run, last)),
                 // Its last entry, if that did not fit into the answer.
-                _ => from = run.entries.saturating_sub(u64::from(run::is_ended(&run))),
+                _ => from = run.entries.saturating_sub(u64::from(workflow::is_ended(&run))),
             }
         }
     }

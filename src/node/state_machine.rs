@@ -9,7 +9,7 @@ use crate::ids::{Address, Index, NodeId, Term};
 use crate::io::Disk;
 use crate::proto::v1::{RaftSnapshot, SnapshotBody};
 use crate::raft::log::Log;
-use crate::raft::owner::Machine;
+use crate::raft::owner::StateMachine;
 use crate::raft::snapshot::Snapshots;
 use crate::state::defragment::Defragmenter;
 use crate::state::machine::{State, StateReader, head_digest};
@@ -17,7 +17,7 @@ use crate::state::member;
 use crate::state::snapshot::{self, Import};
 use crate::time::ClusterTime;
 
-impl Machine for State {
+impl StateMachine for State {
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
         self.apply(entries)
     }
