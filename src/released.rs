@@ -52,6 +52,12 @@ pub(crate) mod in_node {
     }
 }
 
+pub(crate) mod in_os {
+    pub use crate::os::process::child;
+    pub use crate::os::storage::user_files as file;
+    pub use crate::os::terminal::{console, stderr, stdout};
+}
+
 pub(crate) mod in_raft_owner {
     pub use crate::raft::owner::StateMachine as Machine;
 }

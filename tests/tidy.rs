@@ -128,7 +128,7 @@ fn files_are_of_a_size_one_can_read() {
 fn nothing_ends_for_want_of_a_reader() {
     for (path, text) in sources().into_iter().filter(|(path, _)| path.starts_with("src")) {
         let found = code(&text).find(|(_, line)| line.contains(concat!("epr", "int")));
-        assert!(found.is_none(), "{}: {found:?} panics; see src/os/stderr.rs", path.display());
+        assert!(found.is_none(), "{}: {found:?} panics; see src/os/terminal/stderr.rs", path.display());
     }
 }
 

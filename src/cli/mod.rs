@@ -22,7 +22,7 @@ macro_rules! say {
 
 /// Prints a line to standard error.
 macro_rules! tell {
-    ($($arguments:tt)*) => { $crate::os::stderr::tell(format_args!($($arguments)*)) };
+    ($($arguments:tt)*) => { $crate::os::terminal::stderr::tell(format_args!($($arguments)*)) };
 }
 
 mod access;
@@ -351,7 +351,7 @@ pub fn main() -> i32 {
     match &cli.command {
         Command::Shim { dir } => return os::shim::run(dir),
         Command::ShimExec { dir, shim, command } => return os::shim::become_program(dir, *shim, command),
-        Command::Beside { parent, command } => return os::child::become_program(*parent, command),
+        Command::Beside { parent, command } => return os::process::child::become_program(*parent, command),
         _ => {}
     }
     let runtime = match os::runtime() {

@@ -37,3 +37,8 @@ impl Clock for SystemClock {
         })
     }
 }
+
+/// The time of day, in milliseconds since the Unix epoch.
+pub fn wall_ms() -> u64 {
+    SystemClock.wall().0
+}

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::files::DISK;
 use super::launcher::replace;
 use super::monitor::{DISK_NODE, ORDERS, RESUMES};
+use super::storage::blobs::DISK;
 use crate::io::Launch;
 use crate::proto::v1;
 

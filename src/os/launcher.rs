@@ -37,11 +37,11 @@ use serde::{Deserialize, Serialize};
 
 use super::cgroup::{self, Bounds};
 use super::clock::SystemClock;
-use super::files::FileDir;
 use super::guest::{EMULATOR, GuestFile, IMAGE_TOOL, KEYS};
 use super::health::{self, Check};
 use super::monitor::{ANSWER, ORDER, Order, numbers};
 use super::ports::Ports;
+use super::storage::blobs::FileDir;
 use crate::ids::Token;
 use crate::io::{Blobs, Clock, Found, Launch, Launcher, LogPiece, NamedPort, SnapshotOrder};
 use crate::proto::v1::{Exit, Resources, Snapshot, exit::Reason};

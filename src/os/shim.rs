@@ -24,8 +24,9 @@ use super::launcher::{
     ALIVE, DEADLINE, INPUT, LAUNCH, LOG_PREFIX, LOOK, LaunchFile, READER, STOP, WORK, read_deadline, read_launch,
     read_reader, remove_all, segments, stop_reason, write_exit,
 };
-use super::stderr::tell;
-use super::{health, monitor, own_binary, signals};
+use super::process::signals::signal_mask;
+use super::terminal::stderr::tell;
+use super::{health, monitor, own_binary};
 use crate::io::Clock;
 use crate::limits::{LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_BYTES_KEPT, OUTPUT_PIECE_BYTES};
 use crate::proto::v1::{Exit, exit::Reason};
@@ -142,7 +143,7 @@ fn heed_signals() {
     use tokio::signal::unix::{SignalKind, signal};
     let pipe = 1 << (Signal::SIGPIPE as i32 - 1);
     // A program that is started gets this one's usual effect anyway.
-    let ignored = signals("SigIgn:") & !pipe;
+    let ignored = signal_mask("SigIgn:") & !pipe;
     if ignored == 0 {
         return;
     }
@@ -412,7 +413,8 @@ fn exit_of(dir: &Path, status: ExitStatus, reason: Option<Reason>) -> Exit {
         return Exit { reason: Reason::NotStarted.into(), message, ..Exit::default() };
     }
     // Who ends the node and all that it runs with the same signal means no task.
-    let by_signal = signal.is_some_and(|signal| signals("ShdPnd:") >> (signal - 1) & 1 == 1).then_some(Reason::Drained);
+    let by_signal =
+        signal.is_some_and(|signal| signal_mask("ShdPnd:") >> (signal - 1) & 1 == 1).then_some(Reason::Drained);
     // Of a program that was asked to end nobody knows whether it had done its work, whatever its code.
     let reason = reason.or(by_signal).unwrap_or(Reason::Exited);
     Exit { reason: reason.into(), code, signal, message: String::new() }

@@ -11,7 +11,8 @@ use serde_json::json;
 use super::cluster;
 use crate::cli::{Connection, Failure, output};
 use crate::error::Context;
-use crate::os::{self, file::NewFile};
+use crate::os;
+use crate::os::storage::user_files::NewFile;
 use crate::state::member::is_server;
 
 #[derive(Subcommand)]

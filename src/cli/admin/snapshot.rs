@@ -14,7 +14,7 @@ use crate::ids::{Address, ClusterId};
 use crate::limits::REVISIONS_SKIPPED_MAX;
 use crate::node;
 use crate::os;
-use crate::os::file::{NewFile, open};
+use crate::os::storage::user_files::{NewFile, open};
 use crate::state::backup::Reader;
 
 /// Bytes between two reports of progress.

@@ -70,7 +70,7 @@ impl Reloader {
     /// Keeps the log level as a configuration file has it.
     pub fn log_level(&mut self, config: PathBuf) {
         self.add("log level (other settings of its file need a restart)", vec![config.clone()], move || {
-            os::log::set_level(Config::read(Some(&config))?.log_level.as_deref()).map_err(Fault::new)
+            os::terminal::log::set_level(Config::read(Some(&config))?.log_level.as_deref()).map_err(Fault::new)
         });
     }
 

@@ -63,7 +63,7 @@ pub(in crate::cli) async fn serve(
     os::start_logging();
     os::raise_file_limit();
     check_exposure(&options).map_err(Failure::usage)?;
-    os::log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
+    os::terminal::log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
     let mut reloader = Reloader::default();
     let host = options.advertise.as_ref().unwrap_or(&options.listen).host();
     let tls =
@@ -181,7 +181,7 @@ fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {
     let pages = options.ui.clone().map(|dir| Arc::new(move |name: &str| os::read_text(&dir.join(name)).ok()) as Pages);
     let configuration = format!("data_dir: {data_dir:?}\n{options:#?}\n");
     let diagnostics = move || {
-        let files = [("configuration.txt", configuration.clone()), ("log.txt", os::log::recent())];
+        let files = [("configuration.txt", configuration.clone()), ("log.txt", os::terminal::log::recent())];
         files.map(|(name, text)| DebugFile { name: name.into(), text }).into()
     };
     Ok(Program { pages, diagnostics: Some(Arc::new(diagnostics)) })

@@ -340,7 +340,7 @@ fn given() -> Result<Bytes, Failure> {
     let mut value = Vec::new();
     let read = std::io::stdin().lock().take(REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut value);
     read.context(|| "read the value from standard input".into())?;
-    if value.is_empty() && os::stdout::input_is_pipe() {
+    if value.is_empty() && os::terminal::stdout::input_is_pipe() {
         let text = "no value is given, and nothing came on standard input; write '' for an empty value";
         return Err(Failure::Refused(text.into()));
     }

@@ -15,7 +15,7 @@ use crate::client::{Client, HeldLease, Line, Turn};
 use crate::error::Context;
 use crate::limits::LEASE_TTL_MIN;
 use crate::os;
-use crate::os::child::Child;
+use crate::os::process::child::Child;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 
 /// Exit status after an interrupt.

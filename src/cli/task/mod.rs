@@ -193,7 +193,7 @@ impl Spec {
         file.pids_max = self.pids_max.or(file.pids_max);
         let options = file.options()?;
         let input = match self.stdin {
-            true => os::stdout::read_input(INPUT_BYTES_MAX).context(|| "read standard input".into())?,
+            true => os::terminal::stdout::read_input(INPUT_BYTES_MAX).context(|| "read standard input".into())?,
             false => Vec::new(),
         };
         Ok(SubmitWith {

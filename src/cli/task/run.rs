@@ -24,7 +24,7 @@ use crate::client::{Client, ClientError};
 use crate::error::Context;
 use crate::ids::TaskId;
 use crate::os;
-use crate::os::stdout::{Before, TaskOutput, Unread, unread};
+use crate::os::terminal::stdout::{Before, TaskOutput, Unread, unread};
 use crate::proto::v1::{SubmitTaskReply, SubmitWith, Task, TaskPhase};
 
 const MAY_HAVE_RUN: i32 = 125;

@@ -19,7 +19,7 @@ use super::{Connection, Failure, Output};
 use crate::client::{Client, ClientError};
 use crate::ids::TaskId;
 use crate::limits::GUEST_CPUS_MAX;
-use crate::os::console::Keys;
+use crate::os::terminal::console::Keys;
 use crate::proto::v1::{
     File, GetJobReply, GuestPort, JobSpec, JobStep, Port, Resources, Service, Snapshot, SnapshotsRequest, Task,
     TaskOptions, TaskPhase, TaskSpec, TypeRequest, exit::Reason, get_task::By, snapshots_request::Order,

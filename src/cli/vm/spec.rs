@@ -9,8 +9,8 @@ use crate::cli::units::{Amount, bytes};
 use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::limits::{EMULATOR_BYTES, FILE_PIECE_BYTES, POWER_OFF_GRACE};
-use crate::os::file::{digest, pieces};
 use crate::os::guest::EMULATOR;
+use crate::os::storage::user_files::{digest, pieces};
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
 use crate::scheduler::VM;
 

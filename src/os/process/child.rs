@@ -11,7 +11,8 @@ use nix::unistd::{Pid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::{own_binary, stderr};
+use crate::os::own_binary;
+use crate::os::terminal::stderr;
 
 /// Becomes a program that dies with the process `parent`, which has started this one. Only returns if that fails.
 pub fn become_program(parent: i32, command: &[String]) -> i32 {

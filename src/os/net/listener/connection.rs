@@ -28,8 +28,8 @@ use super::threads::Thread;
 use crate::error::Repeats;
 use crate::io::{ClientName, Clock as _, Handler, is_grpc};
 use crate::os::SystemClock;
-use crate::os::network::{KEEPALIVE, WINDOW_BYTES};
-use crate::os::tls::{Shown, client_name};
+use crate::os::net::tls::{Shown, client_name};
+use crate::os::net::{KEEPALIVE, WINDOW_BYTES};
 use crate::server::parse_timeout;
 
 /// How long a server waits for a client's answer to a ping (etcd's value, too): clients stand still longer than members may.

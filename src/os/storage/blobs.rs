@@ -22,15 +22,15 @@ use crate::limits::FILES_BYTES_KEPT;
 use crate::proto::v1::{self, Guest};
 
 /// The disk of a virtual machine, in its volume.
-pub(super) const DISK: &str = "disk.qcow2";
+pub(in crate::os) const DISK: &str = "disk.qcow2";
 
 /// What is left free on a disk when a file comes, in bytes.
 const SPARE: u64 = 1 << 30;
 
 /// Where files and disks lie.
-pub(super) struct FileDir {
-    pub(super) files: PathBuf,
-    pub(super) volumes: PathBuf,
+pub(in crate::os) struct FileDir {
+    pub(in crate::os) files: PathBuf,
+    pub(in crate::os) volumes: PathBuf,
     parts: AtomicU64,
 }
 
@@ -42,7 +42,7 @@ fn plain(name: &str) -> io::Result<&str> {
 
 impl FileDir {
     /// Keeps them under `dir`. Directories are made when there is something to keep.
-    pub(super) fn new(dir: &Path) -> Self {
+    pub(in crate::os) fn new(dir: &Path) -> Self {
         let (files, volumes) = (dir.join("files"), dir.join("volumes"));
         // What was on its way when the node ended.
         let unfinished = |path: &PathBuf| path.extension().is_some_and(|end| end == "part");
@@ -56,14 +56,14 @@ impl FileDir {
     }
 
     /// The disks that are here.
-    pub(super) fn all(&self) -> Vec<String> {
+    pub(in crate::os) fn all(&self) -> Vec<String> {
         let names = fs::read_dir(&self.volumes).into_iter().flatten().flatten();
         let names = names.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| plain(name).is_ok()).collect()
     }
 
     /// Removes a disk; on a thread of its own, for it may be long.
-    pub(super) fn discard(&self, volume: &str) {
+    pub(in crate::os) fn discard(&self, volume: &str) {
         let Ok(volume) = plain(volume) else { return };
         let (path, removed) = (self.volumes.join(volume), self.volumes.join(format!("{volume}.removed")));
         if fs::rename(path, &removed).is_ok() {

@@ -27,12 +27,12 @@ use tonic::service::Routes;
 use self::open::Table;
 use self::threads::Threads;
 pub(super) use self::threads::at_home;
-use super::SystemClock;
-use super::network::KEEPALIVE;
+use super::KEEPALIVE;
 use super::tls::Tls;
 use crate::error::Repeats;
 use crate::ids::Address;
 use crate::io::{BoxError, Clock as _, Handler, Listener, handler_of};
+use crate::os::SystemClock;
 
 /// Longest wait for a connection to close before another is tried.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use x509_parser::parse_x509_certificate;
 
-use super::network::{CONNECT_TIMEOUT, root};
+use super::{CONNECT_TIMEOUT, root};
 use crate::error::{Context, Fault};
 use crate::io::ClientName;
 use crate::time::WallTime;
@@ -91,7 +91,7 @@ impl Tls {
     pub(crate) fn check(&self, host: &str) -> Result<(), Flaw> {
         let settings = self.settings();
         let Some(Shown { chain, expiry, .. }) = &settings.shown else { return Ok(()) };
-        if let Some(ago) = super::wall_ms().checked_sub(expiry.0) {
+        if let Some(ago) = crate::os::wall_ms().checked_sub(expiry.0) {
             return Err(Flaw::Expired(ago.div_ceil(3_600_000)));
         }
         let refused = |why: &dyn std::fmt::Display| Flaw::Refused(why.to_string());

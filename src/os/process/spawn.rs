@@ -85,6 +85,6 @@ fn process() -> Option<Process> {
 
 fn stop(fault: &Fault) -> ! {
     tracing::error!(%fault, "this node cannot go on safely and stops");
-    super::stderr::tell(format_args!("error: this node cannot go on safely and stops: {fault}"));
+    crate::os::terminal::stderr::tell(format_args!("error: this node cannot go on safely and stops: {fault}"));
     std::process::exit(FAIL_STOP)
 }

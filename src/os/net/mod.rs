@@ -1,5 +1,8 @@
 //! TCP: taking an address, and channels over tonic's transport.
 
+mod listener;
+pub(super) mod tls;
+
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,8 +13,8 @@ use tokio::net::{TcpListener, lookup_host};
 use tonic::transport::Endpoint;
 use tower::{ServiceExt, service_fn};
 
-use super::listener::{Socket, at_home};
-use super::tls::{Settings, Tls};
+use self::listener::{Socket, at_home};
+use self::tls::{Settings, Tls};
 use crate::ids::Address;
 use crate::io::{Channel, ChannelError, Listener, Network};
 use crate::time::WallTime;

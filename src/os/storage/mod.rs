@@ -1,0 +1,7 @@
+//! Files: a node's data directory and blobs, and the files that users name on the command line.
+
+pub(super) mod blobs;
+pub(super) mod data_dir;
+pub(super) mod scratch;
+pub(super) mod text;
+pub mod user_files;

@@ -1,0 +1,48 @@
+//! Temporary files and directories.
+
+use std::path::Path;
+
+use crate::error::{Context, Fault};
+
+/// An empty directory of this process, which is removed when this is dropped.
+pub(crate) struct FreshDir(std::path::PathBuf);
+
+impl FreshDir {
+    pub(crate) fn new() -> Result<Self, Fault> {
+        let dir = std::env::temp_dir().join(format!("cairn-dev-{}", std::process::id()));
+        // One of an earlier process of this number that was killed.
+        let _ = std::fs::remove_dir_all(&dir);
+        let made = std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&dir);
+        made.context(|| format!("make {}", dir.display()))?;
+        Ok(Self(dir))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for FreshDir {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// How long one durable 4 KiB write to a file in `dir` takes, `count` times: the floor under every durable answer.
+///
+/// # Errors
+/// What the file system says.
+pub fn time_syncs(dir: &Path, count: usize) -> std::io::Result<Vec<std::time::Duration>> {
+    use std::os::unix::fs::FileExt;
+    let path = dir.join(format!(".cairn-sync-{}", std::process::id()));
+    let file = std::fs::File::create(&path)?;
+    let timed = (0..count).map(|i| {
+        let began = std::time::Instant::now();
+        file.write_all_at(&[i as u8; 4096], i as u64 % 64 * 4096)?;
+        file.sync_data()?;
+        Ok(began.elapsed())
+    });
+    let times = timed.collect();
+    std::fs::remove_file(&path)?;
+    times
+}

@@ -1,0 +1,29 @@
+//! Password prompts.
+
+use std::io::Write as _;
+
+use super::stderr;
+
+/// Reads a line that nobody is to see: from a terminal, which asks for it and does not show it, or from whatever standard input is.
+///
+/// # Errors
+/// What the operating system says.
+pub fn read_secret(asks: &str) -> std::io::Result<String> {
+    use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+    use std::io::{IsTerminal, stdin};
+    let mut line = String::new();
+    if !stdin().is_terminal() {
+        stdin().read_line(&mut line)?;
+    } else {
+        let _ = stderr::Stderr.write_all(asks.as_bytes());
+        let shown = tcgetattr(stdin())?;
+        let mut hidden = shown.clone();
+        hidden.local_flags.remove(LocalFlags::ECHO);
+        tcsetattr(stdin(), SetArg::TCSANOW, &hidden)?;
+        let read = stdin().read_line(&mut line);
+        tcsetattr(stdin(), SetArg::TCSANOW, &shown)?;
+        stderr::tell(format_args!(""));
+        read?;
+    }
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
