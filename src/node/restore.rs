@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::ConfState;
 
-use super::draw_uuid;
+use super::identity::draw_uuid;
 use crate::error::{Context, Fault, ImportError};
 use crate::ids::{Address, Index, Term};
 use crate::io::Io;

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::{Life, Node, NodeBuilder, Origin, Role, Serving, check_role, draw_uuid, join, join::Joins};
+use super::identity::{check_role, draw_uuid};
+use super::{Life, Node, NodeBuilder, Origin, Role, Serving, join, join::Joins};
 use crate::api::{self, Health, WorkerService};
 use crate::client::Remote;
 use crate::error::{Context, Fault};

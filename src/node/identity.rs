@@ -1,0 +1,84 @@
+//! Gives an empty data directory its identity, by founding a cluster or joining one.
+
+use super::join::Joins;
+use super::{Origin, Role, join};
+use crate::error::Fault;
+use crate::ids::Address;
+use crate::io::Io;
+use crate::proto::v1::{JoinReply, Member, MemberRole};
+use crate::raft::core::genesis;
+use crate::raft::log::{Identity, Log};
+use crate::state::format;
+
+/// Whether what is in the data directory can have this role.
+pub(super) fn check_role(io: &Io, joined: &JoinReply, role: Role) -> Result<(), Fault> {
+    let (holds, start) = match (joined.role() == MemberRole::Worker, role) {
+        (true, Role::Server | Role::Both) => ("a worker of a cluster", "with --role worker"),
+        (false, Role::Worker) => ("a member that keeps the state", "without --role worker"),
+        (true, Role::Worker) | (false, Role::Server | Role::Both) => return Ok(()),
+    };
+    let place = io.disk.describe();
+    Err(Fault::new(format!("{place} holds {holds}: start it {start}, or choose another directory with --data-dir")))
+}
+
+/// What [`Log::uuid`] keeps.
+pub(super) fn draw_uuid(io: &Io) -> ([u8; 16], u32) {
+    let (mut uuid, mut drawn) = ([0; 16], io.rng.stream("identity"));
+    drawn.fill(&mut uuid);
+    (uuid, (drawn.bits() >> 32) as u32)
+}
+
+/// Founds a cluster in an empty data directory, without starting its member.
+pub(crate) async fn found(io: &Io, address: &Address) -> Result<Identity, Fault> {
+    let mut log = Log::open(&*io.disk)?;
+    if let Some(Identity { cluster, id }) = log.identity()? {
+        return Err(Fault::new(format!(
+            "{} holds member {id} of cluster {} already; nothing has changed",
+            io.disk.describe(),
+            cluster.hex()
+        )));
+    }
+    let uuid = log.uuid(|| draw_uuid(io))?;
+    let joins = Joins::Server { standby: false, format: format::NEWEST };
+    establish(io, &mut log, &Origin::Bootstrap, &uuid, (address, joins)).await
+}
+
+pub(super) async fn establish(
+    io: &Io,
+    log: &mut Log,
+    origin: &Origin,
+    uuid: &[u8; 16],
+    (address, joins): (&Address, Joins),
+) -> Result<Identity, Fault> {
+    match origin {
+        Origin::Existing => {
+            return Err(Fault::new(format!(
+                "{} holds no member of a cluster. To found a new cluster, run `cairn init` once, or start with --bootstrap; to enter an \
+                 existing one, start with --join and the address of a member. If a member's data was here and is lost, found none: remove \
+                 that member (`cairn cluster remove`), and join",
+                io.disk.describe()
+            )));
+        }
+        Origin::Bootstrap => {
+            let founder = Member {
+                id: 1,
+                uuid: uuid.to_vec().into(),
+                address: address.to_string(),
+                role: MemberRole::Voter.into(),
+                standby: false,
+            };
+            let founded = JoinReply {
+                cluster_id: io.rng.stream("cluster").bits() | 1,
+                id: founder.id,
+                members: vec![founder.clone()],
+                role: MemberRole::Unspecified.into(),
+            };
+            log.establish(&founded, &[genesis(&founder)])?;
+        }
+        Origin::Join(seeds) => {
+            let joined = join::join(io, seeds, uuid, address, joins).await?;
+            log.establish(&joined, &[])?;
+        }
+    }
+    log.identity()?.ok_or_else(|| Fault::new("the identity that was just written is gone"))
+}

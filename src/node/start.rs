@@ -1,0 +1,182 @@
+//! Starts a node: opens its log and state, and wires Raft, the services and the worker.
+
+use std::sync::Arc;
+
+use super::identity::{check_role, draw_uuid, establish};
+use super::join::{Joins, Whereabouts};
+use super::state_machine::StateSnapshots;
+use super::{
+    Life, Node, NodeBuilder, Origin, Role, Serving, controllers, join, observe, space, state_machine, wait_confirmed,
+    worker_only,
+};
+use crate::api::{self, Health};
+use crate::controller::Historian;
+use crate::error::{Context, Fault};
+use crate::ids::{Address, NodeId};
+use crate::io::Listener;
+use crate::limits;
+use crate::metrics::Metrics;
+use crate::raft::log::{Identity, Log};
+use crate::raft::manager::{self, Setup};
+use crate::raft::owner::StateMachine as _;
+use crate::server::{Bounds, Server};
+use crate::state::member;
+use crate::worker::{self, Worker, WorkerConfig};
+
+impl NodeBuilder {
+    /// Starts the node: its address answers when this returns.
+    ///
+    /// A node that cannot go on safely, because its disk fails, its data is damaged or a task of it panics, ends the process, with
+    /// exit status 70 and the reason on standard error: that is what [`fail_stop`](crate::io::Spawn::fail_stop) of
+    /// [`os::io`](crate::os::io) does. Who wants something else puts a [`Spawn`](crate::io::Spawn) of its own into the [`Io`].
+    ///
+    /// # Errors
+    /// A setting is out of its bounds, the address is taken, the node has no identity and was not told how to get one, the cluster refused it, or its
+    /// data is corrupt. Nothing that existed has changed.
+    pub async fn start(self) -> Result<Node, Fault> {
+        if self.role == Role::Worker {
+            return worker_only::start(self).await;
+        }
+        self.check()?;
+        let started = self.io.clock.now();
+        let (listener, address) = self.bind().await?;
+        let bound = listener.address();
+        let io = self.io;
+        space::make_room(&*io.disk, self.free_space_floor);
+        let mut log = Log::open(&*io.disk)?;
+        let uuid = log.uuid(|| draw_uuid(&io))?;
+        let found = log.joined()?;
+        let was_member = found.is_some();
+        let identity = match found {
+            Some(joined) => check_role(&io, &joined, self.role).map(|()| Identity::of(&joined))?,
+            None => {
+                let joins = Joins::Server { standby: self.standby, format: self.newest_format };
+                establish(&io, &mut log, &self.origin, &uuid, (&address, joins)).await?
+            }
+        };
+        // Before the state is opened: if the log is damaged, nothing more is touched.
+        let changed = if was_member { log.changed_members()? } else { Vec::new() };
+        let machine = state_machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
+        let seeds = match self.origin {
+            Origin::Join(seeds) => seeds,
+            Origin::Existing | Origin::Bootstrap => Vec::new(),
+        };
+        if was_member {
+            // The oldest first: the state may be far behind the log, and what the log still has is never older than that.
+            let changed = changed.iter().filter_map(|member| Some((NodeId(member.id), member.address.parse().ok()?)));
+            let places = log.first_peers()?.into_iter().chain(machine.peers()?).chain(changed);
+            let (own, others): (Vec<_>, Vec<_>) = places.partition(|(id, _)| *id == identity.id);
+            let known = own.into_iter().map(|(_, place)| place).next_back();
+            let others = others.into_iter().map(|(_, place)| place).collect();
+            let seeds = seeds.iter().filter(|seed| **seed != address).cloned().collect();
+            join::check_alone(&io, identity, Whereabouts { own: address.clone(), known, others, seeds }).await?;
+        }
+        let reader = machine.reader();
+        let metrics = Metrics::new();
+        let (tracer, sending) = observe::trace(&io, self.collector, identity, &metrics).unzip();
+        let setup = Setup {
+            io: io.clone(),
+            identity,
+            address: address.clone(),
+            removed: member::is_removed(&reader.view()?.1, identity.id)?,
+            format: self.newest_format,
+            started,
+            election_ticks: (self.election_timeout.as_millis() / limits::TICK.as_millis()) as usize,
+            lease_reads: self.lease_reads,
+            retention: self.retention,
+            flow: self.flow,
+            log,
+            snapshots: StateSnapshots {
+                reader: reader.clone(),
+                disk: io.disk.clone(),
+                chunk_bytes: self.chunk_bytes,
+                free_space_floor: self.free_space_floor,
+                import: None,
+                defragmenter: machine.defragmenter(),
+            },
+            machine,
+            observer: self.observer,
+            metrics: metrics.clone(),
+        };
+        let (raft, incarnation, manager) = manager::start(setup)?;
+        let outputs = worker::outputs(&io).filter(|_| self.role == Role::Both);
+        let bounds = Bounds {
+            free_space_floor: self.free_space_floor,
+            keys_quota: self.keys_quota,
+            txn_operations: self.txn_operations,
+            password_rounds: self.password_rounds,
+            newest_format: self.newest_format,
+            progress_interval: self.progress_interval,
+            answer_budget: self.answer_budget,
+        };
+        let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
+        let health = Health::default();
+        let handler = api::handler(&server, &health, self.events_max, self.program);
+        let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
+        let mut tasks = vec![
+            manager,
+            listening,
+            io.spawn.spawn(
+                "controllers",
+                Box::pin(controllers::control(server.clone(), self.voters_max, Historian::new(self.history))),
+            ),
+            io.spawn.spawn("scheduler", Box::pin(controllers::schedule(server.clone()))),
+            io.spawn.spawn("runs", Box::pin(controllers::turn_runs(server.clone()))),
+            io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
+            io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
+            io.spawn.spawn("readiness", Box::pin(ready(server.clone(), health.clone()))),
+            io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
+        ];
+        tasks.extend(sending);
+        let called = (identity.id, io.rng.stream("life").bits());
+        let config = WorkerConfig { host: address.host().into(), ..self.worker };
+        let start = |outputs| Worker::start_traced(io.clone(), called, config, server.clone(), outputs, tracer.clone());
+        let worker = outputs.map(start);
+        tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
+        let life = Life::Member { server, incarnation };
+        let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
+        Ok(Node {
+            io,
+            identity,
+            health,
+            address,
+            advertised,
+            handler,
+            life,
+            worker,
+            keeps_tasks,
+            serving,
+            tracer,
+            tasks,
+        })
+    }
+
+    /// Takes the address to listen on; gives the one that others are told.
+    pub(super) async fn bind(&self) -> Result<(Box<dyn Listener>, Address), Fault> {
+        let told = self.advertise.as_ref().unwrap_or(&self.listen);
+        if told.is_unspecified() {
+            return Err(Fault::new(format!(
+                "{told} stands for every address of this machine, and others must know one: say which to advertise (`cairn start \
+                 --advertise`)"
+            )));
+        }
+        let listener = self.io.network.bind(&self.listen).await.context(|| "start the node".into())?;
+        let bound = listener.address();
+        let address = match &self.advertise {
+            Some(advertised) if advertised.port() == 0 => advertised.with_port(bound.port()),
+            Some(advertised) => advertised.clone(),
+            None => bound,
+        };
+        Ok((listener, address))
+    }
+}
+
+/// Says that the node serves once a majority has confirmed that it is up to date, for as long as it knows of a leader.
+async fn ready(server: Arc<Server>, health: Health) {
+    loop {
+        wait_confirmed(&server).await;
+        health.set_serving(true);
+        server.raft.wait(|status| status.leader.is_none().then_some(())).await;
+        health.set_serving(false);
+    }
+}
