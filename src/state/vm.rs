@@ -1,10 +1,10 @@
-//! Virtual machines: services of one instance that has a disk. The disk is on the worker where it was first started, so that is where it
-//! begins again.
+//! Virtual machines: services with one instance and a disk. The disk stays on the worker where the VM first started,
+//! its home, so the VM always restarts there.
 //!
 //! ```text
-//!   (put) ──► job.volume: what the disk is called ──(it has begun on a worker)──► job.home
-//!                 └──(an attempt ends, and there is no home)──► the next disk has another name
-//!   (removed) ──► worker.discard ──(the worker has it no more)──► forgotten
+//!   (put) ──► job.volume: the disk's name ──(the VM starts on a worker)──► job.home
+//!                 └──(an attempt ends without a home)──► the next disk gets a new name
+//!   (removed) ──► worker.discard ──(the worker stops reporting the disk)──► entry deleted
 //! ```
 
 use super::machine::Apply;
@@ -24,7 +24,7 @@ pub fn of(spec: &JobSpec) -> Option<&Guest> {
     spec.steps.first()?.options.as_ref()?.guest.as_ref()
 }
 
-/// Checks what only a virtual machine has.
+/// Validates the VM-specific part of a specification.
 pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Result<(), Reject> {
     if !(1..=GUEST_CPUS_MAX).contains(&guest.cpu) {
         return invalid("vm.cpu", format!("{}; from 1 to {GUEST_CPUS_MAX} processors", guest.cpu));
@@ -83,7 +83,7 @@ fn check_file(field: &str, file: &File) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Whether a job whose disk is made may have this specification.
+/// Refuses a change of image once the job's disk exists.
 pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(), Reject> {
     let image = |spec: &JobSpec| of(spec).and_then(|guest| guest.image.clone()).map(|image| image.hash);
     if job.home == 0 || image(before) == image(spec) {
@@ -96,13 +96,14 @@ pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
     Err(Reject::Conflict(text))
 }
 
-/// Whether a worker has the disk that a task needs, or may make it.
+/// Whether a worker has the disk that a task needs, or may create it.
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
     let instance = task.instance.as_ref().filter(|instance| instance.home > 0);
     instance.is_none_or(|instance| worker.volumes.contains(&instance.volume))
 }
 
-/// Notes whether an attempt that is assigned makes the disk. Its worker may have that without the state's knowledge, after a restore.
+/// Records whether a newly assigned attempt creates the disk. After a restore, the worker may already have the disk
+/// although the state records no home.
 pub(super) fn on_assigned(apply: &Apply<'_>, instance: &mut v1::Instance, to: NodeId) -> Result<(), Fault> {
     if apply.has(format::UNIQUE_DISKS) {
         if worker::find(&apply.rows, to)?.is_some_and(|worker| worker.volumes.contains(&instance.volume)) {
@@ -115,8 +116,8 @@ pub(super) fn on_assigned(apply: &Apply<'_>, instance: &mut v1::Instance, to: No
 
 /// Decides where the disk is after an attempt has ended.
 ///
-/// An attempt that did not begin may leave an empty disk behind. The next attempt makes one under another name, so that a name never
-/// stands for two disks.
+/// An attempt that did not start may leave an empty disk behind. The next attempt creates one under a new name, so that
+/// a name never refers to two disks.
 pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: Reason) -> Result<(), Fault> {
     let instance = task.instance.as_mut().filter(|instance| !instance.volume.is_empty());
     let (Some(instance), Some(attempt)) = (instance, task.attempts.last()) else { return Ok(()) };
@@ -126,7 +127,7 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: R
     match reason {
         Reason::NotStarted if has_disk || renames && !instance.makes_disk => {}
         Reason::NotStarted => instance.home = 0,
-        // It has begun there, however briefly.
+        // The VM has run on that worker, however briefly.
         Reason::Exited | Reason::TimedOut => instance.home = attempt.worker,
         _ if has_disk && renames => instance.home = attempt.worker,
         _ => {}
@@ -136,7 +137,7 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: R
     }
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let left = std::mem::replace(&mut instance.volume, format!("{}-{now}-{}", task.job, attempt.token));
-    // A guest that was lost with its worker may have run unheard: its disk is not removed.
+    // A VM that was lost with its worker may have run without a report, so its disk is kept.
     if let Some(mut worker) = worker.filter(|_| reason != Reason::Lost) {
         worker.discard.push(left);
         worker::write(apply, &worker)?;
@@ -144,13 +145,13 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: R
     Ok(())
 }
 
-/// Notes which disks a worker has.
+/// Records the disks that a worker reports.
 pub(super) fn note(worker: &mut Worker, register: &RegisterWorker) {
     worker.volumes = register.volumes.iter().take(VOLUMES_MAX).cloned().collect();
     worker.discard.retain(|volume| register.volumes.contains(volume));
 }
 
-/// A job is forgotten: whoever has its disk is to remove it.
+/// Marks the disk of a removed job for deletion on each worker that has it.
 pub(super) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     if job.volume.is_empty() {
         return Ok(());
@@ -164,7 +165,7 @@ pub(super) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> 
     Ok(())
 }
 
-/// The files that a guest is made from.
+/// The blobs that a VM is created from.
 pub fn files(guest: &Guest) -> impl Iterator<Item = &v1::File> {
     [&guest.image, &guest.kernel, &guest.initrd].into_iter().flatten()
 }

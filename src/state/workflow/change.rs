@@ -1,4 +1,4 @@
-//! What users do with runs.
+//! User commands on runs: start, signal, cancel and retry.
 
 use bytes::Bytes;
 
@@ -16,10 +16,10 @@ use crate::state::table::{self, Table};
 
 type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
 
-/// Checks what can be checked of a change without the state.
+/// Validates a change without reading the state.
 ///
 /// # Errors
-/// Names the part that is missing or out of bounds.
+/// Names the field that is missing or out of bounds.
 pub fn check_change(change: &ChangeRun) -> Result<(), Reject> {
     check_name(&change.workflow, &change.id)?;
     match &change.change {
@@ -38,7 +38,7 @@ pub fn check_change(change: &ChangeRun) -> Result<(), Reject> {
     }
 }
 
-/// Carries out what a user asks for; `drawn` is the key of a run that is started.
+/// Applies a user's command; `drawn` is the random key for a run that it starts.
 pub(in crate::state) fn change(apply: &mut Apply<'_>, change: &ChangeRun, drawn: &Bytes) -> Answer {
     let (workflow, id) = (&*change.workflow, &*change.id);
     match &change.change {
@@ -54,7 +54,7 @@ fn missing(workflow: &str, id: &str) -> Reject {
     Reject::NotFound(format!("run {workflow}/{id}"))
 }
 
-/// Whether there is room for what users add.
+/// Refuses new runs and signals once all journals together have reached `RUNS_BYTES_MAX`.
 fn check_room(apply: &Apply<'_>) -> Result<(), Reject> {
     if apply.head.runs_bytes >= RUNS_BYTES_MAX {
         return Err(Reject::LimitReached { what: "the journals of all runs, in bytes,".into(), limit: RUNS_BYTES_MAX });
@@ -62,7 +62,7 @@ fn check_room(apply: &Apply<'_>) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Starts a run, or finds the one of this id with the same input.
+/// Starts a run, or returns the existing one if this is a retry of its start.
 pub(super) fn start(
     apply: &mut Apply<'_>,
     (workflow, id): (&str, &str),
@@ -129,7 +129,7 @@ fn signal(apply: &mut Apply<'_>, (workflow, id): (&str, &str), signal: &SignalRu
     if is_ended(&run) {
         return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has ended"))));
     }
-    // The rest is for what the run itself has to say.
+    // The last tenth of the journal is reserved for the run's own records.
     if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes + signal.value.len() as u64 > RUN_BYTES_MAX / 10 * 9 {
         let what = format!("the journal of {workflow}/{id} is nearly full: {} entries", run.entries);
         return Ok(Err(Reject::Conflict(format!("{what}, {} bytes; it takes no more signals", run.bytes))));
@@ -142,7 +142,7 @@ fn signal(apply: &mut Apply<'_>, (workflow, id): (&str, &str), signal: &SignalRu
     Ok(Ok(ChangeRunReply { number: run.number, started }))
 }
 
-/// Has a run, and those that it waits for, hear that it is cancelled; or ends it at once.
+/// Appends a cancellation to the journals of a run and its descendants; with `force`, ends them at once.
 fn cancel(apply: &mut Apply<'_>, (workflow, id): (&str, &str), cancel: &CancelRun) -> Answer {
     let mut number = None;
     let mut names = vec![(workflow.to_owned(), id.to_owned())];
@@ -169,7 +169,7 @@ fn cancel(apply: &mut Apply<'_>, (workflow, id): (&str, &str), cancel: &CancelRu
     Ok(number.map(|number| ChangeRunReply { number, started: false }).ok_or_else(|| missing(workflow, id)))
 }
 
-/// Has a run that is stuck go on from where it was.
+/// Resumes a stuck run from its journal.
 fn retry(apply: &mut Apply<'_>, (workflow, id): (&str, &str)) -> Answer {
     let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
     let is_stuck = run.state() == RunState::Stuck;

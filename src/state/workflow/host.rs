@@ -1,5 +1,5 @@
-//! Hosts: programs that serve workflows under a lease, and which run has which. Nobody waits for the death of a host that is silent: what it
-//! still does is under an older fence.
+//! Workflow hosts, which serve workflows under a lease, and the assignment of runs to them. When a lease expires, the
+//! runs are reassigned without waiting for the host to exit: its later records carry a stale fencing token.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -17,10 +17,10 @@ use crate::state::machine::Apply;
 use crate::state::table::{self, ALL, KeyRange, Read, Table, key_number, number_key, prefix_range};
 use crate::time::{ClusterTime, WallTime};
 
-/// Checks what can be checked of a host without the state.
+/// Validates a workflow host's request without reading the state.
 ///
 /// # Errors
-/// Names the part that is out of bounds.
+/// Names the field that is out of bounds.
 pub fn check_host(keep: &KeepHost) -> Result<(), Reject> {
     if keep.id == 0 {
         return invalid("id", "0; a host draws a number".into());
@@ -68,7 +68,7 @@ pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, F
     Ok(live.or(ever))
 }
 
-/// Gives a run to the next host that serves its version, if there is one.
+/// Assigns a run, round-robin, to a workflow host that serves its version, if there is one.
 pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     run.host = 0;
     let (workflow, version) = (&*run.workflow, run.version);
@@ -115,7 +115,7 @@ pub(in crate::state) fn keep_host(
             write(apply, &RunHost { renewed_ms: apply.head.cluster_time_ms, ..host })?;
             return Ok(Ok(reply));
         }
-        // Runs go by the calendar, which a new cluster does not have at once.
+        // Runs need calendar time, which a new cluster does not have at once.
         None if keep.serves.is_empty() || keep.leaves || calendar::now(&apply.head).is_none() => {
             return Ok(Err(Reject::NotFound(name)));
         }
@@ -162,7 +162,7 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str) -> Result<Result
     Ok(Ok(()))
 }
 
-/// Takes a host out of those that are given runs, and begins to give its runs to others. Says how many.
+/// Deregisters a workflow host and starts to reassign its runs. Returns the number of runs handled.
 fn leave(apply: &mut Apply<'_>, mut host: RunHost, lost: bool) -> Result<usize, Fault> {
     for Served { workflow, version } in std::mem::take(&mut host.serves) {
         apply.rows.remove(Table::Served, &served_key(&workflow, version, host.id))?;
@@ -172,12 +172,13 @@ fn leave(apply: &mut Apply<'_>, mut host: RunHost, lost: bool) -> Result<usize, 
     }
     host.gone = true;
     write(apply, &host)?;
-    give_away(apply, &host, lost)
+    reassign_runs(apply, &host, lost)
 }
 
-/// Gives some of the runs of a host that is gone to others; those that its code ran are counted if it was `lost`. Says how many.
-fn give_away(apply: &mut Apply<'_>, host: &RunHost, lost: bool) -> Result<usize, Fault> {
-    let keys = some(&apply.rows, Table::RunsHosted, prefix_range(&number_key(host.id)), TURN_RUNS_MAX)?;
+/// Reassigns up to `TURN_RUNS_MAX` runs of a departed workflow host, and returns their number. If the host was `lost`,
+/// each run that it was executing counts a loss.
+fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, lost: bool) -> Result<usize, Fault> {
+    let keys = first_rows(&apply.rows, Table::RunsHosted, prefix_range(&number_key(host.id)), TURN_RUNS_MAX)?;
     let moved = keys.len();
     for (_, key) in keys {
         let Some(mut run) = take(apply, &key)? else { continue };
@@ -206,7 +207,7 @@ fn give_away(apply: &mut Apply<'_>, host: &RunHost, lost: bool) -> Result<usize,
 type KeyedRow = (Vec<u8>, Vec<u8>);
 
 /// The first rows of a range.
-fn some(rows: &impl Read, table: Table, range: KeyRange, most: usize) -> Result<Vec<KeyedRow>, Fault> {
+fn first_rows(rows: &impl Read, table: Table, range: KeyRange, most: usize) -> Result<Vec<KeyedRow>, Fault> {
     let mut found = Vec::new();
     if most == 0 {
         return Ok(found);
@@ -218,12 +219,12 @@ fn some(rows: &impl Read, table: Table, range: KeyRange, most: usize) -> Result<
     Ok(found)
 }
 
-/// Whether a host's lease is over. After a change of leaders it has to find the new one first.
+/// Whether a workflow host's lease has expired. A new term restarts the lease: the host must find the new leader first.
 fn is_lost(head: &Head, host: &RunHost, now: ClusterTime) -> bool {
     !host.gone && now.since(ClusterTime(host.renewed_ms.max(head.term_began_ms))) >= HOST_LEASE
 }
 
-/// Versions with runs that wait, and a host that serves them: the keys of the first such run of each.
+/// The key prefixes in `RunsWaiting` of the versions that have both waiting runs and a live workflow host.
 fn placeable(rows: &impl Read) -> Result<Vec<Vec<u8>>, Fault> {
     let (mut found, mut start) = (Vec::new(), Bound::Unbounded);
     while let Some(key) = first_key(rows, Table::RunsWaiting, (start, Bound::Unbounded))? {
@@ -246,17 +247,17 @@ fn hosts(rows: &impl Read) -> Result<Vec<RunHost>, Fault> {
     Ok(hosts)
 }
 
-/// When the first row of a table is due that is in the order of calendar time.
+/// The time of the first row in a table that is ordered by calendar time.
 fn first_due(rows: &impl Read, table: Table) -> Result<Option<WallTime>, Fault> {
     first_key(rows, table, ALL)?.map(|key| Ok(WallTime(key_number(&key[..8])?))).transpose()
 }
 
-/// Whether a run ended long enough ago to be forgotten.
+/// Whether the retention period of an ended run is over.
 fn is_old(ended: WallTime, now: WallTime) -> bool {
     u128::from(now.0.saturating_sub(ended.0)) >= RUN_KEPT.as_millis()
 }
 
-/// When the first sleep is over, in steady calendar time.
+/// When the first timer fires, in steady calendar time.
 ///
 /// # Errors
 /// The database failed.
@@ -264,7 +265,7 @@ pub fn next_due(rows: &impl Read) -> Result<Option<WallTime>, Fault> {
     first_due(rows, Table::RunTimers)
 }
 
-/// Whether the command `TurnRuns` has anything to do at a time that is not before the last entry's.
+/// Whether the command `TurnRuns` has work at `now`, which must not be before the time of the last entry.
 ///
 /// # Errors
 /// The database failed.
@@ -283,7 +284,8 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
         || !placeable(rows)?.is_empty())
 }
 
-/// Does some of what is due: gives the runs of hosts that are gone to others, and those that wait to a host; wakes, and forgets.
+/// Does a bounded batch of due work: reassigns the runs of departed workflow hosts, assigns waiting runs, fires timers,
+/// and deletes old runs.
 pub(in crate::state) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     let (now, mut left) = (ClusterTime(apply.head.cluster_time_ms), TURN_RUNS_MAX);
     for host in hosts(&apply.rows)? {
@@ -291,14 +293,14 @@ pub(in crate::state) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
             sometimes!("a host of workflows was lost");
             left = left.saturating_sub(leave(apply, host, true)?);
         } else if host.gone {
-            left = left.saturating_sub(give_away(apply, &host, true)?);
+            left = left.saturating_sub(reassign_runs(apply, &host, true)?);
         }
         if left == 0 {
             return Ok(TURN_RUNS_MAX as u64);
         }
     }
     for prefix in placeable(&apply.rows)? {
-        for (_, key) in some(&apply.rows, Table::RunsWaiting, prefix_range(&prefix), left)? {
+        for (_, key) in first_rows(&apply.rows, Table::RunsWaiting, prefix_range(&prefix), left)? {
             let Some(mut run) = take(apply, &key)? else { continue };
             place(apply, &mut run)?;
             put(apply, &mut run)?;
@@ -310,11 +312,11 @@ pub(in crate::state) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     Ok((TURN_RUNS_MAX - left) as u64)
 }
 
-/// Has runs go on whose sleeps are over.
+/// Fires up to `most` due timers, and returns their number.
 fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
     let now = steady(apply);
     let due = (Bound::Unbounded, Bound::Excluded(number_key(now.0 + 1).to_vec()));
-    let over = some(&apply.rows, Table::RunTimers, due, most)?;
+    let over = first_rows(&apply.rows, Table::RunTimers, due, most)?;
     for (place, key) in &over {
         let (due_ms, call) = (key_number(&place[..8])?, key_number(&place[16..])?);
         let Some(mut run) = take(apply, key)? else { continue };
@@ -327,11 +329,11 @@ fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
     Ok(over.len())
 }
 
-/// Forgets runs that ended long ago, or of which there are too many.
+/// Deletes ended runs that are past their retention period, or in excess of `RUNS_ENDED_KEPT`.
 fn forget(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default();
     let (mut forgotten, mut entries) = (0, 0);
-    for (place, key) in some(&apply.rows, Table::RunEnds, ALL, most)? {
+    for (place, key) in first_rows(&apply.rows, Table::RunEnds, ALL, most)? {
         let is_old = is_old(WallTime(key_number(&place[..8])?), now);
         if !is_old && apply.head.runs_ended <= RUNS_ENDED_KEPT || entries >= TURN_ENTRIES_MAX {
             break;

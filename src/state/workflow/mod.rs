@@ -1,21 +1,21 @@
 //! Runs: durable executions of handlers that users wrote.
 //!
 //! ```text
-//!   start ──► running: waits for a host ◄──► has a host ──(its code ended)──► succeeded, failed, cancelled ──(a day)──► forgotten
-//!                       ▲                        │
-//!                       └────────(retry)─── stuck ◄──(other code than recorded, or three hosts died of it)
+//!   start ──► running: unassigned ◄──► assigned ──(handler ends)──► succeeded, failed, cancelled ──(a day)──► deleted
+//!                       ▲                 │
+//!                       └───(retry)─── stuck ◄──(replay diverges, or three workflow hosts were lost running it)
 //! ```
 //!
-//! A run is its journal: input, results, signals and sleeps in the order of the log. The host hands the entries to the code one by one, so
-//! that the code sees the same order whenever it is run. Whatever a run has to say is under the fence of its assignment, and numbered: what
-//! an earlier host says changes nothing, and what comes again is known.
+//! A run's state is its journal: input, results, signals and timers in log order. The workflow host passes the entries
+//! to the handler one by one, so that every replay sees the same order. Each record from a host carries the fencing
+//! token of the assignment and a sequence number: records of an earlier host are ignored, and duplicates are detected.
 //!
 //! | file | owns |
 //! |---|---|
-//! | `mod` | the tables, and what can be asked |
-//! | `change` | what users do: start, signal, cancel, retry |
-//! | `host` | hosts and their leases; which run has which |
-//! | `record` | what hosts have to say of their runs |
+//! | `mod` | the tables and queries |
+//! | `change` | user commands: start, signal, cancel, retry |
+//! | `host` | workflow hosts, their leases, and the assignment of runs |
+//! | `record` | the records that workflow hosts report for their runs |
 
 mod change;
 mod host;
@@ -41,19 +41,19 @@ use crate::limits::{RUN_ID_BYTES_MAX, RUN_PAGE_BYTES, RUN_VALUE_BYTES_MAX, RUNS_
 use crate::proto::v1::{self, Run, RunEntry, RunHost, RunName, RunState, run_entry};
 use crate::time::{ClusterTime, WallTime};
 
-/// The key of the store that stands for a run: who may write it may change the run, who may read it may see the run.
+/// The store key that controls access to a run: write permission allows changing the run, read permission viewing it.
 pub fn path(workflow: &str, id: &str) -> Vec<u8> {
     format!("/cairn/workflows/{workflow}/{id}").into_bytes()
 }
 
-/// The range of keys that stand for all runs of a workflow, or of all if none is named.
+/// The key range that controls access to all runs of a workflow, or of all workflows if the name is empty.
 pub fn paths(workflow: &str) -> (Vec<u8>, Vec<u8>) {
     let prefix = if workflow.is_empty() { "/cairn/workflows".into() } else { format!("/cairn/workflows/{workflow}") };
-    // What follows a slash is a zero.
+    // '0' is the byte after '/'.
     (format!("{prefix}/").into_bytes(), format!("{prefix}0").into_bytes())
 }
 
-/// The key of a run: a workflow's name has no zero byte.
+/// The table key of a run. The separator is unambiguous: a workflow's name has no zero byte.
 fn key(workflow: &str, id: &str) -> Vec<u8> {
     [workflow.as_bytes(), &[0], id.as_bytes()].concat()
 }
@@ -66,7 +66,7 @@ fn entry_key(run: u64, place: u64) -> Vec<u8> {
     [number_key(run), number_key(place)].concat()
 }
 
-/// What all keys of a version begin with, in the tables that go by it.
+/// The key prefix of a workflow version, in the tables that are keyed by version.
 fn version_key(workflow: &str, version: u32) -> Vec<u8> {
     [workflow.as_bytes(), &[0], &version.to_be_bytes()].concat()
 }
@@ -102,12 +102,12 @@ fn check_value(field: &str, value: &[u8]) -> Result<(), Reject> {
     }
 }
 
-/// Whether a run has come to its end.
+/// Whether a run has ended.
 pub fn is_ended(run: &Run) -> bool {
     matches!(run.state(), RunState::Succeeded | RunState::Failed | RunState::Cancelled)
 }
 
-/// A run, if it is known.
+/// Looks up a run.
 ///
 /// # Errors
 /// The database failed.
@@ -115,7 +115,7 @@ pub fn find(rows: &impl Read, workflow: &str, id: &str) -> Result<Option<Run>, F
     table::find(rows, Table::Runs, &key(workflow, id))
 }
 
-/// Takes a run out of the lists of who looks after it; [`put`] puts it back.
+/// Loads a run and removes it from its assignment index; [`put`] adds it again.
 fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
     let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, key)? else { return Ok(None) };
     if let Some((table, key)) = listed(&run) {
@@ -124,14 +124,14 @@ fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
     Ok(Some(run))
 }
 
-/// Where a run is listed for who looks after it.
+/// The table and key of a run's entry in an assignment index, if it has one.
 fn listed(run: &Run) -> Option<(Table, Vec<u8>)> {
     match (run.state(), run.host) {
         (RunState::Running, 0) => {
             let key = [version_key(&run.workflow, run.version), number_key(run.number).to_vec()].concat();
             Some((Table::RunsWaiting, key))
         }
-        // One that is stuck, or was ended from outside, stays with its host for as long as it has one, which so hears of it.
+        // A stuck or externally ended run stays indexed under its workflow host, if any, so that the host is notified.
         (_, host) if host > 0 => Some((Table::RunsHosted, [number_key(host), number_key(run.change)].concat())),
         _ => None,
     }
@@ -170,12 +170,12 @@ fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Now, in the time by which sleeps end.
+/// The current steady calendar time, which timers use.
 fn steady(apply: &Apply<'_>) -> WallTime {
     calendar::steady_at(&apply.head, ClusterTime(apply.head.cluster_time_ms)).unwrap_or_default()
 }
 
-/// A run as it is shown: its sleeps end by the calendar that people see.
+/// Converts a run's timers from steady time to calendar time, for display.
 fn as_shown(head: &v1::Head, mut run: Run) -> Run {
     for timer in &mut run.timers {
         timer.due_ms = timer.due_ms.saturating_sub(head.calendar_back_ms);
@@ -191,7 +191,7 @@ fn end_key(run: &Run) -> Vec<u8> {
     [number_key(run.ended_at_ms), number_key(run.number)].concat()
 }
 
-/// Removes the sleeps of a run that are not over.
+/// Removes a run's pending timers.
 fn clear_timers(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     for timer in std::mem::take(&mut run.timers) {
         apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
@@ -199,7 +199,7 @@ fn clear_timers(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Ends a run, and tells the one that waits for its result.
+/// Ends a run, and appends its result to the journal of a waiting parent.
 fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -> Result<(), Fault> {
     let (value, error) = (entry.value.clone(), entry.error.clone());
     append(apply, run, RunEntry { kind: run_entry::Kind::End.into(), ..entry })?;
@@ -217,14 +217,14 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
     if waiting.number == parent.number && waiting.generation == parent.generation && !is_ended(&waiting) {
         waiting.children.retain(|child| (&child.workflow, &child.id) != (&run.workflow, &run.id));
         let kind = run_entry::Kind::Child.into();
-        // As its host has called it.
+        // The name must match the one that the parent's workflow host gave the call.
         let name = task::cut(&format!("{}/{}", run.workflow, run.id), WORKFLOW_NAME_BYTES_MAX).into();
         append(apply, &mut waiting, RunEntry { kind, call: parent.call, name, value, error, ..RunEntry::default() })?;
     }
     put(apply, &mut waiting)
 }
 
-/// The entries of a run's journal from a place on: as many as fit into a page, and at least one if there is one.
+/// The entries of a run's journal from position `from`: as many as fit into a page, and at least one if there is one.
 ///
 /// # Errors
 /// The database failed.
@@ -242,7 +242,7 @@ pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, 
     Ok(found)
 }
 
-/// A run, entries of its journal, and who has it.
+/// A run, a page of its journal, and the label of its workflow host.
 ///
 /// # Errors
 /// The database failed.
@@ -257,10 +257,10 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
     Ok(v1::GetRunReply { entries: entries(rows, &run, asked.from)?, host, run: Some(as_shown(head, run)) })
 }
 
-/// Runs that are looked at for one page.
-const LOOKED_AT_MAX: usize = 10_000;
+/// Limit on the runs scanned for one page.
+const SCANNED_MAX: usize = 10_000;
 
-/// A page of runs, in the order of their workflows and ids. It may have none, and yet not be the last.
+/// A page of runs, ordered by workflow and id. An empty page need not be the last.
 ///
 /// # Errors
 /// The database failed.
@@ -270,14 +270,14 @@ pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v
         workflow => table::prefix_range(&key(workflow, "")),
     };
     let start = asked.after.as_ref().map_or(start, |after| Bound::Excluded(key(&after.workflow, &after.id)));
-    let (mut runs, mut looked_at, mut next) = (Vec::new(), 0, None);
+    let (mut runs, mut scanned, mut next) = (Vec::new(), 0, None);
     table::each(rows, Table::Runs, (start, end), |run: Run| {
-        looked_at += 1;
+        scanned += 1;
         let name = RunName { workflow: run.workflow.clone(), id: run.id.clone() };
         if asked.state() == RunState::Unspecified || run.state() == asked.state() {
             runs.push(as_shown(head, run));
         }
-        if runs.len() >= RUNS_PAGE_MAX || looked_at >= LOOKED_AT_MAX {
+        if runs.len() >= RUNS_PAGE_MAX || scanned >= SCANNED_MAX {
             next = Some(name);
             return Ok(ControlFlow::Break(()));
         }
@@ -286,7 +286,8 @@ pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v
     Ok(v1::ListRunsReply { runs, next })
 }
 
-/// What has changed of a host's runs since a change: keys of runs, in the order of their last changes, and the last of these.
+/// Up to `most` runs of a workflow host that changed after change number `after`, ordered by their last change, and the
+/// number of the last change returned.
 ///
 /// # Errors
 /// The database failed.
@@ -306,7 +307,7 @@ pub fn changed(rows: &impl Read, host: u64, after: u64, most: usize) -> Result<(
     Ok((runs.collect::<Result<_, _>>()?, last))
 }
 
-/// Whether a host is known, is this user's, and has not lost its lease.
+/// Whether a workflow host is registered, belongs to this user, and has not lost its lease.
 ///
 /// # Errors
 /// The database failed.
@@ -315,7 +316,8 @@ pub fn has_host(rows: &impl Read, host: u64, user: &str) -> Result<bool, Fault> 
     Ok(row.is_some_and(|row| !row.gone && row.user == user))
 }
 
-/// The key of a run that is started by another: made of what only the two know, and different for each call.
+/// Derives the key of a run that `run` starts from its own key, its generation and the call, so it differs for each
+/// call.
 fn derived_key(run: &Run, call: u64) -> Bytes {
     let seed = [&run.key[..], &run.generation.to_be_bytes(), &call.to_be_bytes()].concat();
     xxhash_rust::xxh3::xxh3_128(&seed).to_be_bytes().to_vec().into()

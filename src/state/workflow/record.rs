@@ -1,4 +1,4 @@
-//! What hosts have to say of their runs.
+//! Applies the records that workflow hosts report for their runs.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -27,10 +27,10 @@ use crate::state::machine::Apply;
 use crate::state::table::{self, Table, number_key};
 use crate::state::{calendar, task};
 
-/// Checks what can be checked of records without the state: what is in the log every member has to understand.
+/// Validates records without reading the state: every member must be able to apply what enters the log.
 ///
 /// # Errors
-/// Names the part that is missing or out of bounds.
+/// Names the field that is missing or out of bounds.
 pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
     if request.records.len() > RUN_RECORDS_MAX {
         return invalid("records", format!("{}; at most {RUN_RECORDS_MAX}", request.records.len()));
@@ -74,7 +74,7 @@ pub(in crate::state) fn record(
                 sometimes!("a host said again what was recorded");
             }
             Some(run) => {
-                if !take_record(apply, &key, run, record, user)? {
+                if !apply_record(apply, &key, run, record, user)? {
                     break;
                 }
             }
@@ -84,9 +84,9 @@ pub(in crate::state) fn record(
     Ok(Ok(reply))
 }
 
-/// Takes a record into its run's journal, with what it changes. False if it is to come again.
-fn take_record(apply: &mut Apply<'_>, key: &[u8], run: Run, record: &RunRecord, user: &str) -> Result<bool, Fault> {
-    // Changes come first: they may be about other runs, and even about this one.
+/// Applies a record and its effects to a run. Returns false if the workflow host must send it again.
+fn apply_record(apply: &mut Apply<'_>, key: &[u8], run: Run, record: &RunRecord, user: &str) -> Result<bool, Fault> {
+    // Apply the change before loading the run: it may modify any run, including this one.
     let changed = match &record.kind {
         Some(Said::Change(command)) => match change(apply, &run, record.call, command, user)? {
             Some(reply) => Some(reply),
@@ -98,7 +98,7 @@ fn take_record(apply: &mut Apply<'_>, key: &[u8], run: Run, record: &RunRecord, 
     let mut run = take(apply, key)?.ok_or_else(gone)?;
     run.recorded = record.number;
     if is_ended(&run) {
-        // It has ended itself.
+        // The run's own change has ended it.
         put(apply, &mut run)?;
         return Ok(true);
     }
@@ -123,9 +123,9 @@ fn take_record(apply: &mut Apply<'_>, key: &[u8], run: Run, record: &RunRecord, 
             let reply = changed.unwrap_or_default().encode_to_vec().into();
             append(apply, &mut run, entry(run_entry::Kind::Change, &reply, ""))?;
         }
-        // It was answered before its host had seen that.
+        // The result is already in the journal; the workflow host had not seen it yet.
         Some(Said::Sleep(_) | Said::Child(_)) if is_answered(apply, &run, record)? => {}
-        Some(Said::Sleep(sleep)) => sleep_for(apply, &mut run, record.call, sleep.span_ms)?,
+        Some(Said::Sleep(sleep)) => start_timer(apply, &mut run, record.call, sleep.span_ms)?,
         Some(Said::Woken(_)) => {
             if let Some(at) = run.timers.iter().position(|timer| timer.call == record.call) {
                 let timer = run.timers.remove(at);
@@ -149,7 +149,7 @@ fn take_record(apply: &mut Apply<'_>, key: &[u8], run: Run, record: &RunRecord, 
             };
             match started {
                 Ok(reply) if reply.started => run.children.push(name),
-                // An earlier host had started it.
+                // An earlier workflow host started this child.
                 Ok(_) => {}
                 Err(reject) => {
                     let entry = entry(run_entry::Kind::Child, &Bytes::new(), &reject.to_string());
@@ -196,7 +196,7 @@ fn be_stuck(run: &mut Run, why: &str) {
     (run.trouble, run.host) = (short(why), 0);
 }
 
-/// A text within its bound.
+/// Truncates a text to `RUN_ERROR_BYTES_MAX`.
 fn short(text: &str) -> String {
     task::cut(text, RUN_ERROR_BYTES_MAX).into()
 }
@@ -210,7 +210,7 @@ fn check_child(run: &Run, name: &v1::RunName, input: &Bytes) -> Result<(), Rejec
     Ok(())
 }
 
-/// Whether the answer to a call is in the journal, where the run's host had not seen it yet.
+/// Whether the result of a call is in the part of the journal that the workflow host had not seen.
 fn is_answered(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<bool, Fault> {
     let unseen =
         (Bound::Included(entry_key(run.number, record.seen)), Bound::Included(entry_key(run.number, u64::MAX)));
@@ -222,7 +222,7 @@ fn is_answered(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<bool,
     Ok(is_answered)
 }
 
-/// Carries out a change in the entry of its record. `None`: there was no room for it in this entry.
+/// Applies a run's write in the same log entry as its record. Returns `None` if the entry's budget is used up.
 fn change(
     apply: &mut Apply<'_>,
     run: &Run,
@@ -264,8 +264,8 @@ fn change(
     Ok((!is_put_off(&reply)).then_some(reply))
 }
 
-/// Has a run sleep; one that sleeps already in this call goes on with that.
-fn sleep_for(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> Result<(), Fault> {
+/// Starts the call's timer, unless it is already running.
+fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> Result<(), Fault> {
     if run.timers.iter().any(|timer| timer.call == call) {
         return Ok(());
     }
@@ -279,7 +279,7 @@ fn sleep_for(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> R
     apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key)
 }
 
-/// Has a run go on with an empty journal.
+/// Restarts a run with a new journal, which keeps unconsumed signals and an unseen cancellation.
 fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &v1::RunEnd) -> Result<(), Fault> {
     let mut unused = Vec::new();
     for place in &end.unused {
