@@ -471,7 +471,7 @@ fn a_state_of_another_version_is_refused_and_left_as_it_is() {
     txn.commit().unwrap();
     drop(db);
     let refused = State::open(disk.boot(), Index(0)).map(|_| ()).unwrap_err().to_string();
-    assert!(refused.contains("a version before all formats"), "{refused}");
+    assert!(refused.contains("predates the first supported format"), "{refused}");
     let db = open();
     let txn = redb::ReadableDatabase::begin_read(&db).unwrap();
     assert_eq!(txn.open_table(HEAD).unwrap().get(()).unwrap().unwrap().value(), &*head);

@@ -22,9 +22,9 @@ pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) 
         || off && (says("the disk is off") || after_error)
         || misled && says("is a copy of its data")
         // All others were upgraded before it had joined.
-        || old && says("this node takes part in none after")
+        || old && says("this node supports formats up to")
         // Its operator tries again.
-        || says("no member took this node in")
+        || says("could not join the cluster within")
         // Whatever a disk has lost, Raft sees nothing that makes no sense to it.
         || rotten && !says(&format!("the task {} panicked", manager::TASK))
 }

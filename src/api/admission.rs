@@ -111,7 +111,7 @@ pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Stat
 /// Any web page can send the bytes of a gRPC call in its visitor's name. The member's own page calls as JSON.
 fn refuse_pages(parts: &Parts) -> Result<(), Status> {
     match parts.headers.contains_key(http::header::ORIGIN) && parts.method != http::Method::GET {
-        true => Err(Status::permission_denied("web pages are not answered")),
+        true => Err(Status::permission_denied("requests from web pages are refused")),
         false => Ok(()),
     }
 }

@@ -32,7 +32,7 @@ impl Answer {
         let len = message.encoded_len();
         if len > ANSWER_BYTES_MAX {
             return Err(Status::resource_exhausted(format!(
-                "the answer has {len} bytes; at most {ANSWER_BYTES_MAX}: set a limit"
+                "the response is too large: {len} bytes (limit {ANSWER_BYTES_MAX}); set a limit"
             )));
         }
         let mut bytes = Vec::with_capacity(PREFIX_BYTES + len);
@@ -136,7 +136,7 @@ impl Sending {
                 held.taken_at = clock.now();
                 let stalled = || {
                     Status::unavailable(format!(
-                        "the answer was given up: none of it was taken for {ANSWER_PATIENCE:?}"
+                        "the response was dropped: the client read none of it for {ANSWER_PATIENCE:?}"
                     ))
                 };
                 let bytes = &held.answer.as_ref().ok_or_else(stalled)?.bytes;

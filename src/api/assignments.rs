@@ -41,7 +41,9 @@ impl WorkService {
     /// Room for one more stream.
     fn enter(&self) -> Result<Entered, Status> {
         Entered::among(&self.watches, WATCHES_MAX).ok_or_else(|| {
-            Status::resource_exhausted(format!("{WATCHES_MAX} workers are told here already; ask another server"))
+            Status::resource_exhausted(format!(
+                "too many worker streams on this server (limit {WATCHES_MAX}); try another server"
+            ))
         })
     }
 }
@@ -119,7 +121,7 @@ impl Watching {
                 },
                 () = changed => None,
                 () = clock.sleep_until(*heard + WATCH_SILENCE) => {
-                    return Err(Status::deadline_exceeded(format!("nothing was asked for {WATCH_SILENCE:?}")));
+                    return Err(Status::deadline_exceeded(format!("the worker sent no request for {WATCH_SILENCE:?}")));
                 }
             }
         };
@@ -182,7 +184,7 @@ impl Watching {
                 return Err(status);
             }
             _ => {
-                let text = format!("this cluster has no worker {id} with this uuid that keeps no state");
+                let text = format!("this cluster has no stateless worker {id} with this uuid");
                 return Err(Status::failed_precondition(text));
             }
         };

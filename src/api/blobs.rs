@@ -1,4 +1,4 @@
-//! Files that virtual machines are made from: sent by clients, fetched by workers.
+//! Blobs, such as VM images: clients upload them, and workers download them.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use crate::proto::v1::{FetchFile, FilePiece, FindFile, FindFileReply, SendFileRe
 use crate::server::Server;
 use crate::worker::blobs::{BlobStore, pieces};
 
-/// The service for files.
+/// The gRPC service for blobs.
 pub struct FilesService(pub Arc<Server>);
 
 impl FilesService {
     fn store(&self) -> Result<&BlobStore, Status> {
-        self.0.files.as_ref().ok_or_else(|| Status::unimplemented("this server keeps no files"))
+        self.0.files.as_ref().ok_or_else(|| Status::unimplemented("this server stores no blobs"))
     }
 
     async fn has(&self, hash: &str) -> Result<bool, Status> {
@@ -41,7 +41,7 @@ impl files_server::Files for FilesService {
     async fn fetch(&self, request: Request<FetchFile>) -> Result<Response<Self::FetchStream>, Status> {
         let hash = request.into_inner().hash;
         if !self.has(&hash).await? {
-            return Err(Status::not_found("it is not here"));
+            return Err(Status::not_found("the blob is not on this server"));
         }
         Ok(Response::new(pieces(self.store()?.clone(), hash).boxed()))
     }

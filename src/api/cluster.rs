@@ -95,7 +95,7 @@ impl ClusterService {
         let workers = || others.iter().filter(|member| member.role() == MemberRole::Worker);
         if is_worker && workers().count() >= WORKERS_MAX {
             return Err(Status::failed_precondition(format!(
-                "a cluster has at most {WORKERS_MAX} workers without state"
+                "too many stateless workers in this cluster (limit {WORKERS_MAX})"
             )));
         }
         let is_here = |member: &&Member| member.address == request.address;
@@ -110,8 +110,8 @@ impl ClusterService {
         if !is_worker && newest < head.format {
             sometimes!("a node was refused that takes no part in the format of the cluster");
             return Err(Status::failed_precondition(format!(
-                "the cluster is in format {}, and this node takes part in none after {newest}: start a newer version, or leave out \
-                 --format-max",
+                "the cluster is in format {}, and this node supports formats up to {newest}: start a \
+                 newer version, or leave out --format-max",
                 head.format
             )));
         }
@@ -164,7 +164,7 @@ impl ClusterService {
             }
             MemberRole::Expected => return refused(format!("member {id} has not joined yet")),
             MemberRole::Removed => return refused(format!("member {id} was removed")),
-            MemberRole::Worker | MemberRole::Unspecified => return refused(format!("{id} is a worker without state")),
+            MemberRole::Worker | MemberRole::Unspecified => return refused(format!("node {id} is a stateless worker")),
         }
         sometimes!(member.standby, "a member that stood by was promoted");
         member.set_role(MemberRole::Voter);
@@ -267,7 +267,7 @@ impl ClusterService {
         let change = v1::MemberChange { members: vec![member] };
         match self.0.io.clock.deadline(deadline, self.0.raft.change_members(change, based_on)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(ProposeError::NotLeader(_))) => Err(Status::unavailable("not done: this member does not lead")),
+            Ok(Err(ProposeError::NotLeader(_))) => Err(Status::unavailable("not done: this member is not the leader")),
             Ok(Err(error)) => Err(Status::unavailable(format!("{error}; ask again"))),
             Err(_) => Err(Status::unavailable("the change is not committed yet; ask again")),
         }
@@ -295,7 +295,7 @@ impl ClusterService {
                 .map_err(|error| Status::unavailable(format!("not done: {error}")))?;
             return Err(not_done(
                 Code::Unavailable,
-                "not done: the leader hands over before it goes; ask again".into(),
+                "not done: the leader must transfer leadership first; try again".into(),
             ));
         }
         member.set_role(MemberRole::Removed);
@@ -306,7 +306,7 @@ impl ClusterService {
 fn check_address(address: &str) -> Result<(), Status> {
     let parsed = address.parse::<Address>().map_err(|error| Status::invalid_argument(error.to_string()))?;
     match parsed.is_unspecified() || parsed.port() == 0 {
-        true => Err(Status::invalid_argument(format!("{address} is no address at which others reach a member"))),
+        true => Err(Status::invalid_argument(format!("other nodes cannot reach a member at {address}"))),
         false => Ok(()),
     }
 }
@@ -406,13 +406,15 @@ impl v1::cluster_server::Cluster for ClusterService {
         }
         let chosen = self.0.raft.hand_over(to).await;
         let chosen = chosen.map_err(|_| match to {
-            Some(id) => Status::failed_precondition(format!("member {id} is no voter that could lead")),
+            Some(id) => Status::failed_precondition(format!("member {id} is not an eligible voter")),
             None => Status::failed_precondition("there is no other voter"),
         })?;
         let done = self.0.raft.wait(|status| (status.leader == Some(chosen)).then_some(()));
         match self.0.io.clock.deadline(deadline, done).await {
             Ok(()) => Ok(Response::new(TransferLeaderReply { leader: chosen.0 })),
-            Err(_) => Err(Status::unavailable(format!("member {chosen} does not lead yet; see the cluster's status"))),
+            Err(_) => {
+                Err(Status::unavailable(format!("member {chosen} is not the leader yet; see: cairn cluster status")))
+            }
         }
     }
 }

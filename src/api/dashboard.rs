@@ -69,7 +69,7 @@ pub(super) fn check_origin(server: &Server, parts: &Parts) -> Result<(), Status>
     let called = parts.uri.authority().map(|host| host.as_str()).or_else(|| parts.headers.get(HOST)?.to_str().ok());
     let is_downgrade = server.io.network.scheme() == "https" && origin.scheme_str() != Some("https");
     let Some(page) = origin.authority().filter(|page| Some(page.as_str()) == called && !is_downgrade) else {
-        return Err(Status::permission_denied("web pages are not answered"));
+        return Err(Status::permission_denied("requests from web pages are refused"));
     };
     let host = page.host().trim_matches(['[', ']']);
     let is_safe = parts.extensions.get::<Shown>().is_some()
@@ -79,7 +79,8 @@ pub(super) fn check_origin(server: &Server, parts: &Parts) -> Result<(), Status>
     match is_safe {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
-            "web pages are not answered at {host}: in a cluster without a token, open the dashboard at the member's own address"
+            "requests from web pages are refused at {host}: in a cluster without a token, open the \
+             dashboard at the member's own address"
         ))),
     }
 }

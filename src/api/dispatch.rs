@@ -132,12 +132,12 @@ async fn read<T: Message + Default>(
             return Err(too_long(len, most));
         }
         if bytes.len() > PREFIX_BYTES + len {
-            return Err(Status::internal("the call takes one message, and there are more"));
+            return Err(Status::internal("a unary call received more than one message"));
         }
         whole = Some(PREFIX_BYTES + len);
     }
     if whole != Some(bytes.len()) {
-        return Err(Status::internal("the request ends before its message does"));
+        return Err(Status::internal("the request body ends within a message"));
     }
     bytes.advance(PREFIX_BYTES);
     T::decode(Bytes::from(bytes)).map_err(|error| Status::internal(error.to_string()))

@@ -47,7 +47,9 @@ impl OperatorService {
     }
 
     async fn report_of(&self, member: &v1::Member) -> Result<MemberReport, Status> {
-        let channel = self.server.channel(&member.address.parse().map_err(|_| Status::internal("that is no address"))?);
+        let channel = self
+            .server
+            .channel(&member.address.parse().map_err(|_| Status::internal("the member's address is invalid"))?);
         let report = match OperatorClient::new(channel.clone()).report(v1::ReportRequest {}).await {
             Ok(report) => report.into_inner(),
             // An older version has its status only.

@@ -83,7 +83,7 @@ pub(super) async fn snapshots(
     (outputs, clock): (Option<&Outputs>, &dyn Clock),
     request: SnapshotsRequest,
 ) -> Result<Response<SnapshotsReply>, Status> {
-    let off = || Status::not_found(format!("no virtual machine runs here as attempt {}", request.token));
+    let off = || Status::not_found(format!("attempt {} is not a running VM on this worker", request.token));
     let name = |name: &String| match name.len() {
         1..=FEATURE_BYTES_MAX if !name.starts_with("cairn-") && !name.chars().any(char::is_control) => Ok(name.clone()),
         _ => {
@@ -113,7 +113,7 @@ pub(super) async fn type_keys(outputs: Option<&Outputs>, request: TypeRequest) -
     };
     match is_typed {
         true => Ok(Response::new(TypeReply {})),
-        false => Err(Status::not_found(format!("no virtual machine runs here as attempt {token}"))),
+        false => Err(Status::not_found(format!("attempt {token} is not a running VM on this worker"))),
     }
 }
 

@@ -26,7 +26,7 @@ impl PeerService {
         self.check_hello(metadata).inspect_err(|status| {
             if self.1.is_news(status.message(), self.0.io.clock.now()) {
                 let from = Hello::read(metadata).map(|hello| hello.address.to_string()).unwrap_or_default();
-                tracing::warn!(from, why = status.message(), "a node was refused that calls as a member");
+                tracing::warn!(from, why = status.message(), "refused a peer request");
             }
         })
     }
@@ -34,7 +34,7 @@ impl PeerService {
     fn check_hello(&self, metadata: &MetadataMap) -> Result<Hello, Status> {
         let me = self.0.identity;
         let hello = Hello::read(metadata)
-            .map_err(|name| Status::invalid_argument(format!("the metadata {name} is missing or makes no sense")))?;
+            .map_err(|name| Status::invalid_argument(format!("the metadata {name} is missing or invalid")))?;
         if hello.cluster != me.cluster {
             return Err(Status::failed_precondition(format!(
                 "this member belongs to cluster {}, not {}",
@@ -89,11 +89,11 @@ impl v1::peer_server::Peer for PeerService {
             sometimes!(messages.is_err(), "a corrupt message was refused");
             let messages = messages?;
             if let Some(other) = messages.iter().find(|message| message.from != hello.from.0) {
-                let text = format!("member {} speaks as member {}", hello.from, other.from);
+                let text = format!("member {} sent a message as member {}", hello.from, other.from);
                 return Err(Status::invalid_argument(text));
             }
             if !self.0.raft.deliver(messages) {
-                tracing::warn!(from = %hello.from, "too many frames wait: one was dropped");
+                tracing::warn!(from = %hello.from, "too many frames are queued: dropped one");
             }
         }
         Ok(Response::new(RaftFrameReply {}))

@@ -30,7 +30,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let Call { server, caller, deadline, metadata, span, .. } = call;
     forward::check_name(server.identity, &metadata)?;
     if command.kind.as_ref().is_some_and(|kind| traits(kind).sender.is_member()) && !caller.is_member {
-        return Err(Status::permission_denied("only members ask for this, of themselves"));
+        return Err(Status::permission_denied("only members may propose this command"));
     }
     if let Err(reject) = caller.may_propose() {
         return Answer::of(&command::refusal(&reject.into()));

@@ -54,7 +54,7 @@ impl v1::tasks_server::Tasks for WorkerService {
                 // Whoever asks may know of an attempt that this worker has not seen yet.
                 match clock.timeout(WATCH_PATIENCE, remote.up_to_date()).await {
                     Ok(Ok(())) => Ok(remote.is_under_way(id, token)),
-                    Ok(Err(_)) | Err(_) => Err(Status::unavailable("no server tells this worker what it has to run")),
+                    Ok(Err(_)) | Err(_) => Err(Status::unavailable("this worker receives assignments from no server")),
                 }
             };
             answer.boxed()

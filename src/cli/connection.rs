@@ -59,7 +59,8 @@ impl Connection {
             (split, Some(password)) => {
                 if let Some((name, _)) = split {
                     tell!(
-                        "a password is given apart (--password or CAIRN_PASSWORD), so all of --user is the name, also what follows {name}:"
+                        "the password is given separately (--password or CAIRN_PASSWORD), so all of \
+                         --user is the name, including what follows {name}:"
                     );
                 }
                 login(user, password)

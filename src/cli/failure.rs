@@ -77,8 +77,8 @@ fn hint(text: &str) -> Option<&'static str> {
             "A login needs a majority of the voters. With --token-file instead of --user, `cairn cluster status` shows which are missing",
         ),
         ("tcp connect error", "Is a node running there? Start one with: cairn dev"),
-        ("InvalidContentType", "What answers there does not speak TLS: leave out --tls-ca"),
-        ("transport error", "Something answers there. If it speaks TLS, give --tls-ca"),
+        ("InvalidContentType", "The endpoint does not use TLS: leave out --tls-ca"),
+        ("transport error", "The endpoint accepts connections. If it uses TLS, give --tls-ca"),
     ];
     // This comes from a member that answers: another member is down.
     let answers = text.contains("which cannot be reached");

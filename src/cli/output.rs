@@ -50,7 +50,7 @@ pub fn status() -> i32 {
         None => 0,
         Some(error) if error.kind() == std::io::ErrorKind::BrokenPipe => 141,
         Some(error) => {
-            tell!("error: it was done, but what there was to print could not be written: {error}");
+            tell!("error: the command succeeded, but its output could not be written: {error}");
             1
         }
     }

@@ -47,7 +47,7 @@ pub fn cpu(text: &str) -> Result<u64, String> {
             text.parse::<f64>().ok().filter(|cpus| (0.0..1e6).contains(cpus)).map(|cpus| (cpus * 1000.0).round() as u64)
         }
     };
-    parsed.ok_or_else(|| format!("{text:?} is no number of processors: write 2, 0.5 or 500m"))
+    parsed.ok_or_else(|| format!("{text:?} is not a number of CPUs: write 2, 0.5 or 500m"))
 }
 
 /// Bytes: `1048576`, `64Mi`, `1.5Gi`, `512Ki` or `1Ti`; `64M`, `2G` and the like are powers of ten.
@@ -63,7 +63,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         || digits.parse::<f64>().ok().filter(|count| is_decimal && *count < 1e6).map(|count| count * unit as f64);
     whole
         .or_else(|| part().map(|bytes| bytes.round() as u64))
-        .ok_or_else(|| format!("{text:?} is no number of bytes: write 1048576, 64Mi or 1.5Gi"))
+        .ok_or_else(|| format!("{text:?} is not a size: write 1048576, 64Mi or 1.5Gi"))
 }
 
 /// Memory, in bytes: [`bytes`], of which nobody means a few.
@@ -77,7 +77,7 @@ pub fn memory(text: &str) -> Result<u64, String> {
 /// A span: `250ms`, `30s`, `5m`, `1h30m` or `1d`; a bare number is seconds.
 pub fn span(text: &str) -> Result<Duration, String> {
     let units = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    let wrong = || format!("{text:?} is no span of time above zero: write 250ms, 30s, 5m, 1h30m or 1d");
+    let wrong = || format!("{text:?} is not a positive duration: write 250ms, 30s, 5m, 1h30m or 1d");
     if let Ok(seconds) = text.parse::<u64>() {
         return if seconds > 0 { Ok(Duration::from_secs(seconds)) } else { Err(wrong()) };
     }
@@ -106,7 +106,7 @@ pub fn whole<T: TryFrom<u64>>(
         let (from, to) = (bounds.start(), bounds.end());
         number
             .and_then(|number| T::try_from(number).ok())
-            .ok_or_else(|| format!("{text:?} is no {what}: a whole number from {from} to {to}"))
+            .ok_or_else(|| format!("{text:?} is not a valid {what}: write a whole number from {from} to {to}"))
     }
 }
 
@@ -117,7 +117,7 @@ pub fn revision(text: &str) -> Result<i64, String> {
 
 /// The id of a member or a worker.
 pub fn member(text: &str) -> Result<NodeId, String> {
-    whole("id of a member", 1..=u64::MAX)(text).map(NodeId)
+    whole("member id", 1..=u64::MAX)(text).map(NodeId)
 }
 
 /// How long a lease lasts: a span of whole seconds, no shorter than `least`.
@@ -127,7 +127,8 @@ pub fn ttl(least: Duration) -> impl Fn(&str) -> Result<Duration, String> + Clone
         let (from, to) = (least.as_secs(), LEASE_TTL_MAX.as_secs());
         given.ok_or_else(|| {
             format!(
-                "{text:?} is no time for a lease: write 60, 90s, 5m or 2h; from {from} to {to} seconds, and whole ones"
+                "{text:?} is not a lease TTL: write 60, 90s, 5m or 2h; from {from} to {to} seconds, \
+                 without fractions"
             )
         })
     }
@@ -137,7 +138,7 @@ pub fn ttl(least: Duration) -> impl Fn(&str) -> Result<Duration, String> + Clone
 pub fn quota(text: &str) -> Result<u64, String> {
     match (text, bytes(text)) {
         ("none", _) => Ok(u64::MAX),
-        (_, Ok(0)) => Err("0 bytes would let nobody put anything: write 2Gi, or none for no bound".into()),
+        (_, Ok(0)) => Err("a quota of 0 bytes refuses every put: write 2Gi, or none for no limit".into()),
         (_, amount) => amount,
     }
 }
@@ -150,7 +151,7 @@ pub fn history(text: &str) -> Result<History, String> {
     let all = (text == "all").then_some(History::All);
     all.or_else(revisions)
         .or_else(age)
-        .ok_or_else(|| format!("{text:?} says not how much of the past is kept: write all, 10000 (revisions) or 24h"))
+        .ok_or_else(|| format!("{text:?} is not a history retention: write all, 10000 (revisions) or 24h"))
 }
 
 /// Bytes for people to read.

@@ -72,7 +72,7 @@ pub(crate) async fn join(
     let deadline = io.clock.now() + PATIENCE;
     let mut hints: VecDeque<Address> = VecDeque::new();
     let mut turn = 0;
-    let (mut last, mut told) = (String::from("nobody was asked"), String::new());
+    let (mut last, mut told) = (String::from("no member was contacted"), String::new());
     while io.clock.now() < deadline {
         let hinted = hints.pop_front();
         let target = hinted.clone().unwrap_or_else(|| {
@@ -101,14 +101,14 @@ pub(crate) async fn join(
             Err(_) => last = format!("{target}: no answer within {REQUEST_TIMEOUT:?}"),
         }
         if last != told {
-            tracing::warn!(why = last, "not taken in yet; trying on");
+            tracing::warn!(why = last, "could not join yet; retrying");
             told.clone_from(&last);
         }
         if hints.is_empty() {
             io.clock.sleep(RECONNECT_PAUSE_MAX / 4).await;
         }
     }
-    Err(Fault::new(format!("no member took this node in within {PATIENCE:?}; the last answer: {last}")))
+    Err(Fault::new(format!("could not join the cluster within {PATIENCE:?}; the last error: {last}")))
 }
 
 /// Where a member that starts looks for itself.
@@ -186,8 +186,8 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
             None => return Ok(()),
             Some((other, at)) if pause == HEARD_PAUSES[HEARD_PAUSES.len() - 1] => {
                 return match at.parse::<Address>() {
-                    Ok(place) => Err(runs(&place, &format!("where the member at {other} hears it"))),
-                    Err(error) => Err(Fault::new(format!("{other} hears this member at {at}: {error}"))),
+                    Ok(place) => Err(runs(&place, &format!("as the member at {other} reports"))),
+                    Err(error) => Err(Fault::new(format!("{other} reports this member at {at}: {error}"))),
                 };
             }
             Some(_) => before = now,
@@ -261,7 +261,7 @@ pub(crate) async fn announce(server: Arc<Server>, uuid: [u8; 16], address: Addre
                     failures = failures.wrapping_add(1);
                     if failures % WARN_EVERY == WARN_FIRST && known.as_ref() != Some(&address) {
                         let why = status.message();
-                        tracing::warn!(why, "the cluster does not know yet where this member is; trying on");
+                        tracing::warn!(why, "could not announce this member's address yet; retrying");
                     }
                 }
             }

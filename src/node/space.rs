@@ -63,7 +63,7 @@ impl Keeper {
             && free >= self.floor.saturating_add(BALLAST_BYTES)
             && let Err(error) = disk.reserve(BALLAST, BALLAST_BYTES)
         {
-            tracing::warn!(%error, "no space could be set aside");
+            tracing::warn!(%error, "could not reserve disk space");
         }
     }
 
@@ -77,17 +77,17 @@ impl Keeper {
             Step::Accept => {
                 self.refusing = false;
                 self.server.set_short_of_space(None);
-                tracing::info!(target: crate::metrics::NOTICE, free, "there is space again");
+                tracing::info!(target: crate::metrics::NOTICE, free, "free disk space has recovered");
             }
             Step::Refuse => {
                 if !self.refusing {
                     let place = disk.describe();
-                    tracing::error!(free, floor = self.floor, place, "too little space: what grows is refused");
+                    tracing::error!(free, floor = self.floor, place, "low disk space: refusing writes that add data");
                 }
                 self.refusing = true;
                 self.server.set_short_of_space(Some((free, self.floor)));
                 if make_room(&*disk, self.floor) {
-                    tracing::error!(free, "the space set aside is given up");
+                    tracing::error!(free, "released the reserved disk space");
                 }
             }
         }
@@ -131,7 +131,7 @@ async fn hand_over(server: &Server) {
             matches!(answer, Ok(Ok(own)) if own.get_ref().id == id.0 && own.get_ref().short_of_space.is_none());
         if has_room && server.raft.hand_over_because(Some(*id), "it is short of disk space").await.is_ok() {
             sometimes!("a leader that was short of space asked another to lead");
-            tracing::warn!(to = %id, "this member leads and is short of space: another is asked to lead");
+            tracing::warn!(to = %id, "the leader is short of disk space: transferring leadership");
             return;
         }
     }

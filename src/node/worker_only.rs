@@ -33,7 +33,7 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
         Origin::Existing => Vec::new(),
         Origin::Bootstrap => {
             return Err(Fault::new(
-                "a worker that keeps no state founds no cluster: start it with --join and the address of a member",
+                "a stateless worker cannot found a cluster: start it with --join and the address of a member",
             ));
         }
     };
@@ -85,8 +85,9 @@ fn check_taken_in(joined: &JoinReply) -> Result<(), Fault> {
     match joined.role() {
         MemberRole::Worker => Ok(()),
         _ => Err(Fault::new(format!(
-            "the leader does not know workers without state, and has made this node the learner {id}: upgrade the members, remove \
-             it with `cairn cluster remove {id}`, and start with an empty data directory",
+            "the leader does not support stateless workers, and added this node as learner {id}: \
+             upgrade the members, remove it with `cairn cluster remove {id}`, and start with an empty \
+             data directory",
             id = joined.id
         ))),
     }
@@ -125,7 +126,7 @@ async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
         }
         sometimes!("a worker without state has moved");
         if let Err(why) = remote.announce().await {
-            tracing::warn!(why, "the cluster does not know yet where this worker is; trying on");
+            tracing::warn!(why, "could not announce this worker's address yet; retrying");
         }
         io.clock.sleep(limits::CONTROL_PERIOD).await;
     }

@@ -130,7 +130,7 @@ fn snapshot_to_wire(snapshot: &Snapshot) -> v1::RaftSnapshot {
 /// # Errors
 /// The configuration does not parse, or what the body is like is missing.
 pub fn snapshot(wire: &v1::RaftSnapshot) -> Result<Snapshot, CodecError> {
-    let body = wire.body.ok_or_else(|| bad("snapshot", "nothing is said of its body"))?;
+    let body = wire.body.ok_or_else(|| bad("snapshot", "the description of its body is missing"))?;
     let mut snapshot = Snapshot::default();
     snapshot.data = body.encode_to_vec().into();
     let meta = snapshot.mut_metadata();
@@ -200,8 +200,8 @@ pub fn message_from_wire(wire: v1::RaftMessage) -> Result<Message, CodecError> {
     message.request_snapshot = wire.request_snapshot;
     match (&wire.snapshot, kind) {
         (Some(wire), MessageType::MsgSnapshot) => message.set_snapshot(snapshot(wire)?),
-        (None, MessageType::MsgSnapshot) => return Err(bad("raft message", "a snapshot without one")),
-        (Some(_), _) => return Err(bad("raft message", "a snapshot where none belongs")),
+        (None, MessageType::MsgSnapshot) => return Err(bad("raft message", "a snapshot message without a snapshot")),
+        (Some(_), _) => return Err(bad("raft message", "an unexpected snapshot")),
         (None, _) => {}
     }
     Ok(message)
@@ -247,7 +247,7 @@ pub fn entry_of_record(index: Index, record: &[u8]) -> Result<Entry, CodecError>
     }
     let wire = v1::RaftEntry::decode(payload).map_err(|error| bad("log record", error))?;
     if wire.index != index.0 {
-        return Err(bad("log record", format!("index {} stands at {index}", wire.index)));
+        return Err(bad("log record", format!("entry {} is stored at index {index}", wire.index)));
     }
     entry_from_wire(wire)
 }

@@ -23,7 +23,7 @@ use crate::time::{ClusterTime, Monotonic, WallTime};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Not done: this member does not lead.
-    #[error("this member does not lead")]
+    #[error("this member is not the leader")]
     NotLeader(Option<NodeId>),
     /// Not done: there is too much to do already.
     #[error("too many proposals are waiting; try again later")]

@@ -146,7 +146,7 @@ impl Header {
             first: half(&bytes[28..32]),
         };
         if header.to_bytes() != *bytes || header.slot != slot {
-            return Err(corrupt(format!("the header at {} is not one of a log's block there", offset_of(slot))));
+            return Err(corrupt(format!("invalid block header at byte {}", offset_of(slot))));
         }
         Ok(Some(header))
     }
@@ -189,7 +189,7 @@ impl Blocks {
             let Some(header) = Header::of(&bytes, slot)? else { continue };
             self.begin = self.begin.max(header.begin);
             if found.insert(header.block, (slot, header.first)).is_some() {
-                return Err(corrupt(format!("there are two blocks {}", header.block)));
+                return Err(corrupt(format!("duplicate block {}", header.block)));
             }
         }
         // What comes before is not in use, and its slot free.
@@ -526,7 +526,7 @@ impl Journal {
         if let Some(bytes) = journal.read_on(READ)? {
             tracing::warn!(
                 bytes,
-                "the last batch of the log is not whole, as if the power went while it was written: it is left out"
+                "discarding the incomplete last batch of the log: a torn write, as after a power loss"
             );
         }
         if journal.newest.is_none() && begin > 0 {
@@ -544,9 +544,7 @@ impl Journal {
                 is_later.then(|| Frame::at(&bytes[at..])).flatten().filter(is_one)
             };
             let found = (0..bytes.len()).step_by(ALIGN as usize).find_map(later);
-            found.map_or(Ok(()), |frame| {
-                Err(corrupt(format!("what comes before its frame {} is damaged", frame.number)))
-            })
+            found.map_or(Ok(()), |frame| Err(corrupt(format!("the data before frame {} is damaged", frame.number))))
         };
         for run in blocks.runs() {
             let from = run.start.max(*end).min(run.end);

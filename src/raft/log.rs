@@ -364,8 +364,8 @@ pub fn open_journal(disk: &dyn Disk) -> Result<Journal, Fault> {
     let names = disk.list().context(what)?;
     if names.iter().any(|name| name == OLD_LOG_FILE) {
         let text = format!(
-            "{OLD_LOG_FILE} in {} is of an earlier version, which keeps its log otherwise; with that one save a snapshot, \
-             and restore it with this one",
+            "{OLD_LOG_FILE} in {} has the log format of an earlier version; save a snapshot with that \
+             version, and restore it with this one",
             disk.describe()
         );
         return Err(Fault::new(text));

@@ -103,7 +103,8 @@ impl Budget {
     pub(super) async fn wait(&self, clock: &dyn Clock, bytes: u64, deadline: Monotonic) -> Result<Room, Status> {
         let refused = || {
             Status::resource_exhausted(format!(
-                "no room for an answer of {bytes} bytes: other answers hold this member's {} bytes; ask for less, or try again later",
+                "no memory for a response of {bytes} bytes: other responses hold this member's budget \
+                 of {} bytes; request less, or try again later",
                 self.bytes
             ))
         };
@@ -122,7 +123,7 @@ impl Budget {
             let modest = self.is_modest(bytes as u64).then(|| self.modest.try_take(bytes as u64)).flatten();
             let dropped = || {
                 Status::aborted(format!(
-                    "the request was carried out, but there is no room for its answer of {bytes} bytes"
+                    "the request was carried out, but there is no memory for its response of {bytes} bytes"
                 ))
             };
             *room = modest.or_else(|| self.unweighed.try_take(bytes as u64)).ok_or_else(dropped)?;

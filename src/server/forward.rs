@@ -46,14 +46,15 @@ pub fn unknown_outcome() -> Status {
 
 /// The refusal of a follower that forwarded a command and whose own state lacks the result at the deadline. A retry may get the reply.
 pub fn not_here_yet() -> Status {
-    let mut status = Status::aborted("it was done, but this member, which passed it on, has not come so far in time");
+    let mut status =
+        Status::aborted("the command was committed, but the member that forwarded it did not apply it in time");
     status.metadata_mut().insert(OUTCOME, MetadataValue::from_static("unknown"));
     status
 }
 
 /// The refusal of a member that does not lead, with the leader's address if it is known.
 pub fn not_leader(leader: Option<&Address>) -> Status {
-    let mut status = not_done(Code::Unavailable, "not done: this member does not lead".into());
+    let mut status = not_done(Code::Unavailable, "not done: this member is not the leader".into());
     if let Some(value) = leader.and_then(|address| address.as_str().parse().ok()) {
         status.metadata_mut().insert(LEADER_HINT, value);
     }
@@ -78,7 +79,7 @@ pub fn check_name(me: Identity, metadata: &MetadataMap) -> Result<(), Status> {
     if is(CLUSTER, me.cluster.0) && is(TO, me.id.0) {
         return Ok(());
     }
-    Err(not_done(Code::Unavailable, "not done: it was for another member than is here now".into()))
+    Err(not_done(Code::Unavailable, "not done: the request was addressed to another member".into()))
 }
 
 /// The result of a command: its encoded reply, and the index of its log entry. A state that has this index shows the command's effect.
@@ -140,7 +141,7 @@ impl Forwarder {
                 not_sent(Code::ResourceExhausted, "too many commands wait for the leader; try again later")
             }
             Err(Unanswered::Late) => {
-                not_sent(Code::Unavailable, "the leader did not take what was passed on before in time")
+                not_sent(Code::Unavailable, "the leader did not accept earlier forwarded commands in time")
             }
             Err(Unanswered::Ended) => not_sent(Code::Unavailable, "this member is stopping"),
             Err(Unanswered::Lost) => Err(unknown_outcome()),
@@ -207,7 +208,7 @@ async fn call(
             not_leader(None)
         }
         Ok(Err(status)) if matches!(status.code(), Code::Unauthenticated | Code::Unimplemented) => {
-            let text = format!("not done: the leader does not take what this member passes on: {}", status.message());
+            let text = format!("not done: the leader refused the forwarded commands: {}", status.message());
             not_done(Code::Unavailable, text)
         }
         Ok(Err(_)) | Err(_) => {

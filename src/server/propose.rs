@@ -153,7 +153,7 @@ impl Server {
             // What began with the calendar may need it.
             return match format >= format::CALENDAR && calendar::now(&head).is_none() {
                 true => {
-                    let text = "not done: the cluster is about to learn what time it is; try again";
+                    let text = "not done: the cluster's calendar time is not set yet; try again";
                     Err(not_done(Code::Unavailable, text.into()))
                 }
                 false => Ok(()),
@@ -166,7 +166,7 @@ impl Server {
             servers.map(|member| member.id).filter(|id| is_old(*id)).map(|id| id.to_string()).collect();
         let text = match &old[..] {
             [] => {
-                let text = "not done: the cluster is about to begin the format of the state that this needs; try again";
+                let text = "not done: the cluster is about to enable the state format that this needs; try again";
                 return Err(not_done(Code::Unavailable, text.into()));
             }
             old => format!(
@@ -188,7 +188,8 @@ impl Server {
                 self.metrics.commands_refused.inc();
                 let (place, mib) = (self.io.disk.describe(), |bytes: u64| bytes >> 20);
                 let text = format!(
-                    "{SHORT_OF_SPACE}: at member {}, which leads, {place} has {} MiB left, the floor is {} MiB; make room there, a sixteenth above the floor, or lower --free-space-floor",
+                    "{SHORT_OF_SPACE}: on the leader, member {}, {place} has {} MiB left, the floor is \
+                     {} MiB; free space up to a sixteenth above the floor, or lower --free-space-floor",
                     self.identity.id,
                     mib(free),
                     mib(floor)
@@ -208,7 +209,7 @@ impl Server {
         sometimes!("keys and their history took more than they may");
         tracing::error!(
             quota = self.bounds.keys_quota,
-            "keys take more than they may: puts are refused. Delete keys, compact, and then: cairn alarm disarm"
+            "the keys exceed their quota: puts are refused. Delete keys, compact, and then: cairn alarm disarm"
         );
         let raise = Bytes::from(controller::raise_no_space(self.identity.id).encode_to_vec());
         match self.io.clock.deadline(deadline, self.raft.propose(raise, false)).await {

@@ -201,8 +201,7 @@ impl Server {
         if leader == self.identity.id {
             return Ok(self.raft.cluster_time());
         }
-        let address =
-            self.address_of(leader)?.ok_or_else(|| Status::unavailable("it is not known where the leader is"))?;
+        let address = self.address_of(leader)?.ok_or_else(|| Status::unavailable("the leader's address is unknown"))?;
         let mut request = Request::new(TimeRequest {});
         forward::name(self.identity.cluster, Some(leader), request.metadata_mut());
         let mut client = ClusterClient::new(self.channel(&address));
@@ -210,9 +209,10 @@ impl Server {
             Ok(Ok(reply)) => Ok(ClusterTime(reply.into_inner().now_ms)),
             // The leader is of an older version: this member's own time has to do.
             Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(self.raft.cluster_time()),
-            Ok(Err(status)) => {
-                Err(Status::unavailable(format!("the leader does not say what time it is: {}", status.message())))
-            }
+            Ok(Err(status)) => Err(Status::unavailable(format!(
+                "could not get the cluster time from the leader: {}",
+                status.message()
+            ))),
             Err(_) => Err(Status::unavailable(format!("no answer from the leader at {address}"))),
         }
     }
@@ -220,9 +220,9 @@ impl Server {
     /// Waits until more has been applied: the read met rows that a compaction is removing, and the next view shows its result.
     pub(crate) async fn applied_beyond(&self, seen: Index, deadline: Monotonic) -> Result<(), Status> {
         let applied = self.raft.wait_or_end(|status| (status.applied > seen).then_some(()));
-        let late = |_| Status::unavailable("this member's state does not get on");
+        let late = |_| Status::unavailable("this member's state machine is stalled");
         let applied = self.io.clock.deadline(deadline, applied).await.map_err(late)?;
-        applied.ok_or_else(|| Status::unavailable("this node stops"))
+        applied.ok_or_else(|| Status::unavailable("this node is stopping"))
     }
 
     /// Waits until the rows that a compaction superseded are gone from this member's database.
@@ -238,7 +238,7 @@ impl Server {
             }
             let seen = seen.max(Index(head.applied_index));
             let changed = self.raft.wait(move |status| (status.applied > seen).then_some(()));
-            let late = |_| Status::deadline_exceeded("compacted, and what was superseded is still being removed");
+            let late = |_| Status::deadline_exceeded("compacted, but the superseded versions are still being deleted");
             self.io.clock.deadline(deadline, changed).await.map_err(late)?;
         }
     }

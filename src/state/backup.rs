@@ -147,7 +147,7 @@ impl<R: Read> Reader<R> {
             sha: Context::new(&SHA256),
             digest: Digest::default(),
         };
-        let none = || invalid("this is no backup of Cairn's");
+        let none = || invalid("it is not a Cairn backup");
         let payload = reader.frame().map_err(|error| match error {
             ImportError::Invalid(_) => none(),
             fault => fault,
@@ -196,8 +196,8 @@ impl<R: Read> Reader<R> {
         let more = self.from.read(&mut [0]).map_err(|error| self.unread(error))?;
         match found[..] == *expected.as_ref() {
             true if more == 0 => Ok(()),
-            true => Err(invalid(format!("something follows its end, byte {}", self.bytes))),
-            false => Err(invalid("it is damaged: its sha256 is another than it says")),
+            true => Err(invalid(format!("trailing data after its end at byte {}", self.bytes))),
+            false => Err(invalid("it is damaged: its sha256 does not match")),
         }
     }
 
@@ -208,7 +208,7 @@ impl<R: Read> Reader<R> {
         });
         match found {
             Some(digest) if digest == self.head.digest => Ok(()),
-            _ => Err(invalid(format!("the state that it holds is not the one of digest {:016x}", self.head.digest))),
+            _ => Err(invalid(format!("its state does not match the digest {:016x}", self.head.digest))),
         }
     }
 
@@ -240,7 +240,7 @@ impl<R: Read> Reader<R> {
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(invalid(format!("it is cut short after byte {}", self.bytes)))
+                Err(invalid(format!("it is truncated after byte {}", self.bytes)))
             }
             Err(error) => Err(self.unread(error)),
         }

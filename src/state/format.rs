@@ -54,11 +54,11 @@ pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 pub(super) fn check(found: u32, newest: u32) -> Result<(), String> {
     match found {
         found if found < FIRST => {
-            Err("it is of a version before all formats: begin with an empty data directory".into())
+            Err("it predates the first supported format: start with an empty data directory".into())
         }
         found if found > newest => Err(format!(
-            "it is in format {found}, and here only those from {FIRST} to {newest} are taken part in: start a newer version, or leave \
-             out --format-max"
+            "it is in format {found}, and this node supports formats from {FIRST} to {newest}: start a newer \
+             version, or leave out --format-max"
         )),
         _ => Ok(()),
     }
@@ -67,7 +67,7 @@ pub(super) fn check(found: u32, newest: u32) -> Result<(), String> {
 /// Begins a format, if those that keep the state are the ones that were asked. Whoever does not take part in it stops all the same: a
 /// version before this one does not know the command.
 pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1::RaiseFormatReply, Fault> {
-    check(raise.to, apply.newest).map_err(|why| Fault::because("go on with the cluster", why))?;
+    check(raise.to, apply.newest).map_err(|why| Fault::because("switch to the cluster's format", why))?;
     let members = member::all(&apply.rows)?;
     let keep: BTreeSet<u64> = members.iter().filter(|row| member::is_server(row)).map(|row| row.id).collect();
     if keep == raise.members.iter().copied().collect() && raise.to > apply.head.format {

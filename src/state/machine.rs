@@ -98,11 +98,7 @@ fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
     match db.check_integrity() {
         Ok(is_clean) => {
             if !is_clean {
-                tracing::warn!(
-                    name,
-                    place = disk.describe(),
-                    "which of its pages are free was not right, and is found out anew"
-                );
+                tracing::warn!(name, place = disk.describe(), "the record of free pages was wrong and is rebuilt");
             }
             Ok(db)
         }
@@ -231,8 +227,8 @@ impl State {
             std::mem::forget(db);
             let disk = disk.describe();
             return Err(Fault::new(format!(
-                "{name} in {disk} is damaged: its rows are not those that its digest counts. Remove this member, and join with an \
-                 empty data directory"
+                "{name} in {disk} is damaged: its rows do not match its digest. Remove this member, and \
+                 join with an empty data directory"
             )));
         }
         let store = Store::new(db, &head)?;
@@ -326,7 +322,7 @@ impl State {
     /// # Errors
     /// The rows written are not those there are, or the file could not take its place; this member must stop.
     pub fn go_over(&mut self) -> Result<Step, Fault> {
-        let what = || format!("go over to {NEW_FILE} in {}", self.disk.describe());
+        let what = || format!("switch to {NEW_FILE} in {}", self.disk.describe());
         let changes = match &mut *self.notes.lock() {
             Noted::On(changes) => std::mem::take(changes),
             noted @ (Noted::Off | Noted::TooMany) => return noted.give_up(&*self.disk),
@@ -338,7 +334,7 @@ impl State {
         };
         if written != self.head.rows_digest {
             let there = self.head.rows_digest;
-            let why = format!("its rows have the digest {written:016x}, and those there are have {there:016x}");
+            let why = format!("its rows have the digest {written:016x}, but the current state has {there:016x}");
             return Err(Fault::because(what(), why.as_str()));
         }
         sometimes!("a state that was written anew is to take the old one's place");

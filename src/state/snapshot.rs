@@ -54,7 +54,7 @@ pub fn export(
 /// # Errors
 /// The disk failed.
 pub fn room_for_copy(disk: &dyn Disk, floor: u64) -> Result<Result<(), String>, Fault> {
-    let size = file_bytes(disk).context(|| "the size of the state".into())?;
+    let size = file_bytes(disk).context(|| "read the size of the state".into())?;
     room_for(disk, size, floor)
 }
 
@@ -63,7 +63,7 @@ pub fn room_for_copy(disk: &dyn Disk, floor: u64) -> Result<Result<(), String>, 
 /// # Errors
 /// The disk failed.
 pub fn room_for(disk: &dyn Disk, bytes: u64, floor: u64) -> Result<Result<(), String>, Fault> {
-    let free = disk.free_bytes().context(|| "the space that is left".into())?;
+    let free = disk.free_bytes().context(|| "read the free disk space".into())?;
     if free >= bytes.saturating_add(floor) {
         return Ok(Ok(()));
     }
@@ -108,7 +108,7 @@ impl Import {
             Err(error) => return invalid(error.to_string()),
         };
         if part.head.is_some() != self.head.is_none() {
-            return invalid("the head belongs to the first, and only there".into());
+            return invalid("the head must be in the first chunk, and only there".into());
         }
         let what = || format!("build {}", file_name(self.index));
         let mut txn = self.db.begin_write().context(what)?;
@@ -145,7 +145,7 @@ impl Import {
         let what = || format!("finish {}", file_name(self.index));
         let mut head = self.head.ok_or_else(|| ImportError::Invalid("a snapshot without a head".into()))?;
         if head.applied_index != self.index.0 {
-            let text = format!("a snapshot announced at {} is of {}", self.index, head.applied_index);
+            let text = format!("a snapshot announced at index {} has index {}", self.index, head.applied_index);
             return Err(ImportError::Invalid(text));
         }
         let txn = self.db.begin_write().context(what)?;

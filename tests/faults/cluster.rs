@@ -300,7 +300,7 @@ fn pages_of_a_rotten_disk_are_damaged_and_its_host_is_replaced() {
 #[test]
 fn rows_that_rotted_before_they_were_written_are_noticed_by_their_digest_alone() {
     let (rows, why) = rotten(Damage::Row);
-    assert!(rows >= 200 && why.contains("its rows are not those that its digest counts"), "{rows} rows: {why}");
+    assert!(rows >= 200 && why.contains("its rows do not match its digest"), "{rows} rows: {why}");
 }
 
 #[test]

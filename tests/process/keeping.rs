@@ -79,7 +79,7 @@ fn what_is_free_in_files_is_given_back() {
     assert!(nodes[0].kv(&["put", "small", "kept"]).status.success());
     assert!(nodes[0].kv(&["delete", "big/", "--prefix"]).status.success());
     assert!(nodes[0].kv(&["compact", "63", "--physical"]).status.success());
-    fails(1, &["no member", "7", "cluster status"], &["cluster", "defragment", "7", "--endpoints", at]);
+    fails(1, &["no voter or learner", "7", "cluster status"], &["cluster", "defragment", "7", "--endpoints", at]);
     let done = json(at, &["cluster", "defragment"]);
     let rows = done.as_array().unwrap();
     assert_eq!(rows.len(), 3, "{done}");
@@ -177,7 +177,7 @@ fn a_cluster_comes_to_a_new_format_when_all_of_it_take_part() {
     let newest = format!("in format {NEWEST}");
     fails(1, &[&newest, "from 1 to 1", "--format-max"], &back);
     let newcomer = ["start", "--data-dir", &data("n4"), "--listen", "127.0.0.1:0", "--join", &at, "--format-max", "1"];
-    fails(1, &[&newest, "none after 1"], &newcomer);
+    fails(1, &[&newest, "formats up to 1"], &newcomer);
     let (beyond, bounds) = ((NEWEST + 1).to_string(), format!("from 1 to {NEWEST}"));
     fails(2, &[&format!("{beyond:?}"), &bounds], &["start", "--data-dir", "unused", "--format-max", &beyond]);
 }
@@ -189,7 +189,7 @@ fn who_is_expected_joins_and_who_stands_by_is_promoted() {
     let at = &nodes[1].address;
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for nowhere in ["0.0.0.0:7400", "127.0.0.1:0"] {
-        fails(1, &[nowhere, "no address"], &["cluster", "add", nowhere, "--endpoints", at]);
+        fails(1, &[nowhere, "cannot reach a member"], &["cluster", "add", nowhere, "--endpoints", at]);
     }
     let added = json(at, &["cluster", "add", &free, "--standby"]);
     assert_eq!(added["id"], 4);

@@ -118,7 +118,7 @@ fn a_lock_has_one_holder_and_an_election_one_leader() {
     let said = third.wait_with_output().unwrap();
     assert!(matches!(said.status.code(), Some(3 | 4)), "{:?}", said.status);
     let why = text(&said.stderr);
-    assert!(why.starts_with("error: third leads no more") && why.lines().count() == 1, "{why}");
+    assert!(why.starts_with("error: third lost leadership") && why.lines().count() == 1, "{why}");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_backup_becomes_a_new_cluster() {
     assert!(old.kv(&["put", "late", "x"]).status.success());
     let whole = std::fs::read(path("backup")).unwrap();
     std::fs::write(path("short"), &whole[..whole.len() - 1]).unwrap();
-    fails(1, &["short", "cut short"], &["snapshot", "status", &path("short")]);
+    fails(1, &["short", "truncated"], &["snapshot", "status", &path("short")]);
     let mut damaged = whole.clone();
     damaged[whole.len() / 2] ^= 1;
     std::fs::write(path("damaged"), damaged).unwrap();

@@ -515,12 +515,12 @@ fn a_cluster_with_certificates_and_a_token_answers_nobody_else() {
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let made = path("credentials");
     assert!(run(&["credentials", "--dir", &made, "localhost", "127.0.0.1"]).status.success());
-    fails(1, &["localhost.pem is there already"], &["credentials", "--dir", &made, "localhost"]);
+    fails(1, &["localhost.pem already exists"], &["credentials", "--dir", &made, "localhost"]);
     let bad = |words: &[&str], host: &str| fails(1, words, &["credentials", "--dir", &made, host]);
     bad(&["n1:7400", "without port"], "n1:7400");
-    bad(&["another use"], "ca");
+    bad(&["is reserved"], "ca");
     bad(&["neither"], "a b");
-    bad(&["nobody is reached"], "0.0.0.0");
+    bad(&["wildcard address"], "0.0.0.0");
     let mode = fs::metadata(path("credentials/ca.key")).unwrap().permissions();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode) & 0o777, 0o600);
     let (ca, token) = (path("credentials/ca.pem"), path("credentials/token"));

@@ -115,9 +115,9 @@ fn numbers_have_bounds_that_are_said() {
         (["\"x\"", "from 0 to 9223372036854775807"], &["kv", "put", "k", "v", "--if-revision", "x"]),
         (["\"1.5\"", "from 0 to"], &["kv", "list", "--limit", "1.5"]),
         (["\"0\"", "from 1 to"], &["cluster", "remove", "0"]),
-        (["\"one\"", "id of a member"], &["worker", "drain", "one"]),
+        (["\"one\"", "member id"], &["worker", "drain", "one"]),
         (["\"0\"", "from 1 to 9000000000 seconds"], &["lease", "grant", "0"]),
-        (["\"1500ms\"", "whole ones"], &["lease", "grant", "1500ms"]),
+        (["\"1500ms\"", "without fractions"], &["lease", "grant", "1500ms"]),
         (["\"1\"", "from 2 to"], &["lock", "a", "--ttl", "1", "--", "true"]),
         (["\"1001\"", "from 0 to 1000"], &["run", "--retries", "1001", "--", "true"]),
         (["\"0\"", "from 1 to 10000"], &["bench", "put", "--clients", "0"]),
@@ -133,7 +133,7 @@ fn what_cannot_be_printed_is_said() {
     let node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);
     let full = kv(&node).args(["put", "a", "v"]).stdout(File::create("/dev/full").unwrap()).output().unwrap();
     assert_eq!(full.status.code(), Some(1));
-    assert!(text(&full.stderr).contains("it was done, but"), "{}", text(&full.stderr));
+    assert!(text(&full.stderr).contains("the command succeeded, but"), "{}", text(&full.stderr));
     assert_eq!(text(&node.kv(&["get", "a"]).stdout), "v\n");
     // Whoever looks on ends when nobody reads what it sees.
     let mut watch = kv(&node).args(["watch", "a", "--revision", "2"]).spawn().unwrap();

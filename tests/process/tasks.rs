@@ -182,7 +182,7 @@ fn bad_tasks_are_named() {
     says(1, &["name", "\"-x\""], &["submit", "--name=-x", "--", "true"]);
     says(1, &["name", "given by the cluster"], &["submit", "--name", "task-7", "--", "true"]);
     says(1, &["name", "digits"], &["submit", "--name", "7", "--", "true"]);
-    says(2, &["--timeout", "above zero"], &["submit", "--timeout", "0s", "--", "true"]);
+    says(2, &["--timeout", "positive duration"], &["submit", "--timeout", "0s", "--", "true"]);
     says(2, &["\"5000\"", "from 0 to 1000"], &["submit", "--retries", "5000", "--", "true"]);
     says(1, &["features"], &["submit", "--feature", "a b", "--", "true"]);
     says(2, &["--memory", "64Mi"], &["submit", "--memory", "lots", "--", "true"]);
@@ -347,7 +347,7 @@ fn a_task_goes_on_when_nobody_reads_what_it_writes_and_that_is_said_once() {
     drop(child.stdout.take());
     let output = child.wait_with_output().unwrap();
     let lines: Vec<String> = text(&output.stderr).lines().map(str::to_owned).collect();
-    assert_eq!((output.status.code(), lines.iter().filter(|line| line.contains("nobody reads")).count()), (Some(0), 1));
+    assert_eq!((output.status.code(), lines.iter().filter(|line| line.contains("was closed")).count()), (Some(0), 1));
     assert!(lines.len() <= 3 && lines.contains(&"end".to_owned()), "{lines:?}");
 }
 
@@ -596,7 +596,7 @@ fn a_worker_without_state_runs_what_a_server_tells_it() {
     assert_eq!(first.child.wait().unwrap().code(), Some(1));
     let data = dir.path().join("w1");
     let again = ["start", "--role", "worker", "--data-dir", data.to_str().unwrap(), "--listen", "127.0.0.1:0"];
-    fails(1, &["worker 2 was removed from the cluster for ever"], &again);
+    fails(1, &["worker 2 was removed from the cluster permanently"], &again);
     let _third = worker(dir.path(), "w3", "127.0.0.1:0", &["--join", &server.address]);
     assert_eq!(pure_worker(&server), 3, "{}", server.status());
 }

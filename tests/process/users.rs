@@ -64,17 +64,17 @@ fn users_do_what_they_may() {
     assert_eq!(done(&["auth", "status", "-o", "simple"], &root, "").split('\t').next(), Some("true"));
     // What is wrong, and with whom.
     for (why, args) in [
-        (r#"role "web": there is such a role already"#, &["role", "add", "web"][..]),
+        (r#"role "web": the role already exists"#, &["role", "add", "web"][..]),
         (r#"role "no": there is no such role"#, &["role", "get", "no"]),
         (r#"user "no": there is no such user"#, &["user", "get", "no"]),
         (r#"user "root", role "web": the user does not have that role"#, &["user", "revoke", "root", "web"]),
-        (r#"role "web": the role has no permission for just this range"#, &["role", "revoke", "web", "b"]),
+        (r#"role "web": the role has no permission for exactly this range"#, &["role", "revoke", "web", "b"]),
     ] {
         refused(why, &[&["auth"], args].concat(), &root);
     }
     for (why, args) in [
         ("<NAME>", &["user", "add", "", "--no-password"][..]),
-        (r#"no key lies from "b" to "a""#, &["role", "grant", "web", "read", "b", "--to", "a"]),
+        (r#"from "b" to "a" is empty"#, &["role", "grant", "web", "read", "b", "--to", "a"]),
         ("'' --prefix", &["role", "grant", "web", "read", ""]),
     ] {
         let args = with(&[&["auth"], args].concat(), &root);
@@ -159,7 +159,7 @@ fn users_do_what_they_may() {
     refused("authentication failed", &["kv", "get", "web/k"], &alice);
     done(&["auth", "role", "revoke", "web", "web/", "--prefix"], &root, "");
     refused("may not do that", &["kv", "get", "web/k"], &["--user", "alice:b"]);
-    refused("stays", &["auth", "user", "delete", "root"], &root);
+    refused("are required", &["auth", "user", "delete", "root"], &root);
     done(&["auth", "disable"], &root, "");
     refused("those who have its token", &["kv", "get", "web/k"], &root);
     assert!(

@@ -89,7 +89,7 @@ pub fn failed(status: Status) -> Status {
         Code::ResourceExhausted => Status::resource_exhausted("etcdserver: too many requests"),
         _ => return status,
     };
-    tracing::debug!(why = status.message(), "a request of one of etcd's clients was not answered");
+    tracing::debug!(why = status.message(), "an etcd request failed");
     said
 }
 

@@ -235,7 +235,7 @@ impl Gateway {
         }
         let reading = self.reading[usize::from(method.call == LOG_IN)].clone();
         let mut objects = Objects::among(tonic::body::Body::new(body), reading);
-        let late = |_| Status::deadline_exceeded(format!("a request was not there within {REQUEST_TIMEOUT:?}"));
+        let late = |_| Status::deadline_exceeded(format!("the request did not arrive within {REQUEST_TIMEOUT:?}"));
         let first = clock.timeout(REQUEST_TIMEOUT, objects.next()).await.map_err(late)??;
         let first = match first {
             Some(object) => Some(of_json(&method.takes, &object)?),

@@ -160,7 +160,7 @@ impl Objects {
                 }
             }
             if self.bytes.len() > JSON_BYTES_MAX {
-                let text = format!("a request as JSON has more than {JSON_BYTES_MAX} bytes");
+                let text = format!("the JSON request has more than {JSON_BYTES_MAX} bytes");
                 return Err(Status::resource_exhausted(text));
             }
             if self.bytes.len() > SMALL_BYTES_MAX && entered.is_none() {
@@ -169,7 +169,7 @@ impl Objects {
             match self.body.frame().await {
                 Some(frame) => self.bytes.extend_from_slice(&frame?.into_data().unwrap_or_default()),
                 None if self.bytes.is_empty() => return Ok(None),
-                None => return Err(Status::invalid_argument("a request as JSON ends before its object does")),
+                None => return Err(Status::invalid_argument("the JSON request ends within its object")),
             }
         }
     }

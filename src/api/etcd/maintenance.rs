@@ -145,7 +145,7 @@ impl Reading {
 /// Whether the disk has room for the state once more.
 fn room_for_copy(server: &Server) -> Result<(), Status> {
     let room = snapshot::room_for_copy(&*server.io.disk, server.bounds.free_space_floor).map_err(internal)?;
-    room.map_err(|why| Status::resource_exhausted(format!("{why}; make room there, or ask another member")))
+    room.map_err(|why| Status::resource_exhausted(format!("{why}; free disk space there, or try another member")))
 }
 
 #[tonic::async_trait]
@@ -201,16 +201,17 @@ impl Maintenance for MaintenanceService {
         let room = move |_| defragment::room(&*server.io.disk, &server.reader, server.bounds.free_space_floor);
         self.server.readers.run(room).await?.map_err(internal)?.map_err(|why| {
             Status::resource_exhausted(format!(
-                "{why}; make room there, or delete keys and compact them (cairn kv compact REVISION --physical), and try again"
+                "{why}; free disk space there, or delete keys and compact them (cairn kv compact \
+                 REVISION --physical), and try again"
             ))
         })?;
         let why = match self.server.raft.defragment().await {
             Ok(Step::Whole | Step::Replaced) => {
                 return Ok(Response::new(DefragmentResponse { header: header(&self.server, 0) }));
             }
-            Ok(Step::TooMany) => "more is changed meanwhile than can be kept up with; try again when less is written",
-            Ok(Step::More | Step::Failed) => "the state could not be written anew; the node's log says why",
-            Err(_) => "the state is being written anew already, or this member is stopping; try again later",
+            Ok(Step::TooMany) => "defragmentation cannot keep up with the writes; try again under less load",
+            Ok(Step::More | Step::Failed) => "defragmentation failed; see the node's log",
+            Err(_) => "defragmentation is already running, or this member is stopping; try again later",
         };
         Err(Status::resource_exhausted(why))
     }

@@ -39,7 +39,7 @@ fn unchanged(status: Status, refused: &str) -> Status {
     match status.code() {
         Code::NotFound => not_found(),
         Code::FailedPrecondition => {
-            tracing::warn!(why = status.message(), "members are not changed");
+            tracing::warn!(why = status.message(), "a membership change failed");
             Status::failed_precondition(refused)
         }
         _ => unread(status),

@@ -1,4 +1,4 @@
-//! What the state has for the hosts of workflows.
+//! Streams to each workflow host the changes of the runs that are assigned to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use crate::server::{Caller, Server, internal};
 use crate::state::table::View;
 use crate::state::workflow;
 
-/// The service for hosts of workflows.
+/// The gRPC service for workflow hosts.
 pub struct RunsService {
     server: Arc<Server>,
     streams: Arc<AtomicUsize>,
 }
 
 impl RunsService {
-    /// The service of a member.
+    /// Creates the service for a member.
     pub fn new(server: Arc<Server>) -> Self {
         Self { streams: server.metrics.streams.host.clone(), server }
     }
@@ -33,8 +33,9 @@ impl v1::runs_server::Runs for RunsService {
     type FollowStream = BoxStream<'static, Result<FollowReply, Status>>;
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<Self::FollowStream>, Status> {
-        let entered = Entered::among(&self.streams, 2 * RUN_HOSTS_MAX)
-            .ok_or_else(|| Status::resource_exhausted("too many hosts are told here already; ask another member"))?;
+        let entered = Entered::among(&self.streams, 2 * RUN_HOSTS_MAX).ok_or_else(|| {
+            Status::resource_exhausted("too many workflow host streams on this server; try another server")
+        })?;
         let user = Caller::of(&request).user.to_string();
         let FollowRequest { host, after } = request.into_inner();
         let (server, sent) = (self.server.clone(), BTreeMap::new());
@@ -45,22 +46,22 @@ impl v1::runs_server::Runs for RunsService {
     }
 }
 
-/// A stream to one host.
+/// The stream to one workflow host.
 struct Following {
     server: Arc<Server>,
     host: u64,
     user: String,
-    /// The last change that it was told of.
+    /// Number of the last change sent.
     after: u64,
-    /// The state that was looked at last.
+    /// Applied index of the last state read.
     seen: Index,
-    /// How much of each run's journal it was sent, under which fence.
+    /// By run number: the fencing token, and the journal position sent under it.
     sent: BTreeMap<u64, (u64, u64)>,
     _entered: Entered,
 }
 
 impl Following {
-    /// What has changed since the last reply; after a while without anything, that nothing has.
+    /// Waits for changes since the last reply. Returns an empty reply after `WATCH_PERIOD` without any.
     async fn next(&mut self) -> Result<FollowReply, Status> {
         let clock = self.server.io.clock.clone();
         let until = clock.now() + WATCH_PERIOD;
@@ -68,11 +69,11 @@ impl Following {
             let (head, rows) = self.server.reader.view().map_err(internal)?;
             self.seen = Index(head.applied_index);
             if !workflow::has_host(&rows, self.host, &self.user).map_err(internal)? {
-                return Err(Status::not_found(format!("host {:016x} is not known here", self.host)));
+                return Err(Status::not_found(format!("unknown workflow host {:016x}", self.host)));
             }
             let (runs, change) = workflow::changed(&rows, self.host, self.after, RUN_NEWS_MAX).map_err(internal)?;
             if !runs.is_empty() || clock.now() >= until {
-                return self.tell(&rows, runs, change);
+                return self.build_reply(&rows, runs, change);
             }
             drop(rows);
             let seen = self.seen;
@@ -81,11 +82,11 @@ impl Following {
         }
     }
 
-    /// News of these runs, as many as fit into a reply.
-    fn tell(&mut self, rows: &View, runs: Vec<Run>, change: u64) -> Result<FollowReply, Status> {
+    /// Builds a reply with updates for as many of these runs as fit.
+    fn build_reply(&mut self, rows: &View, runs: Vec<Run>, change: u64) -> Result<FollowReply, Status> {
         let (mut reply, mut bytes) = (FollowReply { news: Vec::new(), change }, 0);
         if self.sent.len() > RUNS_FOLLOWED_MAX {
-            // The host asks for what it lacks.
+            // This is safe: the workflow host fetches the entries that it lacks.
             self.sent.clear();
         }
         for run in runs {
@@ -93,7 +94,7 @@ impl Following {
                 break;
             }
             let before = self.sent.get(&run.number).filter(|(fence, _)| *fence == run.fence).map(|(_, sent)| *sent);
-            // Of a run that is new here a short journal comes along.
+            // The first update of a run includes its journal only if that is short.
             let from = before.or((run.bytes < RUN_PAGE_BYTES as u64 / 8).then_some(0)).unwrap_or(run.entries);
             let entries = match from < run.entries {
                 true => workflow::entries(rows, &run, from).map_err(internal)?,

@@ -1,5 +1,5 @@
-//! Runs of workflows over plain HTTP: `POST /v1/workflows/WORKFLOW/ID` starts one with the body as its input, `GET` shows it. Both answer with
-//! JSON.
+//! Workflow runs over plain HTTP: `POST /v1/workflows/WORKFLOW/ID` starts a run with the body as its input, and `GET`
+//! shows it. Both return JSON.
 
 use std::sync::Arc;
 
@@ -29,12 +29,12 @@ pub fn routes(node: Arc<Server>) -> Router {
     routes.layer(from_fn(refuse_pages))
 }
 
-/// Any page that a person looks at could ask in that person's name. What is typed as an address is answered.
+/// Refuses requests from web pages, which could act in the user's name (CSRF). A URL typed into the browser is allowed.
 async fn refuse_pages(request: Request, next: Next) -> Response {
     let headers = request.headers();
     let is_of_page = headers.get("sec-fetch-site").is_some_and(|site| site != "none");
     match is_of_page || headers.contains_key(ORIGIN) {
-        true => refused(&Status::permission_denied("web pages are not answered")),
+        true => refused(&Status::permission_denied("requests from web pages are refused")),
         false => next.run(request).await,
     }
 }
@@ -94,7 +94,7 @@ async fn start(
             answer(status, &json!({ "workflow": workflow, "id": id, "started": reply.started }))
         }
         Ok(Some(reply::Kind::Rejection(rejection))) => rejected(&rejection),
-        Ok(_) => refused(&Status::internal("an answer of another kind")),
+        Ok(_) => refused(&Status::internal("unexpected reply type")),
         Err(status) => refused(&status),
     }
 }
@@ -114,7 +114,7 @@ async fn show(
         let (run, entries) = match get(from).await.map(|reply| reply.kind) {
             Ok(Some(query_reply::Kind::GetRun(reply))) => (reply.run, reply.entries),
             Ok(Some(query_reply::Kind::Rejection(rejection))) => return rejected(&rejection),
-            Ok(_) => return refused(&Status::internal("an answer of another kind")),
+            Ok(_) => return refused(&Status::internal("unexpected reply type")),
             Err(status) => return refused(&status),
         };
         let Some(run) = run else {

@@ -16,7 +16,7 @@ pub enum Alarm {
     Disarm,
 }
 
-/// What an alarm means.
+/// Describes the effect of an alarm.
 fn what(alarm: &AlarmMember) -> &'static str {
     match alarm.alarm() {
         AlarmType::Nospace => "no space: what adds to the keys is refused",
@@ -46,7 +46,7 @@ impl Alarm {
         }
         let status = client.status().await?;
         if disarms && status.keys_bytes > status.keys_quota {
-            tell!("keys take more than they may still: what adds to them will raise the alarm again");
+            tell!("the keys still exceed their quota: the next put will raise the alarm again");
         }
         match connection.output {
             Output::Json => output::json(&json!({

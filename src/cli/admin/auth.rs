@@ -67,7 +67,8 @@ pub struct Given {
 pub enum User {
     /// Add a user and set its password
     ///
-    /// The command prompts for the password or reads a line of standard input. If the password of --user is read there, too, it comes first.
+    /// The command prompts for the password or reads a line of standard input. If the password of --user is read there,
+    /// too, it comes first.
     #[command(after_help = "Examples:\n  cairn auth user add alice\n  cairn auth user add alice < password-file\n  \
         cairn auth user add web --no-password")]
     Add {
@@ -164,11 +165,11 @@ impl Keys {
         match (self.prefix, &self.to) {
             (true, _) => Ok(with_prefix(self.key.as_bytes())),
             (false, Some(to)) if *to <= self.key => Err(Failure::usage(format!(
-                "no key lies from {:?} to {to:?}: --to comes after the first key",
+                "the range from {:?} to {to:?} is empty: --to must sort after the first key",
                 self.key
             ))),
             (false, _) if self.key.is_empty() => {
-                Err(Failure::usage("no key is empty; all keys are those that begin with nothing: '' --prefix"))
+                Err(Failure::usage("the key is empty; to name all keys, use: '' --prefix"))
             }
             (false, Some(to)) => Ok((key(), to.clone().into_bytes().into())),
             (false, None) => Ok((key(), Bytes::new())),
@@ -208,7 +209,7 @@ fn permission_json(permission: &Permission) -> Value {
 fn new_password(name: &str) -> Result<String, Failure> {
     let password = os::read_secret(&format!("Password of {name}: ")).context(|| "read a password".into())?;
     match password.is_empty() {
-        true => Err(Fault::new("a password has at least one character; for a user without one: --no-password").into()),
+        true => Err(Fault::new("the password is empty; for a user without one, use --no-password").into()),
         false => Ok(password),
     }
 }
@@ -271,7 +272,8 @@ impl Auth {
         }
         if matches!(self, Self::Enable) && connection.access.token_file.is_none() {
             tell!(
-                "No token was given here. If the cluster has none, whoever reaches it can still speak as a member; see `cairn credentials`."
+                "No token was given. If the cluster has none, any client that reaches it can still act \
+                 as a member; see `cairn credentials`."
             );
         }
         Ok(())

@@ -106,7 +106,7 @@ impl Cluster {
     }
 }
 
-/// The cluster's status, what each member says of itself, and the troubles that show in these.
+/// Fetches the cluster's status and each member's own, and derives the problems that they show.
 pub(in crate::cli) async fn survey(client: &Client) -> Result<(StatusReply, output::Each, Vec<String>), Failure> {
     let status = client.status().await?;
     let rows = status.members.iter().filter_map(|row| row.member.clone());
@@ -125,14 +125,12 @@ pub(in crate::cli) async fn survey(client: &Client) -> Result<(StatusReply, outp
 async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
     if status.members.is_empty() {
-        return Err(Failure::Refused("the node that was asked only runs tasks; name members with --endpoints".into()));
+        return Err(Failure::Refused("the endpoint is a stateless worker; name members with --endpoints".into()));
     }
     let rows = status.members.iter().filter_map(|row| row.member.as_ref());
     let mut members: Vec<&Member> = rows.filter(|member| is_server(member)).collect();
     if let Some(id) = ids.iter().find(|id| members.iter().all(|member| member.id != id.0)) {
-        return Err(Failure::Refused(format!(
-            "no member that keeps the state has the id {id}; see `cairn cluster status`"
-        )));
+        return Err(Failure::Refused(format!("no voter or learner has the id {id}; see `cairn cluster status`")));
     }
     members.retain(|member| ids.is_empty() || ids.contains(&NodeId(member.id)));
     members.sort_by_key(|member| member.id == status.leader);
@@ -140,7 +138,7 @@ async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(
     for member in members {
         let id = member.id;
         if output != Output::Json {
-            tell!("member {id} is asked to write its state anew …");
+            tell!("defragmenting member {id} …");
         }
         let (before, after) = client.defragment(member).await?;
         match output {

@@ -17,9 +17,11 @@ use crate::state::member::is_server;
 
 #[derive(Subcommand)]
 pub enum Debug {
-    /// Write an archive for a bug report: versions, configuration, status, metrics, log lines, events and Raft's state of each member
+    /// Write an archive for a bug report: versions, configuration, status, metrics, log lines, events and Raft's state
+    /// of each member
     ///
-    /// It has no keys, values, tokens or passwords. Events quote the last line that a failed program wrote: read them before you share it.
+    /// It has no keys, values, tokens or passwords. Events quote the last line that a failed program wrote: read them
+    /// before you share it.
     Bundle {
         /// File to write
         #[arg(default_value = "cairn-debug.tar.gz")]
@@ -55,7 +57,7 @@ impl Debug {
             }
         }
         if answered == 0 {
-            return Err(Failure::Refused("no member that keeps the state gave its files; nothing was written".into()));
+            return Err(Failure::Refused("no voter or learner returned its files; nothing was written".into()));
         }
         let write = || {
             let mut new = NewFile::create(file)?;

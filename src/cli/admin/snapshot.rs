@@ -17,7 +17,7 @@ use crate::os;
 use crate::os::storage::user_files::{NewFile, open};
 use crate::state::backup::Reader;
 
-/// Bytes between two reports of progress.
+/// Bytes between two progress reports.
 const PROGRESS_BYTES: u64 = 64 << 20;
 
 /// The commands for backups.
@@ -57,8 +57,8 @@ pub enum Snapshot {
         advertise: Address,
         /// Revisions to skip, more than were written since the backup; needs --mark-compacted
         ///
-        /// Watches of the old cluster then end as compacted, and their clients read anew. Otherwise they miss changes if they know later
-        /// revisions than the backup has.
+        /// Watches of the old cluster then fail as compacted, and their clients read the keys again. Without this
+        /// option, clients that have seen later revisions than the backup's miss changes.
         #[arg(long, value_name = "COUNT", requires = "mark_compacted", value_parser = whole::<u64>("number of revisions", 1..=REVISIONS_SKIPPED_MAX))]
         bump_revision: Option<u64>,
         /// Mark the skipped revisions and all before them as compacted

@@ -14,13 +14,13 @@ use crate::proto::v1::{Member, MemberRole, Worker, WorkerStatus};
 use crate::state::member::is_server;
 use crate::state::task::current;
 
-/// Pause between two looks at what is left on a worker.
-const LOOK: Duration = Duration::from_millis(500);
+/// Interval between polls of the instances left on a worker.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The commands for workers.
 #[derive(Subcommand)]
 pub enum WorkerCommand {
-    /// List workers with their capacity and what is reserved of it
+    /// List workers with their capacity and reservations
     List,
     /// Stop assigning tasks to a worker; its running tasks continue, and its services are moved
     Drain {
@@ -56,7 +56,7 @@ impl WorkerCommand {
             Self::List => {
                 let (workers, status) = (client.list_workers().await?, client.status().await?);
                 let members: Vec<Member> = status.members.into_iter().filter_map(|row| row.member).collect();
-                // One that was removed, and runs nothing more, is of no interest.
+                // Hide removed workers that run nothing.
                 let is_there = |worker: &&(Worker, Option<&Member>)| {
                     let removed = worker.1.is_some_and(|member| member.role() == MemberRole::Removed);
                     !removed || worker.0.status() != WorkerStatus::Offline
@@ -91,7 +91,7 @@ impl WorkerCommand {
     }
 }
 
-/// Waits until no service has an instance on a worker, and tells which still have.
+/// Waits until no service has an instance on a worker, and reports those that remain.
 async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
     let mut told = Vec::new();
     loop {
@@ -108,7 +108,7 @@ async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
             tell!("still on worker {id}: {}", left.join(", "));
             told = left;
         }
-        client.pause(LOOK).await;
+        client.pause(POLL_INTERVAL).await;
     }
 }
 

@@ -10,8 +10,8 @@ use crate::cli::units::{time_text, whole};
 use crate::cli::{Connection, Failure, Output};
 use crate::proto::v1::{Event, ListEvents};
 
-/// Pause between two looks.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between polls for new events.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Options of `cairn events`.
 #[derive(Args)]
@@ -19,10 +19,10 @@ pub struct EventsCommand {
     /// Only events about this job
     #[arg(long)]
     job: Option<String>,
-    /// Number of events to show, the newest
+    /// Number of recent events to show
     #[arg(long, default_value_t = 20, value_parser = whole::<u32>("number of events", 1..=100))]
     limit: u32,
-    /// Go on, and show events as they come
+    /// Keep printing new events
     #[arg(short, long)]
     follow: bool,
 }
@@ -42,7 +42,7 @@ impl EventsCommand {
             if !self.follow || output::unprinted().is_some() {
                 return Ok(());
             }
-            client.pause(LOOK).await;
+            client.pause(POLL_INTERVAL).await;
         }
     }
 }

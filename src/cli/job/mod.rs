@@ -62,7 +62,7 @@ pub enum JobCommand {
         /// Name of the job
         job: String,
         /// Number of the run [default: the newest]
-        #[arg(long, value_parser = whole::<u64>("number of a run", 1..=u64::MAX))]
+        #[arg(long, value_parser = whole::<u64>("run number", 1..=u64::MAX))]
         run: Option<u64>,
         /// Name of one step [default: all, one after the other]
         #[arg(long)]
@@ -84,7 +84,7 @@ pub enum JobCommand {
         /// Name of the job
         job: String,
         /// Number of the version, as `history` shows it [default: the one before]
-        #[arg(long, value_parser = whole::<u64>("number of a version", 1..=u64::MAX))]
+        #[arg(long, value_parser = whole::<u64>("version number", 1..=u64::MAX))]
         version: Option<u64>,
     },
     /// Stop a job and what runs of it; nothing begins until it is run again
@@ -123,7 +123,7 @@ impl JobCommand {
                 let (found, reply) = find(&connection.client()?, job).await?;
                 let mut spec = newest(&reply);
                 let Some(service) = spec.service.as_mut() else {
-                    return Err(Failure::Refused(format!("job {job} is no service: it has no instances")));
+                    return Err(Failure::Refused(format!("job {job} is not a service: it has no instances")));
                 };
                 service.count = *count;
                 return run(connection, spec, Some(found.version), &Vec::new()).await;
@@ -135,7 +135,7 @@ impl JobCommand {
                     reply.versions.into_iter().find(|version| version.version == wanted).and_then(|one| one.spec);
                 let missing = || {
                     Failure::Refused(format!(
-                        "version {wanted} of job {job} is not remembered; see: cairn job history {job}"
+                        "version {wanted} of job {job} is not in its history; see: cairn job history {job}"
                     ))
                 };
                 return run(connection, spec.ok_or_else(missing)?, Some(found.version), &Vec::new()).await;

@@ -67,7 +67,7 @@ pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobR
         let (_, reply) = find(client, job).await?;
         let run = reply.runs.into_iter().find(|run| run.run == number);
         let run =
-            run.ok_or_else(|| Failure::Refused(format!("run {number} of job {job} is not remembered any more")))?;
+            run.ok_or_else(|| Failure::Refused(format!("run {number} of job {job} is no longer in its history")))?;
         let steps: Vec<&str> = run.steps.iter().map(step_text).collect();
         told.resize(steps.len(), "waiting");
         for ((step, now), before) in run.steps.iter().zip(&steps).zip(&told) {

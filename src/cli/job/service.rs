@@ -255,7 +255,8 @@ pub(in crate::cli) async fn tell_silent(client: &Client, name: &str) -> Result<(
         let hours = SERVICE_LASTS.as_secs() / 3600;
         let (name, worker) = (task::name(&task), attempt.worker);
         tell!(
-            "{name} may run on at worker {worker}, which is silent, until that is back, or for {hours} hours at most"
+            "{name} may keep running on the unreachable worker {worker} until it reconnects, for \
+             {hours} hours at most"
         );
     }
     Ok(())

@@ -179,11 +179,11 @@ fn read_job(text: &str, path: &Path) -> Result<(JobSpec, Sources), Fault> {
         None => vec![read_step("", table, path, &mut sources)?],
         Some(steps) => {
             if let Some(key) = table.keys().next() {
-                return Err(Fault::new(format!("{key:?} stands beside steps: write it in each [step.NAME]")));
+                return Err(Fault::new(format!("{key:?} is set outside the steps: write it in each [step.NAME]")));
             }
             let tables = steps.into_iter().map(|(name, step)| match step {
                 toml::Value::Table(step) => read_step(&name, step, path, &mut sources),
-                _ => Err(Fault::new(format!("step.{name} is no table: write [step.{name}]"))),
+                _ => Err(Fault::new(format!("step.{name} is not a table: write [step.{name}]"))),
             });
             tables.collect::<Result<_, _>>()?
         }
@@ -241,7 +241,7 @@ mod tests {
             ("command = ['a']", "the name is missing"),
             ("name = 'a'\ncommand = ['a']\ncolour = 1", "colour"),
             ("name = 'a'\ncommand = ['a']\nmissed = 'yes'", "missed = \"yes\""),
-            ("name = 'a'\ncommand = ['a']\n[step.b]\ncommand = ['b']", "\"command\" stands beside steps"),
+            ("name = 'a'\ncommand = ['a']\n[step.b]\ncommand = ['b']", "\"command\" is set outside the steps"),
             ("name = 'a'\nstep = 3", "read \"step\""),
             ("name = 'a'\ncommand = ['a']\ncount = 2", "write run = \"always\""),
             ("name = 'a'\nrun = 'always'\ncommand = ['a']\nports = [80]", "ports: 80"),

@@ -20,9 +20,9 @@ pub struct Config {
     pub advertise: Option<String>,
     /// Threads that serve connections.
     pub connection_threads: Option<usize>,
-    /// What is logged; read anew when the file changes.
+    /// Log filter; reloaded when the file changes.
     pub log_level: Option<String>,
-    /// Collector of traces.
+    /// Endpoint of the trace collector.
     pub otlp: Option<String>,
     /// Members of the cluster to join.
     pub join: Option<Vec<String>>,

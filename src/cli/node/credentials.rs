@@ -45,7 +45,7 @@ impl Credentials {
         let (certificate, key) = (at(&format!("{first}.pem")), at(&format!("{first}.key")));
         for path in [&certificate, &key] {
             if path.exists() {
-                let text = format!("{} is there already: remove it first to make it anew", path.display());
+                let text = format!("{} already exists: remove it first to create a new one", path.display());
                 return Err(Fault::new(text).into());
             }
         }
@@ -97,7 +97,7 @@ impl Credentials {
         }
         if key.exists() {
             let text = format!(
-                "{} has lost its {}: remove it to make another authority",
+                "{} is missing its {}: remove it to create a new authority",
                 key.display(),
                 certificate.display()
             );
@@ -114,16 +114,16 @@ impl Credentials {
 
 /// Checks a host name or an IP address that becomes part of a certificate and of file names.
 fn check_host(host: &str) -> Result<(), Fault> {
-    let bad = |why: &str| Err(Fault::new(format!("{host:?} is no host to make a certificate for: {why}")));
+    let bad = |why: &str| Err(Fault::new(format!("{host:?} is not a valid host for a certificate: {why}")));
     if let Ok(ip) = host.parse::<std::net::IpAddr>() {
-        return if ip.is_unspecified() { bad("nobody is reached at this address") } else { Ok(()) };
+        return if ip.is_unspecified() { bad("it is a wildcard address") } else { Ok(()) };
     }
     let label = |label: &str| {
         let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         !label.is_empty() && label.len() <= 63 && label.chars().all(plain)
     };
     match host {
-        "ca" | "token" => bad("files of this name have another use here"),
+        "ca" | "token" => bad("this file name is reserved"),
         _ if host.contains([':', '[']) => bad("give it without port and brackets"),
         _ if !host.split('.').all(label) => bad("it is neither an IP address nor a host name"),
         _ => Ok(()),

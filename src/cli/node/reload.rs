@@ -1,4 +1,5 @@
-//! Reads certificates, tokens and the log level anew when their files change, or on SIGHUP. A bad file changes nothing.
+//! Reloads certificates, tokens and the log level when their files change, or on SIGHUP. An invalid file changes
+//! nothing.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use crate::io::{Io, TaskHandle, Tokens, Worker, own};
 use crate::metrics::NOTICE;
 use crate::os::{self, Flaw, Tls};
 
-/// How often the files are read. Their text is compared: that notices a link that points elsewhere, too.
+/// Interval between polls of the files. Comparing their contents also detects a retargeted symlink.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The settings of a node that can change while it runs.
@@ -20,7 +21,7 @@ pub struct Reloader(Vec<Setting>);
 struct Setting {
     name: &'static str,
     files: Vec<PathBuf>,
-    /// What the files held at the last look, and when they were last loaded.
+    /// Contents of the files at the last poll, and at the last load.
     seen: Vec<Option<String>>,
     loaded: Vec<Option<String>>,
     load: Box<dyn FnMut() -> Result<(), Fault> + Send>,
@@ -44,7 +45,7 @@ impl Reloader {
         let what = format!("use the certificate in {}", server.certificate.display());
         match tls.check(host) {
             Err(flaw @ Flaw::Expired(_)) => return Err(flaw).context(|| what),
-            // A node that is alone, and that clients call by another name, works with it.
+            // Only a warning: the certificate works for a single node that clients reach by another name.
             Err(flaw) => tracing::warn!("the certificate in {}: {flaw}", server.certificate.display()),
             Ok(()) => {}
         }
@@ -67,7 +68,7 @@ impl Reloader {
         Ok(Some(tls))
     }
 
-    /// Keeps the log level as a configuration file has it.
+    /// Reloads the log level from a configuration file.
     pub fn log_level(&mut self, config: PathBuf) {
         self.add("log level (other settings of its file need a restart)", vec![config.clone()], move || {
             os::terminal::log::set_level(Config::read(Some(&config))?.log_level.as_deref()).map_err(Fault::new)
@@ -109,13 +110,13 @@ fn texts(files: &[PathBuf]) -> Vec<Option<String>> {
 }
 
 impl Worker for Reloader {
-    /// Whether a signal asks for this look.
+    /// Whether a signal requested this poll.
     type Job = bool;
 
     fn run(&mut self, jobs: &mut Vec<bool>) {
         let is_asked = std::mem::take(jobs).contains(&true);
         for Setting { name, files, seen, loaded, load } in &mut self.0 {
-            // A change counts when it has stood for a period: a certificate and its key are not written at once.
+            // Reload only after a change is stable for a period: a certificate and its key are not written atomically.
             let before = std::mem::replace(seen, texts(files));
             if is_asked || *seen == before && seen != loaded {
                 loaded.clone_from(seen);

@@ -1,4 +1,4 @@
-//! The life of a node in this process, from its options to its end.
+//! Runs a node in this process, from its options to its shutdown.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::proto::v1::DebugFile;
 use crate::raft::tail::Retention;
 use crate::worker::WorkerConfig;
 
-/// How long an orderly stop may take before the process exits anyway.
+/// How long a graceful shutdown may take before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a node runs with. Bug reports contain all of it: secrets are named by their files only.
+/// The resolved options of a node. Bug reports contain all of them, so secrets appear only as file paths.
 #[derive(Debug)]
 pub struct Options {
     pub listen: Address,
@@ -48,13 +48,13 @@ pub struct Options {
     pub otlp: Option<String>,
     pub log_level: Option<String>,
     pub config: Option<PathBuf>,
-    /// Whether files are read anew; without that SIGHUP always stops the node.
+    /// Whether files are reloaded; if not, SIGHUP always stops the node.
     pub reloads: bool,
     /// The directory with the dashboard's files.
     pub ui: Option<PathBuf>,
 }
 
-/// Runs a node until a signal stops it in order; a second signal ends the process at once.
+/// Runs a node until a signal shuts it down gracefully; a second signal ends the process at once.
 pub(in crate::cli) async fn serve(
     data_dir: &Path,
     options: Options,
@@ -143,14 +143,14 @@ pub(in crate::cli) async fn serve(
             os::exit(130)
         }
         stopped = clock.timeout(STOP_TIMEOUT, node.stop()) => {
-            stopped.context(|| format!("stop in order within {STOP_TIMEOUT:?}"))?;
+            stopped.context(|| format!("shut down gracefully within {STOP_TIMEOUT:?}"))?;
         }
     }
     if removed {
         let what = if is_worker { "worker" } else { "member" };
         return Err(Fault::new(format!(
-            "{what} {id} was removed from the cluster for ever; to take this machine in again, start it with an empty \
-             data directory and --join"
+            "{what} {id} was removed from the cluster permanently; to rejoin, start this node with an \
+             empty data directory and --join"
         ))
         .into());
     }
@@ -187,13 +187,14 @@ fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {
     Ok(Program { pages, diagnostics: Some(Arc::new(diagnostics)) })
 }
 
-/// Refuses an address beyond this machine without TLS and a token: a client that reaches a node can have it run any command.
+/// Refuses an address beyond this machine without TLS and a token: a client that reaches a node can have it run any
+/// command.
 fn check_exposure(options: &Options) -> Result<(), Fault> {
     let Options { listen, advertise, access, .. } = options;
     let missing = match (&access.tls_ca, &access.token_file) {
-        (None, None) => "connections are not encrypted, and no token is asked for",
+        (None, None) => "connections are not encrypted, and no token is required",
         (None, Some(_)) => "connections are not encrypted",
-        (Some(_), None) => "no token is asked for",
+        (Some(_), None) => "no token is required",
         (Some(_), Some(_)) => return Ok(()),
     };
     let exposed = [Some(listen), advertise.as_ref()].into_iter().flatten().find(|address| !address.is_loopback());

@@ -59,7 +59,7 @@ pub struct Dev {
     /// Data directory [default: cairn/dev under $XDG_STATE_HOME or ~/.local/state]
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Begin with an empty directory, and remove it at the end
+    /// Start with an empty data directory, and remove it on exit
     #[arg(long, conflicts_with = "data_dir")]
     fresh: bool,
     /// Address to listen on
@@ -124,7 +124,7 @@ pub struct Start {
     role: Option<Role>,
     /// Join the cluster of the member at this address
     ///
-    /// A node that is a member already looks for the others there: needed only if all of them have moved.
+    /// An existing member uses the address to find its peers, which is needed only if all of them have moved.
     #[arg(long, env = "CAIRN_JOIN", value_delimiter = ',', help_heading = CLUSTER)]
     join: Vec<Address>,
     /// Join as a learner that votes only after `cairn cluster promote`
@@ -132,14 +132,14 @@ pub struct Start {
     standby: bool,
     /// Answer linearizable reads under a leader lease instead of asking a majority
     ///
-    /// It takes effect while the node leads. Reads may be stale if a member's clock runs more than 4.5 % fast or slow, or stands still
-    /// while its machine does not.
+    /// It takes effect while the node leads. Reads may be stale if a member's clock runs more than 4.5 % fast or slow,
+    /// or stands still while its machine does not.
     #[arg(long, help_heading = CLUSTER)]
     lease_reads: bool,
     /// Newest state format that the node supports [default: that of this version]
     ///
-    /// The cluster switches to a format when all members support it, and older versions cannot go back. Hold one member at the format
-    /// of the previous version to be able to downgrade.
+    /// The cluster switches to a format when all members support it, and older versions cannot go back. Hold one member
+    /// at the format of the previous version to be able to downgrade.
     #[arg(long, help_heading = CLUSTER, value_parser = whole::<u32>("format", u64::from(format::FIRST)..=u64::from(format::NEWEST)))]
     format_max: Option<u32>,
     #[command(flatten, next_help_heading = SECURITY)]
@@ -152,14 +152,15 @@ pub struct Start {
     tls_key: Option<PathBuf>,
     /// PEM file with the certificates of authorities for clients, which then need no token
     ///
-    /// A client with a certificate of such an authority may call everything that clients may. Once users are enabled, it is the user
-    /// that its certificate has as common name. Members go on to use the token.
+    /// A client with a certificate from such an authority may use the whole client API. With authentication enabled,
+    /// the certificate's common name is the user. Members still use the token.
     #[arg(long, env = "CAIRN_CLIENT_CA", value_name = "FILE")]
     client_ca: Option<PathBuf>,
-    /// Listen beyond this machine without TLS or without a token: everyone who reaches the port controls the cluster
+    /// Listen beyond this machine without TLS or without a token: any client that reaches the port controls the cluster
     #[arg(long)]
     insecure: bool,
-    /// Election timeout in milliseconds, from 500 to 60000; each member draws its own between one and two of it [default: 1000]
+    /// Election timeout in milliseconds, from 500 to 60000; randomized between one and two times this value [default:
+    /// 1000]
     #[arg(long, help_heading = CLUSTER, value_parser = whole::<u64>("number of milliseconds", 0..=u64::MAX))]
     election_timeout_ms: Option<u64>,
     /// Applied log entries to keep for members that are behind; others get a snapshot [default: 20000]
@@ -170,7 +171,8 @@ pub struct Start {
     free_space_floor: Option<u64>,
     /// Space for keys and their history, or none for no limit [default: 2Gi]
     ///
-    /// Beyond it the alarm NOSPACE is raised and puts are refused. The leader's value counts: give it to all members, at each start.
+    /// Beyond it the alarm NOSPACE is raised and puts are refused. The leader's value counts: give it to all members,
+    /// at each start.
     #[arg(long, help_heading = STORAGE, value_parser = quota)]
     keys_quota: Option<u64>,
     /// Operations in a transaction that a client sends to this member, from 1 to 10000 [default: 128]
@@ -183,7 +185,8 @@ pub struct Start {
     history: Option<History>,
     /// Time between progress notifications of an idle watch, at least 100ms [default: 10m]
     ///
-    /// Only watches that ask for notifications get them. kubeadm sets it to 5s for kube-apiserver, whose watch caches need it.
+    /// Only watches that ask for notifications get them. kubeadm sets it to 5s for kube-apiserver, whose watch caches
+    /// need it.
     #[arg(long, help_heading = STORAGE, value_parser = span, value_name = "TIME")]
     watch_progress_notify_interval: Option<Duration>,
     /// CPUs that tasks may reserve: 2, 0.5 or 500m [default: all]
@@ -195,7 +198,8 @@ pub struct Start {
     /// Disk space that tasks may reserve [default: all that is free]
     #[arg(long, help_heading = TASKS, value_parser = bytes)]
     disk: Option<u64>,
-    /// When the node stops, leave its tasks running for 5 minutes: if it is started again meanwhile, as for an upgrade, they go on
+    /// Leave tasks running for 5 minutes after the node stops; they continue if it restarts in that time, as in an
+    /// upgrade
     #[arg(long, help_heading = TASKS)]
     keep_tasks: bool,
     /// Feature that tasks may require, such as gpu; repeatable
@@ -303,9 +307,10 @@ impl Start {
             (false, true) => Origin::Existing,
             (true, false) => return Err(Fault::new("bootstrap and join exclude each other")),
         };
-        let data_dir = self.data_dir.or(config.data_dir).ok_or_else(|| {
-            Fault::new("no data directory; say where to keep data with --data-dir, or data_dir in the configuration")
-        })?;
+        let data_dir = self
+            .data_dir
+            .or(config.data_dir)
+            .ok_or_else(|| Fault::new("no data directory; set --data-dir, or data_dir in the configuration"))?;
         let timeout = self.election_timeout_ms.or(config.election_timeout_ms).map(Duration::from_millis);
         let capacity = [
             self.cpu.or(Amount::read("cpu", config.cpu.as_ref(), cpu)?),
@@ -327,7 +332,7 @@ impl Start {
         let mut features = if self.features.is_empty() { config.features.unwrap_or_default() } else { self.features };
         let labels = if self.labels.is_empty() { config.labels.unwrap_or_default() } else { self.labels };
         if let Some(label) = labels.iter().find(|label| label.split_once('=').is_none_or(|(name, _)| name.is_empty())) {
-            return Err(Fault::new(format!("{label:?} is no label: write NAME=VALUE, such as zone=a")));
+            return Err(Fault::new(format!("{label:?} is not a label: write NAME=VALUE, such as zone=a")));
         }
         features.extend(labels);
         check_features(&features).map_err(|reject| Fault::new(reject.to_string()))?;
@@ -336,12 +341,12 @@ impl Start {
         let format_max = self.format_max.or(config.format_max);
         match role {
             Role::Server if capacity.iter().any(Option::is_some) || !features.is_empty() => {
-                let text = "a node with the role of a server runs no tasks: leave out cpu, memory, disk and features, or give it \
-                            the role both";
+                let text = "a node with the role server runs no tasks: leave out cpu, memory, disk and features, \
+                 or give it the role both";
                 return Err(Fault::new(text));
             }
             Role::Server | Role::Both if standby && !matches!(origin, Origin::Join(_)) => {
-                return Err(Fault::new("who stands by joins a cluster: give join, or leave out standby"));
+                return Err(Fault::new("standby requires join: give join, or leave out standby"));
             }
             Role::Worker if standby => {
                 return Err(Fault::new("a node with the role of a worker never votes: leave out standby"));
@@ -372,7 +377,7 @@ impl Start {
         }
         let log_entries = log_entries.unwrap_or(LOG_ENTRIES_KEPT);
         if log_entries == 0 {
-            return Err(Fault::new("log_entries: 0; a log keeps one entry at least"));
+            return Err(Fault::new("log_entries: 0; must be at least 1"));
         }
         let access = Access {
             tls_ca: self.access.tls_ca.or(config.tls_ca),
@@ -386,14 +391,14 @@ impl Start {
             (Some(certificate), Some(key)) => Some(ServerTls { certificate, key, client_ca }),
             (None, None) if client_ca.is_some() => {
                 return Err(Fault::new(
-                    "clients show certificates only over TLS: give tls_ca, tls_cert and tls_key with client_ca",
+                    "client certificates require TLS: give tls_ca, tls_cert and tls_key with client_ca",
                 ));
             }
             (None, None) => None,
             _ => return Err(Fault::new("a certificate needs its key: give tls_cert and tls_key, or neither")),
         };
         if server_tls.is_some() != access.tls_ca.is_some() {
-            let text = "members show certificates to each other: give tls_ca, tls_cert and tls_key, or none of them";
+            let text = "TLS is only partly configured: give tls_ca, tls_cert and tls_key, or none of them";
             return Err(Fault::new(text));
         }
         let options = Options {

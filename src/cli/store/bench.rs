@@ -1,4 +1,4 @@
-//! `cairn bench`: throughput and latency of a cluster, beside those of the disk.
+//! `cairn bench`: throughput and latency of a cluster, compared with those of the disk.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use crate::time::Monotonic;
 /// Durable writes that are timed for the baseline.
 const SYNCS: usize = 200;
 
-/// The load.
+/// Options of the benchmark.
 #[derive(Args)]
 pub struct Load {
     /// Operation that each client repeats
@@ -64,7 +64,7 @@ impl Load {
         let (io, login) = (connection.access.client_io()?, connection.login()?);
         let connect = || connection.connect(io.clone(), login.as_ref());
         let shared: Vec<Client> = (0..self.connections.min(self.clients)).map(|_| connect()).collect();
-        // Sessions are opened before the clock runs, and a cluster that cannot be reached is said at once.
+        // Open sessions before timing starts; this also reports an unreachable cluster at once.
         for client in &shared {
             client.put(b"bench", b"", None).await?;
         }
@@ -97,7 +97,7 @@ impl Load {
     fn report(&self, as_what: Output, mut tally: Tally, sync: Duration) -> Result<(), Failure> {
         let times = &mut tally.latencies;
         if times.is_empty() {
-            let why = tally.last_failure.map_or("there was no time".into(), |error| error.to_string());
+            let why = tally.last_failure.map_or("none finished in time".into(), |error| error.to_string());
             return Err(Fault::new(format!("no operation succeeded: {why}")).into());
         }
         let rate = times.len() as f64 / self.seconds as f64;

@@ -187,7 +187,7 @@ impl Kv {
         }
     }
 
-    /// What it does with which key, or which keys with that prefix.
+    /// The operation and its key or prefix, for a permission error.
     fn what(&self) -> Option<(&'static str, &Bytes)> {
         match self {
             Self::Put { key, .. } | Self::Delete { key, prefix: false, .. } => Some(("write", key)),
@@ -291,7 +291,7 @@ impl Kv {
                     range.limit = limit.unwrap_or(0);
                     client.range_in_pages(range, RANGE_PAGE_KEYS).await?
                 } else {
-                    // They come in one answer.
+                    // Sorted keys come in one response, without paging.
                     range.limit = limit.unwrap_or(RANGE_PAGE_KEYS);
                     client.range(range).await?
                 };
@@ -334,8 +334,8 @@ impl Kv {
     }
 }
 
-/// Reads a value from standard input, at most one byte more than a request may have: the member refuses that. An empty file is a value; a
-/// pipe from which nothing comes means that something before it has failed.
+/// Reads a value from standard input, up to one byte over the request limit, so that the member refuses an oversized
+/// one. An empty file is a valid value; an empty pipe means that an earlier command has failed.
 fn given() -> Result<Bytes, Failure> {
     let mut value = Vec::new();
     let read = std::io::stdin().lock().take(REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut value);
@@ -374,7 +374,7 @@ fn deleted(key: &[u8], count: u64, before: Option<&[KeyValue]>, output: Output) 
     Ok(())
 }
 
-/// One change, on a line of its own.
+/// Prints one watch event on its own line.
 fn print_event(event: &Event, output: Output) {
     let Some(row) = &event.kv else { return };
     let gone = event.r#type() == EventType::Delete;

@@ -27,7 +27,8 @@ pub struct LockCommand {
     /// Name of the lock
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// Time to live of the lock's lease: how long the lock stays held after this machine fails. Seconds, or a duration such as 5m; at least 2
+    /// Time to live of the lock's lease: how long the lock stays held after this machine fails. Seconds, or a duration
+    /// such as 5m; at least 2
     #[arg(long, default_value = "10", value_parser = ttl(LEASE_TTL_MIN))]
     ttl: Duration,
     /// Command to run while holding the lock, with its arguments
@@ -47,7 +48,8 @@ pub struct ElectCommand {
     /// Observe: print the leader, and each change of it, until interrupted
     #[arg(long, conflicts_with = "value")]
     listen: bool,
-    /// Time to live of the leader's lease: how long leadership lasts after this machine fails. Seconds, or a duration such as 5m; at least 2
+    /// Time to live of the leader's lease: how long leadership lasts after this machine fails. Seconds, or a duration
+    /// such as 5m; at least 2
     #[arg(long, default_value = "10", value_parser = ttl(LEASE_TTL_MIN))]
     ttl: Duration,
 }
@@ -76,7 +78,7 @@ impl LockCommand {
             Ok(None) => Ok(INTERRUPTED),
             Err(failure) => Err(failure),
         };
-        // This deletes the key in the queue. If it fails, the key goes when the lease expires.
+        // This deletes the key in the lock queue. If it fails, the key expires with the lease.
         let _ = lease.revoke().await;
         status
     }
@@ -92,7 +94,7 @@ impl LockCommand {
             lost = lease.keep() => Some(lost),
         };
         if let Some(lost) = &lost {
-            tell!("error: the lock is about to be lost, so what runs under it is ended: {lost}");
+            tell!("error: the lock is about to be lost; stopping the command: {lost}");
         }
         child.terminate();
         let is_wanted = lost.is_none();
@@ -110,11 +112,11 @@ impl LockCommand {
             result = interrupted() => result.map(|()| None)?,
             () = too_late => None,
         };
-        // No process of the command may go on without the lock.
+        // No process of the command may keep running without the lock.
         if !child.kill() {
             tell!(
-                "error: what ran under the lock belongs to another user and goes on without it; run `sudo cairn lock` instead of \
-                 `cairn lock … sudo`"
+                "error: the command belongs to another user and keeps running without the lock; run \
+                 `sudo cairn lock` instead of `cairn lock … sudo`"
             );
         }
         let status = match status {
@@ -137,7 +139,7 @@ impl ElectCommand {
                     biased;
                     result = interrupted() => result.map(|()| 0),
                     lost = lease.keep() => {
-                        tell!("error: {value} leads no more, for its lease cannot be kept alive: {lost}");
+                        tell!("error: {value} lost leadership because its lease cannot be renewed: {lost}");
                         Ok(client_status(&lost))
                     }
                 }

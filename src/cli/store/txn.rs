@@ -51,7 +51,7 @@ pub struct Txn {
     otherwise: Vec<String>,
 }
 
-/// An operation's words.
+/// A parsed operation.
 #[derive(Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
 enum Operation {
@@ -98,12 +98,12 @@ impl Txn {
         }
         match reply.succeeded || has_otherwise {
             true => Ok(()),
-            false => Err(Failure::Refused("not done: what must hold does not".into())),
+            false => Err(Failure::Refused("not done: a comparison failed".into())),
         }
     }
 }
 
-/// The three parts as etcdctl reads them.
+/// Reads the three parts of a transaction from standard input, in etcdctl's format.
 fn from_input() -> Result<[Vec<String>; 3], Failure> {
     let mut text = String::new();
     let read = std::io::stdin().read_to_string(&mut text);
@@ -135,25 +135,25 @@ fn request([conditions, done, otherwise]: &[Vec<String>; 3]) -> Result<TxnReques
 }
 
 fn words(line: &str) -> Result<Vec<String>, String> {
-    shlex::split(line).ok_or_else(|| format!("{line:?} ends within quotes"))
+    shlex::split(line).ok_or_else(|| format!("{line:?} has an unclosed quote"))
 }
 
 fn comparison(line: &str) -> Result<Compare, String> {
     let wrong = |why: &str| format!("the comparison {line:?}: {why}");
     let words = words(line)?;
     let [left, operator, right] = &words[..] else {
-        return Err(wrong("it has not the form TARGET(KEY) OPERATOR WORD, with spaces around the operator"));
+        return Err(wrong("expected TARGET(KEY) OPERATOR WORD, with spaces around the operator"));
     };
     let target = left.strip_suffix(')').and_then(|left| left.split_once('('));
     let (target, key) = target.ok_or_else(|| wrong("it does not begin with TARGET(KEY)"))?;
-    let number = || right.parse::<i64>().map_err(|_| wrong(&format!("{right:?} is no number")));
+    let number = || right.parse::<i64>().map_err(|_| wrong(&format!("{right:?} is not a number")));
     let (target, union) = match target {
         "version" | "ver" => (CompareTarget::Version, TargetUnion::Version(number()?)),
         "created" | "create" | "c" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         "revision" | "mod" | "m" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         "value" | "val" => (CompareTarget::Value, TargetUnion::Value(right.clone().into())),
         "lease" => {
-            let lease: LeaseId = right.parse().map_err(|_| wrong(&format!("{right:?} is no lease")))?;
+            let lease: LeaseId = right.parse().map_err(|_| wrong(&format!("{right:?} is not a lease id")))?;
             (CompareTarget::Lease, TargetUnion::Lease(lease.0))
         }
         other => return Err(wrong(&format!("{other:?} is none of version, created, revision, value and lease"))),
@@ -172,7 +172,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
 fn operation(line: &str) -> Result<RequestOp, String> {
     let parsed: Operation = parse(words(line)?).map_err(|error| {
         let text = error.to_string();
-        // What is missing stands in lines of its own.
+        // clap lists missing arguments on separate lines.
         let lines = text.lines().take_while(|line| !line.is_empty()).map(str::trim);
         let why = lines.collect::<Vec<_>>().join(" ").trim_start_matches("error: ").to_owned();
         format!("the operation {line:?}: {why}; write put KEY VALUE [--lease LEASE], get KEY [--prefix] or del KEY [--prefix]")
@@ -218,7 +218,7 @@ fn print_answer(answer: &ResponseOp) {
     }
 }
 
-/// Rows of the operation of this number, counted from 1: of a `get`, one for each key that was found.
+/// Prints the rows of operation `number`, counted from 1. A `get` has one row for each key found.
 fn simple_answer(number: u32, answer: &ResponseOp) {
     let row = |kind: &str, cells: &[&[u8]]| {
         output::simple(&[&[number.to_string().as_bytes(), kind.as_bytes()], cells].concat());
@@ -260,10 +260,10 @@ mod tests {
         assert!(refused(0, "size(a) = 3").contains("\"size\" is none of"));
         assert!(refused(0, "mod(a)=3").contains("spaces around the operator"));
         assert!(refused(0, "mod(a) ~ 3").contains("\"~\" is none of"));
-        assert!(refused(0, "mod(a) = x").contains("\"x\" is no number"));
+        assert!(refused(0, "mod(a) = x").contains("\"x\" is not a number"));
         assert!(refused(0, "mod a = 3").contains("TARGET(KEY)"));
         assert!(refused(1, "put a").contains("put KEY VALUE"));
         assert!(refused(2, "drop a").contains("drop"));
-        assert!(refused(2, "get 'a").contains("within quotes"));
+        assert!(refused(2, "get 'a").contains("unclosed quote"));
     }
 }

@@ -6,8 +6,8 @@ use crate::cli::{Connection, Failure};
 use crate::client::{ClientError, KeyWatch};
 use crate::proto::mvccpb::Event;
 
-/// A watch of keys for a terminal. It fails if no member answers at the beginning. When the connection is lost later, it says so on
-/// standard error, because the last line printed may be out of date, and goes on trying.
+/// A watch of keys for a terminal. It fails if no member answers at the start. If the connection is lost later, it
+/// retries and warns on standard error, because the last line printed may be stale.
 pub struct Watch {
     watch: KeyWatch,
     begun: bool,
@@ -35,7 +35,7 @@ impl Watch {
                 }
                 Err(ClientError::Unavailable(why)) if self.begun => {
                     if !std::mem::replace(&mut self.disconnected, true) {
-                        tell!("no member answers, so there may be changes that are not shown; trying on: {why}");
+                        tell!("no member answers, so there may be changes that are not shown; retrying: {why}");
                     }
                 }
                 Err(error) => return Err(error.into()),

@@ -1,4 +1,4 @@
-//! Prints what a task writes, attempt by attempt, until it has ended.
+//! Prints a task's output, attempt by attempt, until the task has ended.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::Write;
@@ -13,31 +13,31 @@ use crate::proto::v1::{OutputRequest, Task, get_task::By};
 use crate::state::task::{current, is_ended};
 
 /// Shortest and longest interval between two polls of a task; it doubles while nothing happens.
-const LOOK_MIN: Duration = Duration::from_millis(10);
-const LOOK_MAX: Duration = Duration::from_millis(200);
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(200);
 /// Polls after which the reason why a task waits is reported.
-const WAITS_TOLD: u32 = 9;
+const POLLS_BEFORE_REPORT: u32 = 9;
 
-/// Gets what a task writes to its standard output.
+/// Receives a task's output.
 pub(in crate::cli) trait Follower {
-    /// An attempt begins.
+    /// Called when an attempt starts.
     fn begin(&mut self, attempt: u64);
-    /// It has written something.
+    /// Receives bytes of standard output.
     fn write(&mut self, bytes: &[u8]);
-    /// It has written something to standard error.
+    /// Receives bytes of standard error.
     fn write_error(&mut self, bytes: &[u8]) {
-        // Its reader may have gone, and that must stop nothing.
+        // A closed standard error must not stop the command.
         let _ = std::io::stderr().lock().write_all(bytes);
     }
-    /// Some of what it wrote cannot be had.
+    /// Reports that part of the output is unavailable.
     fn miss(&mut self, what: String);
-    /// Whether nobody reads any more.
+    /// Whether the reader has closed the output.
     fn has_gone(&self) -> bool;
-    /// Whether the task waits for this reader, rather than have output dropped.
+    /// Whether this reader applies backpressure: the task then blocks instead of losing output.
     fn holds(&self) -> bool;
 }
 
-/// Only shows what there is.
+/// Prints the available output, without backpressure.
 struct Shown;
 
 impl Follower for Shown {
@@ -60,7 +60,7 @@ impl Follower for Shown {
     }
 }
 
-/// Keeps the last lines: of each, whether it went to standard error, and its bytes.
+/// Keeps the last lines, each with whether it went to standard error.
 struct Tail {
     lines: VecDeque<(bool, Vec<u8>)>,
     most: usize,
@@ -102,8 +102,8 @@ impl Follower for Tail {
     }
 }
 
-/// Prints what an attempt (the latest, without its number) has written so far, or its last lines alone; then, if it `follows`, what the
-/// task writes until it has ended.
+/// Prints the output so far of an attempt (by default the latest), or only its last lines. With `follows`, continues
+/// until the task has ended.
 pub(in crate::cli) async fn show(
     client: &Client,
     id: TaskId,
@@ -135,7 +135,7 @@ pub(in crate::cli) async fn show(
     Ok(())
 }
 
-/// Gives what the latest attempt at a task has written so far to a follower.
+/// Passes the output so far of a task's latest attempt to a follower.
 pub(in crate::cli) async fn print_once(
     client: &Client,
     task: &Task,
@@ -147,7 +147,7 @@ pub(in crate::cli) async fn print_once(
     Ok(())
 }
 
-/// Gives a task's output to its follower until the task has ended, or nobody reads any more.
+/// Passes a task's output to a follower until the task has ended or the reader has closed the output.
 pub(in crate::cli) async fn follow(
     client: &Client,
     id: TaskId,
@@ -156,7 +156,7 @@ pub(in crate::cli) async fn follow(
     follow_from(client, id, (0, 0), to).await
 }
 
-/// The same, from where the output of an attempt is printed up to an offset.
+/// Like [`follow`], but resumes at an offset in the output of an attempt.
 async fn follow_from(
     client: &Client,
     id: TaskId,
@@ -165,15 +165,15 @@ async fn follow_from(
 ) -> Result<Task, Failure> {
     let mut printed = BTreeSet::new();
     let (mut told, mut waited) = (String::new(), 0);
-    let (mut pause, mut alone) = (LOOK_MIN, false);
+    let (mut pause, mut alone) = (POLL_MIN, false);
     loop {
         let reply = match client.get_task(By::Id(id.0)).await {
-            // Nothing that happens here changes what becomes of the task.
+            // The task does not depend on this connection, so keep retrying.
             Err(ClientError::Unavailable(why)) => {
                 if !std::mem::replace(&mut alone, true) {
-                    tell!("no member answers; task {id} continues without, and this waits for one: {why}");
+                    tell!("no member answers; task {id} continues; retrying: {why}");
                 }
-                client.pause(LOOK_MAX).await;
+                client.pause(POLL_MAX).await;
                 continue;
             }
             reply => reply?,
@@ -181,10 +181,11 @@ async fn follow_from(
         if std::mem::take(&mut alone) {
             tell!("a member answers again");
         }
-        let task = reply.found.ok_or_else(|| Failure::Refused(format!("task {id} is not remembered any more")))?;
+        let task =
+            reply.found.ok_or_else(|| Failure::Refused(format!("task {id} is no longer in the task history")))?;
         // A short wait is not worth a line.
         waited = if reply.waiting_for.is_empty() { 0 } else { waited + 1 };
-        if waited >= WAITS_TOLD && reply.waiting_for != told {
+        if waited >= POLLS_BEFORE_REPORT && reply.waiting_for != told {
             tell!("task {} waits: {}", name(&task), reply.waiting_for);
             told = reply.waiting_for;
         }
@@ -202,13 +203,13 @@ async fn follow_from(
             }
             let request = OutputRequest { task: id.0, token, offset, follow: true, holds: to.holds() };
             match copy(client, request, &mut offset, to).await {
-                // It is over, or what there was cannot be had any more.
+                // The output is complete, or no longer available.
                 Ok(true) | Err(ClientError::Invalid(_)) => {
                     printed.insert(token);
-                    pause = LOOK_MIN;
+                    pause = POLL_MIN;
                     continue;
                 }
-                // The stream broke: go on from where it was, or with the attempt that follows.
+                // The stream broke: resume at the offset, or with the next attempt.
                 Ok(false) | Err(ClientError::Unavailable(_) | ClientError::Unknown(_)) => {
                     let superseded = current(&task).is_none_or(|attempt| attempt.token != token);
                     if superseded && !to.has_gone() {
@@ -226,12 +227,12 @@ async fn follow_from(
             return Ok(task);
         }
         client.pause(pause).await;
-        pause = (pause * 2).min(LOOK_MAX);
+        pause = (pause * 2).min(POLL_MAX);
     }
 }
 
-/// Copies the output of an attempt, and says what of it was gone before it could be read. True if it was all there will be; `offset` says
-/// how far it came.
+/// Copies the output of an attempt, advances `offset`, and reports bytes that were dropped before they could be read.
+/// Returns true at the final end of the output.
 async fn copy(
     client: &Client,
     request: OutputRequest,

@@ -29,7 +29,7 @@ use crate::state::task::{OUT_OF_MEMORY, current, is_ended};
 /// Default reservations of a task.
 pub(super) const DEFAULT_CPU: u64 = 100;
 const DEFAULT_MEMORY: u64 = 64 << 20;
-/// Pause between two looks whether a task has ended.
+/// Interval between polls for the end of a task.
 const WAIT: Duration = Duration::from_millis(200);
 /// Exit statuses of `run` where the command has none; they are those of `timeout` and of shells.
 const TIMED_OUT: i32 = 124;
@@ -67,31 +67,32 @@ pub struct Spec {
     /// Time between SIGTERM and SIGKILL when an attempt is ended, at most 10m [default: 5s]
     #[arg(long, value_parser = span)]
     kill_grace: Option<Duration>,
-    /// Read the specification from a TOML or JSON file, - for standard input; options on the command line take precedence
+    /// Read the specification from a TOML or JSON file, - for standard input; options on the command line take
+    /// precedence
     #[arg(long)]
     file: Option<PathBuf>,
-    /// Directory to run in, the same on each worker [default: one of its own, removed when the attempt has ended]
+    /// Working directory, the same on each worker [default: a new one, removed when the attempt has ended]
     #[arg(long)]
     dir: Option<String>,
-    /// User to run as, on workers whose node is root's
+    /// User to run as, on workers that run as root
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
     /// Pass standard input to the task, at most 1 MiB
     #[arg(long)]
     stdin: bool,
-    /// Memory that it may take at most: beyond that it is killed
+    /// Memory limit; the task is killed if it exceeds it
     #[arg(long, value_parser = memory)]
     memory_max: Option<u64>,
-    /// CPUs that it may use at most: 2, 0.5 or 500m
+    /// CPU limit: 2, 0.5 or 500m
     #[arg(long, value_parser = cpu)]
     cpu_max: Option<u64>,
-    /// Number of processes and threads that it may have at most
+    /// Limit on the number of processes and threads
     #[arg(long, value_parser = whole::<u32>("number of processes", 1..=u32::MAX.into()))]
     pids_max: Option<u32>,
-    /// Submit nothing if a task was submitted under this key within seven days: report that one
+    /// Idempotency key: if a task was submitted with it within seven days, report that task and submit nothing
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
-    /// Never start the task again once it was assigned to a worker, not even after that has died
+    /// Never start the task again once it was assigned to a worker, even if that worker fails
     #[arg(long)]
     no_rerun: bool,
     /// Command to run, with its arguments
@@ -119,22 +120,22 @@ pub struct SpecFile {
     memory_max: Option<Amount>,
     cpu_max: Option<Amount>,
     pids_max: Option<u32>,
-    /// Where the file lies, if it is one: its program may lie beside it.
+    /// Location of the file, if any, for resolving a relative program path.
     #[serde(skip)]
     beside: Option<PathBuf>,
 }
 
 impl SpecFile {
-    /// The same, from a file at this path.
+    /// Records the path from which the specification was read.
     pub fn read_from(self, path: &Path) -> Self {
         let beside = path.parent().filter(|_| path != Path::new("-")).map(Path::to_owned);
         Self { beside, ..self }
     }
 
-    /// What it asks for besides the specification, if that is anything.
+    /// The task options that the file sets, if any.
     ///
     /// # Errors
-    /// A limit makes no sense.
+    /// A limit is invalid.
     pub fn options(&self) -> Result<Option<TaskOptions>, Fault> {
         let (dir, run_as) = (self.dir.clone().unwrap_or_default(), self.run_as.clone().unwrap_or_default());
         let limits = Limits {
@@ -149,7 +150,7 @@ impl SpecFile {
 }
 
 fn variable(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is no variable: write NAME=VALUE"))?;
+    let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not a variable: write NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -157,7 +158,7 @@ fn read_file(path: &Path) -> Result<SpecFile, Fault> {
     let what = || format!("read the task {}", path.display());
     let text = os::read_text(path).context(what)?;
     let is_json = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json"));
-    // Standard input has no name, and no TOML begins so.
+    // Standard input has no file extension, but TOML never starts with a brace.
     let file: SpecFile = match is_json || text.trim_start().starts_with('{') {
         true => serde_json::from_str(&text).context(what)?,
         false => toml::from_str(&text).context(what)?,
@@ -165,24 +166,22 @@ fn read_file(path: &Path) -> Result<SpecFile, Fault> {
     Ok(file.read_from(path))
 }
 
-/// A variable's value, as text: people write numbers without quotes.
+/// Converts a variable's value to a string: users write numbers without quotes.
 fn env_text(name: &str, value: &Value) -> Result<String, Fault> {
-    /// What is more likely meant for the task.
+    /// Names under `[env]` that are probably misplaced task settings.
     const KEYS: [&str; 8] = ["command", "cpu", "memory", "disk", "features", "timeout", "retries", "kill_grace"];
     if KEYS.contains(&name) {
-        tell!(
-            "warning: {name} stands under [env] and is a variable there; write it above [env] if it is about the task"
-        );
+        tell!("warning: {name} is under [env], so it sets a variable; move it above [env] if it is a task setting");
     }
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-        _ => Err(Fault::new(format!("env.{name}: {value} is no text"))),
+        _ => Err(Fault::new(format!("env.{name}: {value} is not a string"))),
     }
 }
 
 impl Spec {
-    /// What is to be submitted; reads standard input if it is passed on.
+    /// Builds the submission; reads standard input if the task receives it.
     pub fn submission(&self) -> Result<SubmitWith, Fault> {
         let mut file = self.file.as_deref().map(read_file).transpose()?.unwrap_or_default();
         file.dir = self.dir.clone().or(file.dir);
@@ -204,12 +203,12 @@ impl Spec {
         })
     }
 
-    /// Whether standard input is passed on.
+    /// Whether the task receives standard input.
     pub fn reads_input(&self) -> bool {
         self.stdin
     }
 
-    /// The specification of a file, in which these options take precedence.
+    /// Merges these options over the specification from a file.
     pub fn over(&self, file: SpecFile) -> Result<TaskSpec, Fault> {
         let millis = |span: Option<Duration>| span.map_or(0, |span| span.as_millis() as u64);
         let (command, beside) = match self.command.is_empty() {
@@ -239,7 +238,8 @@ impl Spec {
     }
 }
 
-/// Resolves a relative path of the program, first `beside` the file that names it: the task runs in a directory of its own.
+/// Resolves a relative path of the program, first `beside` the file that names it: the task runs in a directory of its
+/// own.
 fn with_absolute_program(mut command: Vec<String>, beside: Option<&Path>) -> Result<Vec<String>, Fault> {
     if let Some(program) = command.first_mut().filter(|program| program.contains('/')) {
         let there = beside.map(|dir| dir.join(&*program)).filter(|path| path.exists());
@@ -277,7 +277,7 @@ pub enum TaskCommand {
         /// Follow the output until the task has ended
         #[arg(short, long)]
         follow: bool,
-        /// Begin with the last lines, so many
+        /// Start with this many lines from the end
         #[arg(long, value_name = "LINES", value_parser = whole::<usize>("number of lines", 0..=1_000_000))]
         tail: Option<usize>,
         /// Number of another attempt, as `status` shows it
@@ -325,7 +325,7 @@ impl List {
     }
 }
 
-/// Whether a name is as a pattern in which * stands for any characters.
+/// Whether a name matches a pattern in which * stands for any characters.
 fn matches_name(pattern: &str, name: &str) -> bool {
     match pattern.split_once('*') {
         None => pattern == name,
@@ -346,7 +346,7 @@ async fn find(client: &Client, text: &str) -> Result<(Task, String), Failure> {
 }
 
 impl TaskCommand {
-    /// Runs the command and gives the exit status.
+    /// Runs the command and returns the exit status.
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
         let as_json = connection.output == Output::Json;
@@ -453,7 +453,7 @@ impl TaskCommand {
     }
 }
 
-/// Says why a task waits, if it does.
+/// Prints why a task waits, if it does.
 fn why(output: Output, task: &Task, waiting_for: &str, workers: &[WorkerAnswer]) {
     let trouble = task.instance.as_ref().map(|instance| &*instance.trouble).filter(|trouble| !trouble.is_empty());
     let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref()).map(exit_text);
@@ -501,7 +501,7 @@ pub(super) fn status_of(task: &Task) -> i32 {
         }
         _ => match exit.reason() {
             Reason::TimedOut => {
-                tell!("error: task {} ran into its time limit", name(task));
+                tell!("error: task {} exceeded its time limit", name(task));
                 TIMED_OUT
             }
             Reason::NotStarted => {
@@ -586,7 +586,7 @@ fn took(task: &Task) -> String {
     }
 }
 
-/// A task and its attempts; simply, the attempts alone.
+/// Prints a task and its attempts; with `-o simple`, only the attempts.
 fn print_task(output: Output, task: &Task, waiting_for: &str) {
     if output == Output::Table {
         describe(task, waiting_for);

@@ -11,8 +11,9 @@
 //! | 130 | the task was stopped |
 //! | 141 | the reader of the output has gone; the task was stopped |
 //!
-//! Other statuses are those of the command, or 128 and the number of the signal that ended it. Called `node run`, it has the statuses of other
-//! commands where the cluster could not be reached, or refused, and leaves the task to itself when the reader of the output has gone.
+//! Other statuses are those of the command, or 128 plus the number of the signal that ended it. Invoked as `node run`,
+//! it exits like other commands if the cluster is unreachable or refuses, and leaves the task running when the reader
+//! closes the output.
 
 use std::io;
 use std::time::Duration;
@@ -32,15 +33,15 @@ const NOT_BEGUN: i32 = 126;
 const INCOMPLETE: i32 = 128;
 const STOPPED: i32 = 130;
 const READER_GONE: i32 = 141;
-/// How long it takes to see that nobody hears that the task is to stop.
+/// Timeout of the request that stops the task.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Runs a task and gives its exit status.
+/// Runs a task and returns its exit status.
 pub(in crate::cli) async fn run(connection: &Connection, spec: &Spec) -> Result<i32, Failure> {
     let mut submitted = None;
     let result = run_task(connection, spec, &mut submitted).await;
     match result {
-        // Programs may rely on what the first name of this one says.
+        // Scripts may rely on the exit statuses that the binary has under the name `node`.
         Err(failure) if called_as() != "node" => {
             let status = match (&failure, submitted) {
                 (Failure::Usage(_) | Failure::Fault(_), None) => 2,
@@ -54,7 +55,7 @@ pub(in crate::cli) async fn run(connection: &Connection, spec: &Spec) -> Result<
     }
 }
 
-/// Submits the task so that it waits for its reader, where all members understand that.
+/// Submits the task with backpressure from its reader, if all members support that.
 async fn submit(client: &Client, mut submission: SubmitWith) -> Result<SubmitTaskReply, Failure> {
     let is_plain = submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
     submission.options.get_or_insert_default().is_read = true;
@@ -78,9 +79,9 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
     let id = TaskId(id);
     *submitted = Some(id);
     if !created {
-        tell!("task {id} was submitted before; this follows it");
+        tell!("task {id} was submitted before; following it");
     }
-    // Whoever leaves the terminal leaves the task to itself.
+    // Only an interrupt stops the task; closing the terminal leaves it running.
     let signal = || async { os::interrupted().await.context(|| "wait for signals".into()) };
     let ended = {
         let mut following = std::pin::pin!(follow(&client, id, &mut output));
@@ -92,7 +93,7 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
         match ended {
             Some(task) => task,
             None => {
-                tell!("stopping task {id}; a second Ctrl-C leaves it to itself");
+                tell!("stopping task {id}; a second Ctrl-C exits without waiting");
                 let stop = async {
                     client.stop_task(id).await?;
                     following.await
@@ -112,13 +113,13 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
     Ok(output.end(&ended, status_of(&ended)))
 }
 
-/// Where the output goes, and what is wrong with it.
+/// The destination of the task's output, and any defect in it.
 pub(in crate::cli) struct Output {
     out: TaskOutput,
     reader_has_gone: bool,
-    /// The task goes on without a reader.
+    /// Whether the task keeps running without a reader.
     goes_on: bool,
-    /// Why the output is not what the command wrote, once.
+    /// Why the output is not exactly one copy of what the command wrote.
     flaw: Option<String>,
 }
 
@@ -133,7 +134,7 @@ impl Output {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 if self.goes_on && !self.reader_has_gone {
-                    tell!("nobody reads what the task writes any more; it goes on, and Ctrl-C stops it");
+                    tell!("standard output was closed; the task keeps running, and Ctrl-C stops it");
                 }
                 self.reader_has_gone = true;
             }
@@ -141,7 +142,7 @@ impl Output {
         }
     }
 
-    /// Writes what was held back, and gives the exit status.
+    /// Writes the buffered output and returns the exit status.
     fn end(&mut self, task: &Task, status: i32) -> i32 {
         let ended = self.out.end();
         self.note(ended);
@@ -161,7 +162,7 @@ impl Follower for Output {
         match self.out.begin() {
             Ok(Before::Nothing | Before::TakenBack) => {}
             Ok(Before::Stays) => {
-                tell!("attempt {attempt} begins; what the one before has written stays");
+                tell!("attempt {attempt} begins; the output of the previous attempt stays");
                 self.flaw.get_or_insert("the output has more than one attempt".into());
             }
             Err(error) => self.note(Err(error)),

@@ -27,8 +27,8 @@ use crate::proto::v1::{
 use crate::state::task::{current, is_ended};
 use crate::state::vm;
 
-/// Pause between two looks whether a machine is off.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between polls for a VM to power off.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The commands for virtual machines.
 #[derive(Subcommand)]
@@ -42,28 +42,28 @@ pub enum VmCommand {
         /// Name of the virtual machine
         vm: String,
     },
-    /// Print what a virtual machine has written to its console
+    /// Print the console output of a virtual machine
     Logs {
         /// Name of the virtual machine
         vm: String,
-        /// Follow the console until the machine is off
+        /// Follow the console until the VM is off
         #[arg(short, long)]
         follow: bool,
-        /// Begin with the last lines, so many
+        /// Start with this many lines from the end
         #[arg(long, value_name = "LINES", value_parser = whole::<usize>("number of lines", 0..=1_000_000))]
         tail: Option<usize>,
     },
-    /// Type at the console of a virtual machine; Ctrl-] leaves it
+    /// Attach to the console of a virtual machine; Ctrl-] detaches
     Console {
         /// Name of the virtual machine
         vm: String,
     },
-    /// Power a virtual machine off, and wait until it is; its disk stays
+    /// Power off a virtual machine and wait until it is off; its disk is kept
     Stop {
         /// Name of the virtual machine
         vm: String,
     },
-    /// Stop a virtual machine so that it goes on from where it was, and wait until its memory is on its disk
+    /// Suspend a virtual machine and wait until its memory is saved to its disk
     Suspend {
         /// Name of the virtual machine
         vm: String,
@@ -73,7 +73,7 @@ pub enum VmCommand {
         /// Name of the virtual machine
         vm: String,
     },
-    /// Keep the memory and the disk of a running virtual machine under a name
+    /// Save the memory and the disk of a running virtual machine as a named snapshot
     Snapshot {
         /// Name of the virtual machine
         vm: String,
@@ -85,7 +85,7 @@ pub enum VmCommand {
         /// Name of the virtual machine
         vm: String,
     },
-    /// Take a running virtual machine back to a snapshot; what came after it is lost
+    /// Roll a running virtual machine back to a snapshot; later changes are lost
     Restore {
         /// Name of the virtual machine
         vm: String,
@@ -106,15 +106,15 @@ pub enum VmCommand {
     },
 }
 
-/// A new virtual machine.
+/// Options of `cairn vm create`.
 #[derive(Args)]
 pub struct Create {
     /// Name: at most 63 lower-case letters, digits or -
     name: String,
-    /// Disk image that it boots from, qcow2 or raw; the file is copied
+    /// Disk image to boot from, qcow2 or raw; the file is copied
     #[arg(long, value_name = "FILE")]
     image: Option<PathBuf>,
-    /// Kernel that it boots, instead of the image's boot loader
+    /// Kernel to boot instead of the image's boot loader
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
     /// Initial ramdisk for the kernel
@@ -123,8 +123,8 @@ pub struct Create {
     /// Command line for the kernel
     #[arg(long, value_name = "TEXT", requires = "kernel", allow_hyphen_values = true)]
     append: Option<String>,
-    /// Number of processors
-    #[arg(long, default_value = "1", value_parser = whole::<u32>("number of processors", 1..=GUEST_CPUS_MAX.into()))]
+    /// Number of virtual CPUs
+    #[arg(long, default_value = "1", value_parser = whole::<u32>("number of CPUs", 1..=GUEST_CPUS_MAX.into()))]
     cpu: u32,
     /// Memory: 512Mi or 2Gi [default: 512Mi]
     #[arg(long, value_parser = memory)]
@@ -132,13 +132,13 @@ pub struct Create {
     /// Size of the disk [default: that of the image]
     #[arg(long, value_parser = bytes, requires = "image")]
     disk: Option<u64>,
-    /// Port of the worker that leads to a port of the machine, such as 2222:22; 0 for a free one; repeatable
+    /// Forward a port of the worker to a port of the VM, such as 2222:22; 0 picks a free worker port; repeatable
     #[arg(long = "port", value_name = "PORT:GUEST PORT", value_parser = port)]
     ports: Vec<(u32, u32)>,
-    /// User that cloud-init makes in the machine, who may become root [default: the image's own]
+    /// User that cloud-init creates in the VM, with root access [default: the image's own]
     #[arg(long, value_name = "NAME", requires = "image")]
     guest_user: Option<String>,
-    /// File with a public key that may log in; repeatable
+    /// File with an authorized SSH public key; repeatable
     #[arg(long = "ssh-key", value_name = "FILE", requires = "image")]
     ssh_keys: Vec<String>,
     /// CPUs to reserve on the worker: 2, 0.5 or 500m [default: 100m]
@@ -152,10 +152,10 @@ pub struct Create {
 fn port(text: &str) -> Result<(u32, u32), String> {
     let number = |text: &str, least: u16| text.parse::<u16>().ok().filter(|number| *number >= least).map(u32::from);
     let pair = text.split_once(':').and_then(|(outer, inner)| Some((number(outer, 0)?, number(inner, 1)?)));
-    pair.ok_or_else(|| format!("{text:?}: write a port of the worker and one of the machine, such as 2222:22"))
+    pair.ok_or_else(|| format!("{text:?}: write a port of the worker and a port of the VM, such as 2222:22"))
 }
 
-/// What a port is called after what is usually behind it.
+/// Names a port after its well-known service.
 fn port_name(number: u32) -> String {
     match number {
         22 => "ssh".into(),
@@ -169,10 +169,10 @@ impl Create {
     async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
         if client.get_job(&self.name).await?.job.is_some() {
-            let text = format!("there is a job {0} already; see: cairn job status {0}", self.name);
+            let text = format!("job {0} already exists; see: cairn job status {0}", self.name);
             return Err(Failure::Refused(text));
         }
-        let machine = VmSpec {
+        let vm = VmSpec {
             image: self.image.clone(),
             kernel: self.kernel.clone(),
             initrd: self.initrd.clone(),
@@ -192,7 +192,7 @@ impl Create {
         let ports = self.ports.iter().map(|(outer, inner)| Port { name: port_name(*inner), number: *outer });
         let mut options = TaskOptions { ports: ports.collect(), ..TaskOptions::default() };
         let forwards = self.ports.iter().map(|(_, inner)| GuestPort { name: port_name(*inner), number: *inner });
-        let sources = machine.settle((&mut task, &mut options), forwards.collect(), Path::new(""))?;
+        let sources = vm.settle((&mut task, &mut options), forwards.collect(), Path::new(""))?;
         let step = JobStep { task: Some(task), options: Some(options), ..JobStep::default() };
         let service = Some(Service { count: 1, ..Service::default() });
         let spec = JobSpec { name: self.name.clone(), steps: vec![step], service, ..JobSpec::default() };
@@ -200,10 +200,10 @@ impl Create {
     }
 }
 
-/// The state of a machine that goes on from where it was.
+/// The state of a VM that resumes from saved memory.
 const SUSPENDED: &str = "suspended";
 
-/// A virtual machine as it is now.
+/// The observed state of a VM.
 struct Seen {
     spec: JobSpec,
     reply: GetJobReply,
@@ -214,7 +214,7 @@ impl Seen {
         self.reply.instances.iter().rev().find(|task| !is_ended(task))
     }
 
-    /// Why its last attempt did not end so that it can go on; `None` if it did.
+    /// Why the last attempt did not end in a suspend; `None` if it did.
     fn not_suspended(&self) -> Option<String> {
         let attempts = self.reply.instances.iter().filter_map(|task| task.attempts.last());
         let exit = attempts.max_by_key(|attempt| attempt.token)?.exit.as_ref()?;
@@ -225,7 +225,7 @@ impl Seen {
         }
     }
 
-    /// In a word.
+    /// The state as one word.
     fn state(&self) -> &'static str {
         let is_suspended = self.reply.job.as_ref().is_some_and(|job| job.suspended) && self.not_suspended().is_none();
         let Some(task) = self.task() else { return if is_suspended { SUSPENDED } else { "off" } };
@@ -248,7 +248,7 @@ async fn find(client: &Client, name: &str) -> Result<Seen, Failure> {
 }
 
 impl VmCommand {
-    /// Runs the command and gives the exit status.
+    /// Runs the command and returns the exit status.
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
         match self {
@@ -342,16 +342,16 @@ impl VmCommand {
     }
 }
 
-/// Does something with the snapshots of a machine that runs.
+/// Runs a snapshot operation on a running VM.
 async fn snapshots(client: &Client, vm: &str, order: Option<Order>) -> Result<Vec<Snapshot>, Failure> {
     let seen = find(client, vm).await?;
     let running = seen.task().and_then(|task| Some((task.id, current(task)?.token)));
-    let off = || Failure::Refused(format!("{vm} does not run, and has its snapshots on its disk; start it first"));
+    let off = || Failure::Refused(format!("{vm} is not running; start it first to access its snapshots"));
     let (task, token) = running.ok_or_else(off)?;
     Ok(client.snapshots(SnapshotsRequest { task, token, order }).await?)
 }
 
-/// Waits until a machine is off; false: its worker is silent, and turns it off when it is back.
+/// Waits until a VM is off. Returns false if its worker is unreachable; the worker powers it off when it reconnects.
 async fn wait_until_off(client: &Client, vm: &str) -> Result<bool, Failure> {
     service::tell_silent(client, vm).await?;
     loop {
@@ -360,11 +360,11 @@ async fn wait_until_off(client: &Client, vm: &str) -> Result<bool, Failure> {
         if !reply.instances.iter().any(is_on) {
             return Ok(reply.instances.iter().all(is_ended));
         }
-        client.pause(LOOK).await;
+        client.pause(POLL_INTERVAL).await;
     }
 }
 
-/// What is shown of a machine: as text, and as JSON.
+/// A VM's status, as text and as JSON.
 struct Shown {
     row: Vec<String>,
     document: Value,
@@ -441,11 +441,11 @@ async fn status(connection: &Connection, client: &Client, seen: &Seen) -> Result
     Ok(())
 }
 
-/// Shows the console, and types there what is typed here.
+/// Prints the console and forwards terminal input to it.
 async fn console(client: &Client, vm: &str) -> Result<(), Failure> {
     let seen = find(client, vm).await?;
     let running = seen.task().and_then(|task| Some((task.id, current(task)?.token)));
-    let off = || Failure::Refused(format!("{vm} does not run; see: cairn vm status {vm}"));
+    let off = || Failure::Refused(format!("{vm} is not running; see: cairn vm status {vm}"));
     let (task, token) = running.ok_or_else(off)?;
     tell!("this is the console of {vm}; Ctrl-] leaves it");
     let mut keys = Keys::take().map_err(|error| Failure::Refused(format!("read the terminal: {error}")))?;

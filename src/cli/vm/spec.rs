@@ -1,4 +1,4 @@
-//! What is to be known of a virtual machine that somebody wants: from a file, or from a command line.
+//! The specification of a VM, from a job file or the command line.
 
 use std::path::{Path, PathBuf};
 
@@ -14,13 +14,13 @@ use crate::os::storage::user_files::{digest, pieces};
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
 use crate::scheduler::VM;
 
-/// Memory of a guest that nobody wrote, in a file or elsewhere.
+/// Memory of a VM whose specification sets none.
 pub(in crate::cli) const DEFAULT_MEMORY: u64 = 512 << 20;
 
-/// Files that a specification names, and where they are here.
+/// The blobs that a specification names, with their local paths.
 pub(in crate::cli) type Sources = Vec<(File, PathBuf)>;
 
-/// The machine in a file: `vm = { … }`.
+/// The VM in a job file: `vm = { … }`.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table, such as { kernel = \"vmlinuz\" }")]
 pub(in crate::cli) struct VmSpec {
@@ -31,12 +31,12 @@ pub(in crate::cli) struct VmSpec {
     pub(in crate::cli) cpu: Option<u32>,
     pub(in crate::cli) disk: Option<Amount>,
     pub(in crate::cli) user: String,
-    /// Each is a key, or the path of the file that has it.
+    /// Each is a public key, or the path of a file that contains one.
     pub(in crate::cli) ssh_keys: Vec<String>,
 }
 
 impl VmSpec {
-    /// Makes a task that reserves the guest's memory into that guest. Says which files have to be sent.
+    /// Turns a task into this VM, whose memory is the task's reservation. Returns the blobs to upload.
     pub(in crate::cli) fn settle(
         self,
         (task, options): (&mut TaskSpec, &mut TaskOptions),
@@ -93,7 +93,7 @@ impl VmSpec {
     }
 }
 
-/// Sends the files that the cluster's servers do not have.
+/// Uploads the blobs that the cluster's servers lack.
 pub(in crate::cli) async fn send(client: &Client, sources: &Sources) -> Result<(), Failure> {
     for (file, path) in sources {
         if client.has_file(&file.hash).await? {
