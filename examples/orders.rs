@@ -1,5 +1,5 @@
-//! A workflow: an order is paid, waits for somebody to approve it, and is shipped. Kill this program at any moment and start it again, here or on
-//! another machine: each order goes on where it was, and nothing that was done is done again.
+//! An order workflow: charge, wait for approval, ship. Kill this program at any time and restart it on any machine:
+//! each order resumes where it stopped, and no journaled step runs again.
 //!
 //! ```text
 //! cairn dev                                             # in another terminal
@@ -21,7 +21,7 @@ struct Order {
 
 async fn order(run: Run, order: Order) -> Result<String, Stop> {
     let paid: String = run.step("charge", |step| pay(&order, step)).await?;
-    // In one entry with the journal: never twice.
+    // The put commits atomically with its journal entry, so it happens exactly once.
     run.put(format!("sold/{}/{}", order.item, run.id()), &paid).await?;
     run.sleep(Duration::from_secs(1)).await?;
     let who: String = run.signal("approved").await?;
@@ -29,7 +29,7 @@ async fn order(run: Run, order: Order) -> Result<String, Stop> {
     Ok(format!("{paid}, approved by {who}"))
 }
 
-/// What a payment service would do: it knows the key again, should this be tried twice.
+/// Stands in for a payment service, which would deduplicate retries by the idempotency key.
 async fn pay(order: &Order, step: Step) -> Result<String, String> {
     println!("charging for {} under the key {}", order.item, step.key);
     Ok(format!("paid for {}", order.item))
@@ -42,7 +42,7 @@ async fn ship(order: &Order) -> Result<(), String> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Where the cluster is, and who this is, is in the environment: CAIRN_ENDPOINTS, CAIRN_TOKEN, CAIRN_USER. Without, it is `cairn dev`.
+    // Reads CAIRN_ENDPOINTS, CAIRN_TOKEN and CAIRN_USER from the environment. The defaults connect to `cairn dev`.
     Host::connect()?.workflow("orders", 1, order).serve().await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Workflows, as those who write them see them: handlers that are run again and again, by hosts that die.
+//! Tests the public workflow API, with handlers that are replayed after workflow host crashes.
 
 #![allow(clippy::unwrap_used)] // tests are the outside world
 
@@ -12,9 +12,9 @@ use tokio::select;
 
 const SEEDS: u64 = 60;
 
-/// A step whose code is replaced in all trials.
+/// A step that the tests must mock.
 async fn step(run: &Run, name: &str) -> Result<String, Stop> {
-    run.step(name, |_| async { Err::<String, _>("nothing stands for this step") }).await
+    run.step(name, |_| async { Err::<String, _>("this step has no mock") }).await
 }
 
 async fn order(run: Run, item: String) -> Result<String, Stop> {
@@ -48,7 +48,7 @@ fn what_comes_first_wins_also_when_it_is_run_again() {
     async fn race(run: Run, (): ()) -> Result<Vec<String>, Stop> {
         let mut won = Vec::new();
         for _ in 0..8 {
-            // Both may be there at once, and `select!` looks at them in an order of its own.
+            // Both signals may be buffered, and `select!` polls its branches in random order.
             let first = select! {
                 one = run.signal::<String>("one") => one?,
                 two = run.signal::<String>("two") => two?,
@@ -106,7 +106,7 @@ fn what_was_done_is_undone_when_it_is_cancelled() {
     testing::seeds(SEEDS, |cluster| {
         let mut cluster = cluster.workflow("trip", 1, trip).step("book", |_| Ok("")).step("give back", |_| Ok(""));
         cluster.start("trip", "1", ());
-        // Whether it comes before the booking or after it.
+        // The cancellation may arrive before or after the booking.
         cluster.cancel("trip", "1");
         assert_eq!(cluster.result::<String>("trip", "1"), Err("cancelled".to_owned()));
         assert!(cluster.keys("give back").len() <= cluster.keys("book").len());
@@ -164,7 +164,7 @@ fn other_code_than_recorded_is_stuck_and_says_why() {
         step(&run, "charge").await.map(|_| item)
     }
     async fn impatient(run: Run, (): ()) -> Result<String, Stop> {
-        // As a timer of tokio or a channel would wake it, at a moment that the journal does not have.
+        // Imitates a Tokio timer or a channel, which becomes ready at a point that the journal does not record.
         let mut polls = 0;
         let outside = std::future::poll_fn(|_| {
             polls += 1;

@@ -1,12 +1,12 @@
-//! The calls that a handler has made and waits for, and the order in which they are answered.
+//! Tracks a handler's pending calls, and decides the order in which they complete.
 //!
 //! ```text
 //!   made ──► open ──(an entry of the journal, a signal, or the cancel)──► answered ──► taken by the handler
-//!              └──(dropped by the handler)──► given up: its answer, if there is yet one, is passed over
+//!              └──(dropped by the handler)──► abandoned: a late answer is ignored
 //! ```
 //!
-//! At most one call is answered between two polls of the handler, and which one follows from the journal alone. So the handler sees the same
-//! order when it is run again, whatever polls its futures, and in whatever order.
+//! At most one call is answered between two polls of the handler, and the journal alone determines which. The handler
+//! therefore sees the same order on replay, regardless of how and in which order its futures are polled.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ use crate::proto::v1::run_record::Kind as Said;
 use crate::proto::v1::{self, RunEntry, RunName, RunRecord, Sleep, Woken};
 use crate::state::{command, task};
 
-/// What a call was answered.
+/// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Value(Bytes),
@@ -32,11 +32,11 @@ pub(super) enum Answer {
     Cancelled,
 }
 
-/// What the handler has to say of a call.
+/// A record that the workflow host sends to the cluster on behalf of a handler.
 pub(super) struct Record {
     pub(super) call: u64,
     pub(super) name: String,
-    /// Entries that the handler had seen then.
+    /// How many journal entries the handler had consumed when the record was made.
     pub(super) seen: u64,
     pub(super) said: Said,
 }
@@ -46,9 +46,9 @@ struct Open {
     name: String,
     answer: Option<Answer>,
     waker: Option<Waker>,
-    /// It has been said what the journal has to have of it.
+    /// Whether the call's record has been queued.
     said: bool,
-    /// It is being tried so often, and what failed last.
+    /// The step's current attempt; `trouble` is the error of the previous one.
     tries: u32,
     trouble: String,
 }
@@ -57,11 +57,11 @@ struct Signal {
     place: u64,
     name: String,
     value: Bytes,
-    /// Which call is to take it.
+    /// The call to which the signal was offered.
     offered: Option<u64>,
 }
 
-/// Whether the run was cancelled, and a call was told so.
+/// Whether the run was cancelled, and whether a call has delivered the cancellation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cancel {
     No,
@@ -69,31 +69,31 @@ enum Cancel {
     Told,
 }
 
-/// Everything that a run's calls share with who drives it.
+/// The mutable state shared between a run's calls and the task that drives the run.
 pub(super) struct Calls {
-    /// The last number given to a call.
+    /// The last call number assigned.
     made: u64,
     open: BTreeMap<u64, Open>,
     given_up: BTreeMap<u64, Kind>,
     signals: VecDeque<Signal>,
     cancel: Cancel,
-    /// The handler is being polled because of an entry: only then it may make calls.
+    /// Whether a journal entry caused this poll of the handler. Only then may the handler make calls.
     pub(super) has_news: bool,
-    /// The journal has been handed over: steps are carried out, and what is to be journaled is said.
+    /// Whether replay is complete, so that steps execute and records are queued.
     is_live: bool,
-    /// What is to be said, in order.
+    /// Records to send, in order.
     pub(super) records: Vec<Record>,
-    /// When the last entry was made.
+    /// The time of the latest consumed entry, in Unix milliseconds.
     pub(super) now_ms: u64,
-    /// How many entries were handed over.
+    /// How many journal entries were consumed.
     pub(super) seen: u64,
     /// Random numbers drawn.
     pub(super) drawn: u64,
-    /// Why the handler cannot go on.
+    /// Why the run is stuck, if it is.
     pub(super) stuck: Option<String>,
 }
 
-/// What a run is, and its calls.
+/// A run's identity and its calls.
 pub(super) struct Shared {
     pub(super) workflow: String,
     pub(super) id: String,
@@ -101,11 +101,11 @@ pub(super) struct Shared {
     pub(super) generation: u32,
     pub(super) fence: u64,
     pub(super) clock: Arc<dyn Clock>,
-    trial: Option<Arc<Mutex<World>>>,
+    world: Option<Arc<Mutex<World>>>,
     calls: Mutex<Calls>,
 }
 
-/// A kind as people call it.
+/// The user-facing name of an entry kind.
 pub(super) fn word(kind: Kind) -> &'static str {
     match kind {
         Kind::Step => "step",
@@ -147,19 +147,19 @@ impl Shared {
             generation: run.generation,
             fence: run.fence,
             clock,
-            trial: None,
+            world: None,
             calls: Mutex::new(calls),
         }
     }
 
-    /// The same, with steps that take place in a trial's world.
+    /// Routes steps to the mocks of a test cluster.
     pub(super) fn in_trial(self, world: Arc<Mutex<World>>) -> Self {
-        Self { trial: Some(world), ..self }
+        Self { world: Some(world), ..self }
     }
 
-    /// Has a step take place in the trial's world, if there is one, and something there stands for it.
+    /// Runs the step's mock. Returns `None` outside a test cluster, or if the step has no mock.
     pub(super) fn attempt(&self, call: u64, step: &Step) -> Option<Result<Bytes, String>> {
-        let world = self.trial.as_ref()?;
+        let world = self.world.as_ref()?;
         let name = self.calls().open.get(&call)?.name.clone();
         world.lock().unwrap_or_else(std::sync::PoisonError::into_inner).attempt(&name, step)
     }
@@ -168,7 +168,7 @@ impl Shared {
         self.calls.lock().expect("no code panics while it holds the calls")
     }
 
-    /// A number that is this call's alone, in all runs: the same whenever it is tried.
+    /// The call's idempotency key: unique across runs, and stable across attempts.
     pub(super) fn key_of(&self, call: u64, name: &str) -> String {
         let seed = [&self.key[..], &self.generation.to_be_bytes(), &call.to_be_bytes(), name.as_bytes()].concat();
         format!("{:032x}", xxhash_rust::xxh3::xxh3_128(&seed))
@@ -176,12 +176,12 @@ impl Shared {
 }
 
 impl Calls {
-    /// Notes a call, and gives its number.
+    /// Registers a call and returns its number.
     pub(super) fn make(&mut self, kind: Kind, name: &str) -> u64 {
         if !self.has_news {
             let what = named(kind, name);
             self.stuck.get_or_insert(format!(
-                "it called {what} after waiting for something that is not in its journal, as a timer of tokio or a channel: have it \
+                "it called {what} after waiting for something that is not in its journal, such as a Tokio timer or a channel: a handler may \
                  wait for its own sleeps, signals and steps only"
             ));
         }
@@ -191,7 +191,7 @@ impl Calls {
         self.made
     }
 
-    /// The answer to a call, if there is one; whoever polls is woken when there is.
+    /// Takes the call's answer, or registers the waker if there is none yet.
     pub(super) fn poll(&mut self, call: u64, cx: &Context<'_>) -> Poll<Answer> {
         let Some(open) = self.open.get_mut(&call) else { return Poll::Pending };
         if open.answer.is_none() {
@@ -203,7 +203,7 @@ impl Calls {
         Poll::Ready(answer)
     }
 
-    /// Gives a call up whose future was dropped.
+    /// Abandons a call whose future was dropped.
     pub(super) fn drop_call(&mut self, call: u64) {
         let Some(open) = self.open.remove(&call) else { return };
         for signal in self.signals.iter_mut().filter(|signal| signal.offered == Some(call)) {
@@ -216,16 +216,16 @@ impl Calls {
             let (name, seen) = (String::new(), self.seen);
             self.records.push(Record { call, name, seen, said: Said::Woken(Woken {}) });
         }
-        // Its answer may be on its way.
+        // Its answer may already be in flight.
         self.given_up.insert(call, open.kind);
     }
 
-    /// Whether a call is to be carried out, or said, now.
+    /// Whether the call should be executed or recorded now.
     pub(super) fn is_due(&self, call: u64) -> bool {
         self.is_live && self.open.get(&call).is_some_and(|open| !open.said && open.answer.is_none())
     }
 
-    /// Says what the journal has to have of a call.
+    /// Queues the call's record for the journal.
     pub(super) fn say(&mut self, call: u64, said: Said) {
         if let Some(open) = self.open.get_mut(&call) {
             open.said = true;
@@ -233,7 +233,7 @@ impl Calls {
         }
     }
 
-    /// Notes that a step is tried, and what failed before.
+    /// Stores a step's attempt number and its previous error.
     pub(super) fn note_try(&mut self, call: u64, tries: u32, trouble: &str) {
         if let Some(open) = self.open.get_mut(&call) {
             (open.tries, open.trouble) = (tries, error(trouble));
@@ -247,7 +247,7 @@ impl Calls {
         }
     }
 
-    /// Answers a call with what is there already: the cancel, or a signal. False if there is nothing.
+    /// Answers one call with the pending cancellation or a buffered signal. Returns whether it answered one.
     pub(super) fn offer(&mut self) -> bool {
         let waits = |open: &Open| open.answer.is_none();
         if self.cancel == Cancel::Untold
@@ -255,7 +255,7 @@ impl Calls {
         {
             self.cancel = Cancel::Told;
             self.answer(call, Answer::Cancelled);
-            // What was said of it may yet be answered.
+            // A record already sent for this call may still produce an entry.
             let kind = self.open[&call].kind;
             if kind != Kind::Signal {
                 self.given_up.insert(call, kind);
@@ -275,10 +275,10 @@ impl Calls {
         false
     }
 
-    /// Takes an entry of the journal.
+    /// Consumes a journal entry.
     ///
     /// # Errors
-    /// It is not the answer to what the handler has called: why.
+    /// The entry does not match the handler's calls, or its kind is unknown to this version.
     pub(super) fn take(&mut self, entry: RunEntry) -> Result<(), String> {
         let (kind, place) = (entry.kind(), self.seen);
         self.now_ms = self.now_ms.max(entry.at_ms);
@@ -293,7 +293,9 @@ impl Calls {
                 return Ok(());
             }
             Kind::Start | Kind::End => return Ok(()),
-            Kind::Unspecified => return Err("its journal has an entry of a newer version: upgrade its host".into()),
+            Kind::Unspecified => {
+                return Err("the journal has an entry from a newer version: upgrade the workflow host".into());
+            }
             Kind::Step | Kind::Sleep | Kind::Change | Kind::Child => {}
         }
         let recorded = named(kind, &entry.name);
@@ -323,7 +325,7 @@ impl Calls {
         Ok(())
     }
 
-    /// Has what is open be carried out from now on. `timers`: the calls whose sleeps are known, and not over.
+    /// Ends replay, so that open calls start to execute. `timers` lists the sleeps already pending in the cluster.
     pub(super) fn go_live(&mut self, timers: &[u64]) {
         self.is_live = true;
         for open in self.open.values_mut() {
@@ -340,23 +342,23 @@ impl Calls {
         }
     }
 
-    /// Whether the journal has been handed over.
+    /// Whether replay is complete.
     pub(super) fn is_live(&self) -> bool {
         self.is_live
     }
 
-    /// The signals that no call has taken, by their places.
+    /// The journal positions of unconsumed signals.
     pub(super) fn unused(&self) -> Vec<u64> {
         self.signals.iter().map(|signal| signal.place).collect()
     }
 
-    /// What the handler waits for, what failed last of that, and whether none of its code runs.
+    /// Returns what the handler waits for, the last error of a failing step, and whether the handler is idle.
     pub(super) fn waits(&self) -> (String, String, bool) {
         let text = |(_, open): (&u64, &Open)| match open.tries {
             0 | 1 => named(open.kind, &open.name),
             tries => format!("{}, try {tries}", named(open.kind, &open.name)),
         };
-        // A run may wait for thousands.
+        // A run may have thousands of open calls.
         let (shown, all) = (10, self.open.len());
         let mut texts: Vec<String> = self.open.iter().take(shown).map(text).collect();
         texts.extend((all > shown).then(|| format!("{} more", all - shown)));
@@ -367,12 +369,12 @@ impl Calls {
 }
 
 impl Record {
-    /// Something that is said of no call.
+    /// Creates a record about the run as a whole rather than one call.
     pub(super) fn of_run(said: Said) -> Self {
         Self { call: 0, name: String::new(), seen: 0, said }
     }
 
-    /// As it is sent, with its number under the run's fence.
+    /// Converts to the wire format. `number` is the record's sequence number under the run's fencing token.
     pub(super) fn numbered(self, run: &v1::Run, number: u64) -> RunRecord {
         let Self { call, name, seen, said } = self;
         let named = RunName { workflow: run.workflow.clone(), id: run.id.clone() };
@@ -380,15 +382,15 @@ impl Record {
     }
 }
 
-/// What is said for a sleep.
+/// Builds the record of a sleep.
 pub(super) fn sleep(span_ms: u64) -> Said {
     Said::Sleep(Sleep { span_ms })
 }
 
-/// What is said for a change of the cluster's state.
+/// Builds the record of a change to the cluster's state.
 ///
 /// # Errors
-/// It is too long for any command.
+/// The encoded command exceeds [`REQUEST_BYTES_MAX`].
 pub(super) fn change(kind: v1::command::Kind) -> Result<Said, Stop> {
     let command = command::plain("", kind).encode_to_vec();
     match command.len() {
@@ -397,7 +399,7 @@ pub(super) fn change(kind: v1::command::Kind) -> Result<Said, Stop> {
     }
 }
 
-/// An error as it is recorded: it has a text, and that has a bound.
+/// Prepares an error for the journal: never empty, and truncated to [`RUN_ERROR_BYTES_MAX`].
 pub(super) fn error(why: &str) -> String {
     if why.is_empty() { "failed".into() } else { task::cut(why, RUN_ERROR_BYTES_MAX).into() }
 }

@@ -1,17 +1,18 @@
-//! Hosts: programs that serve durable workflows.
+//! Durable workflows, and the workflow host that serves them.
 //!
-//! A workflow is a function that survives everything. What it has done is in a journal that the cluster keeps; when its host dies, another
-//! host calls the function again and hands it the journal, so that it goes on where it was.
+//! A workflow is an async function whose progress survives crashes. The cluster records each completed call in the
+//! run's journal. When a workflow host dies, another one replays the journal through the function, which then continues
+//! where it stopped.
 //!
 //! | file | owns |
 //! |---|---|
-//! | `mod` | what a program says that it serves |
-//! | `run` | what a handler can do |
+//! | `mod` | [`Host`]: registering handlers |
+//! | `run` | [`Run`]: the handler's API |
 //! | `calls` | which call is answered next |
-//! | `turns` | handing a journal to a handler |
+//! | `turns` | replaying a journal through a handler |
 //! | `testing` | the test kit |
 //! | `history` | journals as JSON |
-//! | `serve` | the host's lease, and the way of entries and records |
+//! | `serve` | the host's lease, receiving entries and sending records |
 
 mod calls;
 pub mod history;
@@ -36,7 +37,7 @@ use crate::io::Io;
 use crate::proto::v1;
 use crate::proto::v1::{RunEntry, run_entry};
 
-/// A program that serves workflows.
+/// A workflow host: registers handlers with a cluster and executes their runs.
 #[must_use = "a host does nothing until it serves"]
 pub struct Host {
     io: Io,
@@ -47,25 +48,27 @@ pub struct Host {
 }
 
 impl Host {
-    /// A host that speaks to its cluster through `client`, and lives in `io`: [`os::client_io`](crate::os::client_io) in the real world,
-    /// where [`Host::connect`] does all of this.
+    /// Creates a workflow host that reaches its cluster through `client`. Outside simulation, `io` is
+    /// [`os::client_io`](crate::os::client_io); [`Host::connect`] sets up both.
     pub fn new(io: Io, client: Client) -> Self {
         let (label, handlers) = Default::default();
         Self { io, client, label, handlers, stop: Box::pin(std::future::pending()) }
     }
 
-    /// The same, which people know as `label`.
+    /// Sets the label under which this workflow host is shown to operators.
     pub fn labelled(self, label: impl Into<String>) -> Self {
         Self { label: label.into(), ..self }
     }
 
-    /// The same, which hands its runs over to other hosts when `stop` resolves, and then serves no more.
+    /// Sets the shutdown signal. When `stop` resolves, the workflow host hands its runs over to other hosts and
+    /// [`Host::serve`] returns.
     pub fn until(self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { stop: Box::pin(stop), ..self }
     }
 
-    /// Serves a workflow: runs that begin from now on get its newest version, and each keeps the one that it began with. Change the code of a
-    /// version only as far as its runs would do the same steps; [`Host::replay`] tries that.
+    /// Registers `handler` as one version of the workflow `name`. New runs use the newest version, and each run keeps
+    /// the version that it started with. Change a version's code only if its runs would still make the same calls;
+    /// [`Host::replay`] checks that.
     pub fn workflow<I, O, F, Fut>(mut self, name: &str, version: u32, handler: F) -> Self
     where
         I: DeserializeOwned + Send + 'static,
@@ -77,19 +80,19 @@ impl Host {
         self
     }
 
-    /// Serves until it is stopped, whatever becomes of members and leaders meanwhile.
+    /// Serves the registered workflows until stopped, retrying across member failures and leader changes.
     ///
     /// # Errors
-    /// The cluster refuses this host: see [`ClientError`].
+    /// The cluster rejects the registration; see [`ClientError`].
     pub async fn serve(self) -> Result<(), ClientError> {
         serve::serve(self.io, self.client, self.label, Arc::new(self.handlers), self.stop).await
     }
 
-    /// Tries whether a handler would go on from a history, as `cairn workflow history -o json` prints it, or
-    /// [`Client::get_run`] gives it. No step is carried out.
+    /// Checks that `handler` can replay a history from `cairn workflow history -o json` or [`Client::get_run`]. No step
+    /// is executed.
     ///
     /// # Errors
-    /// The handler does not do what was recorded: what, and what it does instead.
+    /// The handler panics or diverges from the history. The message compares the recorded call with the handler's.
     pub fn replay<I, O, F, Fut>(history: &[RunEntry], handler: F) -> Result<(), String>
     where
         I: DeserializeOwned + Send + 'static,
@@ -97,7 +100,7 @@ impl Host {
         F: Fn(Run, I) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<O, Stop>> + Send + 'static,
     {
-        // One more than there are: it never comes to carrying anything out.
+        // Claiming one extra entry keeps the run in replay, so nothing executes.
         let run = v1::Run { entries: history.len() as u64 + 1, ..v1::Run::default() };
         let mut turns = Turns::new(&run, untyped(handler), Arc::new(NoTime));
         let has_ended = history.last().is_some_and(|last| last.kind() == run_entry::Kind::End);
@@ -114,7 +117,7 @@ impl Host {
     }
 }
 
-/// A handler that takes and gives JSON.
+/// Wraps a typed handler in one that takes and returns JSON.
 fn untyped<I, O, F, Fut>(handler: F) -> Handler
 where
     I: DeserializeOwned + Send + 'static,
@@ -133,7 +136,7 @@ where
     })
 }
 
-/// For handlers that are never let do anything.
+/// A stopped clock, for handlers that only replay.
 struct NoTime;
 
 impl crate::io::Clock for NoTime {

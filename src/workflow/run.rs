@@ -1,4 +1,4 @@
-//! What a handler is given: its run, and the calls that outlive every host.
+//! The handler's API: [`Run`] and its durable calls.
 
 use std::fmt::Display;
 use std::pin::Pin;
@@ -26,44 +26,46 @@ use crate::proto::v1::{
 use crate::state::{command, task};
 use crate::time::WallTime;
 
-/// Why a handler ends without a result. Every error that can be shown becomes one by `?`.
+/// Why a handler ends without a result. `?` converts any error that implements [`Display`] to [`Stop::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The run was cancelled: one waiting call says so, once. Those after it work, so that the handler can undo what it has done.
+    /// The run was cancelled. Exactly one pending call returns this; later calls work normally, so that the handler can
+    /// compensate for its earlier steps.
     Cancelled,
-    /// The run fails.
+    /// The run fails with this message.
     Failed(String),
-    /// The run goes on with an empty journal and this input; see [`Run::restart`].
+    /// The run restarts with an empty journal and this input; see [`Run::restart`].
     Restart(Restart),
 }
 
-/// The input of a run that begins anew.
+/// The input of a restarted run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restart(pub(super) Bytes);
 
-// It is not `Display` itself, or this would stand beside `From<Stop> for Stop`.
+// `Stop` must not implement `Display`: this impl would then overlap with `From<Stop> for Stop`.
 impl<E: Display> From<E> for Stop {
     fn from(error: E) -> Self {
         Self::Failed(error.to_string())
     }
 }
 
-/// One try of a step.
+/// One attempt of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// The same in every try of this step, and in no other step of any run: give it to whoever can tell by it that something was done
-    /// before, as payment services do.
+    /// The idempotency key: identical in every attempt of this step, and unique across steps and runs. Pass it to
+    /// services that deduplicate requests, such as payment services.
     pub key: String,
-    /// Larger in each try: whoever remembers the largest can refuse a try that comes late.
+    /// The fencing token, which increases with each attempt. A service that stores the largest token can reject stale
+    /// attempts.
     pub token: u64,
-    /// Counted from 1 on each host.
+    /// The attempt number, counted from 1 on each workflow host.
     pub attempt: u32,
 }
 
-/// A call that was made: it takes its place in the journal where it is made, and goes on while it is awaited.
+/// A durable call. It is numbered for the journal when it is created, and makes progress only while it is awaited.
 pub type Call<T> = BoxFuture<'static, Result<T, Stop>>;
 
-/// A run, as its handler sees it. Copies are the same run.
+/// A handler's handle to its run. Clones refer to the same run.
 #[derive(Clone)]
 pub struct Run(pub(super) Arc<Shared>);
 
@@ -81,22 +83,22 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, Stop> {
 }
 
 impl Run {
-    /// The workflow.
+    /// The workflow's name.
     pub fn workflow(&self) -> &str {
         &self.0.workflow
     }
 
-    /// What the run was called when it was started.
+    /// The id with which the run was started.
     pub fn id(&self) -> &str {
         &self.0.id
     }
 
-    /// The time of the last entry of the journal: the same when the handler is run again, as a clock's would not be.
+    /// The time of the latest journal entry that the handler has seen. Unlike a clock, it is deterministic on replay.
     pub fn now(&self) -> WallTime {
         WallTime(self.0.calls().now_ms)
     }
 
-    /// A random number, the same when the handler is run again. Not for secrets.
+    /// Returns a pseudorandom number that is deterministic on replay. It is not cryptographically secure.
     pub fn random(&self) -> u64 {
         let mut calls = self.0.calls();
         calls.drawn += 1;
@@ -117,9 +119,11 @@ impl Run {
         Waiting { run: self.0.clone(), call }
     }
 
-    /// Does something outside of the cluster: at least once, and always with the same [key](Step::key). What it gives is in the journal
-    /// before this returns, and then it is not done again. What fails is tried again, after a second at first and then after up to a minute,
-    /// unless it is told to [give up](StepCall::attempts).
+    /// Runs a side effect outside the cluster at least once, always with the same [idempotency key](Step::key).
+    ///
+    /// The result is journaled before the call completes, and a journaled step never runs again. A failed attempt is
+    /// retried with exponential backoff from one second to one minute, indefinitely unless [`StepCall::attempts`] sets
+    /// a limit. A result over [`RUN_VALUE_BYTES_MAX`] bytes of JSON fails the step without a retry.
     pub fn step<'a, T, E, F, Fut>(&self, name: &str, attempt: F) -> StepCall<'a, T, E, F, Fut>
     where
         T: Serialize + DeserializeOwned + Send + 'a,
@@ -132,20 +136,20 @@ impl Run {
         StepCall { waiting, key, attempt, tries: 0, most: None, doing: Doing::Nothing, of: std::marker::PhantomData }
     }
 
-    /// Waits, for as long as it takes: no host need be there meanwhile.
+    /// Sleeps for `span`, in whole milliseconds. The cluster keeps the timer, so no workflow host has to stay up.
     pub fn sleep(&self, span: Duration) -> Call<()> {
         let waiting = self.make(Kind::Sleep, "");
         let said = calls::sleep(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
         Box::pin(async move { waiting.value(Some(said)).await.map(|_| ()) })
     }
 
-    /// Waits for a signal of this name, and takes it. Signals that came before are taken first, in their order.
+    /// Waits for a signal called `name` and consumes it. Earlier signals are buffered and delivered in order.
     pub fn signal<T: DeserializeOwned + 'static>(&self, name: &str) -> Call<T> {
         let waiting = self.make(Kind::Signal, name);
         Box::pin(async move { decode(&waiting.value(None).await?) })
     }
 
-    /// Starts another run, and waits for its result. If this run is cancelled, that one is, too.
+    /// Starts a child run and waits for its result. Cancelling this run also cancels the child.
     pub fn run<T: DeserializeOwned + 'static>(&self, workflow: &str, id: &str, input: &impl Serialize) -> Call<T> {
         let waiting = self.make(Kind::Child, task::cut(&format!("{workflow}/{id}"), WORKFLOW_NAME_BYTES_MAX));
         let run = Some(RunName { workflow: workflow.into(), id: id.into() });
@@ -153,7 +157,7 @@ impl Run {
         Box::pin(async move { decode(&waiting.value(Some(Said::Child(StartChild { run, input: input? }))).await?) })
     }
 
-    /// Has the cluster change something, in the entry of the journal that says so: exactly once.
+    /// Applies a command atomically with its journal entry, and therefore exactly once.
     fn change(&self, name: String, kind: Command) -> Call<reply::Kind> {
         let waiting = self.make(Kind::Change, &name);
         let said = calls::change(kind);
@@ -168,7 +172,7 @@ impl Run {
         })
     }
 
-    /// Sets a key: exactly once.
+    /// Sets a key, exactly once. Returns the revision of the write.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<Revision> {
         let put = PutRequest {
             key: Bytes::copy_from_slice(key.as_ref()),
@@ -184,7 +188,7 @@ impl Run {
         })
     }
 
-    /// Removes a key: exactly once. Says whether it was there.
+    /// Deletes a key, exactly once. Returns whether it existed.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<bool> {
         let delete = DeleteRangeRequest { key: Bytes::copy_from_slice(key.as_ref()), ..DeleteRangeRequest::default() };
         let change = self.change(label("delete", key.as_ref()), Command::DeleteRange(delete));
@@ -196,7 +200,7 @@ impl Run {
         })
     }
 
-    /// Compares and changes keys: exactly once. Says whether the comparisons held. It gives no values: read them in a step.
+    /// Executes a transaction, exactly once. Returns only whether the comparisons held; read values in a step.
     pub fn txn(&self, txn: TxnRequest) -> Call<bool> {
         let change = self.change("txn".into(), Command::Txn(txn));
         Box::pin(async move {
@@ -207,7 +211,7 @@ impl Run {
         })
     }
 
-    /// Submits a task to the workers: exactly once. It does not wait for the task.
+    /// Submits a task, exactly once. Returns its id without waiting for it to run.
     pub fn submit(&self, task: SubmitWith) -> Call<TaskId> {
         let change = self.change("task".into(), Command::SubmitWith(task));
         Box::pin(async move {
@@ -218,13 +222,13 @@ impl Run {
         })
     }
 
-    /// Starts another run without waiting for it: exactly once.
+    /// Starts another run, exactly once, without waiting for its result.
     pub fn start(&self, workflow: &str, id: &str, input: &impl Serialize) -> Call<()> {
         let change = encode(input).map(|input| Change::Start(StartRun { input }));
         self.change_run("start", workflow, id, change)
     }
 
-    /// Sends another run a signal: exactly once.
+    /// Sends a signal to another run, exactly once.
     pub fn send(&self, workflow: &str, id: &str, signal: &str, value: &impl Serialize) -> Call<()> {
         let change = encode(value).map(|value| Change::Signal(SignalRun { name: signal.into(), value, start: None }));
         self.change_run("signal", workflow, id, change)
@@ -243,8 +247,9 @@ impl Run {
         })
     }
 
-    /// What to return to go on with an empty journal and this input, under the same id: for runs that have no end. Signals that were not
-    /// taken are kept; sleeps, and runs that it waited for, are not.
+    /// Builds the [`Stop`] that a handler returns to restart under the same id, with an empty journal and `input`
+    /// (continue-as-new). Use it for runs that never end. Unconsumed signals carry over; pending sleeps and waits for
+    /// child runs do not.
     pub fn restart(&self, input: &impl Serialize) -> Stop {
         match encode(input) {
             Ok(input) => Stop::Restart(Restart(input)),
@@ -253,7 +258,7 @@ impl Run {
     }
 }
 
-/// What a change is called in the journal.
+/// The name of a change in the journal.
 fn label(verb: &str, of: &[u8]) -> String {
     let of: String = String::from_utf8_lossy(of).chars().map(|c| if c.is_control() { '?' } else { c }).collect();
     let text = format!("{verb} {of}");
@@ -276,7 +281,7 @@ fn unexpected(reply: &reply::Kind) -> Stop {
     Stop::Failed(format!("an answer of another kind: {reply:?}"))
 }
 
-/// A call that was made; dropping it gives it up.
+/// A pending call. Dropping it abandons the call.
 struct Waiting {
     run: Arc<Shared>,
     call: u64,
@@ -289,7 +294,7 @@ impl Drop for Waiting {
 }
 
 impl Waiting {
-    /// Waits for the answer; says once what the journal is to have of the call.
+    /// Waits for the answer, and queues the record `said` once the call is due.
     async fn value(self, mut said: Option<Said>) -> Result<Bytes, Stop> {
         std::future::poll_fn(|cx| {
             let mut calls = self.run.calls();
@@ -318,7 +323,7 @@ enum Doing<Fut> {
     Pausing(BoxFuture<'static, ()>),
 }
 
-/// A step that was called; see [`Run::step`].
+/// The future returned by [`Run::step`].
 #[must_use = "a step does nothing unless it is awaited"]
 pub struct StepCall<'a, T, E, F, Fut> {
     waiting: Waiting,
@@ -330,11 +335,12 @@ pub struct StepCall<'a, T, E, F, Fut> {
     of: std::marker::PhantomData<fn() -> (&'a T, &'a E)>,
 }
 
-// What is pinned is in a box of its own.
+// The inner futures are boxed, so no field is structurally pinned.
 impl<T, E, F, Fut> Unpin for StepCall<'_, T, E, F, Fut> {}
 
 impl<T, E, F, Fut> StepCall<'_, T, E, F, Fut> {
-    /// Gives up after so many tries on one host: the last error is the step's.
+    /// Limits the step to `most` attempts on one workflow host, after which it fails with the last error. The default
+    /// is no limit. At least one attempt is made.
     pub fn attempts(self, most: u32) -> Self {
         Self { most: Some(most), ..self }
     }
@@ -388,7 +394,7 @@ where
                     Poll::Ready(Err(error)) => Err(error.to_string()),
                     Poll::Ready(Ok(value)) => match encode(&value) {
                         Ok(value) => Ok(value),
-                        // To do it again would not make it shorter.
+                        // A retry would not make the result smaller.
                         Err(why) => {
                             this.most = Some(0);
                             Err(why)

@@ -1,8 +1,8 @@
-//! A host's life in a cluster: it has a lease, hears of its runs, and says what they record.
+//! A workflow host's session: holds a lease, follows the assigned runs, and sends their records to the cluster.
 //!
 //! ```text
-//!   register ──► lease ──(lost: all handlers are dropped)──► register under another number
-//!   follow  ◄── news: runs and entries ──► a task for each run ──► records ──► one command at a time
+//!   register ──► lease ──(lost: all handlers are dropped)──► register with a new id
+//!   follow  ◄── updates: runs and entries ──► a task for each run ──► records ──► one command at a time
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,28 +24,28 @@ use crate::proto::v1::run_record::Kind as Said;
 use crate::proto::v1::{FollowReply, KeepHost, RecordRuns, Run, RunNews, RunRecord, RunState, Served, Waits, reply};
 use crate::state::command;
 
-/// A handler that has waited for so long is told of, and asked again after the longer time.
-const TELL_AFTER: Duration = Duration::from_secs(1);
-const TELL_AGAIN: Duration = Duration::from_secs(60);
-/// How long the last records may take when a host stops.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+/// How long a handler waits before its status is reported. Later checks use the longer interval below.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
+const REPORT_AGAIN: Duration = Duration::from_secs(60);
+/// How long a stopping host may spend flushing its records.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a host serves, by workflow and version.
+/// The registered handlers, by workflow name and version.
 pub(super) type Handlers = BTreeMap<(String, u32), Handler>;
 
-/// The time as a host that is in a cluster.
+/// One registration of a workflow host, which lasts as long as its lease.
 struct Session {
     io: Io,
     client: Client,
     cluster: ClusterId,
     id: u64,
     handlers: Arc<Handlers>,
-    /// What is to be recorded, in order.
+    /// Records to send, in order.
     records: Mutex<VecDeque<RunRecord>>,
     recorded: Notify,
-    /// Runs whose tasks have ended.
+    /// The number and fencing token of each run whose task has ended.
     done: Mutex<Vec<(u64, u64)>>,
-    /// Held by the one run that goes on of those with which hosts were lost.
+    /// Lets runs that were active when a host was lost execute only one at a time.
     suspects: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -56,7 +56,7 @@ struct Active {
     _task: TaskHandle,
 }
 
-/// News that a run's task has not looked at; nothing once it looks at none any more. They are bounded by the run's journal.
+/// Updates that a run's task has not read yet; `None` once closed. The run's journal bounds their size.
 struct Inbox {
     news: Mutex<Option<Vec<RunNews>>>,
     arrived: Notify,
@@ -71,7 +71,7 @@ impl Inbox {
         self.news.lock().expect("no code panics while it holds the news")
     }
 
-    /// Adds news; gives them back if nobody will look at them.
+    /// Queues an update, or returns it if the inbox is closed.
     fn push(&self, news: RunNews) -> Option<RunNews> {
         match &mut *self.lock() {
             Some(all) => all.push(news),
@@ -91,7 +91,7 @@ impl Inbox {
         }
     }
 
-    /// Takes no more, unless there is something. Says whether that is so.
+    /// Closes the inbox if it is empty. Returns whether it is closed.
     fn close(&self) -> bool {
         let mut news = self.lock();
         *news = news.take().filter(|news| !news.is_empty());
@@ -99,7 +99,7 @@ impl Inbox {
     }
 }
 
-/// Serves until `stop` resolves, and hands the runs over then.
+/// Serves until `stop` resolves, then hands the runs over.
 pub(super) async fn serve(
     io: Io,
     client: Client,
@@ -115,12 +115,12 @@ pub(super) async fn serve(
             biased;
             () = &mut stop => return Ok(()),
             cluster = register(&io, &client, id, &label, &handlers) => match cluster {
-                // It was registered before this was heard, and has lost its lease since.
+                // An earlier attempt registered this id, and its lease has since expired.
                 Err(ClientError::Rejected(Reject::Conflict(_))) => continue,
                 cluster => cluster?,
             },
         };
-        tracing::info!(host = format!("{id:016x}"), "this host serves its workflows");
+        tracing::info!(host = format!("{id:016x}"), "workflow host registered");
         let (records, recorded, done, suspects) = Default::default();
         let session = Session {
             io: io.clone(),
@@ -145,11 +145,11 @@ pub(super) async fn serve(
             session.leave().await;
             return Ok(());
         }
-        tracing::warn!(host = format!("{id:016x}"), "this host has lost its lease, and begins anew");
+        tracing::warn!(host = format!("{id:016x}"), "workflow host lost its lease; registering again");
     }
 }
 
-/// Whether it is of no use to ask again.
+/// Whether the error is permanent, so that a retry cannot help.
 fn is_final(error: &ClientError) -> bool {
     match error {
         ClientError::Rejected(reject) => !matches!(reject, Reject::NotFound(_)),
@@ -158,7 +158,7 @@ fn is_final(error: &ClientError) -> bool {
     }
 }
 
-/// Registers a host, whenever that can be done. Says in which cluster.
+/// Registers the workflow host, retrying transient errors. Returns the cluster's id.
 async fn register(
     io: &Io,
     client: &Client,
@@ -179,7 +179,7 @@ async fn register(
             Err(error) if is_final(&error) => return Err(error),
             Err(error) => {
                 if !std::mem::replace(&mut told, true) {
-                    tracing::warn!(%error, "this host cannot register yet; it goes on trying");
+                    tracing::warn!(%error, "workflow host cannot register yet; retrying");
                 }
                 io.clock.sleep(TICK).await;
             }
@@ -206,30 +206,30 @@ impl Session {
     /// Renews the lease until it is lost.
     async fn keep_lease(&self) {
         let keep = KeepHost { id: self.id, ..KeepHost::default() };
-        // A member that is gone must not take as long as the lease lasts.
+        // An attempt at an unreachable member must time out before the lease expires.
         let client = self.client.clone().with_attempt_timeout(WORKER_ATTEMPT);
         loop {
             let next = self.io.clock.now() + HOST_RENEWAL;
             match execute(&client, self.cluster, Kind::KeepHost(keep.clone())).await {
-                // It is lost, or another cluster is there, from a backup of this one.
+                // The lease has expired, or the cluster was replaced by one restored from its backup.
                 Err(error @ (ClientError::Rejected(_) | ClientError::Invalid(_))) => {
-                    tracing::info!(%error, "this host's lease is over");
+                    tracing::info!(%error, "workflow host's lease has ended");
                     return;
                 }
-                Err(error) => tracing::info!(%error, "this host's lease was not renewed"),
+                Err(error) => tracing::info!(%error, "failed to renew the workflow host's lease"),
                 Ok(_) => {}
             }
             self.io.clock.sleep_until(next).await;
         }
     }
 
-    /// Ends the lease, so that other hosts go on at once.
+    /// Flushes the records and releases the lease, so that other hosts take over immediately.
     async fn leave(&self) {
         let said = async { while !self.records().is_empty() && self.report_some().await {} };
-        let _ = self.io.clock.timeout(LAST_WORDS, said).await;
+        let _ = self.io.clock.timeout(FLUSH_TIMEOUT, said).await;
         let leave = Kind::KeepHost(KeepHost { id: self.id, leaves: true, ..KeepHost::default() });
         if let Err(error) = self.execute(leave).await {
-            tracing::warn!(%error, "the runs of this host were not handed over; others take them when its lease ends");
+            tracing::warn!(%error, "failed to hand over runs; other workflow hosts take over when the lease expires");
         }
     }
 
@@ -237,7 +237,7 @@ impl Session {
         self.records.lock().expect("no code panics while it holds the records")
     }
 
-    /// Says what the runs record, one command at a time, until this host is told that it is none.
+    /// Sends the runs' records, one command at a time, until the cluster rejects this host.
     async fn report(&self) {
         loop {
             let said = self.recorded.notified();
@@ -249,7 +249,7 @@ impl Session {
         }
     }
 
-    /// Says what has gathered, as much as fits into a command. False if this host is none any more.
+    /// Sends as many queued records as fit in one command. Returns false if the cluster rejects this host.
     async fn report_some(&self) -> bool {
         let mut bytes = 0;
         let records: Vec<RunRecord> = {
@@ -270,14 +270,14 @@ impl Session {
             }
             Err(ClientError::Rejected(_)) => return false,
             other => {
-                tracing::info!(?other, "what runs have recorded did not get through; it is said again");
+                tracing::info!(?other, "failed to send run records; retrying");
                 self.io.clock.sleep(TICK).await;
             }
         }
         true
     }
 
-    /// Hears of its runs, from one member or another, for as long as it is polled.
+    /// Streams updates of this host's runs, failing over between members. Never returns.
     async fn follow(self: &Arc<Self>) {
         let (mut active, mut after) = (BTreeMap::new(), 0);
         loop {
@@ -291,11 +291,11 @@ impl Session {
                         }
                         Ok(Ok(None)) => break "the stream has ended".into(),
                         Ok(Err(status)) => break status.message().to_owned(),
-                        Err(_) => break format!("nothing was heard for {WATCH_PATIENCE:?}"),
+                        Err(_) => break format!("no message for {WATCH_PATIENCE:?}"),
                     }
                 },
             };
-            tracing::info!(why = ended, "a member tells this host nothing more; trying the next");
+            tracing::info!(why = ended, "run update stream ended; trying the next member");
             self.client.ask_another();
             self.io.clock.sleep(TICK).await;
         }
@@ -329,7 +329,7 @@ impl Session {
         }
     }
 
-    /// Has records of a run said.
+    /// Numbers a run's records and queues them for sending.
     fn say(&self, run: &Run, number: &mut u64, records: Vec<Record>) {
         if records.is_empty() {
             return;
@@ -342,8 +342,8 @@ impl Session {
         self.recorded.notify_one();
     }
 
-    /// Says whether a run's code is idle, and waits until that is recorded.
-    async fn tell_and_hear(&self, run: &Run, number: &mut u64, inbox: &Inbox, idle: bool) {
+    /// Reports whether the run is idle, and waits until the cluster has recorded it.
+    async fn record_idle(&self, run: &Run, number: &mut u64, inbox: &Inbox, idle: bool) {
         let what = if idle { "its turn: hosts were lost while it ran" } else { "" };
         let said = Said::Waits(Waits { what: what.into(), trouble: String::new(), idle });
         self.say(run, number, vec![Record::of_run(said)]);
@@ -353,7 +353,7 @@ impl Session {
             let is_heard = news.iter().any(|news| news.run.as_ref().is_some_and(|run| run.recorded >= *number));
             kept.extend(news);
             if is_heard {
-                // This very task looks at them next, before those that have come since.
+                // Put the updates back ahead of newer ones. This task reads them next, so it needs no wake-up.
                 let mut news = inbox.lock();
                 kept.extend(news.take().unwrap_or_default());
                 *news = Some(kept);
@@ -362,7 +362,7 @@ impl Session {
         }
     }
 
-    /// Gets the entries of a run's journal from one on up to another.
+    /// Fetches the journal entries `from..to` into `turns`.
     async fn fetch(&self, run: &Run, from: u64, to: u64, turns: &mut Turns) {
         let mut at = from;
         while at < to {
@@ -372,10 +372,10 @@ impl Session {
                     turns.push(entries);
                     at = turns.has();
                 }
-                // It is another host's by now, which is said to this one, too.
+                // The run was reassigned. The update stream reports that too, which cancels this task.
                 Ok(_) => return std::future::pending().await,
                 Err(error) => {
-                    tracing::info!(%error, run = run.id, "the journal of a run was not got; trying again");
+                    tracing::info!(%error, run = run.id, "failed to fetch a run's journal; retrying");
                     self.io.clock.sleep(TICK).await;
                 }
             }
@@ -383,19 +383,19 @@ impl Session {
     }
 }
 
-/// Runs a run's handler, until it has ended, or has nothing to do for long.
+/// Drives a run's handler until it ends, or is evicted after a long idle period.
 async fn drive(session: Arc<Session>, run: Run, handler: Handler, inbox: Arc<Inbox>) {
     let clock = session.io.clock.clone();
     let mut turns = Turns::new(&run, handler, clock.clone());
     let (mut number, mut taken) = (run.recorded, run.recorded);
-    let (mut told, mut pause) = ((String::new(), String::new(), false), TELL_AFTER);
-    // Should this host be lost, too, it is known with which of them.
+    let (mut told, mut pause) = ((String::new(), String::new(), false), REPORT_AFTER);
+    // Suspect runs execute one at a time, so that another loss of a host identifies the run that caused it.
     let mut turn = None;
     if run.losses > 0 {
         sometimes!("a run went on alone after hosts were lost with it");
-        session.tell_and_hear(&run, &mut number, &inbox, true).await;
+        session.record_idle(&run, &mut number, &inbox, true).await;
         turn = Some(session.suspects.clone().lock_owned().await);
-        session.tell_and_hear(&run, &mut number, &inbox, false).await;
+        session.record_idle(&run, &mut number, &inbox, false).await;
     }
     let last = loop {
         enum Next {
@@ -427,8 +427,8 @@ async fn drive(session: Arc<Session>, run: Run, handler: Handler, inbox: Arc<Inb
                     }
                     let known = turns.has().saturating_sub(news.from) as usize;
                     if known < news.entries.len() {
-                        // What was told is forgotten with every entry.
-                        (told, pause) = (Default::default(), TELL_AFTER);
+                        // Every new entry clears the reported status in the cluster.
+                        (told, pause) = (Default::default(), REPORT_AFTER);
                     }
                     turns.push(news.entries.into_iter().skip(known));
                 }
@@ -446,12 +446,12 @@ async fn drive(session: Arc<Session>, run: Run, handler: Handler, inbox: Arc<Inb
                     let said = Said::Waits(Waits { what, trouble, idle });
                     session.say(&run, &mut number, vec![Record::of_run(said)]);
                     told = waits;
-                } else if is_idle && taken == number && pause == TELL_AGAIN && inbox.close() {
-                    // It is run again from its journal when there is news of it.
+                } else if is_idle && taken == number && pause == REPORT_AGAIN && inbox.close() {
+                    // Evict the handler. The next update replays it from the journal.
                     session.done.lock().expect("no code panics while it holds the runs").push((run.number, run.fence));
                     return;
                 }
-                pause = TELL_AGAIN;
+                pause = REPORT_AGAIN;
             }
         }
     };

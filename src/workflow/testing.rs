@@ -1,10 +1,11 @@
-//! A test kit: runs handlers in virtual time, with hosts that die and steps that fail before or after they have happened.
+//! A test kit that runs handlers in virtual time. It injects workflow host crashes, and step failures before or after
+//! the step's side effect.
 //!
 //! ```
 //! use cairn::workflow::{Run, Stop, testing};
 //!
 //! async fn order(run: Run, item: String) -> Result<String, Stop> {
-//!     let paid: String = run.step("charge", |_| async { Err("no test pays") as Result<String, _> }).await?;
+//!     let paid: String = run.step("charge", |_| async { Err("mocked below") as Result<String, _> }).await?;
 //!     let who: String = run.signal("approved").await?;
 //!     Ok(format!("{item}: {paid}, approved by {who}"))
 //! }
@@ -14,12 +15,12 @@
 //!     cluster.start("orders", "1", "tea");
 //!     cluster.signal("orders", "1", "approved", "ann");
 //!     assert_eq!(cluster.result("orders", "1"), Ok("tea: paid, approved by ann".to_owned()));
-//!     // However often it was tried: under one key, so that it counts once.
+//!     // All attempts used one idempotency key, so the charge counts once.
 //!     assert_eq!(cluster.keys("charge").len(), 1);
 //! });
 //! ```
 //!
-//! What is tried is the code that hosts run, and the state that members keep. What does not take part is the network.
+//! Tests run the real replay code and the real state machine, without a network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -57,30 +58,31 @@ use crate::state::machine::State;
 use crate::state::{command, format, workflow};
 use crate::time::{ClusterTime, Monotonic, WallTime};
 
-/// Names the seed that is to be tried alone.
+/// The environment variable that selects a single seed.
 const SEED: &str = "CAIRN_TRIAL_SEED";
-/// When trials take place.
+/// The start of virtual time, in Unix milliseconds: 2026-01-01 00:00 UTC.
 const BEGINS_MS: u64 = 1_767_225_600_000;
-/// So many turns without an end are one too many.
+/// A run that has not ended after this many turns fails the test.
 const TURNS_MAX: u32 = 100_000;
 
-/// Tries something with the seeds below `count`; a seed that fails is named. With the variable `CAIRN_TRIAL_SEED`, that one alone.
+/// Runs `test` on a fresh cluster for each seed in `0..count`. If the environment variable `CAIRN_TRIAL_SEED` is set,
+/// runs only that seed.
 ///
 /// # Panics
-/// As `test` does.
+/// If `test` panics. The message names the seed.
 pub fn seeds(count: u64, test: impl Fn(TestCluster)) {
     let alone = std::env::var(SEED).ok().and_then(|seed| seed.parse::<u64>().ok());
     for seed in alone.map_or(0..count, |seed| seed..seed + 1) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(TestCluster::new(seed)))) {
-            panic!("seed {seed}: {}; to try it alone: {SEED}={seed}", text(&*panic));
+            panic!("seed {seed}: {}; to reproduce: {SEED}={seed}", text(&*panic));
         }
     }
 }
 
-/// What stands for a step.
+/// A step's mock.
 type Effect = Box<dyn FnMut(&Step) -> Result<Bytes, String> + Send>;
 
-/// What goes wrong with a try of a step.
+/// The fault injected into one attempt of a step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
@@ -90,24 +92,24 @@ enum Fault {
     DiesAfter,
 }
 
-/// What stands for the world outside.
+/// The simulated outside world: step mocks and fault injection.
 pub(super) struct World {
     effects: BTreeMap<String, Effect>,
-    /// The tries that took effect.
+    /// The attempts that took effect.
     done: Vec<(String, Step)>,
     rng: RngStream,
     faults: bool,
-    /// The host dies before it does anything more.
+    /// Whether the host crashes before its next action.
     dies: bool,
-    /// No run would be stuck for it.
+    /// Whether the host can crash without making a run stuck at [`RUN_LOSSES_MAX`].
     may_die: bool,
 }
 
 impl World {
-    /// Has a step take place, if something stands for it. Otherwise its own code runs.
+    /// Runs the step's mock, with faults. Returns `None` if there is no mock; the step's own code then runs.
     pub(super) fn attempt(&mut self, name: &str, step: &Step) -> Option<Result<Bytes, String>> {
         let effect = self.effects.get_mut(name)?;
-        // Not for ever: everything is to end.
+        // Faults are bounded so that every run can finish.
         let fault = match self.faults && step.attempt < 4 && self.done.len() < 1_000 {
             true => *self.rng.pick(&[
                 Fault::None,
@@ -123,20 +125,20 @@ impl World {
         };
         self.dies |= self.may_die && matches!(fault, Fault::DiesBefore | Fault::DiesAfter);
         if matches!(fault, Fault::FailsBefore | Fault::DiesBefore) {
-            return Some(Err("the cluster had it fail before it happened".into()));
+            return Some(Err("injected failure before the step took effect".into()));
         }
         let result = effect(step);
         if result.is_ok() {
             self.done.push((name.into(), step.clone()));
         }
         match fault {
-            Fault::FailsAfter | Fault::DiesAfter => Some(Err("the cluster had it fail after it had happened".into())),
+            Fault::FailsAfter | Fault::DiesAfter => Some(Err("injected failure after the step took effect".into())),
             _ => Some(result),
         }
     }
 }
 
-/// Time that passes only when nothing else can happen.
+/// Virtual time, which advances only when nothing else can make progress.
 #[derive(Default)]
 struct Time {
     now: Mutex<(Monotonic, BTreeSet<Monotonic>)>,
@@ -148,9 +150,9 @@ impl Time {
     }
 }
 
-struct Shown(Arc<Time>);
+struct TestClock(Arc<Time>);
 
-impl Clock for Shown {
+impl Clock for TestClock {
     fn now(&self) -> Monotonic {
         self.0.lock().0
     }
@@ -162,19 +164,19 @@ impl Clock for Shown {
     fn sleep_until(&self, at: Monotonic) -> BoxFuture<'static, ()> {
         let time = self.0.clone();
         time.lock().1.insert(at);
-        // Whoever runs handlers here asks them again whenever time has passed.
+        // No waker is needed: the test cluster polls every handler after time advances.
         Box::pin(std::future::poll_fn(move |_| if time.lock().0 >= at { Poll::Ready(()) } else { Poll::Pending }))
     }
 }
 
-/// A run on the host that there is.
+/// A run on the current workflow host.
 struct Active {
     turns: Turns,
     run: v1::Run,
     number: u64,
 }
 
-/// A cluster in memory, and a host that may die at any step.
+/// An in-memory cluster with one workflow host, which may crash at any mocked step.
 pub struct TestCluster {
     state: State,
     index: u64,
@@ -187,7 +189,7 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// A cluster that goes as this seed has it.
+    /// Creates a cluster whose faults are determined by `seed`.
     pub fn new(seed: u64) -> Self {
         let mut seeded = [0; 32];
         seeded[..8].copy_from_slice(&seed.to_le_bytes());
@@ -202,13 +204,13 @@ impl TestCluster {
         cluster
     }
 
-    /// The same, in which nothing fails by itself.
+    /// Disables fault injection.
     pub fn calm(self) -> Self {
         self.world().faults = false;
         self
     }
 
-    /// Serves a workflow, as [`Host::workflow`](super::Host::workflow) does.
+    /// Registers a workflow, like [`Host::workflow`](super::Host::workflow).
     pub fn workflow<I, O, F, Fut>(mut self, name: &str, version: u32, handler: F) -> Self
     where
         I: DeserializeOwned + Send + 'static,
@@ -220,7 +222,7 @@ impl TestCluster {
         self
     }
 
-    /// Has `effect` stand for the code of all steps of this name. Only of these it is tried what happens when they fail.
+    /// Mocks every step called `name` with `effect`. Faults are injected only into mocked steps.
     pub fn step<T: Serialize>(
         self,
         name: &str,
@@ -235,17 +237,17 @@ impl TestCluster {
         self.world.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// The keys under which steps of this name have happened, each once.
+    /// The distinct idempotency keys with which mocked steps called `name` took effect.
     pub fn keys(&self, name: &str) -> BTreeSet<String> {
         self.world().done.iter().filter(|(done, _)| done == name).map(|(_, step)| step.key.clone()).collect()
     }
 
-    /// How many hosts there have been, one after another.
+    /// The id of the current workflow host. It starts at 1 and increases whenever the host is replaced.
     pub fn hosts(&self) -> u64 {
         self.host
     }
 
-    /// The value of a key of the store.
+    /// Reads a key from the key-value store.
     pub fn get(&self, key: &str) -> Option<Bytes> {
         let (head, rows) = self.state.reader().view().expect("a state in memory can be read");
         let range = RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..RangeRequest::default() };
@@ -256,17 +258,17 @@ impl TestCluster {
     /// Starts a run.
     ///
     /// # Panics
-    /// It is refused.
+    /// If the input cannot be encoded, or the cluster rejects the request.
     pub fn start(&mut self, workflow: &str, id: &str, input: impl Serialize) {
         self.keep_host();
         let input = encode(&input).expect("an input becomes JSON");
         self.change(workflow, id, Change::Start(StartRun { input }));
     }
 
-    /// Sends a run a signal.
+    /// Sends a signal to a run.
     ///
     /// # Panics
-    /// It is refused.
+    /// If the value cannot be encoded, or the cluster rejects the request.
     pub fn signal(&mut self, workflow: &str, id: &str, name: &str, value: impl Serialize) {
         let value = encode(&value).expect("a value becomes JSON");
         self.change(workflow, id, Change::Signal(SignalRun { name: name.into(), value, start: None }));
@@ -275,7 +277,7 @@ impl TestCluster {
     /// Cancels a run.
     ///
     /// # Panics
-    /// It is refused.
+    /// If the cluster rejects the request.
     pub fn cancel(&mut self, workflow: &str, id: &str) {
         self.change(workflow, id, Change::Cancel(CancelRun { force: false }));
     }
@@ -289,13 +291,13 @@ impl TestCluster {
         }
     }
 
-    /// Lets the run go on to its end, and gives its result.
+    /// Drives the cluster until the run ends, and returns the run's result.
     ///
     /// # Errors
-    /// It has failed, was cancelled, or is stuck: why.
+    /// The run failed, was cancelled or is stuck, or its result is not a `T`.
     ///
     /// # Panics
-    /// It waits for something that never comes.
+    /// If the run does not exist, is blocked forever, or has not ended after 100,000 turns.
     pub fn result<T: DeserializeOwned>(&mut self, workflow: &str, id: &str) -> Result<T, String> {
         for _ in 0..TURNS_MAX {
             let (_, rows) = self.state.reader().view().expect("a state in memory can be read");
@@ -329,7 +331,7 @@ impl TestCluster {
         ClusterTime(self.time.lock().0.since(Monotonic::default()).as_millis() as u64 + 1)
     }
 
-    /// Applies a command, and gives what it was answered.
+    /// Applies a command and returns its reply.
     fn apply(&mut self, kind: Kind) -> Option<reply::Kind> {
         self.index += 1;
         let commands = vec![command::plain("", kind).encode_to_vec().into()];
@@ -339,7 +341,7 @@ impl TestCluster {
         v1::Reply::decode(outcomes[0].replies[0].clone()).expect("a reply is one").kind
     }
 
-    /// Registers a host, if there is none.
+    /// Renews the workflow host's lease, or registers a new host if it has none.
     fn keep_host(&mut self) {
         let renewed = KeepHost { id: self.host.max(1), ..KeepHost::default() };
         if self.host > 0 && matches!(self.apply(Kind::KeepHost(renewed)), Some(reply::Kind::KeepHost(_))) {
@@ -355,7 +357,7 @@ impl TestCluster {
         assert!(matches!(kept, Some(reply::Kind::KeepHost(_))), "a host is refused: {kept:?}");
     }
 
-    /// Does what can be done now; if that is nothing, time passes.
+    /// Performs the work that is ready, or advances time if there is none.
     fn turn(&mut self, waited_for: &v1::Run) {
         self.keep_host();
         let (head, rows) = self.state.reader().view().expect("a state in memory can be read");
@@ -364,7 +366,7 @@ impl TestCluster {
             self.apply(Kind::TurnRuns(TurnRuns {}));
             return;
         }
-        self.hear(&rows);
+        self.deliver_updates(&rows);
         let due = workflow::next_due(&rows).expect("a state in memory can be read");
         drop(rows);
         let may_die = self.active.values().all(|active| active.run.losses + 1 < RUN_LOSSES_MAX);
@@ -373,7 +375,7 @@ impl TestCluster {
         for active in self.active.values_mut() {
             let said = poll(active);
             if std::mem::take(&mut self.world.lock().unwrap_or_else(std::sync::PoisonError::into_inner).dies) {
-                // Nobody hears what it had to say last. Its lease ends some time later.
+                // The crash loses the unsent records. The host's lease expires later.
                 self.host += 1;
                 self.active.clear();
                 self.after = 0;
@@ -399,13 +401,13 @@ impl TestCluster {
         let Some(next) = next else {
             let waits = self.active.get(&waited_for.number).map(|one| one.turns.shared.calls().waits().0);
             let (name, waits) = (format!("{}/{}", waited_for.workflow, waited_for.id), waits.unwrap_or_default());
-            panic!("run {name} waits for {waits}, and nothing happens any more");
+            panic!("run {name} waits for {waits}, and nothing can make progress");
         };
         self.time.lock().0 = next.max(now + Duration::from_millis(1));
     }
 
-    /// Gives the host its runs, with their new entries.
-    fn hear(&mut self, rows: &crate::state::table::View) {
+    /// Delivers changed runs and their new entries to the workflow host.
+    fn deliver_updates(&mut self, rows: &crate::state::table::View) {
         loop {
             let (runs, after) =
                 workflow::changed(rows, self.host, self.after, 100).expect("a state in memory can be read");
@@ -421,7 +423,7 @@ impl TestCluster {
                 let is_known = self.active.get(&run.number).is_some_and(|active| active.run.fence == run.fence);
                 if !is_known {
                     let handler = self.handlers[&(run.workflow.clone(), run.version)].clone();
-                    let shared = Shared::new(&run, Arc::new(Shown(self.time.clone()))).in_trial(self.world.clone());
+                    let shared = Shared::new(&run, Arc::new(TestClock(self.time.clone()))).in_trial(self.world.clone());
                     let (turns, number) = (Turns::of(&run, handler, shared), run.recorded);
                     self.active.insert(run.number, Active { turns, run: run.clone(), number });
                 }
@@ -436,7 +438,7 @@ impl TestCluster {
     }
 }
 
-/// Lets a handler go on, and gives what it has to record.
+/// Polls a handler and returns its new records.
 fn poll(active: &mut Active) -> Vec<RunRecord> {
     if active.turns.has_ended() {
         return Vec::new();
@@ -456,7 +458,7 @@ fn poll(active: &mut Active) -> Vec<RunRecord> {
     records.collect()
 }
 
-/// Files in memory.
+/// An in-memory disk.
 #[derive(Default)]
 struct Memory(Mutex<BTreeMap<String, Arc<Mutex<Vec<u8>>>>>);
 

@@ -1,4 +1,4 @@
-//! Turns: hands the entries of a journal to a handler, one at a time, and polls it until it waits again.
+//! Feeds journal entries to a handler. Each turn delivers one entry and polls the handler until it blocks again.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -16,14 +16,14 @@ use crate::proto::v1;
 use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::{RunEnd, RunEntry};
 
-/// A handler without its types: takes a run and its input, and gives the result, both as JSON.
+/// A type-erased handler, whose input and result are JSON.
 pub(super) type Handler = Arc<dyn Fn(Run, Bytes) -> BoxFuture<'static, Result<Bytes, Stop>> + Send + Sync>;
 
 /// How a handler ended.
 #[derive(Debug, PartialEq)]
 pub(super) enum Ended {
     With(RunEnd),
-    /// It cannot go on: why.
+    /// The handler cannot continue, for this reason.
     Stuck(String),
 }
 
@@ -33,9 +33,9 @@ pub(super) struct Turns {
     handler: Handler,
     running: Option<BoxFuture<'static, Result<Bytes, Stop>>>,
     entries: VecDeque<RunEntry>,
-    /// So many entries are from before this host had the run.
+    /// How many entries to replay: the journal's length when this host loaded the run.
     before: u64,
-    /// Calls whose sleeps were not over then.
+    /// The sleep calls that were pending at that time.
     timers: Vec<u64>,
 }
 
@@ -50,22 +50,22 @@ impl Turns {
         Self { shared, handler, running: None, entries, before: run.entries, timers }
     }
 
-    /// Whether its handler has ended; it is not polled again.
+    /// Whether the handler has ended. It is then never polled again.
     pub(super) fn has_ended(&self) -> bool {
         self.running.is_none() && self.shared.calls().seen > 0
     }
 
-    /// How many entries it has been given.
+    /// How many entries were pushed, consumed or not.
     pub(super) fn has(&self) -> u64 {
         self.shared.calls().seen + self.entries.len() as u64
     }
 
-    /// Gives it entries, which follow those that it has.
+    /// Appends the next entries of the journal.
     pub(super) fn push(&mut self, entries: impl IntoIterator<Item = RunEntry>) {
         self.entries.extend(entries);
     }
 
-    /// Goes on until the handler waits, or has ended.
+    /// Runs the handler until it blocks or ends.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         loop {
             if let Some(running) = &mut self.running {
@@ -79,7 +79,7 @@ impl Turns {
                 drop(calls);
                 match polled {
                     Err(panic) => {
-                        return Poll::Ready(Ended::Stuck(error(&format!("its code panicked: {}", text(&*panic)))));
+                        return Poll::Ready(Ended::Stuck(error(&format!("the handler panicked: {}", text(&*panic)))));
                     }
                     Ok(Poll::Ready(result)) => {
                         self.running = None;
@@ -102,7 +102,7 @@ impl Turns {
             };
             let input = (entry.kind() == Kind::Start).then(|| entry.value.clone());
             if let Err(why) = calls.take(entry) {
-                return Poll::Ready(Ended::Stuck(format!("its journal is of other code: {why}")));
+                return Poll::Ready(Ended::Stuck(format!("the code does not match the journal: {why}")));
             }
             calls.has_news = true;
             drop(calls);
@@ -111,7 +111,7 @@ impl Turns {
                 match catch_unwind(begin) {
                     Ok(running) => self.running = Some(running),
                     Err(panic) => {
-                        return Poll::Ready(Ended::Stuck(error(&format!("its code panicked: {}", text(&*panic)))));
+                        return Poll::Ready(Ended::Stuck(error(&format!("the handler panicked: {}", text(&*panic)))));
                     }
                 }
             }
@@ -119,10 +119,10 @@ impl Turns {
     }
 
     fn ended(&mut self, result: Result<Bytes, Stop>, unused: Vec<u64>, seen: u64) -> Ended {
-        // What is left answers calls that were given up, or is of other code.
+        // Remaining entries either answer abandoned calls or show that the code has diverged.
         for entry in std::mem::take(&mut self.entries) {
             if let Err(why) = self.shared.calls().take(entry) {
-                return Ended::Stuck(format!("its journal is of other code: {why}"));
+                return Ended::Stuck(format!("the code does not match the journal: {why}"));
             }
         }
         let end = match result {
@@ -135,8 +135,8 @@ impl Turns {
     }
 }
 
-/// What a panic says.
+/// Extracts a panic's message.
 pub(super) fn text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(|text| &**text)).unwrap_or("without a text")
+    text.or_else(|| panic.downcast_ref::<String>().map(|text| &**text)).unwrap_or("no message")
 }
