@@ -1,13 +1,14 @@
-//! The state as a worker sees it that keeps none: looks that a server sends, and commands that any server takes.
+//! A stateless worker's access to the cluster. One server streams views of the desired state ([`Look`]), and any server
+//! accepts the worker's commands.
 //!
 //! ```text
-//!   (nothing is known) ──look──► live ──(cut, silent, or not confirmed in time)──► known, not live
+//!   (nothing is known) ──view──► live ──(cut, silent, or not confirmed in time)──► known, not live
 //!                                 ▲                                                     │
-//!                                 └───────────(the first look of another stream)────────┘
+//!                                 └───────────(the first view of another stream)────────┘
 //! ```
 //!
-//! A stream that is cut says nothing about what is wanted: what was seen last stays, and nothing begins until there is another
-//! look. The worker asks now and then, and a server that does not answer with a confirmed look in time is left for another.
+//! A broken stream implies nothing about the desired state: the last view stays, and nothing starts until a new one
+//! arrives. The worker polls periodically, and fails over if the server does not send a confirmed view in time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -35,34 +36,34 @@ use crate::state::task;
 use crate::time::Monotonic;
 use crate::worker::{Desired, Look, Refusal, answer};
 
-/// Of how many failed streams in a row one is told of.
+/// Logs one warning per this many consecutive stream failures.
 const WARN_EVERY: u32 = 32;
 
-/// The state of a cluster, as a worker sees it that keeps none.
+/// The cluster's state as seen by a worker that has no replica.
 pub struct Remote {
     io: Io,
-    /// Who the worker is.
+    /// The worker's cluster id and node id.
     pub identity: Identity,
     uuid: Bytes,
-    /// Where it is.
+    /// The worker's advertised address.
     address: Address,
-    /// Where it was told to look for servers.
+    /// The configured server addresses.
     seeds: Vec<Address>,
     known: Mutex<Known>,
     changed: Notify,
 }
 
-/// What is known.
+/// What the worker last learned from a server.
 struct Known {
     look: Option<Look>,
-    /// Who sent it.
+    /// The server that sent `look`.
     server: Option<Address>,
-    /// Where the state has the worker.
+    /// The worker's address as recorded in the cluster.
     address: Option<Address>,
-    /// Where the state has the servers.
+    /// The servers' addresses as recorded in the cluster.
     servers: Vec<Address>,
     client: Client,
-    /// The number of the last question, of the one that is to be asked, and of the last that was answered.
+    /// Sequence numbers of polls: the last one sent, the one that a caller needs, and the last one answered.
     asked: u64,
     wanted: u64,
     answered: u64,
@@ -70,10 +71,10 @@ struct Known {
 }
 
 impl Remote {
-    /// The state of the cluster of `identity`, whose servers were at `servers` last; they are looked for at `seeds`, too.
+    /// Creates the view for the worker `identity`. It tries both the last known `servers` and the configured `seeds`.
     ///
     /// # Panics
-    /// With neither.
+    /// If both lists are empty.
     pub fn new(
         io: Io,
         identity: Identity,
@@ -101,7 +102,7 @@ impl Remote {
         self.known.lock().expect("no code panics while it holds what is known")
     }
 
-    /// Waits until `check` gives something for what is known.
+    /// Waits until `check` returns `Some`.
     async fn wait<T>(&self, check: impl Fn(&Known) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
@@ -112,41 +113,41 @@ impl Remote {
         }
     }
 
-    /// Waits until a server says that the worker was removed.
+    /// Waits until a server reports that the worker was removed.
     pub async fn removed(&self) {
         self.wait(|known| known.removed.then_some(())).await;
     }
 
-    /// Waits until the state has the worker elsewhere than it is, and says where.
+    /// Waits until the worker's recorded address differs from its actual one. Returns the recorded address.
     pub async fn misplaced(&self) -> Address {
         self.wait(|known| known.address.clone().filter(|address| *address != self.address)).await
     }
 
-    /// Waits until the servers are elsewhere than `known`, and says where.
+    /// Waits until the servers' addresses differ from `before`, and returns them.
     pub async fn servers_moved(&self, before: &[Address]) -> Vec<Address> {
         self.wait(|known| (known.servers != before).then(|| known.servers.clone())).await
     }
 
-    /// Has the cluster know where the worker is. Repeating it does no harm.
+    /// Records the worker's address in the cluster. Idempotent.
     ///
     /// # Errors
-    /// Why it does not know it yet.
+    /// The request failed or was rejected.
     pub async fn announce(&self) -> Result<(), String> {
         let client = self.lock().client.clone();
         let Identity { id, .. } = self.identity;
         client.move_member(id, self.uuid.clone(), &self.address).await.map_err(|error| error.to_string())
     }
 
-    /// Whether an attempt is, as far as is known, the worker's to run or to have run.
+    /// Whether the latest view assigns this attempt to the worker.
     pub fn is_under_way(&self, id: TaskId, token: Token) -> bool {
         let has = |task: &Task| task.id == id.0 && task::current(task).is_some_and(|attempt| attempt.token == token.0);
         self.lock().look.as_ref().is_some_and(|look| look.tasks.iter().any(has))
     }
 
-    /// Keeps a stream to one server or another for as long as it is polled, or until the worker is removed.
+    /// Keeps a stream open, failing over between servers. Returns only when the worker is removed.
     pub async fn run(self: Arc<Self>) {
         let mut jitter = self.io.rng.stream("watch");
-        // Workers spread over the servers.
+        // A random start spreads workers over the servers.
         let mut turn = jitter.range(0, u64::from(u16::MAX)) as usize;
         let (mut pause, mut failures) = (RECONNECT_PAUSE_MIN, 0u32);
         loop {
@@ -174,7 +175,7 @@ impl Remote {
             }
             if failures.is_multiple_of(WARN_EVERY) {
                 let why = status.message();
-                tracing::warn!(%server, why, "a server tells this worker nothing more; trying the next");
+                tracing::warn!(%server, why, "assignment stream ended; trying the next server");
             }
             failures = failures.wrapping_add(1);
             turn += 1;
@@ -184,7 +185,7 @@ impl Remote {
         }
     }
 
-    /// Takes looks from a server, and says why that ended.
+    /// Receives views from one server. Returns why the stream ended.
     async fn watch(&self, server: &Address) -> Status {
         let clock = &self.io.clock;
         let (asks, outgoing) = mpsc::channel(1);
@@ -242,7 +243,7 @@ impl Remote {
                         break status;
                     }
                 }
-                None => break Status::unavailable("a look with a part from a newer version"),
+                None => break Status::unavailable("assignment update from a newer version"),
             }
             if tasks.len() as u64 > TASKS_LIVE_MAX {
                 break Status::unavailable(format!("{server} sent more than {TASKS_LIVE_MAX} tasks"));
@@ -252,12 +253,12 @@ impl Remote {
         why
     }
 
-    /// Takes a look that is whole.
+    /// Validates and installs a complete view.
     fn take(&self, end: LookEnd, tasks: &BTreeMap<TaskId, Task>, server: &Address) -> Result<(), Status> {
-        let odd = |what: &str| Err(Status::unavailable(format!("{server} sent a look that {what}")));
+        let odd = |what: &str| Err(Status::unavailable(format!("{server} sent an update that {what}")));
         let counted = tasks.len() as u64;
         if end.tasks != counted {
-            return odd("has other tasks than it counts");
+            return odd("has the wrong task count");
         }
         let parse = |text: &String| text.parse().map_err(|error| Status::unavailable(format!("{server}: {error}")));
         let address: Address = parse(&end.address)?;
@@ -273,9 +274,10 @@ impl Remote {
         };
         {
             let known = &mut *self.lock();
-            // What was seen once is committed, and every server confirms its first look: only a broken one shows less.
+            // Views hold only committed state, and every server confirms its first view, so only a faulty server can
+            // send an older one.
             if known.look.as_ref().is_some_and(|before| before.index > look.index) {
-                return odd("is older than one before");
+                return odd("is older than the previous one");
             }
             let moved = known.server.as_ref().is_some_and(|before| before != server);
             sometimes!(moved, "a worker's stream moved to another server");
@@ -293,7 +295,7 @@ impl Remote {
 }
 
 fn late() -> Status {
-    Status::unavailable(format!("no look that is up to date within {WATCH_PATIENCE:?}"))
+    Status::unavailable(format!("no confirmed assignment update within {WATCH_PATIENCE:?}"))
 }
 
 /// A client for the commands of a worker.
@@ -303,13 +305,13 @@ fn client(io: &Io, servers: &[Address], seeds: &[Address]) -> Client {
     Client::new(io.clone(), &all, REQUEST_TIMEOUT).with_attempt_timeout(WORKER_ATTEMPT)
 }
 
-/// A question that was asked on a stream.
+/// A poll sent on the stream, which asks for a confirmed view.
 struct Question {
     number: u64,
     is_answered: bool,
-    /// When the answer must be there.
+    /// The deadline for the answer.
     due: Monotonic,
-    /// When the next is to be asked.
+    /// When to send the next poll.
     next: Monotonic,
 }
 
@@ -323,7 +325,7 @@ impl Question {
         };
         let Identity { cluster, id } = remote.identity;
         let request = WatchRequest { cluster_id: cluster.0, worker: id.0, uuid: remote.uuid.clone(), asked: number };
-        // If the one before was not even sent, this one is not answered in time, and the stream is given up.
+        // If the previous poll is still unsent, this one times out and the stream is abandoned.
         let _ = asks.try_send(request);
         Self { number, is_answered: false, due: now + WATCH_PATIENCE, next: now + WATCH_PERIOD }
     }
@@ -340,14 +342,14 @@ impl Desired for Remote {
 
     fn up_to_date(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            // The question under way may have been answered before this was called, or its answer may be on its way.
+            // A new poll is needed: the server may have answered the one in flight before this call.
             let number = {
                 let mut known = self.lock();
                 known.wanted = known.asked + 1;
                 known.wanted
             };
             self.changed.notify_waiters();
-            // Nobody finds the output of a worker of which the cluster does not know where it is.
+            // Clients cannot fetch task output until the cluster has the worker's current address.
             let here = |known: &Known| known.address.as_ref() == Some(&self.address);
             self.wait(|known| (known.answered >= number && here(known)).then_some(())).await;
             Ok(())

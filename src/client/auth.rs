@@ -1,4 +1,4 @@
-//! Users and roles, as a client sees them; and who it is itself.
+//! Client login, and the management of users and roles.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,12 +19,12 @@ use crate::proto::etcdserverpb::{
 use crate::proto::v1::{ChangeAuth, change_auth::Change, command::Kind, reply};
 use crate::time::Monotonic;
 
-/// A name, the password, and the token that was got for them.
+/// A user's credentials and cached auth token.
 pub(super) struct Login {
     name: String,
     password: String,
     token: Mutex<Option<HeaderValue>>,
-    /// One at a time gets a token.
+    /// Allows only one login at a time.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -39,8 +39,8 @@ impl Login {
 }
 
 impl Client {
-    /// The same, as a user: it logs in when that is first needed, and again when its token is good no more. While it is not looked at
-    /// what users may do, it is as if it had not.
+    /// Authenticates calls as the user `name`. The client logs in on first use, and again when its token becomes
+    /// invalid. The credentials have no effect while authentication is disabled.
     pub fn as_user(self, name: &str, password: &str) -> Self {
         let login = Arc::new(Login {
             name: name.into(),
@@ -54,7 +54,7 @@ impl Client {
         Self { login: Some(login), endpoints: Arc::new(endpoints), state, batches, ..self }
     }
 
-    /// A channel on which calls say who this client is.
+    /// Wraps a channel so that its calls carry the auth token.
     pub(super) fn signed(&self, channel: Channel) -> Channel {
         match &self.login {
             Some(login) => with_token(channel, login),
@@ -62,11 +62,11 @@ impl Client {
         }
     }
 
-    /// Gets a token, if there is none and one is needed.
+    /// Logs in, if the client has credentials but no token.
     pub(super) async fn log_in(&self, channel: &Channel, until: Monotonic) -> Result<(), Failure> {
         let Some(login) = self.login.as_ref().filter(|login| login.token().is_none()) else { return Ok(()) };
         let clock = &self.io.clock;
-        let late = |_| Failure::NotDone("log in: others log in, and it takes long".into());
+        let late = |_| Failure::NotDone("log in: timed out waiting for a concurrent login".into());
         let _turn = clock.deadline(until, login.turn.lock()).await.map_err(late)?;
         if login.token().is_some() {
             return Ok(());
@@ -79,15 +79,15 @@ impl Client {
         match answer.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))) {
             Ok(answer) => {
                 let token = HeaderValue::from_str(&answer.into_inner().token);
-                let bad = |_| Failure::Final(ClientError::Invalid("the token that was given is none".into()));
+                let bad = |_| Failure::Final(ClientError::Invalid("the server sent a malformed token".into()));
                 login.set(Some(token.map_err(bad)?));
                 Ok(())
             }
-            // It is not looked at what users may do.
+            // Authentication is disabled.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(()),
             Err(status) => Err(match failure(status) {
                 Failure::Unknown(why) | Failure::NotDone(why) => Failure::NotDone(format!("log in: {why}")),
-                // A password may stand behind a colon, where that was not meant to be a part of the name.
+                // The name may be `user:password` by mistake; keep the password out of the message.
                 Failure::Final(ClientError::Invalid(why)) => {
                     let name = login.name.split(':').next().unwrap_or_default();
                     Failure::Final(ClientError::Invalid(format!("log in as {name:?}: {why}")))
@@ -97,12 +97,12 @@ impl Client {
         }
     }
 
-    /// The token that calls carry now.
+    /// The current auth token.
     pub(super) fn token(&self) -> Option<HeaderValue> {
         self.login.as_ref()?.token()
     }
 
-    /// Whether a refusal is of this token, which was good once: it is forgotten then, unless there is another by now.
+    /// Whether `status` rejects the token `used`. If so, discards that token, unless it was already replaced.
     pub(super) fn is_outdated(&self, status: &Status, used: Option<&HeaderValue>) -> bool {
         let Some(login) = self.login.as_ref().filter(|_| status.code() == Code::Unauthenticated && used.is_some())
         else {
@@ -114,10 +114,10 @@ impl Client {
         true
     }
 
-    /// Changes users, roles, or whether it is looked at what they may do. Gives the revision of the keys when that was done.
+    /// Changes users or roles, or enables or disables authentication. Returns the store's revision at that point.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected, if what it is about is not there, or is there already.
+    /// See [`ClientError`]. `Rejected` if the user or role is missing, or already exists.
     pub async fn change_auth(&self, change: Change) -> Result<Revision, ClientError> {
         match self.execute(Kind::ChangeAuth(ChangeAuth { change: Some(change), ..ChangeAuth::default() })).await? {
             reply::Kind::ChangeAuth(reply) => Ok(Revision(reply.revision)),
@@ -125,7 +125,7 @@ impl Client {
         }
     }
 
-    /// Whether it is looked at what users may do.
+    /// Returns whether authentication is enabled.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -150,7 +150,7 @@ impl Client {
     /// The roles of a user.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected, if there is no such user.
+    /// See [`ClientError`]. `Rejected` if the user does not exist.
     pub async fn roles_of(&self, user: &str) -> Result<Vec<String>, ClientError> {
         let answer = self.attempts(|channel, _| {
             let request = AuthUserGetRequest { name: user.into() };
@@ -170,10 +170,10 @@ impl Client {
         Ok(answer.await.map_err(ClientError::of_read)?.roles)
     }
 
-    /// What a role may do.
+    /// The permissions of a role.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected, if there is no such role.
+    /// See [`ClientError`]. `Rejected` if the role does not exist.
     pub async fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, ClientError> {
         let answer = self.attempts(|channel, _| {
             let request = AuthRoleGetRequest { role: role.into() };
@@ -183,7 +183,7 @@ impl Client {
     }
 }
 
-/// etcd's refusal, as ours.
+/// Maps etcd's "name not found" error to `reject`.
 fn not_there(error: ClientError, reject: AuthReject) -> ClientError {
     match error.of_read() {
         ClientError::Invalid(text) if text.ends_with("name not found") => ClientError::Rejected(Reject::Auth(reject)),

@@ -1,4 +1,4 @@
-//! Backups, as a client takes them.
+//! Client calls for backups.
 
 use bytes::Bytes;
 use tonic::metadata::MetadataValue;
@@ -10,15 +10,15 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::server::{CONFIRMED, OWN, VIEW};
 
-/// A backup that comes in pieces: [`crate::state::backup`] says what they are, put together.
+/// A backup, streamed in chunks. [`crate::state::backup`] describes the format.
 pub struct Backup {
     client: Client,
     pieces: Streaming<SnapshotResponse>,
 }
 
 impl Client {
-    /// Has a member give its state, with everything that was committed before this was called, or what it has itself if that is to be
-    /// `serializable`: then no majority is needed.
+    /// Starts a backup that includes everything committed before this call. With `serializable`, the member sends its
+    /// local state, which may be stale but needs no quorum.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -39,17 +39,17 @@ impl Client {
 }
 
 impl Backup {
-    /// The next piece, and how many bytes come after it; nothing at the end. What was cut short may end as well: only what is
-    /// checked is whole.
+    /// Returns the next chunk and the number of bytes remaining, or `None` at the end. A truncated stream may also end
+    /// normally, so verify the backup.
     ///
     /// # Errors
-    /// The member is gone, or is silent for as long as a call may take: begin anew.
+    /// `Unavailable` if the stream breaks or stalls for the client's timeout. Start a new backup.
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>, ClientError> {
-        let broken = |why: String| ClientError::Unavailable(format!("the backup broke off: {why}"));
+        let broken = |why: String| ClientError::Unavailable(format!("the backup was interrupted: {why}"));
         match self.client.within(self.client.timeout, self.pieces.message()).await {
             Some(Ok(piece)) => Ok(piece.map(|piece| (piece.blob, piece.remaining_bytes))),
             Some(Err(status)) => Err(broken(status.message().into())),
-            None => Err(broken(format!("nothing came for {:?}", self.client.timeout))),
+            None => Err(broken(format!("no data for {:?}", self.client.timeout))),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Batches commands on keys: those that are asked for during a call share the next one, its entry of the log, and one sequence of the
-//! session.
+//! Batches key-value commands: those that arrive during a call share the next call, its log entry, and one sequence
+//! number of the session.
 
 use std::sync::OnceLock;
 
@@ -17,40 +17,40 @@ use crate::time::Monotonic;
 
 type Answer = Result<reply::Kind, ClientError>;
 
-/// The batchers of a client. Commands that grow the keys have one of their own, because a leader that is short of space refuses their
-/// whole batch.
+/// A client's batchers. Commands that grow the store have their own, because a leader that is low on disk space rejects
+/// their whole batch.
 #[derive(Default)]
 pub(super) struct Batches {
     growing: OnceLock<Batcher<Command, Answer>>,
     other: OnceLock<Batcher<Command, Answer>>,
-    /// For commands that found no room beside others in their entry: one in a call.
+    /// Retries commands that did not fit in a shared entry, one per call.
     alone: OnceLock<Batcher<Command, Answer>>,
 }
 
-/// Whether a command may share a call: its answer is short, and it is within the bounds that would have its whole batch refused.
+/// Whether a command can be batched: its reply is short, and it breaks no limit that would fail the whole batch.
 pub(super) fn may_share(kind: &Kind) -> bool {
     let traits = traits(kind);
     traits.batching == Batching::Batched && traits.has_short_reply && command::check_kind(kind).is_ok()
 }
 
 impl Client {
-    /// Carries out a command exactly once, in a batch with others that wait.
+    /// Executes a command exactly once, batched with other queued commands.
     pub(super) async fn execute_batched(&self, kind: Kind) -> Answer {
         let deadline = self.io.clock.now() + self.timeout;
         let batcher = if traits(&kind).growth == Growth::Keys { &self.batches.growing } else { &self.batches.other };
         let command = command::plain("", kind);
         let mut passed = self.pass(batcher, Command::encoded_len, command.clone(), deadline).await;
-        // Certainly not done: the others of its entry read too much.
+        // The command was not applied, because the others in its entry read too much. A retry is safe.
         if let Ok(Err(ClientError::Rejected(Reject::Kv(KvReject::EntryFull)))) = passed {
             passed = self.pass(&self.batches.alone, |_| BATCH_BYTES_MAX, command, deadline).await;
         }
         match passed {
             Ok(answer) => answer,
-            Err(Unanswered::Full) => Err(ClientError::Unavailable("too many commands wait; try again later".into())),
+            Err(Unanswered::Full) => Err(ClientError::Unavailable("too many queued commands; try again later".into())),
             Err(Unanswered::Late | Unanswered::Moved) => {
-                Err(ClientError::Unavailable("what was asked for before was not answered in time".into()))
+                Err(ClientError::Unavailable("timed out in the queue behind earlier commands".into()))
             }
-            Err(Unanswered::Ended) => Err(ClientError::Unavailable("what this client runs on has ended".into())),
+            Err(Unanswered::Ended) => Err(ClientError::Unavailable("the client's runtime has shut down".into())),
             Err(Unanswered::Lost) => Err(ClientError::Unknown("no answer in time".into())),
         }
     }
@@ -63,7 +63,7 @@ impl Client {
         deadline: Monotonic,
     ) -> Result<Answer, Unanswered> {
         let batcher = batcher.get_or_init(|| {
-            // Without batchers: one that held itself would never end.
+            // The clone gets no batchers: a reference cycle would keep this one alive forever.
             let client = Self { batches: Default::default(), ..self.clone() };
             let carry = move |commands| Box::pin(carry(client.clone(), commands)) as BoxFuture<_>;
             Batcher::new(&*self.io.spawn, "commands", bytes, carry)
@@ -72,8 +72,8 @@ impl Client {
     }
 }
 
-/// Makes one call with all of the commands, and gives up at the latest of their deadlines: then they may take effect yet, unless a
-/// later command of the session has been answered.
+/// Sends the commands in one call, which times out at the latest of their deadlines. After a timeout they may still
+/// take effect, unless a later command of the session has been answered.
 async fn carry(client: Client, commands: Vec<(Command, Monotonic)>) -> Vec<Answer> {
     let Some(deadline) = commands.iter().map(|(_, deadline)| *deadline).max() else { return Vec::new() };
     let clock = client.io.clock.clone();

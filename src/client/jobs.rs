@@ -1,4 +1,4 @@
-//! Jobs and events, as a client sees them.
+//! Client calls for jobs and events.
 
 use super::{Client, ClientError, unexpected};
 use crate::proto::v1::{
@@ -7,10 +7,11 @@ use crate::proto::v1::{
 };
 
 impl Client {
-    /// Puts a job. One without a schedule runs at once. `replaces`: the version that the job must be at, 0 if it must not exist.
+    /// Creates or updates a job. A job without a schedule runs immediately. `replaces` is the expected current version;
+    /// 0 means that the job must not exist.
     ///
     /// # Errors
-    /// See [`ClientError`]; a conflict if the job is at another version, or a run of it has not ended.
+    /// See [`ClientError`]. A conflict if the version differs, or a run of the job has not ended.
     pub async fn put_job(&self, spec: JobSpec, replaces: Option<u64>) -> Result<PutJobReply, ClientError> {
         match self.execute(Kind::PutJob(PutJob { spec: Some(spec), replaces })).await? {
             reply::Kind::PutJob(reply) => Ok(reply),
@@ -18,7 +19,7 @@ impl Client {
         }
     }
 
-    /// Stops a job and what runs of it, until it is put again. With `remove` it is forgotten when nothing runs any more.
+    /// Stops a job and its tasks until it is put again. With `remove`, deletes the job once its tasks have ended.
     ///
     /// # Errors
     /// See [`ClientError`]; not found if there is no such job.
@@ -26,7 +27,7 @@ impl Client {
         self.stop(StopJob { name: name.into(), remove, suspend: false }).await
     }
 
-    /// Stops a virtual machine so that it goes on from where it was when it is put again.
+    /// Suspends a VM. Putting the job again resumes it.
     ///
     /// # Errors
     /// See [`ClientError`]; not found if there is no such job.
@@ -41,7 +42,7 @@ impl Client {
         }
     }
 
-    /// A job with its versions and runs, linearizably; all of it is missing if there is no such job.
+    /// Reads a job with its versions and runs, linearizably. The reply is empty if the job does not exist.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -52,7 +53,7 @@ impl Client {
         }
     }
 
-    /// A page of jobs after a name, linearizably.
+    /// Lists one page of the jobs whose names follow `after`, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -63,7 +64,7 @@ impl Client {
         }
     }
 
-    /// A page of events, the oldest first, linearizably.
+    /// Lists one page of events, oldest first, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -1,4 +1,4 @@
-//! Keys, as a client sees them.
+//! Client calls for the key-value store.
 
 use bytes::Bytes;
 
@@ -18,10 +18,10 @@ use crate::proto::v1::{command::Kind, query_reply, query_request, reply};
 use crate::state::kv;
 
 impl Client {
-    /// Reads keys, linearizably unless it asks otherwise.
+    /// Reads keys, linearizably unless `range.serializable` is set.
     ///
     /// # Errors
-    /// See [`ClientError`]; never unknown, for a read has no effect.
+    /// See [`ClientError`]. Never `Unknown`, because a read has no effect.
     pub async fn range(&self, range: RangeRequest) -> Result<RangeResponse, ClientError> {
         let serializable = range.serializable;
         match self.query_any(query_request::Kind::Range(range), serializable).await? {
@@ -41,7 +41,7 @@ impl Client {
         }
     }
 
-    /// Removes keys, exactly once.
+    /// Deletes a range of keys, exactly once.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -52,7 +52,7 @@ impl Client {
         }
     }
 
-    /// Carries out a transaction exactly once; one that only reads is a linearizable read.
+    /// Executes a transaction exactly once. A read-only transaction is served as a linearizable read.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -69,10 +69,10 @@ impl Client {
         }
     }
 
-    /// Has what was superseded before a revision forgotten.
+    /// Compacts the history: discards versions that were superseded before a revision.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected if the revision is compacted already or not there yet.
+    /// See [`ClientError`]. `Rejected` if the revision is already compacted or in the future.
     pub async fn compact(&self, compact: CompactionRequest) -> Result<CompactionResponse, ClientError> {
         match self.execute(Kind::Compact(compact)).await? {
             reply::Kind::Compact(reply) => Ok(reply),
@@ -83,13 +83,13 @@ impl Client {
     /// Reads one key, linearizably.
     ///
     /// # Errors
-    /// See [`ClientError`]; never unknown, for a read has no effect.
+    /// See [`ClientError`]. Never `Unknown`, because a read has no effect.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>, ClientError> {
         let range = RangeRequest { key: Bytes::copy_from_slice(key.as_ref()), ..RangeRequest::default() };
         Ok(self.range(range).await?.kvs.into_iter().next())
     }
 
-    /// Reads all keys that begin with a prefix, in their order, as of one revision.
+    /// Reads all keys with a prefix, in key order, at a single revision.
     ///
     /// # Errors
     /// See [`range_in_pages`](Self::range_in_pages).
@@ -99,14 +99,14 @@ impl Client {
         Ok(self.range_in_pages(range, RANGE_PAGE_KEYS).await?.kvs)
     }
 
-    /// Reads keys in their order in pages of so many, one at least, all as of the revision of the first page: what they come to is the
-    /// answer that all in one would be, with what the range's limit lets through. For what is sorted otherwise see [`range`](Self::range).
+    /// Reads a range in key order, in pages of `page_keys` keys (at least 1), all at the first page's revision. The
+    /// result equals that of a single read, and respects `range.limit`. For other sort orders, use
+    /// [`range`](Self::range).
     ///
-    /// If no revision is asked for, and the one that was the newest is compacted before the last page is read, it begins anew for as
-    /// long as a call may take.
+    /// If the request names no revision and a compaction overtakes the read, it restarts until the client's timeout.
     ///
     /// # Errors
-    /// See [`ClientError`]; never unknown. Rejected if the revision is compacted.
+    /// See [`ClientError`]. Never `Unknown`; `Rejected` if the revision is compacted.
     pub async fn range_in_pages(&self, range: RangeRequest, page_keys: i64) -> Result<RangeResponse, ClientError> {
         let clock = &self.io.clock;
         let deadline = clock.now() + self.timeout;
@@ -129,7 +129,7 @@ impl Client {
         loop {
             let left = limit - i64::try_from(all.kvs.len()).unwrap_or(i64::MAX);
             let Some(last) = all.kvs.last().filter(|_| all.more && left > 0) else { return Ok(all) };
-            // The next key there can be.
+            // The smallest key after the last one.
             range.key = [&last.key[..], &[0]].concat().into();
             range.limit = left.min(page_keys);
             let page = self.range(range.clone()).await?;
@@ -138,7 +138,7 @@ impl Client {
         }
     }
 
-    /// Removes all keys that begin with a prefix, exactly once. Says how many there were.
+    /// Deletes all keys with a prefix, exactly once. Returns how many were deleted.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -147,10 +147,11 @@ impl Client {
         Ok(self.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?.deleted.cast_unsigned())
     }
 
-    /// Sets a key; with `expected`, only if its revision is that one (0: it does not exist).
+    /// Sets a key and returns the new revision. With `expected`, this is a compare-and-swap on the key's modification
+    /// revision; 0 means that the key must not exist.
     ///
     /// # Errors
-    /// See [`ClientError`].
+    /// See [`ClientError`]. `RevisionMismatch` if the comparison fails.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -168,10 +169,10 @@ impl Client {
         }
     }
 
-    /// Removes a key, with `expected` only if its revision is that one. Says whether it existed.
+    /// Deletes a key and returns whether it existed. With `expected`, the key must have that modification revision.
     ///
     /// # Errors
-    /// See [`ClientError`].
+    /// See [`ClientError`]. `RevisionMismatch` if the comparison fails.
     pub async fn delete(&self, key: impl AsRef<[u8]>, expected: Option<Revision>) -> Result<bool, ClientError> {
         let key = key.as_ref();
         let delete = DeleteRangeRequest { key: key.to_vec().into(), ..DeleteRangeRequest::default() };
@@ -182,7 +183,7 @@ impl Client {
         }
     }
 
-    /// Does something if a key's revision is the expected one.
+    /// Executes `then` if the key's modification revision is `expected`.
     async fn only_at(
         &self,
         key: &[u8],
@@ -191,7 +192,7 @@ impl Client {
     ) -> Result<(Option<ResponseHeader>, Option<Response>), ClientError> {
         let key = Bytes::copy_from_slice(key);
         let number = i64::try_from(expected.0).map_err(|_| {
-            ClientError::Invalid(format!("{expected} is no revision of a key; the greatest is {}", i64::MAX))
+            ClientError::Invalid(format!("{expected} is not a valid revision; the maximum is {}", i64::MAX))
         })?;
         let look = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
         let reply = self
@@ -212,14 +213,14 @@ impl Client {
     }
 }
 
-/// All keys that begin with a prefix, as `key` and `range_end` of a request.
+/// Returns the `key` and `range_end` that select all keys with a prefix.
 pub fn with_prefix(prefix: &[u8]) -> (Bytes, Bytes) {
     // No key is empty.
     let from = if prefix.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(prefix) };
     (from, kv::prefix_end(prefix))
 }
 
-/// The comparison that holds while a key's revision is this one; 0: while it does not exist.
+/// Builds a comparison that holds if the key's modification revision is `revision`; 0 matches a missing key.
 pub fn is_at(key: Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -230,7 +231,7 @@ pub fn is_at(key: Bytes, revision: i64) -> Compare {
     }
 }
 
-/// The comparison that holds while a key is the one that came into being at this revision; 0: while it does not exist.
+/// Builds a comparison that holds if the key's creation revision is `revision`; 0 matches a missing key.
 pub fn is_created_at(key: Bytes, revision: i64) -> Compare {
     Compare {
         target: CompareTarget::Create.into(),
@@ -239,7 +240,7 @@ pub fn is_created_at(key: Bytes, revision: i64) -> Compare {
     }
 }
 
-/// The revision of an answer.
+/// The revision in a response header, or 0 without a header.
 pub fn revision(header: Option<&ResponseHeader>) -> Revision {
     Revision(header.map_or(0, |header| header.revision.cast_unsigned()))
 }

@@ -1,4 +1,4 @@
-//! Leases on keys, as a client sees them.
+//! Client calls for leases.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::proto::etcdserverpb::{
 use crate::proto::v1::{command::Kind, query_reply, query_request, reply};
 use crate::time::Monotonic;
 
-/// A span in whole seconds, as etcd counts it: no less than it is.
+/// Rounds a TTL up to whole seconds, etcd's unit.
 fn seconds(ttl: Duration) -> i64 {
     i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
-/// When a lease ends that was asked for at a time: a tenth early, for the clocks of its holder and of the cluster may differ.
+/// The local expiry of a lease requested at `asked`. It is 10% early, to allow for clock drift.
 fn end(asked: Monotonic, ttl: Duration) -> Monotonic {
     asked + ttl * 9 / 10
 }
@@ -30,21 +30,21 @@ pub struct HeldLease {
     client: Client,
     id: LeaseId,
     ttl: Duration,
-    /// When it ends, by the clock of this machine, if it is not kept alive.
+    /// When the lease expires unless renewed, by the local clock.
     ends: Monotonic,
 }
 
 impl HeldLease {
-    /// Its id.
+    /// The lease's id.
     pub fn id(&self) -> LeaseId {
         self.id
     }
 
-    /// Keeps it alive for as long as this is polled. Gives why that cannot be done any more, a quarter of its time before it ends,
-    /// or when it is gone.
+    /// Renews the lease for as long as the future is polled. Returns the error when the cluster rejects a renewal, or
+    /// when none has succeeded and only a quarter of the TTL remains.
     pub async fn keep(&mut self) -> ClientError {
         let clock = self.client.io.clock.clone();
-        let mut last = ClientError::Unavailable("it was not kept alive in time".into());
+        let mut last = ClientError::Unavailable("the lease was not renewed in time".into());
         loop {
             let (renew, late) = (self.ends - self.ttl * 2 / 3, self.ends - self.ttl / 4);
             clock.sleep(renew.min(late).since(clock.now())).await;
@@ -53,7 +53,7 @@ impl HeldLease {
             if left.is_zero() {
                 return last;
             }
-            // What hangs leaves time for another try.
+            // A short timeout leaves time to retry a renewal that hangs.
             let client = self.client.with_timeout(left.min(self.ttl / 4));
             match client.keep_lease_alive(self.id).await {
                 Ok(ttl) => self.ends = end(asked, ttl),
@@ -63,13 +63,13 @@ impl HeldLease {
         }
     }
 
-    /// Waits until it has ended, if it is not kept alive.
+    /// Waits until the lease expires by the local clock, without renewing it.
     pub async fn end(&self) {
         let clock = &self.client.io.clock;
         clock.sleep(self.ends.since(clock.now())).await;
     }
 
-    /// Ends it: its keys are removed. Tries for no longer than it lasts, for then they are removed without this.
+    /// Revokes the lease, which deletes its keys. Retries stop at its expiry, which deletes the keys anyway.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -81,7 +81,7 @@ impl HeldLease {
 }
 
 impl Client {
-    /// Grants a lease that is to be kept alive.
+    /// Grants a lease that the caller renews with [`HeldLease::keep`].
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -91,10 +91,11 @@ impl Client {
         Ok(HeldLease { client: self.clone(), id, ttl, ends: end(asked, ttl) })
     }
 
-    /// Grants a lease under an id of one's own, or any. Says for how long it is: one that is too short is lengthened.
+    /// Grants a lease with the given id, or with one that the cluster picks. Returns the id and the granted TTL: `ttl`
+    /// rounded up to whole seconds, and raised to the cluster's minimum.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected if there is such a lease already, or it is to last too long.
+    /// See [`ClientError`]. `Rejected` if the id is in use or the TTL is too long.
     pub async fn grant_lease(&self, id: Option<LeaseId>, ttl: Duration) -> Result<(LeaseId, Duration), ClientError> {
         let grant = LeaseGrantRequest { id: id.unwrap_or_default().0, ttl: seconds(ttl) };
         match self.execute(Kind::LeaseGrant(grant)).await? {
@@ -105,10 +106,10 @@ impl Client {
         }
     }
 
-    /// Ends a lease: its keys are removed. Says at which revision they are gone.
+    /// Revokes a lease, which deletes its keys. Returns the revision of the deletion.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected if there is no such lease.
+    /// See [`ClientError`]. `Rejected` if there is no such lease.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<Revision, ClientError> {
         match self.execute(Kind::LeaseRevoke(LeaseRevokeRequest { id: id.0 })).await? {
             reply::Kind::LeaseRevoke(reply) => Ok(super::revision(reply.header.as_ref())),
@@ -116,11 +117,11 @@ impl Client {
         }
     }
 
-    /// Has a lease last its whole time again. Says for how long that is, counted from when this was called. Repeating it does no
-    /// harm, so it needs no session.
+    /// Renews a lease and returns its TTL, counted from the start of this call. A renewal is safe to repeat, so it
+    /// needs no session.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected if there is no such lease any more.
+    /// See [`ClientError`]. `Rejected` if the lease has expired or was revoked.
     pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<Duration, ClientError> {
         match self.execute_plain(Kind::LeaseKeepAlive(LeaseKeepAliveRequest { id: id.0 })).await? {
             reply::Kind::LeaseKeepAlive(reply) => match u64::try_from(reply.ttl) {
@@ -131,7 +132,7 @@ impl Client {
         }
     }
 
-    /// What is left of a lease, and with `keys` its keys; linearizably. Nothing if there is no such lease.
+    /// Reads a lease's remaining TTL, and with `keys` its keys, linearizably. Returns `None` if it does not exist.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -143,7 +144,7 @@ impl Client {
         }
     }
 
-    /// All leases, in the order in which they end; linearizably.
+    /// Lists all leases in order of expiry, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -1,5 +1,5 @@
-//! Locks and elections, as a client sees them: lines, as `api/line` describes them and etcd's own clients form them, so that all
-//! of them stand in the same ones.
+//! Client locks and elections. Both use a lock queue with the key layout of `api/etcd/lock` and of etcd's own clients,
+//! so all three can contend for the same lock.
 
 use std::time::Duration;
 
@@ -18,38 +18,38 @@ use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
 use crate::state::kv::prefix_end;
 
-/// The first place in a line: a lock that is held, an election that is won. It lasts as long as its key does.
+/// The head of a lock queue: a held lock or a won election. It is valid as long as its key exists.
 #[derive(Clone, Debug)]
 pub struct Turn {
-    /// The key that stands for it.
+    /// The holder's key.
     pub key: Bytes,
-    /// When the key came into being: whose turn comes later has a greater one. Hand it to what is written to, and let that refuse
-    /// smaller ones.
+    /// The fencing token: the key's creation revision, which is greater for every later holder. Pass it to the
+    /// protected resource, which should reject smaller tokens.
     pub token: Revision,
 }
 
-/// A line, by its name: the keys that stand in it, and the requests about them.
+/// A named lock queue. Builds its keys and requests.
 pub struct Line {
     prefix: Bytes,
 }
 
-/// A place that was taken.
+/// A position in a lock queue.
 pub struct Entered {
-    /// The key that stands for it.
+    /// The waiter's key.
     pub key: Bytes,
-    /// When the key came into being, which is where it stands in the line.
+    /// The key's creation revision, which orders the queue.
     pub created: Revision,
-    /// Whether it did so now: it may have been there, under the same lease.
+    /// Whether this request created the key. False if it already existed under the same lease.
     pub is_new: bool,
 }
 
 impl Line {
-    /// The line of a name.
+    /// The lock queue called `name`.
     pub fn new(name: &[u8]) -> Self {
         Self { prefix: [name, b"/"].concat().into() }
     }
 
-    /// All its keys.
+    /// The `key` and `range_end` that select the whole queue.
     pub fn keys(&self) -> (Bytes, Bytes) {
         (self.prefix.clone(), prefix_end(&self.prefix))
     }
@@ -58,8 +58,8 @@ impl Line {
         [&self.prefix[..], lease.to_string().as_bytes()].concat().into()
     }
 
-    /// Takes a place under a lease, with something to say. One that was taken before under the same lease is taken over where it
-    /// stands: what an earlier call that was given up still does to it then comes too late.
+    /// Builds the transaction that joins the queue under `lease`, with `says` as the key's value. An existing key of
+    /// the same lease keeps its position but is rewritten, which fences off the cleanup of an abandoned earlier call.
     pub fn enter(&self, lease: LeaseId, says: Bytes) -> TxnRequest {
         let key = self.key(lease);
         let put = PutRequest { key: key.clone(), value: says, lease: lease.0, ..PutRequest::default() };
@@ -69,7 +69,7 @@ impl Line {
         TxnRequest { compare: vec![is_created_at(key, 0)], success: vec![put.clone()], failure: vec![get, put] }
     }
 
-    /// What came of that.
+    /// Interprets the reply to [`Line::enter`].
     pub fn entered(&self, lease: LeaseId, reply: &TxnResponse) -> Entered {
         let found = match reply.responses.first().and_then(|response| response.response.as_ref()) {
             Some(Response::ResponseRange(range)) => range.kvs.first(),
@@ -85,11 +85,11 @@ impl Line {
 }
 
 impl Client {
-    /// Enters the line of a name, with something to say, and waits for its turn. The place is under the lease, which has to be kept
-    /// alive meanwhile; who gives up while it waits ends the lease.
+    /// Joins the lock queue `name` with the value `says`, and waits to reach its head. The caller must keep `lease`
+    /// alive meanwhile, and revoke it to leave the queue.
     ///
     /// # Errors
-    /// See [`ClientError`]; rejected if the lease has ended.
+    /// See [`ClientError`]. `Rejected` if the lease has expired or was revoked.
     pub async fn wait_turn(&self, name: &str, lease: LeaseId, says: &[u8]) -> Result<Turn, ClientError> {
         let line = Line::new(name.as_bytes());
         let reply = self.txn(line.enter(lease, Bytes::copy_from_slice(says))).await?;
@@ -106,14 +106,14 @@ impl Client {
         }
     }
 
-    /// Waits for a lock and does some work while it is held: nobody else holds it meanwhile, in the whole cluster. The work gets a fencing
-    /// token, which grows with every holder: hand it to what is written to, and let that refuse smaller ones.
+    /// Acquires the cluster-wide lock `name`, runs `work`, and releases the lock. `work` receives a fencing token that
+    /// increases with every holder. Pass it to the protected resource, which should reject smaller tokens.
     ///
-    /// The lock lasts for `ttl` after its holder has died. If its lease cannot be renewed in time, the work is dropped before anybody else
-    /// can have the lock.
+    /// If the holder dies, the lock expires after `ttl`. If the lease cannot be renewed in time, `work` is dropped
+    /// before another client can acquire the lock.
     ///
     /// # Errors
-    /// See [`ClientError`]; also if the lock was lost before the work was done.
+    /// See [`ClientError`]. Also fails if the lock is lost before `work` completes.
     pub async fn locked<T>(
         &self,
         name: &str,
@@ -135,12 +135,12 @@ impl Client {
             }
         };
         let done = done.await;
-        // If that fails, the key goes when the lease ends.
+        // If revocation fails, the key is deleted when the lease expires.
         let _ = lease.revoke().await;
         done
     }
 
-    /// Whose turn it is in the line of a name, and the revision at which that is so; linearizably.
+    /// Reads the head of the lock queue `name`, linearizably. Also returns the revision of the read.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -154,7 +154,7 @@ impl Client {
         Ok((reply.kvs.into_iter().next(), revision(reply.header.as_ref())))
     }
 
-    /// The first by the time of entering, or the last that did so up to a revision.
+    /// Reads the oldest or newest key of the queue, among those created up to revision `upto` (0: no bound).
     async fn in_line(&self, line: &Line, upto: i64, order: SortOrder) -> Result<RangeResponse, ClientError> {
         let (key, range_end) = line.keys();
         let mut range = RangeRequest { key, range_end, max_create_revision: upto, limit: 1, ..RangeRequest::default() };
@@ -163,7 +163,7 @@ impl Client {
         self.range(range).await
     }
 
-    /// Waits until a key that was there at a revision is removed.
+    /// Waits for the deletion of a key that existed at revision `seen`.
     async fn gone(&self, key: Bytes, seen: Revision) -> Result<(), ClientError> {
         let start_revision = seen.0.cast_signed() + 1;
         let mut watch = self.watch(WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() });
@@ -171,7 +171,7 @@ impl Client {
             match watch.next().await {
                 Ok(changes) if changes.events.iter().any(|event| event.r#type() == EventType::Delete) => return Ok(()),
                 Ok(_) => {}
-                // Whether it was is to be looked up.
+                // The deletion may have been compacted away. The caller reads the queue again.
                 Err(ClientError::Rejected(Reject::Kv(KvReject::Compacted { .. }))) => return Ok(()),
                 Err(error) => return Err(error),
             }

@@ -1,4 +1,4 @@
-//! Alarms, and what members do with the files of their states, as a client sees them.
+//! Client calls for alarms and defragmentation.
 
 use tonic::{Request, Status};
 
@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequest, S
 use crate::proto::v1;
 
 impl Client {
-    /// The alarms that are raised.
+    /// Lists the active alarms.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -18,7 +18,7 @@ impl Client {
         self.alarm(AlarmRequest::default()).await.map_err(ClientError::of_read)
     }
 
-    /// Disarms an alarm; true if it was raised. Doing it again does no harm.
+    /// Disarms an alarm, and returns whether it was active. Idempotent.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -28,11 +28,11 @@ impl Client {
         Ok(!disarmed.is_empty())
     }
 
-    /// Has a member write its state anew, into a file without anything free, while it goes on being used. Gives the bytes that the
-    /// file had and has. It takes as long as it takes: give it a deadline, if it is to have one; the member goes on after that.
+    /// Rewrites a member's database file to return free space, while the member keeps serving. Returns the file's size
+    /// in bytes before and after. The call has no timeout, and dropping it does not stop the member's work.
     ///
     /// # Errors
-    /// See [`ClientError`]; unavailable if the member has no room for another file, or is at it already.
+    /// See [`ClientError`]. `Unavailable` if the member lacks space for a second file, or is already defragmenting.
     pub async fn defragment(&self, member: &v1::Member) -> Result<(u64, u64), ClientError> {
         let address: Address = member.address.parse().map_err(|error| ClientError::Invalid(format!("{error}")))?;
         let mut maintenance = MaintenanceClient::new(self.signed(self.io.network.connect(&address)));
@@ -42,7 +42,7 @@ impl Client {
         };
         let before = maintenance.status(StatusRequest {}).await.map_err(refused)?.into_inner();
         if before.header.is_none_or(|header| header.member_id != member.id) {
-            return Err(ClientError::Unavailable(format!("another member than {} is at {address} now", member.id)));
+            return Err(ClientError::Unavailable(format!("the node at {address} is not member {}", member.id)));
         }
         maintenance.defragment(DefragmentRequest {}).await.map_err(refused)?;
         let after = maintenance.status(StatusRequest {}).await.map_err(refused)?.into_inner();

@@ -1,8 +1,8 @@
-//! The client: finds a member that answers, retries, and makes each command take effect once.
+//! The client: finds a reachable member, retries, and makes each command take effect exactly once.
 //!
-//! A command is sent under a session with a sequence of its own, so a retry to any member after any failover gets the
-//! first answer. What cannot be known is said: an attempt that broke in the middle and could not be repeated before the
-//! deadline ends as [`ClientError::Unknown`], never as a guess.
+//! Each command carries a session id and a sequence number, so a retry gets the cached reply from any member, even
+//! after a failover. If an attempt is interrupted and no retry succeeds before the deadline, the client does not guess
+//! the outcome: it returns [`ClientError::Unknown`].
 
 mod assignments;
 mod auth;
@@ -47,11 +47,11 @@ pub use lock::{Entered, Line, Turn};
 pub use tasks::EndedTask;
 pub use watch::{Changes, KeyWatch};
 
-/// How long one attempt at one member may take before the next is asked.
+/// The default timeout of one attempt, after which the client tries the next member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a member that is asked for itself may take.
+/// The timeout for probing one member's health and status.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// A silence that is worth a notice.
+/// How long a call goes unanswered before the notice callback runs.
 const SILENCE: Duration = Duration::from_secs(1);
 /// Pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -59,30 +59,30 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Why a call did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// The cluster's answer: it will be the same next time.
+    /// The cluster rejected the request. Repeating it against the same state gives the same result.
     #[error("{0}")]
     Rejected(Reject),
     /// A precondition on a key's revision does not hold.
     #[error("the key's revision is {actual}, not {expected} (0 means that the key does not exist)")]
     RevisionMismatch {
-        /// What was expected.
+        /// The revision that the caller expected.
         expected: Revision,
-        /// What the key has.
+        /// The key's modification revision.
         actual: Revision,
     },
-    /// The request makes no sense to the member that got it.
+    /// The request is invalid, or the member does not support it.
     #[error("{0}")]
     Invalid(String),
-    /// Not done: nobody took it before the deadline.
+    /// The request had no effect: no member accepted it before the deadline. It is safe to retry.
     #[error("not done: {0}")]
     Unavailable(String),
-    /// It may have taken effect, or may yet.
+    /// The outcome is unknown: the request may have taken effect, or may still do so.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
 }
 
 impl ClientError {
-    /// What it means for a call that changes nothing.
+    /// Maps `Unknown` to `Unavailable`, for calls without side effects.
     fn of_read(self) -> Self {
         match self {
             Self::Unknown(why) => Self::Unavailable(why),
@@ -91,23 +91,23 @@ impl ClientError {
     }
 }
 
-/// A connection to a cluster. Copies share it and its session.
+/// A connection to a cluster. Clones share the connection and its session.
 #[derive(Clone)]
 pub struct Client {
     io: Io,
     endpoints: Arc<Vec<(Address, Channel)>>,
     state: Arc<Mutex<State>>,
-    /// Who it is, if it is to be somebody.
+    /// The user's credentials, if any.
     login: Option<Arc<auth::Login>>,
-    /// Commands on keys, which share calls.
+    /// The batchers for key-value commands.
     batches: Arc<Batches>,
     timeout: Duration,
     attempt_timeout: Duration,
-    /// Hears that a call goes on although nobody has answered for a while.
+    /// See [`Client::with_notice`].
     notice: Option<Notice>,
 }
 
-/// Told once of each silence: why nobody answers, as far as that is known.
+/// Called once per outage, with the last error of each endpoint.
 type Notice = fn(&str);
 
 #[derive(Default)]
@@ -115,15 +115,15 @@ struct State {
     session: Option<SessionId>,
     next: u64,
     acknowledged: u64,
-    /// Ended requests above the acknowledged one.
+    /// Finished sequence numbers above `acknowledged`.
     ended: BTreeSet<u64>,
     /// The endpoint that answered last.
     preferred: usize,
-    /// Nobody answers, and that was told.
+    /// Whether the notice callback has run for the current outage.
     is_silent: bool,
 }
 
-/// Ends a request also when its caller loses patience and drops it: a hole in the sequence would close the window.
+/// Finishes a request even if its future is dropped. A gap in the sequence numbers would stall the session's window.
 struct EndOnDrop<'a> {
     client: &'a Client,
     session: SessionId,
@@ -136,7 +136,7 @@ impl Drop for EndOnDrop<'_> {
     }
 }
 
-/// What an attempt at one member gave, when it was no answer.
+/// How an attempt at one member failed.
 enum Failure {
     NotDone(String),
     Unknown(String),
@@ -151,7 +151,7 @@ fn store(channel: Channel) -> StoreClient<Channel> {
 }
 
 fn failure(status: Status) -> Failure {
-    // Some of the services are etcd's, and so are their words.
+    // The etcd-compatible services use etcd's error messages.
     let text = status.message().trim_start_matches("etcdserver: ").trim_start_matches("not done: ").to_owned();
     match status.code() {
         Code::PermissionDenied => Failure::Final(ClientError::Rejected(AuthReject::Denied.into())),
@@ -171,11 +171,11 @@ fn failure(status: Status) -> Failure {
 }
 
 impl Client {
-    /// A client of the cluster whose members are at `endpoints`; calls give up after `timeout`. What it talks through is
-    /// [`os::client_io`](crate::os::client_io) in the real world.
+    /// Creates a client for the members at `endpoints`. Calls time out after `timeout`, retries included. Outside
+    /// simulation, `io` is [`os::client_io`](crate::os::client_io).
     ///
     /// # Panics
-    /// Without an endpoint.
+    /// If `endpoints` is empty.
     ///
     /// # Examples
     /// ```no_run
@@ -195,10 +195,10 @@ impl Client {
         Self::over(io, channels, timeout)
     }
 
-    /// The same, over channels that there are already.
+    /// Creates a client over existing channels; see [`Client::new`].
     ///
     /// # Panics
-    /// Without one.
+    /// If `channels` is empty.
     pub fn over(io: Io, channels: Vec<(Address, Channel)>, timeout: Duration) -> Self {
         assert!(!channels.is_empty(), "a client needs an endpoint");
         let endpoints = Arc::new(channels);
@@ -206,37 +206,38 @@ impl Client {
         Self { io, endpoints, state, login: None, batches, timeout, attempt_timeout: ATTEMPT_TIMEOUT, notice: None }
     }
 
-    /// The same, with calls that give up after `timeout`.
+    /// Returns a clone whose calls time out after `timeout`.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// The same, which gives one member so long to answer before it asks the next.
+    /// Sets how long one member may take to answer before the client tries the next. The default is 3 seconds.
     pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
         Self { attempt_timeout, batches: Arc::default(), ..self }
     }
 
-    /// The same, which says why when a call goes on although no member has answered for a second; once until one answers.
+    /// Sets a callback that receives the endpoints' errors when a call is still retrying after one second. It is not
+    /// called again until a member has answered.
     pub fn with_notice(self, notice: fn(&str)) -> Self {
         Self { notice: Some(notice), batches: Arc::default(), ..self }
     }
 
-    /// Waits.
+    /// Sleeps for `span` on the client's clock.
     pub async fn pause(&self, span: Duration) {
         self.io.clock.sleep(span).await;
     }
 
-    /// What comes of something within a time; nothing if it takes longer.
+    /// Awaits `future` for at most `span`. Returns `None` on timeout.
     pub async fn within<T>(&self, span: Duration, future: impl Future<Output = T> + Send) -> Option<T> {
         self.io.clock.timeout(span, future).await.ok()
     }
 
-    /// The member that answered last, or whose turn it is.
+    /// The channel to try first: that of the member that answered last, or of the next in rotation.
     fn preferred(&self) -> Channel {
         self.endpoints[self.lock().preferred % self.endpoints.len()].1.clone()
     }
 
-    /// Has the next member asked from now on.
+    /// Makes the next member the preferred one.
     fn turn_away(&self) {
         let mut state = self.lock();
         state.preferred = (state.preferred + 1) % self.endpoints.len();
@@ -246,7 +247,7 @@ impl Client {
         self.state.lock().expect("no code panics while it holds the client's state")
     }
 
-    /// What the first member that answers knows of the cluster.
+    /// Returns the cluster's status as seen by the first member that answers.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -257,15 +258,15 @@ impl Client {
         status.await.map_err(ClientError::of_read)
     }
 
-    /// Asks each of these members itself, all at once: whether it serves, and what it knows; `None` of one that does not
-    /// answer within a second.
+    /// Asks each member directly and concurrently whether it is serving, and for its status. A member that does not
+    /// answer within one second maps to `None`.
     pub async fn ask_each(&self, members: &[v1::Member]) -> BTreeMap<NodeId, Option<(bool, v1::StatusReply)>> {
         let answers = self.ask_addresses(members).await.into_iter();
         // Another member may have its address now.
         answers.map(|(id, answer)| (id, answer.ok().filter(|(_, status)| status.id == id.0))).collect()
     }
 
-    /// A member's files for a bug report, or why there are none.
+    /// Fetches a member's diagnostic files for a bug report.
     pub(crate) async fn debug_files(&self, member: &v1::Member) -> Result<Vec<v1::DebugFile>, String> {
         let address = member.address.parse::<Address>().map_err(|error| error.to_string())?;
         let client = v1::operator_client::OperatorClient::new(self.signed(self.io.network.connect(&address)));
@@ -283,7 +284,7 @@ impl Client {
         let ask = |member: &v1::Member| {
             let channel = member.address.parse().ok().map(|address| self.signed(self.io.network.connect(&address)));
             async move {
-                let channel = channel.ok_or_else(|| Status::invalid_argument("that is no address"))?;
+                let channel = channel.ok_or_else(|| Status::invalid_argument("invalid address"))?;
                 let health =
                     HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await?.into_inner();
                 let status = ClusterClient::new(channel).status(v1::StatusRequest {}).await?.into_inner();
@@ -297,11 +298,11 @@ impl Client {
         join_all(answers).await.into_iter().collect()
     }
 
-    /// Has an id ready for a node that is yet to join from an address, and is not to vote unless it is promoted if it is to stand
-    /// by. Asking again gives the same.
+    /// Reserves a member id for a node that will join from `address`. A `standby` does not vote until it is promoted.
+    /// Repeating the call returns the same id.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if a member has the address, or there are too many.
+    /// See [`ClientError`]. `Invalid` if a member has the address, or the member limit is reached.
     pub async fn expect_member(&self, address: &Address, standby: bool) -> Result<NodeId, ClientError> {
         self.attempts(|channel, _| {
             let request = v1::ExpectRequest { address: address.to_string(), standby };
@@ -311,10 +312,10 @@ impl Client {
         .map(|reply| NodeId(reply.id))
     }
 
-    /// Gives a learner a vote. Giving it again is no error.
+    /// Promotes a learner to voter. Idempotent.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if there is no such learner, or it has not caught up.
+    /// See [`ClientError`]. `Invalid` if there is no such learner, or it has not caught up.
     pub async fn promote_member(&self, id: NodeId) -> Result<(), ClientError> {
         self.attempts(|channel, _| {
             let request = v1::PromoteRequest { id: id.0 };
@@ -324,10 +325,10 @@ impl Client {
         .map(|_| ())
     }
 
-    /// Removes a member for ever. Removing it again is no error.
+    /// Removes a member permanently. Idempotent.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if there is no such member or a majority of the rest cannot be reached.
+    /// See [`ClientError`]. `Invalid` if the member does not exist, or the remaining voters have no reachable quorum.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ClientError> {
         self.attempts(|channel, _| {
             let request = v1::RemoveRequest { id: id.0 };
@@ -337,10 +338,10 @@ impl Client {
         .map(|_| ())
     }
 
-    /// Says where a member is from now on; the member itself does. Repeating it does no harm.
+    /// Updates a member's address. The member itself calls this. Idempotent.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if there is no member of this id and uuid.
+    /// See [`ClientError`]. `Invalid` if there is no member of this id and uuid.
     pub async fn move_member(&self, id: NodeId, uuid: Bytes, address: &Address) -> Result<(), ClientError> {
         self.attempts(|channel, _| {
             let request = v1::MoveRequest { id: id.0, uuid: uuid.clone(), address: address.to_string() };
@@ -350,10 +351,10 @@ impl Client {
         .map(|_| ())
     }
 
-    /// Has another voter lead: the one given, or the one whose log is furthest. Says who leads then.
+    /// Transfers leadership to `to`, or by default to the voter with the most up-to-date log. Returns the new leader.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if it is no voter.
+    /// See [`ClientError`]. `Invalid` if `to` is not a voter.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         self.attempts(|channel, _| {
             let request = v1::TransferLeaderRequest { to: to.map_or(0, |id| id.0) };
@@ -363,11 +364,11 @@ impl Client {
         .map(|reply| NodeId(reply.leader))
     }
 
-    /// Carries out a command that names what it assumes, so that doing it again does nothing: it is under no session, and for this
-    /// cluster alone.
+    /// Executes a command without a session, and only on the cluster with the id `cluster`. The command must carry
+    /// preconditions that make it idempotent.
     ///
     /// # Errors
-    /// See [`ClientError`]; a refusal of the state is an answer.
+    /// See [`ClientError`]. A rejection by the state machine is returned in the reply, not as an error.
     pub async fn execute_again(&self, cluster: ClusterId, kind: Kind) -> Result<v1::Reply, ClientError> {
         self.attempts(|channel, deadline| {
             let mut request = Request::new(command::plain("", kind.clone()));
@@ -378,8 +379,8 @@ impl Client {
         .await
     }
 
-    /// Carries out a command exactly once. Of commands on keys, what is asked for while others are under way goes in one call with
-    /// whatever else waits: so many can be asked for at once.
+    /// Executes a command exactly once. Concurrent key-value commands are batched into shared calls, so many can be in
+    /// flight at once.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -390,18 +391,18 @@ impl Client {
         self.execute_alone(kind).await
     }
 
-    /// Carries out a command exactly once, in a call of its own.
+    /// Executes a command exactly once, without batching.
     async fn execute_alone(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
         let deadline = self.io.clock.now() + self.timeout;
         loop {
             let (session, seq) = self.begin().await?;
             let _ended = EndOnDrop { client: self, session, seq };
             match self.execute_once(session, seq, &kind).await {
-                // What was asked for long before is not answered yet; this was not done, and there will be room for it.
+                // An older request still holds the window. This one was not applied, and fits once that one ends.
                 Err(ClientError::Rejected(Reject::WindowFull { .. })) if self.io.clock.now() < deadline => {
                     self.io.clock.sleep(RETRY_PAUSE).await;
                 }
-                // The session ran out before the command was first tried: nothing happened, a new one will do.
+                // The session expired before the first attempt, so a retry in a new session is safe.
                 Err(ClientError::Rejected(Reject::SessionExpired(expired))) if expired == session => {
                     self.forget(session)
                 }
@@ -423,12 +424,12 @@ impl Client {
             })
             .await?;
         match answer(result) {
-            // An earlier attempt may have taken effect before the session ran out.
+            // An earlier attempt may have taken effect before the session expired.
             Err(ClientError::Rejected(reject @ Reject::SessionExpired(_))) if unsure => {
                 self.forget(session);
                 Err(ClientError::Unknown(reject.to_string()))
             }
-            // Refusals that are not kept: they say nothing of a copy that is still on its way.
+            // These rejections are not cached, so an earlier attempt that is still in flight may take effect.
             Err(ClientError::Rejected(
                 reject @ (Reject::WindowFull { .. }
                 | Reject::Stale { .. }
@@ -440,8 +441,8 @@ impl Client {
         }
     }
 
-    /// The session, opened at its first use, and the next sequence in it. Both are taken at once: a sequence belongs to
-    /// the session it was counted in.
+    /// Returns the session, opened on first use, and its next sequence number. Both are read under one lock, because a
+    /// sequence number is valid only in its own session.
     async fn begin(&self) -> Result<(SessionId, Seq), ClientError> {
         loop {
             {
@@ -455,13 +456,13 @@ impl Client {
         }
     }
 
-    /// What may be acknowledged in a session; nothing in one that was given up meanwhile.
+    /// The highest sequence number to acknowledge, or 0 if the session was abandoned.
     fn acknowledged(&self, session: SessionId) -> u64 {
         let state = self.lock();
         if state.session == Some(session) { state.acknowledged } else { 0 }
     }
 
-    /// Notes that a request will not be asked for again.
+    /// Marks a request as finished: it will not be retried.
     fn end(&self, session: SessionId, seq: Seq) {
         let mut state = self.lock();
         if state.session != Some(session) {
@@ -486,7 +487,7 @@ impl Client {
         // A session opened twice by a retry costs a row until it expires, nothing else.
         match self.execute_plain(Kind::OpenSession(v1::OpenSession::default())).await? {
             reply::Kind::OpenSession(reply) => {
-                // Another copy may have been faster; then this session idles until it expires.
+                // Another clone may have opened a session first; this one then idles until it expires.
                 self.lock().session.get_or_insert(SessionId(reply.session));
                 Ok(())
             }
@@ -494,7 +495,7 @@ impl Client {
         }
     }
 
-    /// Carries out a command that may take effect more than once.
+    /// Executes a command without a session, so it may take effect more than once.
     async fn execute_plain(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
         let command = command::plain("", kind);
         let reply = self
@@ -511,7 +512,7 @@ impl Client {
         self.query_any(kind, false).await
     }
 
-    /// Asks the state; if `serializable`, that of whichever member answers, which may be behind.
+    /// Queries the state machine. With `serializable`, any member answers from its local, possibly stale state.
     async fn query_any(&self, kind: query_request::Kind, serializable: bool) -> Result<query_reply::Kind, ClientError> {
         let reply = self
             .attempts(|channel, deadline| {
@@ -531,8 +532,8 @@ impl Client {
         self.attempts_noting(&mut false, attempt).await
     }
 
-    /// Tries one member after another until one answers or the deadline comes. `unsure` is set when an attempt ended
-    /// in a way that leaves open whether it took effect.
+    /// Tries the members in turn until one answers or the deadline passes. Sets `unsure` if an attempt's outcome is
+    /// unknown.
     async fn attempts_noting<T>(
         &self,
         unsure: &mut bool,
@@ -541,7 +542,7 @@ impl Client {
         let clock = &self.io.clock;
         let began = clock.now();
         let deadline = began + self.timeout;
-        // What each of them said last: together they tell more than any.
+        // The last error of each endpoint: together they explain more than any single one.
         let mut said: BTreeMap<usize, String> = BTreeMap::new();
         loop {
             let turn = self.lock().preferred % self.endpoints.len();
@@ -579,7 +580,7 @@ impl Client {
                 Failure::Unknown(why) => {
                     *unsure = true;
                     let why = format!("{address}: {why}");
-                    // A last attempt that is cut short says less than the one before.
+                    // Keep the earlier error: it says more than an attempt that the deadline cut short.
                     match clock.now() >= deadline {
                         true => drop(said.entry(turn).or_insert(why)),
                         false => drop(said.insert(turn, why)),
@@ -614,7 +615,7 @@ fn answer(reply: v1::Reply) -> Result<reply::Kind, ClientError> {
 
 fn rejected(rejection: &v1::Rejection) -> ClientError {
     match command::reject(rejection) {
-        // What was done is not refused.
+        // The command was applied, so it must not be reported as rejected.
         Some(reject @ Reject::AnswerNotKept(_)) => {
             sometimes!("a client was told that an answer was not kept");
             ClientError::Unknown(reject.to_string())
@@ -625,5 +626,5 @@ fn rejected(rejection: &v1::Rejection) -> ClientError {
 }
 
 fn unexpected(answer: &impl std::fmt::Debug) -> ClientError {
-    ClientError::Unknown(format!("the answer is of another kind: {answer:?}"))
+    ClientError::Unknown(format!("unexpected reply type: {answer:?}"))
 }

@@ -1,4 +1,4 @@
-//! Tasks, as a client sees them.
+//! Client calls for tasks, workers, VMs and blobs.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,32 +19,32 @@ use crate::proto::v1::{
 };
 use crate::state::task::is_ended;
 
-/// Pause between two looks at a task.
-const LOOK: Duration = Duration::from_millis(50);
-/// How long a file may take on its way to a server.
-const SENDING: Duration = Duration::from_secs(3_600);
+/// The interval at which a task's phase is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout of a blob upload or a VM snapshot operation.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// A task that has ended, with the output of its last attempt as far as its worker keeps it.
+/// A finished task, with as much of its last attempt's output as the worker retains.
 #[derive(Clone, Debug)]
 pub struct EndedTask {
     /// The task: its phase, its attempts, how they ended.
     pub task: Task,
-    /// What it wrote to standard output.
+    /// The captured standard output.
     pub stdout: Vec<u8>,
-    /// What it wrote to standard error.
+    /// The captured standard error.
     pub stderr: Vec<u8>,
 }
 
 impl EndedTask {
-    /// Whether its program ended with 0.
+    /// Whether the task's program exited with status 0.
     pub fn has_succeeded(&self) -> bool {
         self.task.phase() == TaskPhase::Succeeded
     }
 }
 
 impl Client {
-    /// Submits a task: when this returns, a majority has it on disk, and it runs to its end whatever fails. The same
-    /// specification under the name of a live task gives that one.
+    /// Submits a task. On return the task is durable on a quorum, and runs to its end despite node failures. If a live
+    /// task has the same name and specification, returns that task.
     ///
     /// # Errors
     /// See [`ClientError`]; a conflict if a live task of that name has another specification.
@@ -55,10 +55,10 @@ impl Client {
         }
     }
 
-    /// Submits a task with options, standard input, or a key under which nothing is submitted twice.
+    /// Submits a task with options, standard input, or an idempotency key.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid while a member of the cluster is of a version that does not know them.
+    /// See [`ClientError`]. `Invalid` while any member runs a version that does not support these.
     pub async fn submit_with(&self, submission: SubmitWith) -> Result<SubmitTaskReply, ClientError> {
         match self.execute(Kind::SubmitWith(submission)).await? {
             reply::Kind::SubmitTask(reply) => Ok(reply),
@@ -66,7 +66,7 @@ impl Client {
         }
     }
 
-    /// Runs a task and waits until it has ended. It runs to its end also if this is dropped.
+    /// Submits a task and waits until it ends. Dropping the future does not stop the task.
     ///
     /// ```no_run
     /// # async fn example(client: cairn::client::Client) -> Result<(), cairn::client::ClientError> {
@@ -85,13 +85,13 @@ impl Client {
         let id = self.submit_task(spec).await?.id;
         let task = loop {
             let found = match self.get_task(By::Id(id)).await {
-                // Nothing that happens here changes what becomes of the task.
+                // A failed read does not affect the task, so keep polling.
                 Err(ClientError::Unavailable(_)) => None,
-                reply => Some(reply?.found.ok_or_else(|| ClientError::Invalid(format!("task {id} is forgotten")))?),
+                reply => Some(reply?.found.ok_or_else(|| ClientError::Invalid(format!("task {id} was deleted")))?),
             };
             match found {
                 Some(task) if is_ended(&task) => break task,
-                _ => self.pause(LOOK).await,
+                _ => self.pause(POLL_INTERVAL).await,
             }
         };
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
@@ -108,7 +108,7 @@ impl Client {
         Ok(EndedTask { task, stdout, stderr })
     }
 
-    /// Wants a task to stop. Says in which phase it is: what runs needs a moment to end.
+    /// Requests that a task stop, and returns its phase. A running task stops asynchronously.
     ///
     /// # Errors
     /// See [`ClientError`]; not found if there is no such task.
@@ -119,7 +119,7 @@ impl Client {
         }
     }
 
-    /// A task by its id, or the latest of a name, and why it waits if it does; linearizably.
+    /// Reads a task by id, or the latest task with a name, linearizably. For a waiting task, includes the reason.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -130,7 +130,7 @@ impl Client {
         }
     }
 
-    /// One page of tasks after a task, in the order of their ids, linearizably.
+    /// Lists one page of the tasks that follow `after`, in id order, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -141,7 +141,7 @@ impl Client {
         }
     }
 
-    /// The workers, linearizably.
+    /// Lists the workers, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -152,7 +152,7 @@ impl Client {
         }
     }
 
-    /// Has a worker take nothing new, or take things again.
+    /// Sets a worker's status, which determines whether it accepts new tasks.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -164,10 +164,10 @@ impl Client {
         }
     }
 
-    /// Types something at the console of a virtual machine.
+    /// Sends keystrokes to a VM's console.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if it does not run.
+    /// See [`ClientError`]. `Invalid` if the VM is not running.
     pub async fn type_keys(&self, request: TypeRequest) -> Result<(), ClientError> {
         let typed = self.attempts(|channel, _| {
             let request = request.clone();
@@ -176,12 +176,12 @@ impl Client {
         typed.await.map(|_| ()).map_err(ClientError::of_read)
     }
 
-    /// Does something with the snapshots of a virtual machine, and says which there are then.
+    /// Performs a snapshot operation on a VM, and returns the VM's snapshots afterwards. Times out after one hour.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if it does not run, or why it was not done.
+    /// See [`ClientError`]. `Invalid` if the VM is not running or the operation failed.
     pub async fn snapshots(&self, request: SnapshotsRequest) -> Result<Vec<Snapshot>, ClientError> {
-        let client = self.with_timeout(SENDING).with_attempt_timeout(SENDING);
+        let client = self.with_timeout(TRANSFER_TIMEOUT).with_attempt_timeout(TRANSFER_TIMEOUT);
         let done = client.attempts(|channel, _| {
             let request = request.clone();
             Box::pin(async move { TasksClient::new(channel).snapshots(Request::new(request)).await })
@@ -189,7 +189,7 @@ impl Client {
         done.await.map(|reply| reply.snapshots)
     }
 
-    /// Whether a server has a file that virtual machines are made from.
+    /// Whether a server has the blob with this SHA-256 hash.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -201,16 +201,17 @@ impl Client {
         found.await.map(|reply| reply.found).map_err(ClientError::of_read)
     }
 
-    /// Sends a file to a server, from where the workers fetch it. `pieces` begins anew for each server that is tried.
+    /// Uploads a blob to a server, from which workers fetch it. `pieces` is called for each attempt, and must start
+    /// from the beginning. Times out after one hour.
     ///
     /// # Errors
-    /// See [`ClientError`]; what reading it says is among them.
+    /// See [`ClientError`]. `Invalid` if `pieces` yields a read error.
     pub async fn send_file<I>(&self, file: &File, pieces: impl Fn() -> I + Send + Sync) -> Result<(), ClientError>
     where
         I: Iterator<Item = std::io::Result<Bytes>> + Send + 'static,
     {
         let failed = Arc::new(Mutex::new(None));
-        let client = self.with_timeout(SENDING).with_attempt_timeout(SENDING);
+        let client = self.with_timeout(TRANSFER_TIMEOUT).with_attempt_timeout(TRANSFER_TIMEOUT);
         let sent = client.attempts(|channel, _| {
             let (named, failed) = (file.clone(), failed.clone());
             let first = std::iter::once(FilePiece { file: Some(named), data: Bytes::new() });
@@ -231,10 +232,10 @@ impl Client {
         }
     }
 
-    /// The output of an attempt. It is whole only if the last piece says so.
+    /// Streams an attempt's output. The output is complete only if the last piece says so.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if it is not kept.
+    /// See [`ClientError`]. `Invalid` if the output is not retained.
     pub async fn output(&self, request: OutputRequest) -> Result<Streaming<OutputPiece>, ClientError> {
         self.attempts(|channel, _| {
             let mut client = TasksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! What keeps a cluster from working, and what to do about it: for `cairn cluster status` and the dashboard.
+//! Diagnoses cluster problems and suggests remedies, for `cairn cluster status` and the dashboard.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,20 @@ use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
 use crate::proto::v1::{MemberRole, StatusReply};
 
-/// Whether an answer is from this member of the cluster whose `status` this is: another node may have its address.
+/// Whether `answer` comes from member `id` of the cluster in `status`. Another node may have taken its address.
 pub(crate) fn is_from(id: NodeId, status: &StatusReply, answer: &StatusReply) -> bool {
     (answer.cluster_id, answer.id) == (status.cluster_id, id.0)
 }
 
 /// A member's answer, or why there is none.
 pub(crate) fn explained<T>(answer: Result<Result<T, tonic::Status>, Elapsed>) -> Result<T, String> {
-    answer.map_err(|_| "it takes too long".to_owned())?.map_err(|status| ChannelError::explain(&status))
+    answer.map_err(|_| "timed out".to_owned())?.map_err(|status| ChannelError::explain(&status))
 }
 
-/// Members that do not answer and are named; a cluster may have a thousand workers.
+/// The most unreachable members to list; a cluster may have a thousand workers.
 const SILENT_MAX: usize = 5;
 
-/// The troubles that a member's status shows, with the `answers` from the address of each member, or why there are none.
+/// Lists the problems shown by one member's `status` and by `answers`, the result of probing each member's address.
 pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusReply, &String>>) -> Vec<String> {
     let mut troubles = Vec::new();
     let members = status.members.iter().filter_map(|row| row.member.as_ref());

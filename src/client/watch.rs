@@ -1,4 +1,4 @@
-//! Changes of keys, as a client is told of them.
+//! Client watches on keys, which resume after a failover.
 
 use std::time::Duration;
 
@@ -17,40 +17,40 @@ use crate::proto::mvccpb::Event;
 use crate::server::REQUIRES_LEADER;
 use crate::time::Monotonic;
 
-/// How long a stream may be silent before its member is asked whether it is there.
+/// How long a stream may be idle before the client probes it with a progress request.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long the member may take to answer that.
+/// How long a member may take to answer a progress request or to open a stream.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What was changed, up to a revision: whole revisions, in order.
+/// A batch of watch events: complete revisions, in order.
 #[derive(Clone, Debug)]
 pub struct Changes {
-    /// Everything up to here has been told.
+    /// All events up to and including this revision have been delivered.
     pub revision: u64,
-    /// What was changed since the changes before. Never empty but at the beginning, where it says from where on the watch tells, and
-    /// when a member answers again after it was said that none does, see [`KeyWatch::patience`].
+    /// The events since the previous batch. Empty only in the first batch, which marks where the watch starts, and on
+    /// reconnecting after a reported outage; see [`KeyWatch::patience`].
     pub events: Vec<Event>,
 }
 
-/// A watch that goes on, at whichever member answers, where it stopped: nothing is missed, and nothing told twice.
+/// A watch that resumes at any reachable member, without missing or repeating events.
 pub struct KeyWatch {
     client: Client,
     create: WatchCreateRequest,
     stream: Option<Stream>,
     begun: bool,
     patience: Option<Duration>,
-    /// Since when no member has been heard.
+    /// When the current outage began.
     alone_since: Option<Monotonic>,
-    /// It was said that no member answers.
+    /// Whether an outage was reported to the caller.
     gave_up: bool,
 }
 
 struct Stream {
     asks: mpsc::Sender<WatchRequest>,
     answers: Streaming<Told>,
-    /// By which the member knows whose it is.
+    /// The auth token with which the stream was opened.
     token: Option<HeaderValue>,
-    /// When the member was last heard, and whether it was asked since.
+    /// When the last message arrived; `asked` is whether a progress request was sent since.
     heard: Monotonic,
     asked: bool,
 }
@@ -60,7 +60,7 @@ fn ask(union: RequestUnion) -> WatchRequest {
 }
 
 impl Client {
-    /// Watches keys. Where the watch is to begin now, that is when it first reaches a member.
+    /// Watches keys. Without a start revision, the watch starts when [`KeyWatch::next`] first reaches a member.
     pub fn watch(&self, create: WatchCreateRequest) -> KeyWatch {
         KeyWatch {
             client: self.clone(),
@@ -75,18 +75,17 @@ impl Client {
 }
 
 impl KeyWatch {
-    /// Has [`Self::next`] say so when no member has answered for so long; without this it tries for ever.
+    /// Makes [`Self::next`] fail when no member has answered for `patience`. By default it retries forever.
     pub fn patience(self, patience: Duration) -> Self {
         Self { patience: Some(patience), ..self }
     }
 
-    /// Waits for the next changes, for as long as it takes; members that break are left for others. Whoever stops waiting can go on
-    /// later, and misses nothing.
+    /// Waits for the next changes, failing over between members. Cancel safe: dropping the future loses no events.
     ///
     /// # Errors
-    /// Unavailable: no member has answered for as long as [`Self::patience`] says; call this again to go on. Rejected
-    /// as compacted: what comes next was forgotten before it was told, see [`KvReject::Compacted`]. Invalid, if the watch
-    /// makes no sense.
+    /// `Unavailable` if no member has answered within [`Self::patience`]; call again to resume. `Rejected` if
+    /// permission is denied, or the next events were compacted ([`KvReject::Compacted`]). `Invalid` if the request is
+    /// invalid.
     pub async fn next(&mut self) -> Result<Changes, ClientError> {
         loop {
             let told = match &mut self.stream {
@@ -132,7 +131,7 @@ impl KeyWatch {
         self.client.is_outdated(status, token)
     }
 
-    /// A stream to the next member.
+    /// Opens a stream to the preferred member.
     async fn open(&self) -> Result<Stream, Failure> {
         let clock = &self.client.io.clock;
         let (asks, outgoing) = mpsc::channel(2);
@@ -158,11 +157,11 @@ impl KeyWatch {
         }
     }
 
-    /// What a message says that was not known; nothing, if that is nothing.
+    /// Processes a response and returns the changes to deliver, if any.
     fn take(&mut self, told: Told) -> Result<Option<Changes>, ClientError> {
         let revision = super::revision(told.header.as_ref()).0;
         if told.canceled {
-            // As a status is written: its code, and what it says.
+            // The reason is a formatted gRPC status: its code, then its message.
             let (code, text) = told.cancel_reason.split_once(" desc = ").unwrap_or(("", &told.cancel_reason));
             let is_outdated = code.ends_with("Unauthenticated") && self.is_outdated(&Status::unauthenticated(text));
             self.stream = None;
@@ -190,8 +189,8 @@ impl KeyWatch {
             return Ok((first || again).then_some(Changes { revision, events: Vec::new() }));
         }
         let Some(last) = told.events.last().and_then(|event| event.kv.as_ref()) else {
-            // An answer to the question whether the member is there says up to where all was told: there need be no looking again,
-            // and it may be compacted. This watch may wait for more than that.
+            // A progress response confirms delivery up to its revision. Resuming after it avoids rereading history that
+            // may be compacted. The watch's start revision may be later still.
             self.create.start_revision = self.create.start_revision.max(revision.cast_signed() + 1);
             return Ok(None);
         };
@@ -217,7 +216,7 @@ impl Stream {
                     self.asked = true;
                     let progress = ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                     if self.asks.try_send(progress).is_err() {
-                        return Err(Status::unavailable("the stream takes no questions"));
+                        return Err(Status::unavailable("cannot send a progress request"));
                     }
                 }
             }

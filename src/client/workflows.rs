@@ -1,4 +1,4 @@
-//! Workflows, as a client sees them.
+//! Client calls for workflows.
 
 use std::time::Duration;
 
@@ -15,17 +15,17 @@ use crate::proto::v1::{
 };
 use crate::state::workflow;
 
-/// How long a member waits for a run to end before it answers that it has not: less than one may take to answer.
+/// How long a member holds a long poll for a run's end. Shorter than the default attempt timeout.
 const WAIT: Duration = Duration::from_secs(2);
-/// Pause before a member is asked again that could not answer.
+/// The delay before a failed poll is retried.
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Client {
     /// Starts, signals, cancels or retries a run of a workflow.
     ///
     /// # Errors
-    /// See [`ClientError`]; not found if there is no such run, or nobody ever served the workflow; a conflict if there is a run of that id
-    /// with another input.
+    /// See [`ClientError`]. Not found if the run does not exist, or no workflow host has ever served the workflow; a
+    /// conflict if a run with this id has a different input.
     pub async fn change_run(&self, workflow: &str, id: &str, change: Change) -> Result<ChangeRunReply, ClientError> {
         let change = ChangeRun { workflow: workflow.into(), id: id.into(), change: Some(change), key: Bytes::new() };
         match self.execute(Kind::ChangeRun(change)).await? {
@@ -34,7 +34,7 @@ impl Client {
         }
     }
 
-    /// A run with a page of its journal from an entry on, linearizably.
+    /// Reads a run and one page of its journal, starting at entry `from`, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -49,17 +49,17 @@ impl Client {
         }
     }
 
-    /// Waits until a run has ended. Gives it with the last entry of its journal, which has the result.
+    /// Waits until a run ends, without a timeout. Returns the run and its last journal entry, which holds the result.
     ///
     /// # Errors
-    /// See [`ClientError`]; invalid if there is no such run, or it is stuck.
+    /// See [`ClientError`]. `Invalid` if there is no such run, or it is stuck.
     pub async fn run_result(&self, workflow: &str, id: &str) -> Result<(Run, RunEntry), ClientError> {
         let mut from = 0;
         loop {
             let wait_ms = WAIT.as_millis() as u64;
             let found = self.await_run(GetRun { workflow: workflow.into(), id: id.into(), from, wait_ms }).await;
             let GetRunReply { run, entries, .. } = match found {
-                // Nothing that happens here changes what becomes of the run.
+                // A failed read does not affect the run, so keep polling.
                 Err(ClientError::Unavailable(_)) => {
                     self.pause(PAUSE).await;
                     continue;
@@ -73,13 +73,13 @@ impl Client {
             let last = entries.into_iter().last().filter(|last| last.kind() == run_entry::Kind::End);
             match last {
                 Some(last) if workflow::is_ended(&run) => return Ok((run, last)),
-                // Its last entry, if that did not fit into the answer.
+                // Ask for the last entry, in case it did not fit in this page.
                 _ => from = run.entries.saturating_sub(u64::from(workflow::is_ended(&run))),
             }
         }
     }
 
-    /// A page of runs, linearizably.
+    /// Lists one page of runs, linearizably.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -90,7 +90,7 @@ impl Client {
         }
     }
 
-    /// What changes of a host's runs, for the host.
+    /// Streams updates of the runs assigned to a workflow host.
     pub(crate) async fn follow_runs(&self, host: u64, after: u64) -> Result<Streaming<FollowReply>, ClientError> {
         self.attempts(|channel, _| {
             let mut client = RunsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -100,7 +100,7 @@ impl Client {
         .map_err(ClientError::of_read)
     }
 
-    /// Has the next member asked first from now on.
+    /// Makes the next member the preferred one.
     pub(crate) fn ask_another(&self) {
         self.turn_away();
     }
