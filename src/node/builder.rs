@@ -20,29 +20,28 @@ use crate::worker::WorkerConfig;
 /// How a node that has no identity yet gets one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// It must have one already.
+    /// The data directory must already hold an identity.
     Existing,
     /// Found a new cluster with this node as its only member.
     Bootstrap,
-    /// Ask the members at these addresses to be taken in. A member asks there for the others if it finds none of them
-    /// after it has moved.
+    /// Join the cluster through the members at these addresses. An existing member that has moved also uses them to
+    /// find its peers, if it reaches none at their known addresses.
     Join(Vec<Address>),
 }
 
-/// What a node does in its cluster. A data directory belongs to a worker, or to one that keeps the state, for good.
+/// What a node does in its cluster. A data directory can never switch between [`Role::Worker`] and the other roles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It keeps the state, may vote, and runs no tasks.
+    /// Replicates the state and may vote, but runs no tasks.
     Server,
-    /// It runs tasks, and a server tells it which.
+    /// Runs the tasks that a server assigns, and has no replica.
     Worker,
-    /// It keeps the state, may vote, and runs tasks.
+    /// Replicates the state, may vote, and runs tasks.
     #[default]
     Both,
 }
 
-/// Builds a node: the only way to make one, for the binary, for embedders and for the simulator. What is not set is as `cairn start` has
-/// it.
+/// Builds a node. The binary, embedding programs and the simulator all use it. Defaults match `cairn start`.
 ///
 /// ```
 /// # use cairn::node::{NodeBuilder, Origin};
@@ -52,12 +51,12 @@ pub enum Role {
 /// let builder = || -> Result<_, Box<dyn std::error::Error>> {
 ///     Ok(NodeBuilder::new(cairn::os::io(dir.path(), None)?, "127.0.0.1:0".parse()?).origin(Origin::Bootstrap))
 /// };
-/// // What is out of its bounds is named, and nothing is made.
-/// let refused = builder()?.voters_max(0).start().await.err().expect("nobody would lead");
+/// // A setting that is out of range is reported before the node starts.
+/// let refused = builder()?.voters_max(0).start().await.err().expect("a voter is needed");
 /// assert_eq!(refused.to_string(), "number of voters 0: must be from 1 to 32");
 /// let flow = cairn::raft::core::Flow { uncommitted_bytes: 1, ..Default::default() };
 /// let refused = builder()?.log_flow(flow).start().await.err().expect("less than in one message");
-/// assert_eq!(refused.to_string(), "bytes not committed 1: must be from 1048576 to 67108864");
+/// assert_eq!(refused.to_string(), "uncommitted bytes 1: must be from 1048576 to 67108864");
 ///
 /// let node = builder()?.voters_max(3).keys_quota(1 << 30).start().await?;
 /// node.wait_ready().await;
@@ -97,8 +96,10 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// A node over these seams that listens on `listen`. Whoever reaches that address can have the node do anything, unless the seams
-    /// ask for certificates and tokens: beyond this machine take [`os::io`](crate::os::io) with both, and [`Io::with_tokens`].
+    /// Creates a builder for a node that uses the I/O traits in `io` and listens on `listen`.
+    ///
+    /// Without TLS and tokens, any client that reaches the address has full access. To listen beyond loopback, pass
+    /// certificates to [`os::io`](crate::os::io) and add [`Io::with_tokens`].
     pub fn new(io: Io, listen: Address) -> Self {
         Self {
             io,
@@ -132,160 +133,167 @@ impl NodeBuilder {
         }
     }
 
-    /// The address that others reach it at, where it is not the one it listens on; port 0 is the one it listens on.
+    /// Sets the address that other nodes use to reach this one. Port 0 means the bound port. Default: the listen
+    /// address.
     pub fn advertise(mut self, address: Address) -> Self {
         self.advertise = Some(address);
         self
     }
 
-    /// How it gets an identity if it has none.
+    /// Sets how the node gets an identity if it has none. Default: [`Origin::Existing`].
     pub fn origin(mut self, origin: Origin) -> Self {
         self.origin = origin;
         self
     }
 
-    /// How long a follower waits for a leader, at least; each draws its own time between one and two of it. From
-    /// [`limits::ELECTION_TIMEOUT_MIN`] to [`limits::ELECTION_TIMEOUT_MAX`]; [`limits::ELECTION_TIMEOUT`] without this.
+    /// Sets the election timeout. Each follower waits a random time between one and two timeouts. Range:
+    /// [`limits::ELECTION_TIMEOUT_MIN`] to [`limits::ELECTION_TIMEOUT_MAX`]. Default: [`limits::ELECTION_TIMEOUT`].
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.election_timeout = timeout;
         self
     }
 
-    /// How many voters it makes while it leads; further members stay learners. From 1 to [`limits::MEMBERS_MAX`];
-    /// [`limits::VOTERS_TARGET_MAX`] without this.
+    /// Sets the number of voters up to which this node, as leader, promotes learners. Range: 1 to
+    /// [`limits::MEMBERS_MAX`]. Default: [`limits::VOTERS_TARGET_MAX`].
     pub fn voters_max(mut self, voters: usize) -> Self {
         self.voters_max = voters;
         self
     }
 
-    /// How much of the applied log it keeps for members that are behind; one entry at least.
+    /// Sets how much of the applied log is retained for lagging members: at least one entry.
     pub fn log_kept(mut self, retention: Retention) -> Self {
         self.retention = retention;
         self
     }
 
-    /// How much of the log it has under way at once: to each member, and to its own state.
+    /// Sets flow control: how much of the log may be in flight to each member, and to the local state machine.
     pub fn log_flow(mut self, flow: Flow) -> Self {
         self.flow = flow;
         self
     }
 
-    /// About how large the chunks are in which it sends a snapshot, in bytes: from 1 to half of [`limits::MESSAGE_BYTES_MAX`].
+    /// Sets the approximate size of a snapshot chunk, in bytes. Range: 1 to half of [`limits::MESSAGE_BYTES_MAX`].
+    /// Default: [`limits::SNAPSHOT_CHUNK_BYTES`].
     pub fn snapshot_chunk_bytes(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes;
         self
     }
 
-    /// How many changes of keys it reads at once for those who watch: from 1 to [`limits::EVENTS_MAX`], which is what it does without
-    /// this.
+    /// Sets how many watch events are read in one batch. Range: 1 to [`limits::EVENTS_MAX`], the default.
     pub fn watch_batch_events(mut self, events: usize) -> Self {
         self.events_max = events;
         self
     }
 
-    /// Time between progress notifications of an idle watch that asked for them. From [`limits::PROGRESS_INTERVAL_MIN`] to
-    /// [`limits::PROGRESS_INTERVAL_MAX`]; [`limits::PROGRESS_INTERVAL`] without this.
+    /// Sets the interval between progress notifications on an idle watch that requested them. Range:
+    /// [`limits::PROGRESS_INTERVAL_MIN`] to [`limits::PROGRESS_INTERVAL_MAX`]. Default: [`limits::PROGRESS_INTERVAL`].
     pub fn watch_progress_interval(mut self, interval: Duration) -> Self {
         self.progress_interval = interval;
         self
     }
 
-    /// What it does. A server runs nothing, whatever its seams let it; a worker must be able to.
+    /// Sets the node's role. A server runs no tasks even if [`Io::launcher`] is set; a worker requires a launcher.
+    /// Default: [`Role::Both`].
     pub fn role(mut self, role: Role) -> Self {
         self.role = role;
         self
     }
 
-    /// What it offers as a worker, if its seams let it run anything.
+    /// Configures the node's worker. Has no effect without an [`Io::launcher`].
     pub fn worker(mut self, config: WorkerConfig) -> Self {
         self.worker = config;
         self
     }
 
-    /// When it stops, it leaves its tasks running for [`limits::KEPT_LEASE`]: a node that starts over the same data meanwhile takes them over.
-    /// Without this they are ended, and begin again elsewhere.
+    /// Sets whether tasks keep running for [`limits::KEPT_LEASE`] after the node stops. A node that starts on the same
+    /// data directory within that time adopts them. By default, tasks are stopped and rescheduled.
     pub fn keep_tasks(mut self, keeps: bool) -> Self {
         self.keeps_tasks = keeps;
         self
     }
 
-    /// Bytes of free space below which it takes nothing that grows; [`limits::FREE_SPACE_FLOOR`] without this.
+    /// Sets the free disk space, in bytes, below which the node rejects commands that grow the state. Default:
+    /// [`limits::FREE_SPACE_FLOOR`].
     pub fn free_space_floor(mut self, bytes: u64) -> Self {
         self.free_space_floor = bytes;
         self
     }
 
-    /// Bytes that keys and their history may take while it leads: beyond them it raises an alarm. From 1, [`u64::MAX`] for no bound;
-    /// [`limits::KEYS_QUOTA`] without this.
+    /// Sets the quota for keys and their history, in bytes. As leader, the node raises the NOSPACE alarm above it. At
+    /// least 1; [`u64::MAX`] means unlimited. Default: [`limits::KEYS_QUOTA`].
     pub fn keys_quota(mut self, bytes: u64) -> Self {
         self.keys_quota = bytes;
         self
     }
 
-    /// Operations in a transaction that a client sends to it, on any way through that; three times as many in all, with comparisons. From 1 to
-    /// [`limits::TXN_OPERATIONS_CEILING`]; [`limits::TXN_OPERATIONS_MAX`] without this.
+    /// Limits the operations on any path through a client's transaction. The whole transaction, comparisons included,
+    /// may have three times as many. Range: 1 to [`limits::TXN_OPERATIONS_CEILING`]. Default:
+    /// [`limits::TXN_OPERATIONS_MAX`].
     pub fn txn_operations_max(mut self, operations: usize) -> Self {
         self.txn_operations = operations;
         self
     }
 
-    /// How often it mixes a password before it is kept: what a guess costs. [`limits::PASSWORD_ROUNDS`] without this.
+    /// Sets the iteration count of password hashing, and thus the cost of a guess. Default:
+    /// [`limits::PASSWORD_ROUNDS`].
     pub fn password_rounds(mut self, rounds: NonZeroU32) -> Self {
         self.password_rounds = rounds;
         self
     }
 
-    /// How much of the keys' past it keeps while it leads; of none, the newest revision alone can be read.
+    /// Sets how much key history automatic compaction retains while this node leads. With none, only the latest
+    /// revision is readable.
     pub fn history(mut self, history: History) -> Self {
         self.history = history;
         self
     }
 
-    /// Whether it stays a learner until it is promoted, if it joins now.
+    /// Sets whether a joining node stays a learner until it is explicitly promoted. Default: false.
     pub fn standby(mut self, standby: bool) -> Self {
         self.standby = standby;
         self
     }
 
-    /// Whether it answers linearizable reads under a lease while it leads, without asking the others. For whoever can promise that no
-    /// clock of the members runs faster or slower than [`limits::CLOCK_DRIFT_PPM_MAX`] allows, or stands still while its machine does
-    /// not: where that is broken, a read may miss what was written last.
+    /// Sets whether the leader serves linearizable reads under a lease, without a quorum round trip. Default: false.
+    ///
+    /// Enable this only if no member's clock drifts by more than [`limits::CLOCK_DRIFT_PPM_MAX`] or pauses. Otherwise a
+    /// read may be stale.
     pub fn lease_reads(mut self, lease_reads: bool) -> Self {
         self.lease_reads = lease_reads;
         self
     }
 
-    /// The newest format of the state that it takes part in, see [`crate::state::format`]. While one member is held at an older one, the
-    /// whole cluster stays there, and all may go back to the version before. From [`format::FIRST`] to [`format::NEWEST`], which is
-    /// what it is without this.
+    /// Caps the state format that this node supports; see [`crate::state::format`]. One member capped at an older
+    /// format holds the whole cluster there, which keeps a downgrade possible. Range: [`format::FIRST`] to
+    /// [`format::NEWEST`], the default.
     pub fn newest_format(mut self, format: u32) -> Self {
         self.newest_format = format;
         self
     }
 
-    /// What the commands of one entry of the log read at most, in bytes: [`limits::READ_BYTES_MAX`] without this. It is the same on all
-    /// members of a cluster, from its beginning to its end: else their states part.
+    /// Limits the bytes that the commands of one log entry may read. It must be equal on all members for the cluster's
+    /// lifetime, or their states diverge. Default: [`limits::READ_BYTES_MAX`].
     #[cfg(feature = "sim")]
     pub fn entry_reads(mut self, bytes: u64) -> Self {
         self.entry_reads = bytes;
         self
     }
 
-    /// Bytes that large answers may hold together: [`limits::ANSWER_BUDGET_BYTES`] without this.
+    /// Limits the total memory held by large replies, in bytes. Default: [`limits::ANSWER_BUDGET_BYTES`].
     #[cfg(feature = "sim")]
     pub fn answer_budget(mut self, bytes: u64) -> Self {
         self.answer_budget = bytes;
         self
     }
 
-    /// Threads that serve its connections, at most [`limits::CONNECTION_THREADS_MAX`]; 1 without this. With 0 they run on the caller's
-    /// runtime, beside Raft.
+    /// Sets the number of threads that serve connections. With 0, connections share the caller's runtime with Raft.
+    /// Range: 0 to [`limits::CONNECTION_THREADS_MAX`]. Default: 1.
     pub fn connection_threads(mut self, threads: usize) -> Self {
         self.threads = threads;
         self
     }
 
-    /// Sends a span for each call and each attempt to the OpenTelemetry collector behind this channel, by OTLP over gRPC.
+    /// Exports a span for each call and each attempt to an OpenTelemetry collector, by OTLP over gRPC.
     pub fn otlp(mut self, collector: Channel) -> Self {
         self.collector = Some(collector);
         self
@@ -296,13 +304,13 @@ impl NodeBuilder {
         self
     }
 
-    /// Has an observer told what the member does.
+    /// Sets an observer of the member's Raft events.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = observer;
         self
     }
 
-    /// Whether all that it was told is within its bounds.
+    /// Checks every setting against its bounds.
     pub(super) fn check(&self) -> Result<(), Fault> {
         fn within<T: PartialOrd + std::fmt::Debug>(
             what: &str,
@@ -320,19 +328,19 @@ impl NodeBuilder {
         }
         let timeouts = limits::ELECTION_TIMEOUT_MIN..=limits::ELECTION_TIMEOUT_MAX;
         within("election timeout", &self.election_timeout, timeouts)?;
-        within("threads for connections", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;
+        within("connection threads", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;
         within("number of voters", &self.voters_max, 1..=limits::MEMBERS_MAX)?;
         within("number of log entries kept", &self.retention.entries, 1..=u64::MAX)?;
         let Flow { append_bytes, appends, uncommitted_bytes, committed_bytes } = self.flow;
         within("bytes of an append message", &append_bytes, 1..=limits::APPEND_BYTES_MAX)?;
-        within("append messages before an answer", &appends, 1..=limits::APPENDS_IN_FLIGHT_MAX)?;
-        within("bytes not committed", &uncommitted_bytes, append_bytes..=limits::UNCOMMITTED_BYTES_MAX)?;
-        within("bytes handed to the state at once", &committed_bytes, 1..=limits::COMMITTED_BYTES_MAX)?;
-        within("bytes of a snapshot's chunk", &self.chunk_bytes, 1..=limits::MESSAGE_BYTES_MAX / 2)?;
-        within("number of changes read at once", &self.events_max, 1..=limits::EVENTS_MAX)?;
+        within("append messages in flight", &appends, 1..=limits::APPENDS_IN_FLIGHT_MAX)?;
+        within("uncommitted bytes", &uncommitted_bytes, append_bytes..=limits::UNCOMMITTED_BYTES_MAX)?;
+        within("bytes per apply batch", &committed_bytes, 1..=limits::COMMITTED_BYTES_MAX)?;
+        within("snapshot chunk bytes", &self.chunk_bytes, 1..=limits::MESSAGE_BYTES_MAX / 2)?;
+        within("events per watch batch", &self.events_max, 1..=limits::EVENTS_MAX)?;
         let intervals = limits::PROGRESS_INTERVAL_MIN..=limits::PROGRESS_INTERVAL_MAX;
         within("interval of progress notifications", &self.progress_interval, intervals)?;
-        within("bytes that keys may take", &self.keys_quota, 1..=u64::MAX)?;
+        within("key quota in bytes", &self.keys_quota, 1..=u64::MAX)?;
         within("operations in a transaction", &self.txn_operations, 1..=limits::TXN_OPERATIONS_CEILING)?;
         let reads = limits::SESSION_ANSWER_BYTES_MAX as u64..=limits::READ_BYTES_MAX;
         within("bytes that an entry reads", &self.entry_reads, reads)?;

@@ -10,7 +10,7 @@ use crate::raft::core::genesis;
 use crate::raft::log::{Identity, Log};
 use crate::state::format;
 
-/// Whether what is in the data directory can have this role.
+/// Checks that the data directory is compatible with `role`.
 pub(super) fn check_role(io: &Io, joined: &JoinReply, role: Role) -> Result<(), Fault> {
     let (holds, start) = match (joined.role() == MemberRole::Worker, role) {
         (true, Role::Server | Role::Both) => ("a worker of a cluster", "with --role worker"),
@@ -21,7 +21,7 @@ pub(super) fn check_role(io: &Io, joined: &JoinReply, role: Role) -> Result<(), 
     Err(Fault::new(format!("{place} holds {holds}: start it {start}, or choose another directory with --data-dir")))
 }
 
-/// What [`Log::uuid`] keeps.
+/// Draws the random values that [`Log::uuid`] stores.
 pub(super) fn draw_uuid(io: &Io) -> ([u8; 16], u32) {
     let (mut uuid, mut drawn) = ([0; 16], io.rng.stream("identity"));
     drawn.fill(&mut uuid);
@@ -54,7 +54,7 @@ pub(super) async fn establish(
         Origin::Existing => {
             return Err(Fault::new(format!(
                 "{} holds no member of a cluster. To found a new cluster, run `cairn init` once, or start with --bootstrap; to enter an \
-                 existing one, start with --join and the address of a member. If a member's data was here and is lost, found none: remove \
+                 existing one, start with --join and the address of a member. If a member's data was here and is lost, do not bootstrap: remove \
                  that member (`cairn cluster remove`), and join",
                 io.disk.describe()
             )));

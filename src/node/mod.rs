@@ -1,14 +1,14 @@
-//! The node: wires everything and runs its life.
+//! The node: wires the components together and runs their lifecycle.
 //!
 //! ```text
 //!   boot ──► join ──► recover ──► catch up ──► serve ──► drain ──► stop
 //!      └─(has an identity)─┘         └──────(a stop interrupts)────────┘
 //! ```
 //!
-//! "The address answers" and "the node serves" are different facts: [`NodeBuilder::start`] returns at the
-//! first, [`Node::wait_ready`] and the health service speak of the second, which needs one confirmed read.
+//! Listening and being ready are different states. [`NodeBuilder::start`] returns once the node listens.
+//! [`Node::wait_ready`] and the health service report readiness, which needs one quorum-confirmed read.
 //!
-//! A node with the role of a worker has a life of its own, in `node/worker_only`: it has nothing to recover.
+//! A worker-only node has no state to recover; its lifecycle is in `node/worker_only`.
 
 mod builder;
 mod controllers;
@@ -49,7 +49,7 @@ use crate::raft::log::Identity;
 use crate::server::Server;
 use crate::worker::Worker;
 
-/// A listener that answers, and the way to have it stop.
+/// The handle that stops a running listener.
 struct Serving {
     stop: oneshot::Sender<()>,
     ended: oneshot::Receiver<()>,
@@ -78,16 +78,16 @@ async fn wait_confirmed(server: &Server) {
     }
 }
 
-/// Who belongs to the group that keeps the state.
+/// The members of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// Who votes.
+    /// The voting members.
     pub voters: Vec<NodeId>,
-    /// Who is told everything, and does not vote.
+    /// The members that replicate the log but do not vote.
     pub learners: Vec<NodeId>,
 }
 
-/// A running node. Dropping it cancels its tasks without ceremony, like a crash.
+/// A running node. Dropping it cancels its tasks abruptly, like a crash; [`Node::stop`] shuts it down gracefully.
 pub struct Node {
     io: Io,
     identity: Identity,
@@ -103,21 +103,21 @@ pub struct Node {
     tasks: Vec<TaskHandle>,
 }
 
-/// What there is to a node besides its worker.
+/// The part of a node that depends on its role.
 enum Life {
-    /// It keeps the state.
+    /// A Raft member, with a replica of the state.
     Member { server: Arc<Server>, incarnation: Incarnation },
-    /// A server tells it what concerns it.
+    /// A worker-only node, which receives its assignments from a server.
     Worker(Arc<Remote>),
 }
 
 impl Node {
-    /// Who it is.
+    /// The node's cluster id and node id.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// How often the member has started; `None` of one that keeps no state.
+    /// How many times this member has started. `None` on a worker-only node.
     pub fn incarnation(&self) -> Option<Incarnation> {
         match &self.life {
             Life::Member { incarnation, .. } => Some(*incarnation),
@@ -125,17 +125,17 @@ impl Node {
         }
     }
 
-    /// The address it listens on.
+    /// The address on which the node listens.
     pub fn address(&self) -> &Address {
         &self.address
     }
 
-    /// The address that others reach it at: what they join at.
+    /// The address that other nodes use to reach this one, and to join through it.
     pub fn advertised(&self) -> &Address {
         &self.advertised
     }
 
-    /// What it knows of itself and the group; `None` of one that keeps no state.
+    /// The node's Raft status. `None` on a worker-only node.
     pub fn status(&self) -> Option<Arc<Status>> {
         match &self.life {
             Life::Member { server, .. } => Some(server.raft.status()),
@@ -143,8 +143,8 @@ impl Node {
         }
     }
 
-    /// A client of the cluster in this process, which asks this node without a socket. Calls give up after `timeout`. One that keeps
-    /// no state refuses what is asked of the state.
+    /// Creates an in-process client that calls this node without a socket. Calls time out after `timeout`. A
+    /// worker-only node rejects calls that need the replicated state.
     pub fn client(&self, timeout: Duration) -> Client {
         Client::over(self.io.clone(), vec![(self.address.clone(), self.channel())], timeout)
     }
@@ -153,18 +153,20 @@ impl Node {
     pub fn channel(&self) -> Channel {
         let handler = self.handler.clone();
         Channel::new(service_fn(move |mut request: http::Request<_>| {
-            // Whoever is in this process may do everything.
+            // In-process callers have the full permissions of the cluster token.
             request.extensions_mut().insert(Shown::Token);
             handler(request).map(Ok)
         }))
     }
 
-    /// Who leads, now and with each change: nobody while an election goes on. Ends with the node; at once for one that keeps no state.
+    /// Streams the current leader and each change; `None` while no leader is known. The stream ends when the node
+    /// stops, and is empty on a worker-only node.
     pub fn leader_changes(&self) -> BoxStream<'static, Option<NodeId>> {
         self.changes(|status| status.leader)
     }
 
-    /// Who votes and who learns, now and with each change. Ends with the node; at once for one that keeps no state.
+    /// Streams the current membership and each change. The stream ends when the node stops, and is empty on a
+    /// worker-only node.
     pub fn membership_changes(&self) -> BoxStream<'static, Membership> {
         self.changes(|status| Membership { voters: status.voters.clone(), learners: status.learners.clone() })
     }
@@ -184,7 +186,7 @@ impl Node {
         }))
     }
 
-    /// Waits until it serves: a leader is known and this node is up to date. Give it a deadline.
+    /// Waits until a leader is known and this node is up to date. It has no timeout; the caller should add one.
     pub async fn wait_ready(&self) {
         match &self.life {
             Life::Member { server, .. } => wait_confirmed(server).await,
@@ -192,7 +194,7 @@ impl Node {
         }
     }
 
-    /// Waits until this node is told that it was removed from the cluster. It can do nothing more there: stop it.
+    /// Waits until this node learns that it was removed from the cluster. The caller should then stop it.
     pub async fn removed(&self) {
         match &self.life {
             Life::Member { server, .. } => server.raft.removed().await,
@@ -200,8 +202,8 @@ impl Node {
         }
     }
 
-    /// Stops it in order: no new work, its tasks ended and given back or [kept](NodeBuilder::keep_tasks), leadership handed over, state
-    /// durable, calls under way answered.
+    /// Shuts the node down gracefully. The node stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
+    /// tasks, transfers leadership, makes its state durable, and finishes the calls in flight.
     pub async fn stop(self) {
         self.health.end();
         let removed = self.removed().now_or_never().is_some();
@@ -215,7 +217,7 @@ impl Node {
             server.raft.stop().await;
         }
         let _ = self.serving.stop.send(());
-        // Streams of peers end when their other end does; nobody waits for them.
+        // Peer streams stay open until the peer closes them, so the wait is bounded.
         let _ = self.io.clock.timeout(limits::TICK * 5, self.serving.ended).await;
         if let Some(tracer) = self.tracer {
             let _ = self.io.clock.timeout(limits::TICK * 5, tracer.flush()).await;

@@ -1,4 +1,4 @@
-//! A new cluster of one member from a backup.
+//! Restores a backup as a new single-member cluster.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -16,16 +16,17 @@ use crate::raft::log::{Identity, Log};
 use crate::state::backup::Reader;
 use crate::state::snapshot::{Import, refound};
 
-/// Fills an empty data directory with the founder of a new cluster that begins with the state of a backup. Keys, leases and tasks are
-/// as they were, revisions go on; members and workers are not of this cluster any more, and sessions are over.
+/// Restores a backup into an empty data directory, as the only member of a new cluster. Keys, leases and tasks are
+/// preserved, and revisions continue. The old members, workers and sessions are dropped.
 ///
-/// Clients of the old cluster may have seen revisions later than the backup, and would miss changes at the same revisions of the new
-/// one. `skipped` revisions are left out for them, and all before the next are marked as compacted: a watch that resumes there is
-/// cancelled as compacted, and its client reads anew. It is 0, for none, to [`REVISIONS_SKIPPED_MAX`].
+/// Clients of the old cluster may have seen revisions later than the backup, and would miss the new cluster's changes
+/// at those revisions. To prevent that, the revision is bumped by `skipped` and earlier ones are marked as compacted. A
+/// watch that resumes there is cancelled as compacted, and its client reads again. Range: 0 (no bump) to
+/// [`REVISIONS_SKIPPED_MAX`].
 ///
 /// # Errors
-/// Something is in the directory already, or the backup is none or damaged, or `skipped` is out of its bounds: then there is no member
-/// there.
+/// The directory already holds a member, the backup is invalid or corrupt, or `skipped` is out of range. No member is
+/// created.
 pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> Result<(Identity, BackupHead), Fault> {
     if skipped > REVISIONS_SKIPPED_MAX {
         return Err(Fault::new(format!("revisions to skip {skipped}: must be at most {REVISIONS_SKIPPED_MAX}")));
@@ -42,7 +43,7 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
         let text = format!("{place} holds member {} of a cluster already; restore to an empty directory", identity.id);
         return Err(Fault::new(text));
     }
-    // Before any state: where there is one, the log is not empty.
+    // Write the uuid first: a directory with a state must never have an empty log.
     let uuid = log.uuid(|| draw_uuid(io))?;
     let index = Index(head.applied_index);
     let mut import = Import::begin(Arc::clone(&io.disk), index)?;
@@ -68,7 +69,7 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
         members: vec![founder],
         role: MemberRole::Unspecified.into(),
     };
-    // From here on there is a member.
+    // The commit point: after this write, the directory holds a member.
     log.establish_at(&founded, (index, Term(head.applied_term)))?;
     io.disk.sync_dir().context(|| format!("restore to {place}"))?;
     Ok((Identity::of(&founded), head))

@@ -24,15 +24,16 @@ use crate::state::member;
 use crate::worker::{self, Worker, WorkerConfig};
 
 impl NodeBuilder {
-    /// Starts the node: its address answers when this returns.
+    /// Starts the node. It is listening when this returns; [`Node::wait_ready`] waits until it can serve.
     ///
-    /// A node that cannot go on safely, because its disk fails, its data is damaged or a task of it panics, ends the process, with
-    /// exit status 70 and the reason on standard error: that is what [`fail_stop`](crate::io::Spawn::fail_stop) of
-    /// [`os::io`](crate::os::io) does. Who wants something else puts a [`Spawn`](crate::io::Spawn) of its own into the [`Io`].
+    /// A node that cannot continue safely (a disk failure, corrupt data, a panicking task) calls
+    /// [`fail_stop`](crate::io::Spawn::fail_stop). With [`os::io`](crate::os::io), that prints the reason to standard
+    /// error and exits the process with status 70. To handle it differently, put your own [`Spawn`](crate::io::Spawn)
+    /// in the [`Io`](crate::io::Io).
     ///
     /// # Errors
-    /// A setting is out of its bounds, the address is taken, the node has no identity and was not told how to get one, the cluster refused it, or its
-    /// data is corrupt. Nothing that existed has changed.
+    /// A setting is out of range, the address is in use, the node has no identity and its origin is
+    /// [`Origin::Existing`], the cluster rejects it, or its data is corrupt. Existing data is left unchanged.
     pub async fn start(self) -> Result<Node, Fault> {
         if self.role == Role::Worker {
             return worker_only::start(self).await;
@@ -54,7 +55,7 @@ impl NodeBuilder {
                 establish(&io, &mut log, &self.origin, &uuid, (&address, joins)).await?
             }
         };
-        // Before the state is opened: if the log is damaged, nothing more is touched.
+        // Read the log before opening the state, so that a corrupt log leaves the state untouched.
         let changed = if was_member { log.changed_members()? } else { Vec::new() };
         let machine = state_machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
         let seeds = match self.origin {
@@ -62,7 +63,8 @@ impl NodeBuilder {
             Origin::Existing | Origin::Bootstrap => Vec::new(),
         };
         if was_member {
-            // The oldest first: the state may be far behind the log, and what the log still has is never older than that.
+            // Order the addresses oldest first: the state may lag far behind the log, and the retained log is never
+            // older than the state.
             let changed = changed.iter().filter_map(|member| Some((NodeId(member.id), member.address.parse().ok()?)));
             let places = log.first_peers()?.into_iter().chain(machine.peers()?).chain(changed);
             let (own, others): (Vec<_>, Vec<_>) = places.partition(|(id, _)| *id == identity.id);
@@ -151,12 +153,12 @@ impl NodeBuilder {
         })
     }
 
-    /// Takes the address to listen on; gives the one that others are told.
+    /// Binds the listen address. Returns the listener and the address to advertise.
     pub(super) async fn bind(&self) -> Result<(Box<dyn Listener>, Address), Fault> {
         let told = self.advertise.as_ref().unwrap_or(&self.listen);
         if told.is_unspecified() {
             return Err(Fault::new(format!(
-                "{told} stands for every address of this machine, and others must know one: say which to advertise (`cairn start \
+                "{told} is a wildcard address, which other nodes cannot connect to: set an address to advertise (`cairn start \
                  --advertise`)"
             )));
         }
@@ -171,7 +173,7 @@ impl NodeBuilder {
     }
 }
 
-/// Says that the node serves once a majority has confirmed that it is up to date, for as long as it knows of a leader.
+/// Maintains the health status: serving from a quorum-confirmed read until the node loses its leader.
 async fn ready(server: Arc<Server>, health: Health) {
     loop {
         wait_confirmed(&server).await;

@@ -1,4 +1,4 @@
-//! The replicated state as the machine that the log drives.
+//! Adapts the replicated state to Raft's state machine and snapshot traits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,19 +66,19 @@ impl StateMachine for State {
     }
 }
 
-/// The way from the state to a snapshot and back.
+/// Exports the state as snapshots, and builds a new state from a received one.
 pub struct StateSnapshots {
-    /// Reads the state in use.
+    /// Reads the live state.
     pub reader: StateReader,
-    /// Where states are built.
+    /// The disk on which imported states are built.
     pub disk: Arc<dyn Disk>,
-    /// About how large a chunk is.
+    /// The approximate size of a chunk, in bytes.
     pub chunk_bytes: usize,
-    /// What is to remain of the space on the disk.
+    /// The disk space to keep free, in bytes.
     pub free_space_floor: u64,
     /// The state under construction.
     pub import: Option<(Index, Import)>,
-    /// Writes the state in use anew.
+    /// Rewrites the live state's database file.
     pub defragmenter: Defragmenter,
 }
 
@@ -98,7 +98,7 @@ impl Snapshots for StateSnapshots {
     }
 
     fn room_to_build(&self, bytes: u64) -> Result<Result<(), String>, Fault> {
-        // As much below the floor as is no emergency: it takes the place of what there is.
+        // An import may use half of the reserve, because it replaces the current state.
         snapshot::room_for(&*self.disk, bytes, self.free_space_floor / 2)
     }
 
@@ -114,14 +114,14 @@ impl Snapshots for StateSnapshots {
     fn add(&mut self, chunk: &[u8]) -> Result<(), ImportError> {
         match &mut self.import {
             Some((_, import)) => import.add(chunk),
-            None => Err(ImportError::Invalid("a chunk of no snapshot".into())),
+            None => Err(ImportError::Invalid("chunk received with no snapshot in progress".into())),
         }
     }
 
     fn finish(&mut self, digest: u64) -> Result<(), ImportError> {
         match self.import.take() {
             Some((_, import)) => import.finish(digest),
-            None => Err(ImportError::Invalid("the end of no snapshot".into())),
+            None => Err(ImportError::Invalid("end received with no snapshot in progress".into())),
         }
     }
 
@@ -135,7 +135,7 @@ impl Snapshots for StateSnapshots {
     }
 }
 
-/// What this member's own disk has of the state, which takes part in no format after `newest`: the log says in which file.
+/// Opens the local state from the file that the log names. Formats after `newest` are not supported.
 ///
 /// # Errors
 /// See [`State::open_upto`].
