@@ -1,4 +1,4 @@
-//! Names of things, as types: a bare `u64` crosses no module boundary.
+//! Typed identifiers and addresses. A bare `u64` crosses no module boundary.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,11 +18,11 @@ macro_rules! id {
 }
 
 id! {
-    /// A member of the cluster. Given by the cluster, counted from 1, never reused.
+    /// A member of the cluster. Assigned by the cluster, counted from 1, never reused.
     NodeId
 }
 id! {
-    /// A cluster. Drawn once when it is founded; 0 is no cluster.
+    /// A cluster. Chosen at random when it is founded; 0 means no cluster.
     ClusterId
 }
 id! {
@@ -34,8 +34,8 @@ id! {
     Index
 }
 id! {
-    /// How often this member has started, counted from 1 and made durable before the node speaks. Tells the answers
-    /// meant for an earlier life from those meant for this one.
+    /// How many times this member has started, counted from 1 and made durable before the node sends anything. It
+    /// distinguishes replies to this incarnation from replies to an earlier one.
     Incarnation
 }
 id! {
@@ -51,8 +51,8 @@ id! {
     TaskId
 }
 id! {
-    /// An attempt to run a task, and its fencing token. Counted over all tasks from 1 by the replicated state, so a later
-    /// attempt has a greater one.
+    /// An attempt to run a task, and its fencing token. Counted over all tasks from 1 by the replicated state, so a
+    /// later attempt has a greater one.
     Token
 }
 id! {
@@ -60,7 +60,7 @@ id! {
     Revision
 }
 
-/// A lease on keys. Chosen by who grants it; 0 is no lease.
+/// A lease on keys. Chosen when the lease is granted; 0 means no lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub i64);
 
@@ -78,7 +78,9 @@ impl FromStr for LeaseId {
     fn from_str(text: &str) -> Result<Self, String> {
         match i64::from_str_radix(text, 16) {
             Ok(id) if id != 0 && !text.starts_with('+') => Ok(Self(id)),
-            _ => Err(format!("{text:?} is no lease: up to 16 hexadecimal digits, at most 7fffffffffffffff, and not 0")),
+            _ => {
+                Err(format!("{text:?} is not a lease id: expected a nonzero hexadecimal number up to 7fffffffffffffff"))
+            }
         }
     }
 }
@@ -91,7 +93,7 @@ impl Index {
 }
 
 impl ClusterId {
-    /// The id as 16 hexadecimal digits, the form in which people see it.
+    /// Formats the id as it is shown to users: 16 hexadecimal digits.
     pub fn hex(self) -> String {
         format!("{:016x}", self.0)
     }
@@ -123,17 +125,17 @@ impl Address {
         self.text[self.colon + 1..].parse().expect("checked when the address was made")
     }
 
-    /// The whole as `host:port`.
+    /// The address as `host:port`.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The same host with another port.
+    /// Returns this address with its port replaced.
     pub fn with_port(&self, port: u16) -> Self {
         Self { text: format!("{}:{port}", &self.text[..self.colon]), colon: self.colon }
     }
 
-    /// Whether it stands for all addresses of a machine: one can listen there, not connect.
+    /// Whether the host is a wildcard (`0.0.0.0` or `::`), which a node can bind but not advertise.
     pub fn is_unspecified(&self) -> bool {
         self.host().parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified())
     }
@@ -153,7 +155,7 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let bad = |why| AddressError { text: text.to_owned(), why };
         if text.contains("://") {
-            return Err(bad("it is HOST:PORT alone, without what comes before \"://\" and with it"));
+            return Err(bad("give HOST:PORT alone, without a URL scheme such as http://"));
         }
         let colon = text.rfind(':').ok_or(bad("no port"))?;
         let (host, port) = (&text[..colon], &text[colon + 1..]);
@@ -169,7 +171,7 @@ impl FromStr for Address {
         }
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if !bracketed && !host.chars().all(plain) {
-            return Err(bad("the host has a character that no host name has"));
+            return Err(bad("the host contains an invalid character"));
         }
         if bracketed && host[1..host.len() - 1].parse::<std::net::Ipv6Addr>().is_err() {
             return Err(bad("the brackets hold no IPv6 address"));

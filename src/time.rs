@@ -1,10 +1,10 @@
-//! Points in time and spans, without a way to read a clock: that is [`crate::io::Clock`].
+//! Time types. Reading a clock is left to [`crate::io::Clock`].
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point on one node's monotonic clock: nanoseconds since an origin that only that node knows. It runs through
-/// suspend. Never compared between nodes and never sent.
+/// An instant on one node's monotonic clock, in nanoseconds since a node-local origin. The clock keeps running during
+/// suspend. Instants are never sent or compared between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Monotonic(u64);
 
@@ -41,7 +41,7 @@ impl Sub<Duration> for Monotonic {
     }
 }
 
-/// Milliseconds since the Unix epoch by a node's wall clock. For people to read; nothing is decided by it.
+/// Milliseconds since the Unix epoch by a node's wall clock. It can jump, so leases and timeouts never use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallTime(pub u64);
 

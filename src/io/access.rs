@@ -1,9 +1,9 @@
-//! Who may call: every call carries the cluster's token, and a node answers nothing without it but health checks, and users who
-//! have a token of their own, or are about to get one: what those may do, the node itself finds out.
+//! Authentication by the cluster token. Every call must carry it, except health checks, the dashboard's files, logins,
+//! and calls with a user's token or client certificate. The node authorizes users' calls later.
 //!
-//! It is a [`Network`] around a network, so members, joining nodes and clients carry the token by the same lines, over
-//! sockets as in simulation. The token proves that the caller belongs here; that nobody reads it on the way is
-//! the business of the transport below. It is a bearer token, as RFC 6750 has it, so that other programs can send it, too.
+//! The check wraps a [`Network`], so members, joining nodes and clients use the same code, over sockets and in
+//! simulation. The token only authenticates the caller; the transport must keep it confidential. It is a bearer token
+//! (RFC 6750), so other programs can send it too.
 
 use std::fmt;
 use std::io;
@@ -27,46 +27,46 @@ use crate::error::Repeats;
 use crate::ids::Address;
 use crate::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
-/// What stands before the token in the header `authorization`.
+/// The prefix of the token in the `authorization` header.
 pub const BEARER: &str = "Bearer ";
-/// Longest request that is heard out though whoever makes it may not.
-const HEARD_OUT_BYTES_MAX: u64 = 64 * 1024;
-/// And for how long.
-const HEARD_OUT_TIME_MAX: Duration = Duration::from_secs(1);
-/// Probers know no tokens, and learn nothing but whether the node serves.
+/// The largest body of a rejected request that is drained.
+const DRAIN_BYTES_MAX: u64 = 64 * 1024;
+/// How long draining may take.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+/// The gRPC health service needs no token: probes have none, and learn only whether the node is serving.
 const OPEN_TO_ALL: &str = "/grpc.health.v1.Health/";
 
-/// Where they ask over plain HTTP, as etcd's do.
+/// The path of the etcd-compatible HTTP health check.
 pub const HEALTH: &str = "/health";
-/// And whether a node is to be started again.
+/// The path of the liveness probe.
 pub const LIVEZ: &str = "/livez";
-/// And whether it is to be sent anything.
+/// The path of the readiness probe.
 pub const READYZ: &str = "/readyz";
-/// And where they ask for the version.
+/// The path of the version endpoint.
 pub const VERSION: &str = "/version";
 
-/// Where the dashboard is. Its files need no token.
+/// The path of the dashboard. Its static files need no token.
 pub const DASHBOARD: &str = "/ui";
 
-/// The metadata with the token of a user; etcd's clients send it so.
+/// The gRPC metadata key in which etcd clients send a user's token.
 pub const USER_TOKEN: &str = "token";
-/// And those that speak JSON so, or as `authorization`, with nothing before it.
+/// The header in which JSON clients send a user's token. They may also use `authorization`, without a prefix.
 pub const USER_TOKEN_JSON: &str = "grpc-metadata-token";
-/// Where a user gets one.
+/// The gRPC path at which a user logs in.
 pub const LOG_IN: &str = "/etcdserverpb.Auth/Authenticate";
-/// And where by JSON.
+/// The JSON path at which a user logs in.
 pub const LOG_IN_JSON: &str = "/v3/auth/authenticate";
-/// How the paths begin of what is called as JSON.
+/// The path prefix of the JSON gateway.
 pub const AS_JSON: &str = "/v3/";
 
-/// The same in older clients.
+/// The JSON gateway's path prefix in older clients.
 pub const AS_JSON_OLDER: &str = "/v3beta/";
 
-/// What is said to who has none.
+/// The error message for a call without a token.
 pub const TOKEN_NEEDED: &str =
     "this cluster answers only to those who have its token; name the file that holds it with --token-file";
 
-/// What a caller has shown, as an extension of its request. None is there where the cluster has no token.
+/// A request extension with the credential that the caller presented. Absent if the cluster has no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
     /// The cluster's token.
@@ -75,13 +75,11 @@ pub enum Shown {
     Nothing,
 }
 
-/// The common name of the certificate that a client has shown, as an extension of its requests: the certificate is of an authority that
-/// this node was told to trust clients by.
+/// A request extension with the common name of the client's certificate, verified against the configured client CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientName(pub Arc<str>);
 
-/// The tokens of a cluster: the first is sent, any of them is taken. While members change over to a new one, each takes
-/// both.
+/// A cluster's tokens. The first is sent, and any is accepted. During a rotation, members list both old and new.
 #[derive(Clone)]
 pub struct Tokens(Arc<RwLock<Arc<[HeaderValue]>>>);
 
@@ -93,7 +91,7 @@ impl PartialEq for Tokens {
 
 impl Eq for Tokens {}
 
-/// Why a text holds no tokens.
+/// Why a token file is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} of the tokens: {why}")]
 pub struct TokenError {
@@ -104,7 +102,7 @@ pub struct TokenError {
 impl FromStr for Tokens {
     type Err = TokenError;
 
-    /// Reads one token a line.
+    /// Parses one token per line, skipping blank lines.
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let mut tokens = Vec::new();
         for (i, token) in text.lines().map(str::trim).enumerate().filter(|(_, token)| !token.is_empty()) {
@@ -116,7 +114,7 @@ impl FromStr for Tokens {
                 )));
             }
             if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-                return Err(bad("a token has only letters, digits and signs of ASCII".into()));
+                return Err(bad("a token may contain only ASCII letters, digits and punctuation".into()));
             }
             let mut value = HeaderValue::from_str(&format!("{BEARER}{token}")).expect("checked to be plain ASCII");
             value.set_sensitive(true);
@@ -136,7 +134,7 @@ impl fmt::Debug for Tokens {
 }
 
 impl Tokens {
-    /// Puts others in the place of these, in every copy: calls that begin from now on send and take those.
+    /// Replaces the tokens in every clone. Later calls send and accept the new ones.
     pub fn replace(&self, others: &Self) {
         let others = others.all();
         *self.0.write().expect("no code panics while it holds the tokens") = others;
@@ -146,7 +144,7 @@ impl Tokens {
         self.0.read().expect("no code panics while it holds the tokens").clone()
     }
 
-    /// Looks at all of them, so that the time it takes tells nothing.
+    /// Compares with every token in constant time, to avoid a timing side channel.
     fn take(&self, presented: &HeaderValue) -> bool {
         let all = self.all();
         let matches = all.iter().map(|token| token.as_bytes().ct_eq(presented.as_bytes()));
@@ -154,7 +152,7 @@ impl Tokens {
     }
 }
 
-/// A network on which calls carry the first of these tokens, and are answered only if they carry any of them.
+/// Wraps a network so that outgoing calls carry the first token, and incoming calls are authenticated.
 pub(super) fn guarded(network: Arc<dyn Network>, clock: Arc<dyn Clock>, tokens: Tokens) -> Arc<dyn Network> {
     Arc::new(Guarded { network, clock, tokens })
 }
@@ -260,7 +258,7 @@ impl Guard {
             .any(|start| parts.uri.path().starts_with(start));
         if is_node && self.refusals.is_news(refusal, self.clock.now()) {
             let from = parts.headers.get("cairn-address").and_then(|address| address.to_str().ok());
-            tracing::warn!(from, why = refusal, "a node was refused that calls as a member");
+            tracing::warn!(from, why = refusal, "rejected an unauthenticated peer");
         }
         let clock = self.clock.clone();
         let status = Status::unauthenticated(refusal);
@@ -268,17 +266,17 @@ impl Guard {
     }
 }
 
-/// Reads the rest of a short request that is refused, for a moment: clients of HTTP/2 may lose an answer that comes while they still send
-/// (curl 7.88 does), though they must not (RFC 9113, section 8.1).
+/// Drains the body of a rejected request, if it has at most 64 KiB, for up to one second. HTTP/2 clients may lose a
+/// response that arrives while they are still sending (curl 7.88 does), although RFC 9113, section 8.1, forbids that.
 pub async fn hear_out(clock: &dyn Clock, body: impl Body) {
-    if body.size_hint().upper().is_some_and(|bytes| bytes <= HEARD_OUT_BYTES_MAX) {
+    if body.size_hint().upper().is_some_and(|bytes| bytes <= DRAIN_BYTES_MAX) {
         let mut body = std::pin::pin!(body);
         let rest = async { while let Some(Ok(_)) = body.frame().await {} };
-        let _ = clock.timeout(HEARD_OUT_TIME_MAX, rest).await;
+        let _ = clock.timeout(DRAIN_TIME_MAX, rest).await;
     }
 }
 
-/// How a call with these headers and this body is refused.
+/// Builds the response to an unauthenticated request: `status` for gRPC, otherwise HTTP 401.
 pub async fn refused<B: Body, R: Default>(
     clock: &dyn Clock,
     headers: &http::HeaderMap,
@@ -295,7 +293,7 @@ pub async fn refused<B: Body, R: Default>(
     plain
 }
 
-/// Whether a request is a call of gRPC.
+/// Whether the request has a gRPC content type.
 pub fn is_grpc(headers: &http::HeaderMap) -> bool {
     let grpc = |value: &HeaderValue| value.as_bytes().starts_with(b"application/grpc");
     headers.get(CONTENT_TYPE).is_some_and(grpc)

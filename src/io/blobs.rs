@@ -1,4 +1,4 @@
-//! Files that virtual machines are made from, each known by the SHA-256 of what is in it, and the disks that were made.
+//! Storage for blobs: files addressed by SHA-256, such as VM images.
 
 use std::io;
 
@@ -6,41 +6,42 @@ use bytes::Bytes;
 
 use crate::proto::v1::{File, Guest};
 
-/// The files of one machine. Calls may take as long as the disk does: only an owner makes them.
+/// One node's blob storage. Calls block on the disk, so only a dedicated thread makes them.
 pub trait Blobs: Send + Sync + 'static {
-    /// Whether a file is here, as a whole.
+    /// Whether the complete blob is stored.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn has(&self, hash: &str) -> io::Result<bool>;
 
-    /// The first file that a guest needs and that is not here. Once its disk is made, and the rest lies beside that, it needs none.
+    /// Returns the first blob that the VM needs and that is missing. A VM needs none once its disk and boot files exist
+    /// in `volume`.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn lacks(&self, guest: &Guest, volume: &str) -> io::Result<Option<File>>;
 
-    /// Begins a file of so many bytes that is on its way. It is called by this number until it is here.
+    /// Starts receiving a blob of `bytes` bytes. Returns the number that identifies the partial blob.
     ///
     /// # Errors
-    /// There is no room for it; else what the system says.
+    /// There is not enough free space, or an I/O error.
     fn begin(&self, bytes: u64) -> io::Result<u64>;
 
-    /// Adds to it.
+    /// Writes `data` to a partial blob at the byte `offset`.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn write(&self, part: u64, offset: u64, data: &[u8]) -> io::Result<()>;
 
-    /// A file is here as a whole, and has this hash; `None`: it is given up.
+    /// Commits a partial blob under `hash`, which the caller has verified, or discards it if `hash` is `None`.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn keep(&self, part: u64, hash: Option<&str>) -> io::Result<()>;
 
-    /// A piece of a file; empty at its end.
+    /// Reads up to `bytes` bytes at `offset`. The result is empty at the end of the blob.
     ///
     /// # Errors
-    /// Not found: it is not here. Else what the system says.
+    /// `NotFound` if the blob is not stored, or another I/O error.
     fn read(&self, hash: &str, offset: u64, bytes: usize) -> io::Result<Bytes>;
 }

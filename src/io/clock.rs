@@ -11,10 +11,10 @@ use crate::time::{Monotonic, WallTime};
 
 /// A node's clock. Nodes disagree: clocks start apart, drift, and wall time steps.
 pub trait Clock: Send + Sync + 'static {
-    /// Now, on a clock that never goes back and runs through suspend.
+    /// The current monotonic time. It never decreases, and keeps running during suspend.
     fn now(&self) -> Monotonic;
 
-    /// Now, for people to read.
+    /// The current wall-clock time, which may jump.
     fn wall(&self) -> WallTime;
 
     /// Resolves at `at` or later; at once if `at` has passed.
@@ -45,7 +45,7 @@ impl dyn Clock {
         Deadline { future, clock: self, at: deadline, timer: None }
     }
 
-    /// The same as `deadline`, counted from now.
+    /// Runs `future` with a deadline `span` from now; see `deadline`.
     ///
     /// # Errors
     /// [`Elapsed`] after `span`.
@@ -55,7 +55,8 @@ impl dyn Clock {
 }
 
 pin_project_lite::pin_project! {
-    /// Written by hand, for an `async fn` would hold the future twice. A future that is ready at once gets no timer.
+    /// A manual future, because an `async fn` would store the inner future twice. No timer is created if the first poll
+    /// is ready.
     struct Deadline<'a, F> {
         #[pin]
         future: F,

@@ -9,67 +9,67 @@ use redb::{BackendError, StorageBackend};
 
 /// A flat directory of files, owned by one node. Names are plain file names.
 ///
-/// A file's bytes are durable after `sync_data` on it, its existence after [`Disk::sync_dir`]. Calls block: only an
-/// owner started by [`crate::io::Spawn::blocking`], or start-up before anything is served, makes them.
+/// A file's contents are durable after its `sync_data`, and its directory entry after [`Disk::sync_dir`]. Calls block,
+/// so make them only on a [`crate::io::Spawn::blocking`] thread or during start-up.
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file, created empty if it does not exist.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn open(&self, name: &str) -> io::Result<Backend>;
 
     /// The names of all files, sorted.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn list(&self) -> io::Result<Vec<String>>;
 
     /// The length of a file, in bytes.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn size(&self, name: &str) -> io::Result<u64>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Gives a file another name, in the place of whatever has that. After a power cut either has it, until [`Disk::sync_dir`];
-    /// what is open stays open.
+    /// Renames a file, replacing any file called `to`. Until [`Disk::sync_dir`], a power failure may leave either file
+    /// under that name. Open handles stay valid.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Makes creations, removals and names durable.
+    /// Makes creations, removals and renames durable.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn sync_dir(&self) -> io::Result<()>;
 
-    /// Makes a file of this many bytes for which the space is really taken, durably.
+    /// Durably creates a file with `bytes` bytes of preallocated space.
     ///
     /// # Errors
-    /// What the file system says, with the path; then there is no such file.
+    /// An I/O error that names the path. The file is then removed.
     fn reserve(&self, name: &str, bytes: u64) -> io::Result<()>;
 
-    /// Bytes that can still be written.
+    /// The free space, in bytes.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// What people call this place, for messages.
+    /// Names the directory for messages.
     fn describe(&self) -> String;
 }
 
-/// Opens a file for a database. One whose making was cut short is emptied if it `may_be_new`: redb writes its magic number last,
-/// when all before it is synced, so a file that begins with zeros has never held anything.
+/// Opens a database file. With `may_be_new`, truncates a file whose creation was interrupted. That is safe because redb
+/// writes its magic number last, after a sync, so a file that starts with zeros has never held data.
 ///
 /// # Errors
-/// What the file system says, with the path.
+/// An I/O error that names the path.
 pub fn open_for_database(disk: &dyn Disk, name: &str, may_be_new: bool) -> io::Result<Backend> {
     const MAGIC_BYTES: usize = 9;
     let file = disk.open(name)?;
@@ -83,7 +83,7 @@ pub fn open_for_database(disk: &dyn Disk, name: &str, may_be_new: bool) -> io::R
     Ok(file)
 }
 
-/// An open file in the shape redb takes: a boxed [`StorageBackend`], and what is to be held until it is closed.
+/// An open file for redb: a boxed [`StorageBackend`], and a guard that is held until the file is closed.
 pub struct Backend(pub Box<dyn StorageBackend>, pub Arc<dyn Send + Sync>);
 
 impl fmt::Debug for Backend {

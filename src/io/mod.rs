@@ -1,7 +1,8 @@
-//! The seams: every way out of the process is a trait here. `src/os` implements them with tokio, sockets, files and
-//! threads; the simulator with virtual ones under attack. Nothing above this floor can tell which it runs on.
+//! The I/O traits, through which all access to the outside world goes. `src/os` implements them with Tokio, sockets,
+//! files and threads; the simulator implements them in memory, with fault injection. Higher layers cannot tell which
+//! they run on.
 //!
-//! [`Io`] bundles them. The caller builds one per node and hands it down by constructor; there is no global.
+//! [`Io`] bundles them. The caller builds one per node and passes it to constructors; there is no global.
 
 mod access;
 mod blobs;
@@ -32,7 +33,7 @@ pub use spawn::{BlockingLoop, Process, Spawn, TaskHandle, Wanted, Worker, own};
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_io::*;
 
-/// Everything a node may touch.
+/// A node's implementations of the I/O traits.
 #[derive(Clone)]
 pub struct Io {
     /// The node's own clock.
@@ -41,7 +42,7 @@ pub struct Io {
     pub network: Arc<dyn Network>,
     /// The node's data directory.
     pub disk: Arc<dyn Disk>,
-    /// Processes; `None` where nothing may be run.
+    /// Launches task attempts; `None` if the node cannot run tasks.
     pub launcher: Option<Arc<dyn Launcher>>,
     /// Tasks and threads.
     pub spawn: Arc<dyn Spawn>,
@@ -55,7 +56,7 @@ impl Io {
         Some((self.network.certificate_expiry()?.0.cast_signed() - self.clock.wall().0.cast_signed()) / 1_000)
     }
 
-    /// The same, with a network on which calls carry these tokens and are answered only if they do.
+    /// Adds token authentication: outgoing calls carry the first token, and incoming calls may carry any of them.
     pub fn with_tokens(self, tokens: Tokens) -> Self {
         Self { network: access::guarded(self.network, self.clock.clone(), tokens), ..self }
     }

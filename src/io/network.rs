@@ -1,8 +1,8 @@
 //! The network as tower services: gRPC routes on one side, a channel of HTTP requests on the other.
 //!
-//! Generated servers are tower services over HTTP requests, generated clients are generic over one. So codecs, status
-//! mapping, streams and interceptors are the same code in both worlds; only sockets are not. Deadlines and limits
-//! must not be asked of a transport: the simulated one has none.
+//! Generated servers are tower services over HTTP requests, and generated clients are generic over one. Codecs, status
+//! mapping, streams and interceptors are therefore the same code in production and in simulation; only sockets differ.
+//! Do not rely on the transport for deadlines or limits: the simulated one has none.
 
 use std::convert::Infallible;
 use std::io;
@@ -18,23 +18,23 @@ use tower::{ServiceExt as _, service_fn};
 use crate::ids::Address;
 use crate::time::WallTime;
 
-/// Any error below a channel.
+/// Any transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What failed below a channel. A type of its own, because the compiler cannot see that a future holding a boxed
-/// error may change threads.
+/// A channel's transport error. It is a concrete type because the compiler cannot prove that a future holding a boxed
+/// error is `Send`.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
-    /// No connection was made: the call has certainly not been seen by anyone.
+    /// No connection was made, so no server has seen the call.
     #[error("{0}")]
     Connect(#[source] BoxError),
-    /// The connection broke: what became of the call is open.
+    /// The connection broke, so the call's outcome is unknown.
     #[error("{0}")]
     Broken(#[source] BoxError),
 }
 
 impl ChannelError {
-    /// The message of a failed call with its deepest cause: the transport's own says little.
+    /// Formats a failed call's message with its root cause, because the transport's own message is vague.
     pub(crate) fn explain(status: &tonic::Status) -> String {
         let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
         match causes.last().map(ToString::to_string).filter(|cause| !status.message().contains(cause)) {
@@ -59,7 +59,7 @@ impl ChannelError {
 /// A connection to one address, opened when first used and again after it broke. Generated clients take it.
 pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, ChannelError>;
 
-/// What answers the requests of a listener. Unlike [`Routes`] it can be wrapped and called without a router's work.
+/// A listener's request handler. Unlike [`Routes`], it can be wrapped and called without routing overhead.
 pub type Handler = Arc<dyn Fn(http::Request<Body>) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
 
 /// Routes as a handler.
@@ -80,24 +80,24 @@ pub fn routes_of(handler: Handler) -> Routes {
     axum::Router::new().fallback_service(service).into()
 }
 
-/// Where nodes meet.
+/// Creates listeners and outgoing channels.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
-    /// Takes an address; nothing is answered before [`Listener::serve`].
+    /// Binds an address. Requests are not served until [`Listener::serve`].
     ///
     /// # Errors
-    /// The address is in use, is not of this machine, or may not be taken.
+    /// The address is in use or not local, or permission is denied.
     async fn bind(&self, address: &Address) -> io::Result<Box<dyn Listener>>;
 
-    /// A channel to `address`. Fails when used, not here.
+    /// Creates a lazy channel to `address`. Connection errors surface when it is used.
     fn connect(&self, address: &Address) -> Channel;
 
-    /// What the URL of an address begins with: whether nodes speak TLS.
+    /// The URL scheme: `https` if nodes use TLS, otherwise `http`.
     fn scheme(&self) -> &'static str {
         "http"
     }
 
-    /// When the certificate that this node shows expires.
+    /// When this node's certificate expires, if it has one.
     fn certificate_expiry(&self) -> Option<WallTime> {
         None
     }
@@ -109,13 +109,14 @@ pub trait Listener: Send {
     /// The address, with the port the system chose where 0 was asked for.
     fn address(&self) -> Address;
 
-    /// Answers calls until `stop` resolves, then refuses new ones and waits for those under way.
+    /// Serves calls until `stop` resolves, then refuses new ones and waits for those in flight.
     ///
     /// # Errors
     /// The transport failed.
     async fn serve(self: Box<Self>, routes: Routes, stop: BoxFuture<'static, ()>) -> Result<(), BoxError>;
 
-    /// The same for a handler, on so many threads of its own (0: on the caller's). A listener without threads ignores the number.
+    /// Like [`Listener::serve`], but serves a [`Handler`] on the given number of dedicated threads (0: on the
+    /// caller's). A listener without thread support ignores the number.
     ///
     /// # Errors
     /// The transport failed.

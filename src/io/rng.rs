@@ -4,7 +4,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A source of streams. Copies give the same streams.
+/// A source of random streams. Clones produce the same streams.
 #[derive(Clone)]
 pub struct Rng {
     seed: [u8; 32],
@@ -30,7 +30,7 @@ impl Rng {
         Self { seed }
     }
 
-    /// The draw number `counter` of `entity` in the stream `label`: a pure function, whatever else was drawn.
+    /// Returns draw number `counter` for `entity` in the stream `label`. It is pure: other draws do not affect it.
     pub fn draw(&self, label: &str, entity: u64, counter: u64) -> u64 {
         let mut rng = ChaCha8Rng::from_seed(self.seed);
         rng.set_stream(xxh3_64(label.as_bytes()) ^ entity.wrapping_mul(0x9E37_79B9_7F4A_7C15));
@@ -48,7 +48,7 @@ impl RngStream {
         self.0.next_u64()
     }
 
-    /// A number in `low..high`, each (all but exactly) as likely as another.
+    /// Returns a number in `low..high`, almost uniformly distributed.
     ///
     /// # Panics
     /// If the range is empty.
@@ -57,7 +57,7 @@ impl RngStream {
         low + scale(self.bits(), high - low)
     }
 
-    /// True `permille` times in a thousand.
+    /// Returns true with probability `permille` / 1000.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.range(0, 1000) < permille
     }

@@ -14,35 +14,36 @@ pub trait Spawn: Send + Sync + 'static {
     /// Runs `future` until it ends or its handle is dropped.
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>) -> TaskHandle;
 
-    /// Runs `work` on a thread of its own; in simulation, inline after a simulated delay. The thread ends when
-    /// [`BlockingLoop::ready`] says false.
+    /// Runs `work` on a dedicated thread; in simulation, inline after a simulated delay. The thread ends when
+    /// [`BlockingLoop::ready`] returns false.
     fn blocking(&self, name: &'static str, work: Box<dyn BlockingLoop>);
 
-    /// What the process takes; `None` where nobody counts that.
+    /// The process's resource usage, or `None` if it is not measured.
     fn process(&self) -> Option<Process> {
         None
     }
 
-    /// Stops this node at once and says why: a process ends, a simulated node is killed. What is not durable is lost.
+    /// Stops this node immediately and reports `fault`: the process exits, or the simulated node is killed. Data that
+    /// is not durable is lost.
     fn fail_stop(&self, fault: Fault);
 }
 
-/// What a process takes.
+/// A process's resource usage.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Process {
-    /// Memory that it holds, in bytes.
+    /// Resident memory, in bytes.
     pub memory_bytes: u64,
-    /// Processor time so far, in seconds.
+    /// Total CPU time, in seconds.
     pub cpu_seconds: f64,
-    /// Files and sockets that are open.
+    /// The number of open file descriptors.
     pub open_files: u64,
-    /// How many may be.
+    /// The limit on open file descriptors.
     pub max_files: u64,
-    /// When it began, in seconds since the Unix epoch.
+    /// The start time, in seconds since the Unix epoch.
     pub started: f64,
 }
 
-/// A running task, cancelled when this is dropped: at its next await point, with what it owns dropped.
+/// A running task. Dropping the handle cancels the task at its next await point, and drops what it owns.
 #[must_use = "dropping the handle cancels the task"]
 pub struct TaskHandle(Option<Box<dyn FnOnce() + Send + Sync>>);
 
@@ -66,32 +67,32 @@ impl Drop for TaskHandle {
     }
 }
 
-/// Work that blocks, as a loop: wait for something to do, do it.
+/// A loop that alternates between awaiting work and doing it with blocking calls.
 pub trait BlockingLoop: Send + 'static {
     /// Resolves to true when there is work and to false when there never will be again.
     fn ready(&mut self) -> BoxFuture<'_, bool>;
 
-    /// Does what there is to do. May block on the disk.
+    /// Does the pending work. May block on the disk.
     fn run(&mut self);
 }
 
-/// Whether somebody still waits for what is being done.
+/// A cancellation check: whether a caller still waits for the result.
 #[derive(Clone, Default)]
 pub struct Wanted(Option<Weak<()>>);
 
 impl Wanted {
-    /// As long as this is kept.
+    /// Creates a check that holds as long as `who` is alive.
     pub fn by(who: &Arc<()>) -> Self {
         Self(Some(Arc::downgrade(who)))
     }
 
-    /// Whether somebody does; of what is not for anybody in particular, always.
+    /// Whether the caller still waits. Always true for the default value, which has no caller.
     pub fn is_wanted(&self) -> bool {
         self.0.as_ref().is_none_or(|who| who.strong_count() > 0)
     }
 }
 
-/// An owner of something that blocks, fed by a queue.
+/// The owner of a blocking resource, fed by a queue.
 pub trait Worker: Send + 'static {
     /// One piece of work.
     type Job: Send + 'static;
