@@ -1,4 +1,4 @@
-//! TCP: taking an address, and channels over tonic's transport.
+//! The TCP network: listeners, and channels over tonic's transport.
 
 mod listener;
 pub(super) mod tls;
@@ -28,7 +28,7 @@ pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// TCP, encrypted or not.
 pub struct Sockets {
-    /// `None`: in plain text.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Tls>,
 }
 
@@ -60,7 +60,7 @@ impl Network for Sockets {
 
     fn connect(&self, address: &Address) -> Channel {
         let Some(tls) = self.tls.clone() else { return channel(address, None) };
-        // A channel trusts the authorities that it was made with: when they are replaced, so is it.
+        // A channel keeps the CAs that it was built with, so it is rebuilt when they are reloaded.
         let (address, settings) = (address.clone(), tls.settings());
         let made = Arc::new(Mutex::new((channel(&address, Some(&settings)), settings)));
         Channel::new(service_fn(move |request| {
@@ -103,7 +103,7 @@ fn channel(address: &Address, tls: Option<&Settings>) -> Channel {
             Channel::new(channel.map_err(move |error| classify(error, has_answered.load(Ordering::Relaxed))))
         }
         Err(error) => {
-            let text = format!("{address} is not an address one can connect to: {error}");
+            let text = format!("{address} is not a valid endpoint: {error}");
             Channel::new(service_fn(move |_| {
                 let text = text.clone();
                 async move { Err(ChannelError::Connect(text.into())) }
@@ -112,7 +112,7 @@ fn channel(address: &Address, tls: Option<&Settings>) -> Channel {
     }
 }
 
-/// What lies at the bottom of an error of the transport, which itself says little.
+/// The root cause of a transport error, whose own message is vague.
 pub(super) fn root(error: &tonic::transport::Error) -> &(dyn std::error::Error + 'static) {
     let mut cause: &(dyn std::error::Error + 'static) = error;
     while let Some(source) = cause.source() {
@@ -121,7 +121,7 @@ pub(super) fn root(error: &tonic::transport::Error) -> &(dyn std::error::Error +
     cause
 }
 
-/// What became of a call to where a call `has_answered` before, or not.
+/// Classifies an error by whether a server may have seen the call. `has_answered`: the channel has had a response.
 fn classify(error: tonic::transport::Error, has_answered: bool) -> ChannelError {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(error_below) = cause {
@@ -130,10 +130,10 @@ fn classify(error: tonic::transport::Error, has_answered: bool) -> ChannelError 
         }
         cause = error_below.source();
     }
-    // What an alert of TLS looks like to who expects frames: nobody has read the request.
+    // A plaintext HTTP/2 client parses a TLS alert as an invalid frame. The server has not read the request.
     if !has_answered && root(&error).to_string().contains("frame with invalid size") {
         return ChannelError::Connect(
-            "what answers there does not speak plain HTTP/2; if it is TLS, give --tls-ca".into(),
+            "the server at this address does not speak plain HTTP/2; if it is TLS, give --tls-ca".into(),
         );
     }
     ChannelError::Broken(error.into())

@@ -1,4 +1,4 @@
-//! TLS: whom a client trusts, and what a server shows.
+//! TLS configuration: trusted certificate authorities (CAs), and the server's certificate.
 
 use std::io;
 use std::sync::{Arc, RwLock};
@@ -21,35 +21,35 @@ use crate::error::{Context, Fault};
 use crate::io::ClientName;
 use crate::time::WallTime;
 
-/// How long a client may take to agree on how to encrypt.
+/// How long a client may take to complete the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// What is spoken here, the dearest first (RFC 7301): gRPC needs HTTP/2, JSON and metrics do not.
+/// ALPN protocols in order of preference (RFC 7301). gRPC needs HTTP/2; JSON and metrics do not.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// How connections are encrypted.
+/// A reloadable TLS configuration, shared by its clones.
 #[derive(Clone)]
 pub struct Tls(Arc<RwLock<Arc<Settings>>>);
 
-/// What is in force for the connections that are opened now.
+/// The settings for new connections.
 #[derive(Clone)]
 pub(super) struct Settings {
     authorities: String,
     pub(super) trusted: ClientTlsConfig,
-    /// What a server shows; a client that never listens has none.
+    /// The server's certificate; `None` in a client.
     pub(super) shown: Option<Shown>,
 }
 
 impl Tls {
-    /// Trusts whoever shows a certificate that one of these authorities has signed for the name it was called by.
+    /// Trusts servers whose certificate matches the host name and is signed by one of the PEM-encoded `authorities`.
     ///
     /// # Errors
-    /// The text holds no certificates in PEM.
+    /// The text contains no valid PEM certificate.
     pub fn trusting(authorities: &str) -> Result<Self, Fault> {
         if !authorities.contains("-----BEGIN CERTIFICATE-----") {
             return Err(Fault::new("there is no certificate in PEM"));
         }
         let trusted = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authorities));
-        // Of a machine that is gone in the middle of that nobody would ever hear.
+        // Without a timeout, the handshake would hang forever if the peer died during it.
         let trusted = trusted.timeout(CONNECT_TIMEOUT);
         let what = || "read the certificates".into();
         Endpoint::from_static("https://localhost")
@@ -59,35 +59,36 @@ impl Tls {
         Ok(Self::of(Settings { authorities: authorities.into(), trusted, shown: None }))
     }
 
-    /// The same, and shows a certificate to those who connect.
+    /// Adds the server's certificate chain and private key, both PEM-encoded.
     ///
     /// # Errors
-    /// The texts hold no certificate and its key in PEM.
+    /// The certificate or the key is invalid.
     pub fn showing(self, certificate: &str, key: &str) -> Result<Self, Fault> {
         let shown = Shown::new(certificate, key, None).context(|| "read the certificate and its key".into())?;
         Ok(Self::of(Settings { shown: Some(shown), ..Settings::clone(&self.settings()) }))
     }
 
-    /// The same, and takes certificates of clients that one of these authorities has signed: a client that shows one needs no token.
+    /// Like [`Tls::showing`], and also accepts client certificates signed by a CA in `clients`. A client that presents
+    /// one needs no token.
     ///
     /// # Errors
-    /// The texts hold no certificates, or no key, in PEM.
+    /// The certificate, the key or the client CAs are invalid.
     pub fn showing_to_clients(self, certificate: &str, key: &str, clients: &str) -> Result<Self, Fault> {
         let shown =
             Shown::new(certificate, key, Some(clients)).context(|| "read the certificates and the key".into())?;
         Ok(Self::of(Settings { shown: Some(shown), ..Settings::clone(&self.settings()) }))
     }
 
-    /// Puts other certificates in the place of these, in every copy. Open connections go on as they are.
+    /// Replaces the configuration in every clone. Open connections are unaffected.
     pub fn replace(&self, other: &Self) {
         let other = other.settings();
         *self.0.write().expect("no code panics while it holds the certificates") = other;
     }
 
-    /// Checks the certificate that this node shows as another member would that calls it at `host`.
+    /// Verifies this node's certificate as a peer that connects to `host` would.
     ///
     /// # Errors
-    /// Why that member would refuse it.
+    /// The reason why the peer would reject it.
     pub(crate) fn check(&self, host: &str) -> Result<(), Flaw> {
         let settings = self.settings();
         let Some(Shown { chain, expiry, .. }) = &settings.shown else { return Ok(()) };
@@ -123,7 +124,7 @@ pub(crate) enum Flaw {
     Refused(String),
 }
 
-/// Verifies the certificates of clients. Those without one are let through: members show the cluster's token.
+/// Builds the verifier of client certificates. They are optional, because members present the cluster token.
 fn verifier(authorities: &str) -> Result<Arc<dyn ClientCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
@@ -131,20 +132,20 @@ fn verifier(authorities: &str) -> Result<Arc<dyn ClientCertVerifier>, String> {
         roots.add(certificate).map_err(|error| format!("the clients' authority: {error}"))?;
     }
     if roots.is_empty() {
-        return Err("there is no certificate in PEM of an authority for clients".into());
+        return Err("the client CA file has no certificate in PEM".into());
     }
     let verifier = WebPkiClientVerifier::builder(roots.into()).allow_unauthenticated().build();
     verifier.map_err(|error| error.to_string())
 }
 
-/// The common name of the certificate that a client has shown and this server has verified.
+/// The common name of the client's verified certificate.
 pub(super) fn client_name<S>(stream: &TlsStream<S>) -> Option<ClientName> {
     let (_, certificate) = parse_x509_certificate(stream.get_ref().1.peer_certificates()?.first()?).ok()?;
     let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
     Some(ClientName(name.into()))
 }
 
-/// A certificate, and the key that proves that it is one's own.
+/// A server's certificate chain and private key.
 #[derive(Clone)]
 pub(super) struct Shown {
     config: Arc<ServerConfig>,

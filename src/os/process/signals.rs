@@ -22,15 +22,15 @@ pub(crate) async fn interrupted() -> std::io::Result<()> {
 /// Whether the next SIGHUP stops the process.
 static HEEDS_HANGUP: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(!is_ignored(Signal::SIGHUP)));
 
-/// The SIGHUPs of a process without a controlling terminal, which then do not stop it; `None` if it has one.
+/// Turns SIGHUP from a stop signal into a reload signal. Returns `None` if the process has a controlling terminal.
 pub(crate) fn reload_signal() -> Option<tokio::signal::unix::Signal> {
     std::fs::File::open("/dev/tty").err()?;
     HEEDS_HANGUP.store(false, Ordering::Relaxed);
     tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok()
 }
 
-/// Resolves when the user asks the process to stop, or has left its terminal (SIGHUP, unless that is ignored, as `nohup` has it).
-/// The latter once: the shell and the kernel both say so.
+/// Resolves on SIGINT, SIGTERM or SIGHUP, unless SIGHUP is ignored (as under `nohup`) or used for reloading. Only the
+/// first SIGHUP counts, because both the shell and the kernel send one.
 ///
 /// # Errors
 /// The signal handler cannot be installed.
@@ -51,12 +51,12 @@ pub async fn stop_signal() -> std::io::Result<()> {
     }
 }
 
-/// Whether this process ignores a signal, because it was started so.
+/// Whether the signal is ignored, a disposition inherited from the parent.
 fn is_ignored(signal: Signal) -> bool {
     signal_mask("SigIgn:") >> (signal as i32 - 1) & 1 == 1
 }
 
-/// A set of signals that the kernel tells of this process: a bit each, from the first on.
+/// Reads a signal mask from `/proc/self/status`. Bit 0 is signal 1.
 pub(in crate::os) fn signal_mask(name: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name));

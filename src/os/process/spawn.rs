@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use crate::error::Fault;
 use crate::io::{BlockingLoop, Process, Spawn, TaskHandle};
 
-/// Exit status of a node that stopped itself because it could not go on safely (`EX_SOFTWARE`).
+/// The exit status after a fail-stop (`EX_SOFTWARE`).
 pub const FAIL_STOP: i32 = 70;
 
 /// Spawns on one tokio runtime.
@@ -62,9 +62,9 @@ impl Spawn for Tasks {
     }
 }
 
-/// What Linux says of this process; nothing elsewhere.
+/// Reads resource usage from `/proc`. Returns `None` if it is unavailable.
 fn process() -> Option<Process> {
-    // Ticks of a hundredth, and pages as the kernel has them, on every Linux that this runs on.
+    // `USER_HZ` is 100 on every supported Linux target.
     const TICKS: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The program's name may have spaces.

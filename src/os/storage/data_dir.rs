@@ -1,4 +1,4 @@
-//! A directory of files.
+//! The data directory: [`Disk`] on the real file system.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -12,25 +12,25 @@ use redb::backends::FileBackend;
 use crate::error::{Context, Fault};
 use crate::io::{Backend, Disk};
 
-/// The name of the file whose lock says that a process owns the directory.
+/// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
-/// Who may do what with a data directory that is made here, and with files in it: whoever can read them can read every key, and
-/// what users' tokens are signed with.
+/// Owner-only permissions for a new data directory and its files, which hold every key and the secret that signs users'
+/// tokens.
 const OWNERS_DIR: u32 = 0o700;
 const OWNERS_FILE: u32 = 0o600;
 
 /// A node's data directory, locked for this process.
 pub struct DataDir {
     dir: PathBuf,
-    /// Every open file has it, too: the directory is in use until the last is closed.
+    /// Shared with every open file, so that the directory stays locked until the last one is closed.
     lock: Arc<File>,
 }
 
 impl DataDir {
-    /// Takes `dir`, making it if needed.
+    /// Locks `dir`, creating it if needed.
     ///
     /// # Errors
-    /// It cannot be made or written, or another process holds it.
+    /// The directory cannot be created or written, or another node has locked it.
     pub fn open(dir: &Path) -> Result<Self, Fault> {
         let say = |verb: &str| format!("{verb} the data directory {}", dir.display());
         make_durably(dir).context(|| say("make"))?;
@@ -51,13 +51,13 @@ impl DataDir {
     }
 }
 
-/// Whether a process, perhaps this one, holds a directory just now.
+/// Whether any process, including this one, has locked the directory.
 pub fn is_in_use(dir: &Path) -> bool {
     let lock = File::options().write(true).open(dir.join(LOCK));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)))
 }
 
-/// Makes a directory, and those above it, so that they are there after a power cut.
+/// Creates a directory and its parents, and syncs them so that they survive a power failure.
 fn make_durably(dir: &Path) -> io::Result<()> {
     let missing = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists());
     let above: Vec<PathBuf> = missing.filter_map(Path::parent).map(Path::to_owned).collect();
@@ -68,7 +68,7 @@ fn make_durably(dir: &Path) -> io::Result<()> {
     })
 }
 
-/// How a file is opened that is made if it is not there.
+/// Options that open a file for reading and writing, creating it if needed.
 fn writable() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).read(true).write(true).mode(OWNERS_FILE);
@@ -83,8 +83,8 @@ impl Disk for DataDir {
     fn open(&self, name: &str) -> io::Result<Backend> {
         let path = self.path(name);
         let file = writable().open(&path).map_err(at(&path))?;
-        // What an earlier process could not write to the device may be in memory as if it had been, and no later sync says so: what
-        // is read here is what the device has.
+        // After an earlier process's failed write, the page cache may hold data that never reached the device, and no
+        // later sync reports that. Drop the cache so that reads come from the device.
         file.sync_all().map_err(at(&path))?;
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).map_err(|error| at(&path)(error.into()))?;
         let backend = FileBackend::new(file).map_err(|error| at(&path)(io::Error::other(error)))?;
@@ -146,7 +146,7 @@ impl Disk for DataDir {
     }
 }
 
-/// The disk of a program that has none: every call is refused.
+/// The disk of a client, which has no data directory: every operation fails.
 pub struct NoDisk;
 
 impl NoDisk {

@@ -4,13 +4,13 @@ use std::path::Path;
 
 use crate::error::{Context, Fault};
 
-/// An empty directory of this process, which is removed when this is dropped.
+/// A new temporary directory, removed on drop.
 pub(crate) struct FreshDir(std::path::PathBuf);
 
 impl FreshDir {
     pub(crate) fn new() -> Result<Self, Fault> {
         let dir = std::env::temp_dir().join(format!("cairn-dev-{}", std::process::id()));
-        // One of an earlier process of this number that was killed.
+        // A killed process with the same pid may have left it behind.
         let _ = std::fs::remove_dir_all(&dir);
         let made = std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&dir);
         made.context(|| format!("make {}", dir.display()))?;
@@ -28,10 +28,10 @@ impl Drop for FreshDir {
     }
 }
 
-/// How long one durable 4 KiB write to a file in `dir` takes, `count` times: the floor under every durable answer.
+/// Times `count` synced 4 KiB writes in `dir`. They are the lower bound on the latency of a durable write.
 ///
 /// # Errors
-/// What the file system says.
+/// An I/O error.
 pub fn time_syncs(dir: &Path, count: usize) -> std::io::Result<Vec<std::time::Duration>> {
     use std::os::unix::fs::FileExt;
     let path = dir.join(format!(".cairn-sync-{}", std::process::id()));

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-/// The text of a file, or of standard input for `-`: UTF-8, or what its byte-order mark says.
+/// Reads a text file, or standard input for `-`. The encoding is UTF-8, or UTF-16 with a byte-order mark.
 ///
 /// # Errors
-/// What the file system says; the bytes are no text.
+/// An I/O error, or invalid encoding.
 pub fn read_text(path: &Path) -> std::io::Result<String> {
     use std::io::Read as _;
     let mut bytes = Vec::new();
@@ -20,7 +20,7 @@ fn text_of(bytes: &[u8]) -> std::io::Result<String> {
     let invalid = |why: &str| std::io::Error::new(std::io::ErrorKind::InvalidData, why.to_owned());
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).map_err(|_| invalid("it is marked as UTF-16, and is not"))
+        String::from_utf16(&units).map_err(|_| invalid("invalid UTF-16 after a byte-order mark"))
     };
     match bytes {
         [0xEF, 0xBB, 0xBF, text @ ..] => text_of(text),
@@ -28,25 +28,25 @@ fn text_of(bytes: &[u8]) -> std::io::Result<String> {
         [0xFE, 0xFF, text @ ..] => wide(text, u16::from_be_bytes),
         text => {
             let text = std::str::from_utf8(text).map_err(|error| {
-                invalid(&format!("it is no UTF-8 from byte {} on; save it as UTF-8", error.valid_up_to()))
+                invalid(&format!("invalid UTF-8 from byte {} on; save it as UTF-8", error.valid_up_to()))
             })?;
             Ok(text.to_owned())
         }
     }
 }
 
-/// Makes a directory and those above it, if they are not there.
+/// Creates a directory and any missing parents.
 ///
 /// # Errors
-/// What the file system says.
+/// An I/O error.
 pub fn make_dir(path: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
-/// Writes a file that must not be there yet; a secret one only its owner may read.
+/// Creates and syncs a new file, with mode 0600 if `secret` and 0644 otherwise.
 ///
 /// # Errors
-/// What the file system says; the file is there already.
+/// The file already exists, or another I/O error.
 pub fn write_new(path: &Path, text: &str, secret: bool) -> std::io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use nix::fcntl::OFlag;
 
-/// A path in front of what went wrong.
+/// Prefixes an error with the path.
 fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Reads a file from its beginning.
+/// Opens a file for buffered reading.
 ///
 /// # Errors
-/// What the file system says, with the path.
+/// An I/O error that names the path.
 pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
     File::open(path).map(|file| BufReader::with_capacity(1 << 20, file)).map_err(at(path))
 }
@@ -24,7 +24,7 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
 /// The SHA-256 of a file, in hexadecimal, and its length.
 ///
 /// # Errors
-/// What the file system says, with the path.
+/// An I/O error that names the path.
 pub fn digest(path: &Path) -> io::Result<(String, u64)> {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
     let mut len = 0;
@@ -36,7 +36,7 @@ pub fn digest(path: &Path) -> io::Result<(String, u64)> {
     Ok((crate::worker::blobs::hex(digest.finish().as_ref()), len))
 }
 
-/// A file, piece by piece. What goes wrong comes with the path, and is the last.
+/// Reads a file in chunks of `bytes` bytes. An error names the path and ends the iteration.
 pub fn pieces(path: &Path, bytes: usize) -> impl Iterator<Item = io::Result<Bytes>> + Send + use<> {
     let path = path.to_owned();
     let mut file = Some(File::open(&path));
@@ -70,7 +70,7 @@ pub fn pieces(path: &Path, bytes: usize) -> impl Iterator<Item = io::Result<Byte
     })
 }
 
-/// A file that is there when it is whole, or not at all.
+/// A file that is created atomically: written as `PATH.part`, then renamed.
 pub struct NewFile {
     path: PathBuf,
     part: PathBuf,
@@ -78,10 +78,10 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins a file where there is none.
+    /// Starts writing a new file.
     ///
     /// # Errors
-    /// There is one, or what the file system says, with the path.
+    /// The file already exists, or another I/O error. The message names the path.
     pub fn create(path: &Path) -> io::Result<Self> {
         if path.exists() {
             return Err(at(path)(io::Error::new(io::ErrorKind::AlreadyExists, "is there already")));
@@ -90,41 +90,41 @@ impl NewFile {
         part.push(".part");
         let part = PathBuf::from(part);
         let create = || {
-            // Whoever can read it can read every key.
+            // Owner-only: a backup contains every key.
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)
         };
         let made = match create() {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => give_up(&part).and_then(|()| create()),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => remove_stale(&part).and_then(|()| create()),
             made => made,
         };
-        // For as long as it is locked it is not given up.
+        // The lock keeps other processes from removing the file as stale.
         let file = made.and_then(|file| lock(&file).map(|()| file)).map_err(at(&part))?;
         Ok(Self { path: path.to_owned(), part, file: Some(BufWriter::new(file)) })
     }
 
-    /// Adds bytes.
+    /// Appends bytes.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let file = self.file.as_mut().expect("it is finished once");
         file.write_all(bytes).map_err(at(&self.part))
     }
 
-    /// Makes what was written durable; gives it for reading, as a check before [`Self::finish`].
+    /// Syncs the contents, and returns a reader to verify them before [`Self::finish`].
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     pub fn sync(&mut self) -> io::Result<impl Read + use<>> {
         let file = self.file.as_mut().expect("it is finished once");
         file.flush().and_then(|()| file.get_ref().sync_all()).map_err(at(&self.part))?;
         open(&self.part)
     }
 
-    /// Gives the file its name.
+    /// Durably renames the file to its final path.
     ///
     /// # Errors
-    /// What the file system says, with the path.
+    /// An I/O error that names the path.
     pub fn finish(mut self) -> io::Result<()> {
         fs::rename(&self.part, &self.path).map_err(at(&self.path))?;
         drop(self.file.take());
@@ -135,7 +135,7 @@ impl NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // What is not whole is of no use. It is locked until it is closed.
+        // Remove the incomplete file before closing it, while it is still locked.
         if let Some(file) = self.file.take() {
             let _ = fs::remove_file(&self.part);
             drop(file);
@@ -150,8 +150,8 @@ fn lock(file: &File) -> io::Result<()> {
     })
 }
 
-/// Removes what of a file is left that somebody began and did not finish.
-fn give_up(part: &Path) -> io::Result<()> {
+/// Removes a stale partial file, unless another process is still writing it.
+fn remove_stale(part: &Path) -> io::Result<()> {
     let file = OpenOptions::new().write(true).custom_flags(OFlag::O_NOFOLLOW.bits()).open(part)?;
     lock(&file)?;
     let (there, found) = (fs::symlink_metadata(part)?, file.metadata()?);

@@ -1,4 +1,4 @@
-//! The user's terminal as the keyboard of another machine.
+//! Reads the user's terminal as the keyboard of a VM's console.
 
 use std::io::{IsTerminal, Read, stdin};
 
@@ -6,22 +6,22 @@ use bytes::Bytes;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 
-/// Ctrl-], which is nobody else's.
-const LEAVES: u8 = 0x1d;
-/// Pieces of what was typed that may wait to be sent.
+/// The escape key, Ctrl-], which other programs rarely use.
+const ESCAPE_KEY: u8 = 0x1d;
+/// How many chunks of input may queue.
 const WAITING_MAX: usize = 64;
 
-/// What is typed, as it is typed, until somebody types Ctrl-] or there is no more. Dropped, it gives the terminal back.
+/// Raw keyboard input, until Ctrl-] or end of file. Dropping it restores the terminal's settings.
 pub struct Keys {
     before: Option<Termios>,
     typed: mpsc::Receiver<Bytes>,
 }
 
 impl Keys {
-    /// Takes the terminal, if standard input is one.
+    /// Starts reading standard input, in raw mode if it is a terminal.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub fn take() -> std::io::Result<Self> {
         let before = if stdin().is_terminal() { Some(tcgetattr(stdin())?) } else { None };
         if let Some(mut raw) = before.clone() {
@@ -32,7 +32,7 @@ impl Keys {
         std::thread::spawn(move || {
             let mut piece = [0; 256];
             while let Ok(len) = stdin().lock().read(&mut piece) {
-                let end = piece[..len].iter().position(|byte| *byte == LEAVES);
+                let end = piece[..len].iter().position(|byte| *byte == ESCAPE_KEY);
                 let text = Bytes::copy_from_slice(&piece[..end.unwrap_or(len)]);
                 if !text.is_empty() && keys.blocking_send(text).is_err() || end.is_some() || len == 0 {
                     return;
@@ -42,7 +42,7 @@ impl Keys {
         Ok(Self { before, typed })
     }
 
-    /// What was typed since the last call; `None` when somebody leaves.
+    /// Returns the next chunk of input, or `None` after Ctrl-] or end of file.
     pub async fn next(&mut self) -> Option<Bytes> {
         self.typed.recv().await
     }

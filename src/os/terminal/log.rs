@@ -1,4 +1,4 @@
-//! The log of this process: its level, which can change, and its latest lines.
+//! Process logging: a reloadable level, and a buffer of recent lines.
 
 use std::collections::VecDeque;
 use std::io::{IsTerminal as _, Write};
@@ -18,7 +18,8 @@ const VARIABLE: &str = "CAIRN_LOG";
 static LEVEL: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 static RECENT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
-/// Sends log lines to standard error: warnings and notices, or what the variable `CAIRN_LOG` asks for (`info`, `cairn=debug`, …).
+/// Starts logging to standard error. The variable `CAIRN_LOG` sets the filter (`info`, `cairn=debug`, …); the default
+/// is warnings and notices.
 pub fn start_logging() {
     let (filter, handle) = reload::Layer::new(EnvFilter::try_from_env(VARIABLE).unwrap_or_else(|_| default_level()));
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -26,7 +27,7 @@ pub fn start_logging() {
         .with(filter)
         .with(fmt::layer().with_writer(|| Stderr).with_ansi(colours))
         .with(fmt::layer().with_writer(|| Recent).with_ansi(false));
-    // Fails only if logging was started before, and then it goes on.
+    // This fails only if a subscriber is already installed, which then stays in use.
     if log.try_init().is_ok() {
         let _ = LEVEL.set(handle);
     }
@@ -39,7 +40,8 @@ fn default_level() -> EnvFilter {
 /// Sets the level; `None` is the default. `CAIRN_LOG` takes precedence.
 ///
 /// # Errors
-/// The text is no level. A bare word is not taken for a module's name: a misspelt level would silence the log.
+/// The text is not a valid filter. A bare word must be a level, not a module name: otherwise a misspelt level would
+/// silence the log.
 pub(crate) fn set_level(level: Option<&str>) -> Result<(), String> {
     let parse = |text: &str| {
         let is_directive = |part: &str| part.contains('=') || !part.is_empty() && part.parse::<LevelFilter>().is_ok();

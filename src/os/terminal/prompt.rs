@@ -4,10 +4,10 @@ use std::io::Write as _;
 
 use super::stderr;
 
-/// Reads a line that nobody is to see: from a terminal, which asks for it and does not show it, or from whatever standard input is.
+/// Reads one secret line from standard input. On a terminal, prompts with `asks` and disables echo.
 ///
 /// # Errors
-/// What the operating system says.
+/// An I/O error.
 pub fn read_secret(asks: &str) -> std::io::Result<String> {
     use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
     use std::io::{IsTerminal, stdin};

@@ -1,4 +1,4 @@
-//! Standard error. Perhaps nobody reads it any more, or not as fast as it is written: that ends no node and holds none up.
+//! Lossy standard error: a closed or slow reader must neither crash nor stall a node.
 
 use std::fmt::Arguments;
 use std::io::Write;
@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// As much as a pipe takes at once that has room at all (`PIPE_BUF`).
+/// The most that a writable pipe accepts without blocking (`PIPE_BUF`).
 const PIECE_BYTES: usize = 4096;
-/// How long a piece waits for room, in milliseconds. Once one has waited in vain, none waits until there is some.
+/// How long a write waits, in milliseconds. After a timeout, writes do not wait until the stream is writable again.
 const PATIENCE_MS: u16 = 1_000;
 
 static STUCK: AtomicBool = AtomicBool::new(false);
 
-/// Takes all that is written to it, and loses what nobody takes from it.
+/// A writer that never fails, and drops the output that standard error does not accept in time.
 pub struct Stderr;
 
 impl Write for Stderr {

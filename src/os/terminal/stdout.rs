@@ -1,5 +1,4 @@
-//! Standard output for a task whose attempts may be repeated: what an attempt wrote is taken back when another begins, where that can be
-//! done.
+//! Standard output for a task that may be retried. Where possible, a new attempt discards the previous one's output.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _, Seek as _, SeekFrom, Write as _};
@@ -11,36 +10,36 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 pub struct TaskOutput {
     out: File,
     kind: Kind,
-    /// Bytes of the attempt under way.
+    /// Bytes written by the current attempt.
     written: u64,
     begun: bool,
 }
 
 enum Kind {
-    /// What was written stays.
+    /// A terminal or pipe, whose output cannot be discarded.
     Stream,
-    /// It is cut back to where the attempt began.
+    /// A regular file, which is truncated to where the attempt began.
     File { start: u64 },
-    /// An attempt is written when it has ended well, or was the last.
+    /// Output is buffered in a temporary file until the final attempt ends.
     Held(File),
 }
 
-/// What became of the output of the attempt before.
+/// What happened to the previous attempt's output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Before {
     /// There was none.
     Nothing,
-    /// It is gone from the output.
+    /// It was discarded.
     TakenBack,
-    /// It stays.
+    /// It remains in the output.
     Stays,
 }
 
 impl TaskOutput {
-    /// Standard output. With `holds`, one that cannot be cut back gets an attempt as a whole.
+    /// Opens standard output. With `holds`, output to anything but a file or terminal is buffered until [`Self::end`].
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn open(holds: bool) -> io::Result<Self> {
         let stdout = io::stdout();
         let is_shown = stdout.is_terminal();
@@ -56,7 +55,7 @@ impl TaskOutput {
     /// Begins the output of an attempt.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn begin(&mut self) -> io::Result<Before> {
         let is_first = !std::mem::replace(&mut self.begun, true);
         let written = std::mem::take(&mut self.written);
@@ -70,7 +69,7 @@ impl TaskOutput {
             Kind::File { start } => {
                 let appends = OFlag::from_bits_truncate(fcntl(&self.out, FcntlArg::F_GETFL)?).contains(OFlag::O_APPEND);
                 let length = self.out.metadata()?.len();
-                // Unless somebody else has written to it since.
+                // Truncate only if no other process has written to the file since.
                 let is_ours = !is_first && length == *start + written;
                 if is_ours {
                     self.out.set_len(*start)?;
@@ -84,10 +83,10 @@ impl TaskOutput {
         Ok(if is_first || written == 0 { Before::Nothing } else { before })
     }
 
-    /// Writes what the attempt has written.
+    /// Writes output of the current attempt.
     ///
     /// # Errors
-    /// What the operating system says; a broken pipe if its reader has gone.
+    /// An I/O error; `BrokenPipe` if the reader has exited.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.written += bytes.len() as u64;
         match &mut self.kind {
@@ -96,10 +95,10 @@ impl TaskOutput {
         }
     }
 
-    /// Writes what was held back: there is no further attempt.
+    /// Flushes buffered output after the final attempt.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn end(&mut self) -> io::Result<()> {
         let Kind::Held(held) = &mut self.kind else { return Ok(()) };
         held.rewind()?;
@@ -113,7 +112,7 @@ impl TaskOutput {
     }
 }
 
-/// A file without a name, which goes with this process.
+/// Creates an unlinked temporary file, which disappears with this process.
 fn temporary() -> io::Result<File> {
     let path = std::env::temp_dir().join(format!(".cairn-output-{}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
@@ -121,15 +120,15 @@ fn temporary() -> io::Result<File> {
     Ok(file)
 }
 
-/// What there is on standard input that nobody has asked for.
+/// Whether standard input has unread data.
 pub enum Unread {
-    /// Nothing, as far as can be told without reading.
+    /// No data can be detected without reading.
     Nothing,
-    /// Something.
+    /// Data is waiting.
     Something,
 }
 
-/// Whether something waits on standard input. Reads none of it.
+/// Checks for data on standard input without consuming it.
 pub fn unread() -> Unread {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
     let stdin = io::stdin();
@@ -160,7 +159,7 @@ pub fn input_is_pipe() -> bool {
 /// Reads standard input to its end, if it has no more than `most` bytes.
 ///
 /// # Errors
-/// What the operating system says; it has more.
+/// An I/O error; `FileTooLarge` if the input exceeds `most` bytes.
 pub fn read_input(most: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     io::stdin().lock().take(most as u64 + 1).read_to_end(&mut bytes)?;

@@ -1,5 +1,5 @@
-//! Gathers what a connection writes in one round into one system call, and one TLS record. h2 flushes after each data frame above 1 KiB,
-//! or above 256 bytes over TLS.
+//! Coalesces the writes of one poll of a connection into one system call and one TLS record. Without this, h2 flushes
+//! after each data frame above 1 KiB, or above 256 bytes over TLS.
 
 use std::io;
 use std::pin::Pin;
@@ -9,11 +9,11 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are gathered at most.
+/// The buffer's capacity, in bytes.
 const GATHERED_MAX: usize = 64 * 1024;
 
-/// A stream that ignores flushes: its owner runs the writer, which has a copy, by [`Gathered::drive`]. Both are in one
-/// task, so the lock is never contended.
+/// A buffered stream that ignores flushes. The writer holds one handle; the owner holds the other, and flushes in
+/// [`Gathered::drive`]. Both are in one task, so the lock is never contended.
 pub(super) struct Gathered<S>(Arc<Mutex<Buffered<S>>>);
 
 struct Buffered<S> {
@@ -22,7 +22,7 @@ struct Buffered<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Gathered<S> {
-    /// The owner's copy and the writer's.
+    /// Returns two handles to the stream: the owner's and the writer's.
     pub(super) fn pair(stream: S) -> (Self, Self) {
         let shared = Arc::new(Mutex::new(Buffered { stream, bytes: BytesMut::new() }));
         (Self(shared.clone()), Self(shared))

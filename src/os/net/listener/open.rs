@@ -1,4 +1,4 @@
-//! The open connections of a listener: which have calls under way, and since when the others are idle.
+//! Tracks a listener's open connections, with their calls in flight and idle times.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -10,21 +10,21 @@ use std::time::{Duration, Instant};
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 
-/// A connection that is idle for less may be about to call, or still be sending its last answer.
+/// The minimum idle time before eviction. Until then, a connection may be about to call or still be sending a reply.
 const IDLE_MIN: Duration = Duration::from_millis(500);
 
-/// What a connection is told to do. A later order includes the earlier ones.
+/// How a connection must close. Each variant implies the ones before it.
 #[derive(Clone, Copy)]
 pub(super) enum Order {
-    /// Take no new calls, and close after the others.
+    /// Accept no new calls, and close when those in flight have ended.
     Finish = 1,
-    /// The same, and close at once if there are none: the descriptor is needed.
+    /// Also close immediately if no call is in flight, because the file descriptor is needed.
     Yield,
     /// Close at once.
     Abort,
 }
 
-/// What is known of one connection.
+/// The shared state of one connection.
 pub(super) struct State {
     calls: AtomicUsize,
     opened: Instant,
@@ -32,14 +32,14 @@ pub(super) struct State {
     idle_from: AtomicU64,
     order: AtomicU8,
     task: AtomicWaker,
-    /// It carries a member's Raft messages.
+    /// Whether the connection carries a member's Raft messages.
     pub(super) is_peer: AtomicBool,
-    /// It has moved to Raft's thread.
+    /// Whether the connection has moved to Raft's thread.
     pub(super) has_moved: AtomicBool,
 }
 
 impl State {
-    /// Counts a call for as long as the result lives.
+    /// Counts a call as in flight until the returned guard is dropped.
     pub(super) fn call(self: &Arc<Self>) -> Call {
         self.calls.fetch_add(1, SeqCst);
         Call(self.clone())
@@ -53,7 +53,7 @@ impl State {
         self.order.load(SeqCst) >= order as u8
     }
 
-    /// Waits for an order; for the connection's own task.
+    /// Waits for `order` or a stronger one. Only the connection's own task may call this: there is one waker.
     pub(super) async fn told(&self, order: Order) {
         poll_fn(|context| {
             self.task.register(context.waker());
@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-/// A call under way.
+/// The guard of a call in flight.
 pub(super) struct Call(Arc<State>);
 
 impl Drop for Call {
@@ -116,14 +116,14 @@ impl Table {
         self.0.open().len()
     }
 
-    /// Has the connection closed that has been without a call for longest, if there is one.
+    /// Evicts the connection that has been idle longest, if that is at least [`IDLE_MIN`].
     pub(super) fn close_idlest(&self) {
         let open = self.0.open();
         let since = |state: &&Arc<State>| state.opened + Duration::from_micros(state.idle_from.load(SeqCst));
         if let Some(state) = open.values().filter(|state| state.is_idle()).min_by_key(since)
             && since(&state).elapsed() >= IDLE_MIN
         {
-            tracing::debug!(open = open.len(), "descriptors are scarce: an idle connection is closed");
+            tracing::debug!(open = open.len(), "low on file descriptors; closing an idle connection");
             state.tell(if state.is_told(Order::Yield) { Order::Abort } else { Order::Yield });
         }
     }
