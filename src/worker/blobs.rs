@@ -1,6 +1,6 @@
-//! The way to the files that virtual machines are made from, and how a worker gets those that it lacks.
+//! Async access to a node's blobs, and a worker's downloads of missing ones.
 //!
-//! A client sends them to a server, outside the log; whoever is to start a machine fetches them from there.
+//! A client uploads blobs to a server, outside the log. A worker fetches them from there before it starts a VM.
 
 use std::collections::BTreeMap;
 use std::io as std_io;
@@ -21,9 +21,9 @@ use crate::proto::v1::{FetchFile, File, FilePiece, Task, TaskPhase};
 
 type Job = Box<dyn FnOnce(&dyn Blobs) + Send>;
 
-/// How long a look at what runs waits for the owner of the files.
+/// How long the worker's reconciliation waits for the blob thread.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// Waiting questions to the owner of the files.
+/// The capacity of the blob thread's queue.
 const JOBS_MAX: usize = 16;
 
 struct Owner(Arc<dyn Blobs>);
@@ -36,42 +36,43 @@ impl Worker for Owner {
     }
 }
 
-/// The files of this machine. Cheap to copy.
+/// A handle to this node's blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct BlobStore(mpsc::Sender<Job>);
 
 impl BlobStore {
-    /// Starts their owner; `None` where there is none.
+    /// Starts the blob thread. Returns `None` if the node has no blob storage.
     pub fn open(io: &Io) -> Option<Self> {
         let files = io.launcher.as_ref()?.files()?;
         Some(Self(own(&*io.spawn, "files", Owner(files), JOBS_MAX)))
     }
 
-    /// Asks the owner something.
+    /// Runs `ask` on the blob thread.
     ///
     /// # Errors
-    /// What it says.
+    /// The error from `ask`, or the thread has stopped.
     pub async fn ask<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&dyn Blobs) -> std_io::Result<T> + Send + 'static,
     ) -> std_io::Result<T> {
-        let gone = || std_io::Error::other("the files of this machine are not looked after any more");
+        let gone = || std_io::Error::other("the blob store has stopped");
         let (reply, answer) = oneshot::channel();
         let job: Job = Box::new(move |files| drop(reply.send(ask(files))));
         self.0.send(job).await.map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }
 
-    /// Takes a file whose first piece says which it is, unless it is `wanted` as another. What is not that file is given up.
+    /// Stores a streamed blob, described by `wanted` or else by the first piece. Discards it if its length or SHA-256
+    /// does not match.
     ///
     /// # Errors
-    /// Why it is not here now.
+    /// The stream failed, the data does not match, or it cannot be stored.
     pub async fn take(
         &self,
         mut pieces: impl Stream<Item = Result<FilePiece, Status>> + Unpin,
         wanted: Option<&File>,
     ) -> Result<(), Status> {
-        let failed = |error: std_io::Error| Status::unavailable(format!("the file cannot be kept: {error}"));
+        let failed = |error: std_io::Error| Status::unavailable(format!("cannot store the blob: {error}"));
         let (file, mut data) = match wanted {
             Some(file) => (file.clone(), Bytes::new()),
             None => match pieces.next().await {
@@ -99,9 +100,7 @@ impl BlobStore {
             }
             match hex(digest.finish().as_ref()) {
                 found if found == hash && offset == bytes => Ok(found),
-                _ => {
-                    Err(Status::data_loss(format!("{name} changed on its way, or was cut: {offset} of {bytes} bytes")))
-                }
+                _ => Err(Status::data_loss(format!("{name} is corrupt or was truncated: {offset} of {bytes} bytes"))),
             }
         };
         let taken = taken.await;
@@ -116,7 +115,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Files on their way to this worker, and those that could not be had: why.
+/// This worker's running and failed downloads, by hash.
 #[derive(Default)]
 pub(super) struct Fetches(Mutex<BTreeMap<String, Fetch>>);
 
@@ -131,16 +130,17 @@ impl Fetches {
     }
 }
 
-/// What a virtual machine lacks that is to begin; `None` if it lacks nothing, an empty text if that is on its way.
+/// Checks that an assigned VM has its blobs, and starts to download a missing one. Returns `None` if none is missing,
+/// an empty string while the check or download is pending, and otherwise the error.
 pub(super) async fn lacks(shared: &Arc<Shared>, task: &Task) -> Option<String> {
     let guest = task.options.as_ref().filter(|_| task.phase() == TaskPhase::Assigned)?.guest.clone()?;
     let (store, volume) = (shared.files.as_ref()?, task.instance.as_ref()?.volume.clone());
     let asked = store.ask(move |files| files.lacks(&guest, &volume));
-    // What runs has to be looked after, however busy the disk is.
+    // A busy disk must not delay the supervision of running tasks.
     let file = match shared.io.clock.timeout(PATIENCE, asked).await {
         Err(_) => return Some(String::new()),
         Ok(Ok(file)) => file?,
-        Ok(Err(error)) => return Some(format!("what it is made from cannot be looked for: {error}")),
+        Ok(Err(error)) => return Some(format!("cannot check for the VM's blobs: {error}")),
     };
     let mut fetches = shared.fetches.lock();
     match fetches.remove(&file.hash) {
@@ -164,7 +164,7 @@ pub(super) async fn lacks(shared: &Arc<Shared>, task: &Task) -> Option<String> {
 }
 
 async fn fetch(io: &Io, desired: &dyn Desired, store: Option<&BlobStore>, file: &File) -> Result<(), String> {
-    let Some(store) = store else { return Err("this worker keeps no files".into()) };
+    let Some(store) = store else { return Err("this worker has no blob store".into()) };
     let mut said = Vec::new();
     for address in desired.servers() {
         let mut client = FilesClient::new(io.network.connect(&address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -178,13 +178,13 @@ async fn fetch(io: &Io, desired: &dyn Desired, store: Option<&BlobStore>, file: 
         }
     }
     Err(format!(
-        "no server has {} any more, which it is made from; put the job again from where that file is ({})",
+        "no server has {} any more, which the VM needs; put the job again from a machine that has the file ({})",
         file.name,
         said.join("; ")
     ))
 }
 
-/// A file in pieces, as it is sent.
+/// Streams a blob in pieces.
 pub(crate) fn pieces(store: BlobStore, hash: String) -> impl Stream<Item = Result<FilePiece, Status>> + Send {
     futures_util::stream::try_unfold(0_u64, move |offset| {
         let (store, hash) = (store.clone(), hash.clone());
