@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::io::TaskHandle;
 
@@ -35,6 +35,8 @@ pub(super) struct Thread {
     pub(super) runtime: Handle,
     /// Emptied in each round of the runtime: it holds no more than the connections have read in one.
     calls: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
+    /// Dropped with the thread's last connection.
+    _in_use: oneshot::Sender<()>,
 }
 
 impl Thread {
@@ -43,7 +45,9 @@ impl Thread {
         let _ = self.calls.send(Box::pin(AssertUnwindSafe(call).catch_unwind().map(drop)));
     }
 
-    fn on(runtime: &Handle) -> (Arc<Self>, tokio::task::JoinHandle<()>, TaskHandle) {
+    /// Also returns a future that resolves when no connection refers to the thread, and the task that runs its calls.
+    fn on(runtime: &Handle) -> (Arc<Self>, oneshot::Receiver<()>, TaskHandle) {
+        let (_in_use, unused) = oneshot::channel();
         let (calls, mut arrived) = mpsc::unbounded_channel();
         let mut running = FuturesUnordered::new();
         // The set yields by itself after one pass. tokio's budget is for one call, and would cut each batch short.
@@ -52,14 +56,13 @@ impl Thread {
                 running.push(call);
             }
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {}
-            Poll::Pending
+            Poll::<()>::Pending
         })));
-        let abort = task.abort_handle();
-        (Arc::new(Self { runtime: runtime.clone(), calls }), task, TaskHandle::new(move || abort.abort()))
+        (Arc::new(Self { runtime: runtime.clone(), calls, _in_use }), unused, TaskHandle::new(move || task.abort()))
     }
 }
 
-/// All threads of a listener. They end when this is dropped.
+/// All threads of a listener. Dropping it cancels their calls, and each thread ends with its last connection.
 pub(super) struct Threads {
     home: Arc<Thread>,
     own: Vec<Arc<Thread>>,
@@ -85,9 +88,11 @@ impl Threads {
             HOME.with(|cell| drop(cell.set(home)));
             match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => {
-                    let (thread, calls, task) = Thread::on(runtime.handle());
+                    let (thread, unused, task) = Thread::on(runtime.handle());
                     let _ = started.send(Ok((thread, task)));
-                    let _ = runtime.block_on(calls);
+                    // A connection that has moved to Raft's thread keeps its ping timer in this runtime, and a timer
+                    // panics if it is polled after its runtime has shut down.
+                    let _ = runtime.block_on(unused);
                 }
                 Err(error) => drop(started.send(Err(error))),
             }
