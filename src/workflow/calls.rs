@@ -153,7 +153,7 @@ impl Shared {
     }
 
     /// Routes steps to the mocks of a test cluster.
-    pub(super) fn in_trial(self, world: Arc<Mutex<World>>) -> Self {
+    pub(super) fn under_test(self, world: Arc<Mutex<World>>) -> Self {
         Self { world: Some(world), ..self }
     }
 

@@ -193,7 +193,8 @@ impl TestCluster {
     pub fn new(seed: u64) -> Self {
         let mut seeded = [0; 32];
         seeded[..8].copy_from_slice(&seed.to_le_bytes());
-        let rng = Rng::from_seed(seeded).stream("cluster");
+        // The label decides what each seed does, so it stays as released.
+        let rng = Rng::from_seed(seeded).stream("trial");
         let world = World { effects: BTreeMap::new(), done: Vec::new(), rng, faults: true, dies: false, may_die: true };
         let state = State::open(Arc::new(Memory::default()), Index(0)).expect("a state in memory opens");
         let (time, world, handlers, active) =
@@ -423,7 +424,8 @@ impl TestCluster {
                 let is_known = self.active.get(&run.number).is_some_and(|active| active.run.fence == run.fence);
                 if !is_known {
                     let handler = self.handlers[&(run.workflow.clone(), run.version)].clone();
-                    let shared = Shared::new(&run, Arc::new(TestClock(self.time.clone()))).in_trial(self.world.clone());
+                    let shared =
+                        Shared::new(&run, Arc::new(TestClock(self.time.clone()))).under_test(self.world.clone());
                     let (turns, number) = (Turns::of(&run, handler, shared), run.recorded);
                     self.active.insert(run.number, Active { turns, run: run.clone(), number });
                 }
