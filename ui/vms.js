@@ -39,7 +39,7 @@ export async function vms(params, overview) {
 async function getMachine(name) {
   const { job, spec, instances } = await getJob(name);
   const guest = guestOf(spec);
-  if (!guest) throw new Error(`${name} is no virtual machine.`);
+  if (!guest) throw new Error(`${name} is not a virtual machine.`);
   const task = instances.at(-1);
   let now = job.stopped ? "off" : "starting";
   if (task && isLive(task)) now = health(task).replace(/^healthy$/, "running");
