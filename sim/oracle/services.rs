@@ -21,6 +21,9 @@ const STALE: &str = "no published address is stale for long";
 
 /// An instance that has ended is no longer published after this.
 const STALE_MAX: Duration = Duration::from_secs(15);
+/// The successor of an exclusive instance is published after this. It starts only after the lost worker's lease (11 s),
+/// and then needs two passed checks (4 s).
+const EXCLUSIVE_REPLACED_MAX: Duration = Duration::from_secs(18);
 /// Old instances end, new ones begin one by one, and a worker may be silent first.
 const HEALTHY_MAX: Duration = Duration::from_secs(240);
 /// Nothing is decided for so long when all is quiet.
@@ -113,8 +116,7 @@ pub async fn check(
         }
     }
     patience.pause("the services are healthy").await?;
-    let wanted: u32 = good.iter().filter_map(|spec| spec.service.as_ref()).map(|service| service.count).sum();
-    look(client, wanted, ledger, violations).await?;
+    look(client, good, ledger, violations).await?;
     sleep(QUIET).await;
     for (name, changes) in settled {
         let job = client.get_job(&name).await.ok().and_then(|reply| reply.job);
@@ -129,7 +131,11 @@ pub async fn check(
     if let Some(lose_worker) = lose_worker.filter(|_| online > 1) {
         let lost = madsim::task::spawn(lose_worker);
         sleep(STALE_MAX).await;
-        look(client, wanted, ledger, violations).await?;
+        let shared: Vec<_> =
+            good.iter().filter(|spec| !spec.service.as_ref().is_some_and(|it| it.exclusive)).cloned().collect();
+        look(client, &shared, ledger, violations).await?;
+        sleep(EXCLUSIVE_REPLACED_MAX - STALE_MAX).await;
+        look(client, good, ledger, violations).await?;
         let _ = lost.await;
     }
     for spec in good {
@@ -140,15 +146,18 @@ pub async fn check(
     Ok(())
 }
 
-/// Everything that is published runs, and that is as much as is wanted.
-async fn look(client: &Client, wanted: u32, ledger: &Ledger, violations: &Violations) -> Result<(), String> {
+/// Everything that is published runs, and the `complete` services have all their instances published.
+async fn look(client: &Client, complete: &[JobSpec], ledger: &Ledger, violations: &Violations) -> Result<(), String> {
     let found = client.list("/services/").await;
     let found = found.map_err(|error| format!("nobody tells what is published: {error}"))?;
     let live = live_ports(ledger);
     let is_live = |row: &&KeyValue| port(row).is_some_and(|port| live.contains(&port));
-    if found.len() != wanted as usize || !found.iter().all(|row| is_live(&row)) {
+    let wanted: u32 = complete.iter().filter_map(|spec| spec.service.as_ref()).map(|service| service.count).sum();
+    let prefixes: Vec<_> = complete.iter().map(|spec| format!("/services/{}/", spec.name)).collect();
+    let there = found.iter().filter(|row| prefixes.iter().any(|prefix| row.key.starts_with(prefix.as_bytes()))).count();
+    if there != wanted as usize || !found.iter().all(|row| is_live(&row)) {
         let dead = found.iter().filter(|row| !is_live(row)).map(|row| String::from_utf8_lossy(&row.key));
-        let (there, dead) = (found.len(), dead.collect::<Vec<_>>());
+        let dead: Vec<_> = dead.collect();
         violations
             .add("what is published runs", format!("{there} are published, and {wanted} wanted; dead are {dead:?}"));
     }
