@@ -115,6 +115,7 @@ pub mod state;
 
 pub mod controller;
 pub mod scheduler;
+mod supervisor;
 
 pub mod worker;
 

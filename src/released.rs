@@ -67,6 +67,11 @@ pub(crate) mod in_state {
 }
 
 pub(crate) mod in_worker {
+    /// When an attempt counts as healthy.
+    pub mod health {
+        pub use crate::supervisor::health::{PERIOD, TIMEOUT as PATIENCE, Verdict};
+    }
+
     /// The blob store of a node.
     pub mod files {
         pub use crate::worker::blobs::{BlobStore as FileStore, hex};

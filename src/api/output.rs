@@ -17,6 +17,7 @@ use crate::proto::v1::{
 };
 use crate::server::{FORWARDED, ReadOptions, Server, internal};
 use crate::state::task;
+use crate::supervisor::vm::INTERNAL_PREFIX;
 use crate::time::Monotonic;
 use crate::worker::Outputs;
 
@@ -85,7 +86,9 @@ pub(super) async fn snapshots(
 ) -> Result<Response<SnapshotsReply>, Status> {
     let off = || Status::not_found(format!("attempt {} is not a running VM on this worker", request.token));
     let name = |name: &String| match name.len() {
-        1..=FEATURE_BYTES_MAX if !name.starts_with("cairn-") && !name.chars().any(char::is_control) => Ok(name.clone()),
+        1..=FEATURE_BYTES_MAX if !name.starts_with(INTERNAL_PREFIX) && !name.chars().any(char::is_control) => {
+            Ok(name.clone())
+        }
         _ => {
             let rule = format!("1 to {FEATURE_BYTES_MAX} bytes, and does not begin with cairn-");
             Err(Status::invalid_argument(format!("the name of a snapshot has {rule}")))

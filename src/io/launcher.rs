@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::Blobs;
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
-use crate::proto::v1::{Exit, Guest, HealthCheck, Limits, Resources, Snapshot, exit::Reason};
+use crate::proto::v1::{Exit, Guest, HealthCheck, Limits, Resources, Snapshot, TaskOptions, exit::Reason};
 use crate::time::Monotonic;
 
 /// An attempt to be started.
@@ -55,6 +55,22 @@ pub struct Launch {
     pub guest: Option<Guest>,
     /// What that machine's disk is called.
     pub volume: String,
+}
+
+/// A [`Launch`] with its task's options, in which each driver finds its part of the job specification.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LaunchRequest {
+    /// What all drivers need.
+    pub launch: Launch,
+    /// The task's options, as submitted.
+    pub options: TaskOptions,
+}
+
+impl From<Launch> for LaunchRequest {
+    fn from(launch: Launch) -> Self {
+        Self { options: TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() }, launch }
+    }
 }
 
 /// A port with its name.
@@ -208,9 +224,15 @@ pub trait Launcher: Send + Sync + 'static {
     /// port that it must have. What is wrong with the program itself is no error: then it has ended as soon as it began.
     fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()>;
 
-    /// The same for several attempts, which may begin at once; what came of each, in order.
+    /// Starts several attempts, possibly in parallel, and returns their results in order.
     fn launch_all(&self, launches: &[&Launch], deadline: Monotonic) -> Vec<io::Result<()>> {
         launches.iter().map(|launch| self.launch(launch, deadline)).collect()
+    }
+
+    /// Starts several attempts with their tasks' options; this is what a worker calls. The default drops the options
+    /// and calls [`Self::launch_all`].
+    fn launch_requests(&self, requests: &[&LaunchRequest], deadline: Monotonic) -> Vec<io::Result<()>> {
+        self.launch_all(&requests.iter().map(|request| &request.launch).collect::<Vec<_>>(), deadline)
     }
 
     /// Everything that is or was here and was not removed, by token. Trouble with one attempt hides no other.

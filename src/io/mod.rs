@@ -24,7 +24,7 @@ pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};
 pub(crate) use doorbell::Doorbell;
-pub use launcher::{Found, Launch, Launcher, LogPiece, NamedPort, SnapshotOrder};
+pub use launcher::{Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, SnapshotOrder};
 pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
 pub(crate) use rng::scale;
 pub use rng::{Rng, RngStream};

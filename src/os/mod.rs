@@ -1,16 +1,14 @@
-//! The real implementations of the seams: tokio, sockets, files and threads. Nothing outside this folder touches the
-//! operating system.
+//! The real implementations of the [I/O traits](crate::io). No other module touches the operating system.
+//!
+//! [`io()`] builds them for a node, [`io_with_tasks`] for a node that also runs tasks, and [`client_io`] for a client.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod cgroup;
+mod attempt;
 mod clock;
-pub(crate) mod guest;
-mod health;
+pub(crate) mod driver;
 mod launcher;
-mod monitor;
 mod net;
-mod ports;
 pub(crate) mod process;
 pub mod shim;
 pub(crate) mod storage;
@@ -45,21 +43,22 @@ pub use terminal::prompt::read_secret;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_os::*;
 
-/// The real world for one node whose data lies under `dir`, made if it does not exist. Call it within a tokio runtime.
+/// The I/O of a node whose data directory is `dir`, which is created if needed. Call it within a tokio runtime.
 ///
 /// # Errors
-/// The directory cannot be made or written, or another process holds it.
+/// The directory cannot be created or written, or another process holds it.
 pub fn io(dir: &Path, tls: Option<Tls>) -> Result<Io, Fault> {
     let disk = DataDir::open(dir)?;
     Ok(Io { disk: Arc::new(disk), ..client_io(tls)? })
 }
 
-/// How often, and after what pauses, it is looked whether a directory is in use no more.
-const CLOSING_LOOKS: u32 = 100;
-const CLOSING_LOOK: std::time::Duration = std::time::Duration::from_millis(10);
+/// How often, and at what interval, [`open`] checks whether a data directory is still locked.
+const UNLOCK_POLLS: u32 = 100;
+const UNLOCK_POLL: std::time::Duration = std::time::Duration::from_millis(10);
 
-/// A node in this process with its data under `dir`, which is made if it does not exist: a store that is used without a socket, and that
-/// other nodes can join. It runs no tasks; see [`io_with_tasks`].
+/// Starts a single node in this process, and waits until it serves. Its data directory `dir` is created if needed.
+///
+/// It listens on a free loopback port, where other nodes can join it. It runs no tasks; see [`io_with_tasks`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -78,38 +77,39 @@ const CLOSING_LOOK: std::time::Duration = std::time::Duration::from_millis(10);
 /// The directory cannot be used, or another process holds it.
 pub async fn open(dir: impl AsRef<Path>) -> Result<Node, Fault> {
     let (dir, listen) = (dir.as_ref(), "127.0.0.1:0".parse().context(|| "read an address".into())?);
-    // The last files of a node that was stopped just now close by themselves.
-    for _ in 0..CLOSING_LOOKS {
+    // A node that has just stopped may still be closing its files.
+    for _ in 0..UNLOCK_POLLS {
         if !data_dir::is_in_use(dir) {
             break;
         }
-        tokio::time::sleep(CLOSING_LOOK).await;
+        tokio::time::sleep(UNLOCK_POLL).await;
     }
     let node = NodeBuilder::new(io(dir, None)?, listen).origin(Origin::Bootstrap).start().await?;
     node.wait_ready().await;
     Ok(node)
 }
 
-/// The real world for a node that runs tasks, too: `binary` is the path of an installed `cairn`, which watches over each of them.
+/// The I/O of a node that also runs tasks. `binary` is the path of an installed `cairn`, which runs as their shim.
 ///
 /// # Errors
-/// Those of [`io`]; the directory for tasks cannot be made.
+/// Those of [`io`]; the directory for tasks cannot be created.
 pub fn io_with_tasks(dir: &Path, tls: Option<Tls>, binary: &Path) -> Result<Io, Fault> {
     let io = io(dir, tls)?;
     let shims = shims(dir)?.with_binary(binary.to_owned());
     Ok(Io { launcher: Some(Arc::new(shims)), ..io })
 }
 
-/// The processes of a node whose data lies under `dir`. Only for the binary `node`: it is its own shim.
+/// The launcher of a node whose data directory is `dir`. It starts the current executable as the shim, so that
+/// executable must pass such command lines to [`cli::main`](crate::cli::main).
 ///
 /// # Errors
-/// The directory for tasks cannot be made.
+/// The directory for tasks cannot be created.
 pub fn shims(dir: &Path) -> Result<Shims, Fault> {
     let dir = std::path::absolute(dir).context(|| format!("find {}", dir.display()))?.join("tasks");
-    Shims::open(dir, own_binary).context(|| "make the directory for tasks".into())
+    Shims::open(dir, own_binary).context(|| "create the directory for tasks".into())
 }
 
-/// The real world for a program that only talks to a cluster: it has no disk.
+/// The I/O of a client, which has no disk. Call it within a tokio runtime.
 ///
 /// # Errors
 /// The operating system gives no randomness.

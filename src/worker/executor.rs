@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::ids::Token;
-use crate::io::{Clock, Found, Launch, Launcher, LogPiece, SnapshotOrder, Worker};
+use crate::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, SnapshotOrder, Worker};
 use crate::limits::{
     EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_PIECE_BYTES, OUTPUTS_BYTES_KEPT, OUTPUTS_KEPT,
     SERVICE_LASTS,
@@ -27,7 +27,7 @@ const LAUNCHES_AT_ONCE: usize = 8;
 /// An attempt that the state gives this worker.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
-    pub(super) launch: Launch,
+    pub(super) request: LaunchRequest,
     /// What it needs and cannot have; empty: something that is not known yet, and will be at the next look.
     pub(super) lacks: Option<String>,
     /// The state knows that it has been started.
@@ -75,17 +75,17 @@ impl Executor {
     }
 
     fn round(&mut self, wanted: &[Wanted], deadline: Option<Monotonic>, may_begin: bool) -> io::Result<Vec<Found>> {
-        let tokens: BTreeSet<Token> = wanted.iter().map(|wanted| wanted.launch.token).collect();
+        let tokens: BTreeSet<Token> = wanted.iter().map(|wanted| wanted.request.launch.token).collect();
         self.not_started.retain(|token, _| tokens.contains(token));
         self.failing.retain(|token, _| tokens.contains(token));
         self.started.retain(|token| tokens.contains(token));
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
         // What runs comes first: to start something takes its time.
-        for Wanted { launch, stop, .. } in wanted {
-            let token = launch.token;
+        for Wanted { request, stop, .. } in wanted {
+            let token = request.launch.token;
             let running = found.get(&token).map(|found| found.exit.is_none());
-            match (running, stop, deadline.map(|deadline| self.until(launch, deadline))) {
+            match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline))) {
                 (Some(true), Some(reason), deadline) => {
                     let stopped = self.launcher.stop(token, *reason);
                     // Its grace may be longer than what is left of the lease.
@@ -102,22 +102,22 @@ impl Executor {
         // What began shortly before the end of the lease would be ended at once, and lost each time it is given back here.
         let lasts = |deadline: Monotonic| deadline > began + 2 * LEASE_KILL_GRACE;
         let mut new = Vec::new();
-        for Wanted { launch, lacks, begun, stop } in
-            wanted.iter().filter(|wanted| !found.contains_key(&wanted.launch.token))
+        for Wanted { request, lacks, begun, stop } in
+            wanted.iter().filter(|wanted| !found.contains_key(&wanted.request.launch.token))
         {
-            let token = launch.token;
+            let token = request.launch.token;
             match (stop, deadline) {
                 _ if self.not_started.contains_key(&token) => {}
                 (stop, _) if *begun || self.started.contains(&token) => {
                     sometimes!("what an attempt ran in was gone");
                     self.launcher.end_unlisted(token);
-                    self.note_not_started(token, stop.unwrap_or(Reason::Lost), "what it ran in is gone");
+                    self.note_not_started(token, stop.unwrap_or(Reason::Lost), "its directory was removed");
                 }
-                (Some(reason), _) => self.note_not_started(token, *reason, "it had not begun"),
+                (Some(reason), _) => self.note_not_started(token, *reason, "it had not started"),
                 (None, Some(deadline)) if may_begin && lasts(deadline) => match lacks {
                     Some(lacks) if lacks.is_empty() => {}
                     Some(lacks) => self.note_not_started(token, Reason::NotStarted, lacks),
-                    None => new.push((launch, deadline)),
+                    None => new.push((request, deadline)),
                 },
                 (None, _) => {}
             }
@@ -175,12 +175,12 @@ impl Executor {
     }
 
     /// Starts some attempts, all with the deadline of this worker's lease.
-    fn launch(&mut self, some: &[(&Launch, Monotonic)]) {
+    fn launch(&mut self, some: &[(&LaunchRequest, Monotonic)]) {
         let Some((_, deadline)) = some.first() else { return };
         let now = self.clock.now();
-        let launches: Vec<&Launch> = some.iter().map(|(launch, _)| *launch).collect();
-        for (launch, started) in launches.iter().zip(self.launcher.launch_all(&launches, *deadline)) {
-            self.note_started(launch.token, now, started);
+        let requests: Vec<&LaunchRequest> = some.iter().map(|(request, _)| *request).collect();
+        for (request, started) in requests.iter().zip(self.launcher.launch_requests(&requests, *deadline)) {
+            self.note_started(request.launch.token, now, started);
         }
     }
 

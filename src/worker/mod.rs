@@ -15,7 +15,6 @@
 
 pub(crate) mod blobs;
 mod executor;
-pub mod health;
 mod trace;
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
@@ -34,7 +33,7 @@ use self::blobs::{BlobStore, Fetches};
 use self::executor::{Executor, Job, Wanted};
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, TaskId, Token};
-use crate::io::{Clock, Found, Io, Launch, LogPiece, SnapshotOrder, TaskHandle, own};
+use crate::io::{Clock, Found, Io, Launch, LaunchRequest, LogPiece, SnapshotOrder, TaskHandle, own};
 use crate::limits::{
     CONTROL_PERIOD, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE, KILL_GRACE, REQUEST_TIMEOUT, TICK, WORKER_AWAY,
     WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD, WORKER_RENEWAL,
@@ -50,16 +49,16 @@ use crate::time::Monotonic;
 /// What workers of this version can do: run services.
 pub const UNDERSTANDS: u32 = task::SERVICES;
 
-/// What a worker offers.
+/// What a worker offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerConfig {
-    /// Processors in thousandths, memory and disk in bytes that tasks may reserve; `None`: what the machine has.
+    /// The CPUs (in thousandths), memory and disk (in bytes) that tasks may reserve; `None` for all that the machine has.
     pub capacity: [Option<u64>; 3],
-    /// What tasks may ask for by name.
+    /// Labels that tasks can require.
     pub features: Vec<String>,
-    /// Where its ports are reached.
+    /// The host at which health checks reach its tasks. A node replaces it with its advertised host.
     pub host: String,
-    /// What lasts ends, too, when the node is stopped.
+    /// Whether services and VMs stop with the node. By default they keep running.
     pub ends_services: bool,
 }
 
@@ -479,7 +478,8 @@ impl Shared {
                 "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| files.remove(&task.id)),
                 key => Some(format!("the key {key} is missing, which it needs as a secret")),
             };
-            Some(Wanted { launch, lacks, begun: task.phase() == TaskPhase::Running, stop: self.stop_reason(task) })
+            let request = LaunchRequest { launch, options: task.options.clone().unwrap_or_default() };
+            Some(Wanted { request, lacks, begun: task.phase() == TaskPhase::Running, stop: self.stop_reason(task) })
         });
         let (reply, found) = oneshot::channel();
         let job = Job::Round { wanted: wanted.collect(), deadline, may_begin: look.live, reply };

@@ -6,31 +6,15 @@
 #[path = "../process/running.rs"]
 #[allow(dead_code)] // shared with the other tests of processes
 mod running;
+mod small;
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use running::{Running, node, run, text, until};
-
-/// Where the small guest lies, which is made once.
-fn small_guest() -> PathBuf {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("guest");
-    static MADE: std::sync::Once = std::sync::Once::new();
-    MADE.call_once(|| {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/guests/make-small");
-        let made = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-        if made(&dir.join("initrd.img")) <= made(&script) {
-            let _ = fs::remove_dir_all(&dir);
-            fs::create_dir_all(&dir).unwrap();
-            assert!(Command::new(script).arg(&dir).status().unwrap().success(), "the guest cannot be made");
-        }
-    });
-    dir
-}
+use small::{boot, free_port, small_guest};
 
 /// A node with its virtual machines, which are gone with it.
 struct Host {
@@ -80,20 +64,6 @@ impl Drop for Host {
             let _ = Command::new("kill").args(["-KILL", &pid]).status();
         }
     }
-}
-
-/// What the guest behind a port calls its boot.
-fn boot(port: u16) -> Option<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
-    stream.write_all(b"GET /boot HTTP/1.0\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    answer.split_once("\r\n\r\n").map(|(_, body)| body.trim().to_owned()).filter(|body| body.len() == 36)
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 #[test]
@@ -193,7 +163,7 @@ fn what_cannot_run_says_why() {
         (&["create", "a"][..], "give it an image or a kernel"),
         (&["create", "a", "--kernel", "/nowhere"], "/nowhere"),
         (&["create", "a", "--kernel", kernel, "--memory", "4Mi"], "4 MiB for the guest; from 32 MiB"),
-        (&["create", "a", "--image", image], "neither qcow2 nor a disk that can be started"),
+        (&["create", "a", "--image", image], "neither qcow2 nor a raw disk with a boot sector"),
         (&["start", "b"], "there is no virtual machine b"),
     ] {
         let said = host.refused(args);

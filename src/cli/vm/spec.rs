@@ -9,7 +9,7 @@ use crate::cli::units::{Amount, bytes};
 use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::limits::{EMULATOR_BYTES, FILE_PIECE_BYTES, POWER_OFF_GRACE};
-use crate::os::guest::EMULATOR;
+use crate::os::driver::qemu::{EMULATOR, image_format};
 use crate::os::storage::user_files::{digest, pieces};
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
 use crate::scheduler::VM;
@@ -54,7 +54,7 @@ impl VmSpec {
             Ok::<_, Fault>(Some(file))
         };
         if let Some(image) = &self.image {
-            crate::os::guest::format_of(&beside.join(image)).map_err(|why| Fault::new(format!("vm.image: {why}")))?;
+            image_format(&beside.join(image)).map_err(|why| Fault::new(format!("vm.image: {why}")))?;
         }
         let (image, kernel, initrd) =
             (file("vm.image", self.image)?, file("vm.kernel", self.kernel)?, file("vm.initrd", self.initrd)?);

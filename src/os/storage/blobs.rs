@@ -1,11 +1,11 @@
-//! Files that virtual machines are made from, under `files/`, and their disks:
+//! A node's blobs, and the volumes that were created from them:
 //!
 //! ```text
-//!   files/<sha-256>                 one file; its time is when it was last used
-//!   files/<number>.part             one that is on its way
-//!   volumes/<name>/disk.qcow2       the disk of a virtual machine
-//!   volumes/<name>/<sha-256>        its kernel, and what that begins with: linked, so that it starts again without anybody else
-//!   volumes/<name>.new              one that is being made
+//!   files/<sha-256>             a blob; its modification time is its last use
+//!   files/<number>.part         a blob that is being received
+//!   volumes/<name>/disk.qcow2   the disk of a VM
+//!   volumes/<name>/<sha-256>    its kernel or initial ramdisk, linked so that it restarts without a server
+//!   volumes/<name>.new          a volume that is being created
 //! ```
 
 use std::fs::{self, File};
@@ -24,27 +24,27 @@ use crate::proto::v1::{self, Guest};
 /// The disk of a virtual machine, in its volume.
 pub(in crate::os) const DISK: &str = "disk.qcow2";
 
-/// What is left free on a disk when a file comes, in bytes.
+/// The free space that must remain after a blob is stored, in bytes.
 const SPARE: u64 = 1 << 30;
 
-/// Where files and disks lie.
-pub(in crate::os) struct FileDir {
+/// The directories of blobs and volumes.
+pub(in crate::os) struct BlobDir {
     pub(in crate::os) files: PathBuf,
     pub(in crate::os) volumes: PathBuf,
     parts: AtomicU64,
 }
 
-/// A name that was given from outside, if it can be that of a file.
+/// Checks that a name from outside is safe as a file name.
 fn plain(name: &str) -> io::Result<&str> {
     let is_plain = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if is_plain { Ok(name) } else { Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name"))) }
+    if is_plain { Ok(name) } else { Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid name {name:?}"))) }
 }
 
-impl FileDir {
-    /// Keeps them under `dir`. Directories are made when there is something to keep.
+impl BlobDir {
+    /// Opens them under `dir`. The directories are created on first use.
     pub(in crate::os) fn new(dir: &Path) -> Self {
         let (files, volumes) = (dir.join("files"), dir.join("volumes"));
-        // What was on its way when the node ended.
+        // Transfers that the last stop of the node interrupted.
         let unfinished = |path: &PathBuf| path.extension().is_some_and(|end| end == "part");
         let entries = fs::read_dir(&files).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(unfinished).for_each(|path| drop(fs::remove_file(path)));
@@ -55,14 +55,14 @@ impl FileDir {
         self.files.join(format!("{part}.part"))
     }
 
-    /// The disks that are here.
+    /// The names of all volumes.
     pub(in crate::os) fn all(&self) -> Vec<String> {
         let names = fs::read_dir(&self.volumes).into_iter().flatten().flatten();
         let names = names.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| plain(name).is_ok()).collect()
     }
 
-    /// Removes a disk; on a thread of its own, for it may be long.
+    /// Removes a volume in the background, because that can take long.
     pub(in crate::os) fn discard(&self, volume: &str) {
         let Ok(volume) = plain(volume) else { return };
         let (path, removed) = (self.volumes.join(volume), self.volumes.join(format!("{volume}.removed")));
@@ -77,8 +77,8 @@ impl FileDir {
         }
     }
 
-    /// Removes the files that were used longest ago, as far as there are more than are kept.
-    fn make_room(&self) -> io::Result<()> {
+    /// Evicts the least recently used blobs, down to [`FILES_BYTES_KEPT`].
+    fn evict(&self) -> io::Result<()> {
         let mut all = Vec::new();
         for entry in fs::read_dir(&self.files)? {
             let entry = entry?;
@@ -87,7 +87,7 @@ impl FileDir {
         }
         all.sort();
         let mut bytes: u64 = all.iter().map(|(_, len, _)| len).sum();
-        // The newest was sent to be used.
+        // The newest is about to be used.
         for (_, len, path) in &all[..all.len().saturating_sub(1)] {
             if bytes <= FILES_BYTES_KEPT {
                 break;
@@ -99,7 +99,7 @@ impl FileDir {
     }
 }
 
-impl Blobs for FileDir {
+impl Blobs for BlobDir {
     fn has(&self, hash: &str) -> io::Result<bool> {
         let path = self.files.join(plain(hash)?);
         match File::options().write(true).open(&path) {
@@ -129,7 +129,7 @@ impl Blobs for FileDir {
         let free = disk.blocks_available() as u64 * disk.fragment_size() as u64;
         if bytes.saturating_add(SPARE) > free {
             let text = format!(
-                "it has {} MiB, and there are {} MiB free, of which {} stay so",
+                "it needs {} MiB, and {} MiB are free, of which {} MiB are reserved",
                 bytes >> 20,
                 free >> 20,
                 SPARE >> 20
@@ -150,7 +150,7 @@ impl Blobs for FileDir {
             Some(hash) => {
                 File::open(self.part(part))?.sync_all()?;
                 fs::rename(self.part(part), self.files.join(plain(hash)?))?;
-                self.make_room()
+                self.evict()
             }
             None => fs::remove_file(self.part(part)),
         }
@@ -176,9 +176,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_here_when_it_is_whole() {
+    fn a_blob_exists_only_once_it_is_complete() {
         let dir = tempfile::tempdir().unwrap();
-        let files = FileDir::new(dir.path());
+        let files = BlobDir::new(dir.path());
         let hash = "ab".repeat(32);
         let (part, other) = (files.begin(5).unwrap(), files.begin(5).unwrap());
         assert!(files.begin(u64::MAX).is_err());

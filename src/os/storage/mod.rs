@@ -1,5 +1,6 @@
 //! Files: a node's data directory and blobs, and the files that users name on the command line.
 
+pub(super) mod atomic;
 pub(super) mod blobs;
 pub(super) mod data_dir;
 pub(super) mod scratch;

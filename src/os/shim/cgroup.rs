@@ -1,6 +1,6 @@
-//! Limits of an attempt: a cgroup of its own, in version 2 of that. Only root can make one.
+//! Enforces an attempt's limits with a cgroup (v2), which only root can create.
 //!
-//! They lie in `cairn/` at the top, beside the groups of systemd, and go with their attempt.
+//! The groups are in `cairn/` at the root of the hierarchy, beside systemd's, and are removed with their attempt.
 
 use std::fs;
 use std::io;
@@ -13,35 +13,35 @@ use serde::{Deserialize, Serialize};
 use crate::proto::v1::Limits;
 use crate::state::task::OUT_OF_MEMORY;
 
-/// The variable that tells a process of an attempt which group it is to enter.
-pub(super) const GROUP: &str = "CAIRN_CGROUP";
-/// What limits are made of.
+/// The variable that tells a process of an attempt which group to join.
+pub(in crate::os) const GROUP: &str = "CAIRN_CGROUP";
+/// The controllers that limits need.
 const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
-/// The period in which a share of the processors is counted, in microseconds.
+/// The period of the CPU quota, in microseconds.
 const PERIOD: u64 = 100_000;
 
-/// Limits, as a shim is told.
+/// The limits in `launch.json`; 0 means none.
 #[derive(Clone, Copy, Deserialize, Serialize)]
-pub(super) struct Bounds {
+pub(in crate::os) struct Bounds {
     memory: u64,
     pids: u32,
     cpu_milli: u64,
 }
 
 impl Bounds {
-    pub(super) fn of(limits: &Limits) -> Self {
+    pub(in crate::os) fn of(limits: &Limits) -> Self {
         Self { memory: limits.memory_max, pids: limits.pids_max, cpu_milli: limits.cpu_max_milli }
     }
 }
 
-/// Where version 2 is mounted, with everything that limits need; `None` if this process cannot make groups there.
-pub(super) fn top() -> Option<&'static Path> {
+/// The mount point of cgroup v2; `None` if a controller is missing or this process cannot create groups.
+pub(in crate::os) fn top() -> Option<&'static Path> {
     static TOP: OnceLock<Option<PathBuf>> = OnceLock::new();
     let find = || {
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        // The type stands after the fields that only some have.
-        let is_new = |line: &&str| line.split(" - ").nth(1).is_some_and(|rest| rest.starts_with("cgroup2 "));
-        let path = PathBuf::from(mounts.lines().find(is_new)?.split(' ').nth(4)?);
+        // The file system type follows the optional fields.
+        let is_v2 = |line: &&str| line.split(" - ").nth(1).is_some_and(|rest| rest.starts_with("cgroup2 "));
+        let path = PathBuf::from(mounts.lines().find(is_v2)?.split(' ').nth(4)?);
         let has = fs::read_to_string(path.join("cgroup.controllers")).ok()?;
         let has_all = CONTROLLERS.iter().all(|name| has.split_whitespace().any(|other| other == *name));
         (has_all && nix::unistd::access(&path, nix::unistd::AccessFlags::W_OK).is_ok()).then_some(path)
@@ -49,15 +49,15 @@ pub(super) fn top() -> Option<&'static Path> {
     TOP.get_or_init(find).as_deref()
 }
 
-/// The group of one attempt. Dropped, it is removed with all that runs in it.
-pub(super) struct Group {
-    pub(super) path: PathBuf,
+/// The group of one attempt. Dropping it kills its processes and removes it.
+pub(in crate::os) struct Group {
+    pub(in crate::os) path: PathBuf,
     bounds: Bounds,
 }
 
 impl Group {
-    /// Makes a group with these limits.
-    pub(super) fn new(name: &str, bounds: Bounds) -> io::Result<Self> {
+    /// Creates a group with these limits.
+    pub(in crate::os) fn new(name: &str, bounds: Bounds) -> io::Result<Self> {
         let top = top().ok_or_else(|| io::Error::other("there is no cgroup v2 that this node may use"))?;
         let all = top.join("cairn");
         fs::create_dir_all(&all)?;
@@ -70,7 +70,7 @@ impl Group {
         if bounds.memory > 0 {
             group.set("memory.max", bounds.memory)?;
             group.set("memory.oom.group", 1)?;
-            // A task that is too large is not to slow down the others by swapping. There may be no swap.
+            // A task above its limit must not slow the others by swapping. The kernel may have no swap.
             let _ = group.set("memory.swap.max", 0);
         }
         if bounds.pids > 0 {
@@ -86,8 +86,8 @@ impl Group {
         fs::write(self.path.join(file), value.to_string())
     }
 
-    /// Says that the attempt ran out of memory, if it did.
-    pub(super) fn trouble(&self) -> Option<String> {
+    /// The error message, if the attempt ran out of memory.
+    pub(in crate::os) fn exceeded_limit(&self) -> Option<String> {
         let events = fs::read_to_string(self.path.join("memory.events")).ok()?;
         let kills = events.lines().find_map(|line| line.strip_prefix("oom_kill "))?;
         let max = self.bounds.memory >> 20;
@@ -98,7 +98,7 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         let _ = self.set("cgroup.kill", 1);
-        // Those that were killed need a moment to go.
+        // Killed processes take a moment to exit.
         for _ in 0..100 {
             if fs::remove_dir(&self.path).is_ok() {
                 return;
@@ -108,8 +108,8 @@ impl Drop for Group {
     }
 }
 
-/// Has this process enter the group that its environment names.
-pub(super) fn enter() -> Result<(), String> {
+/// Moves this process into the group that its environment names.
+pub(in crate::os) fn enter() -> Result<(), String> {
     match std::env::var_os(GROUP) {
         Some(group) => fs::write(Path::new(&group).join("cgroup.procs"), "0")
             .map_err(|error| format!("enter the cgroup {}: {error}", Path::new(&group).display())),

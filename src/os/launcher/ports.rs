@@ -1,4 +1,4 @@
-//! Which ports attempts get on this machine.
+//! Allocates ports to attempts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,18 +10,18 @@ use crate::io::NamedPort;
 use crate::state::service::PORT_TAKEN;
 use crate::time::Monotonic;
 
-/// Where free ports are looked for: below those that the system gives to whoever connects somewhere.
+/// The range of dynamic ports, below the kernel's ephemeral range.
 const FIRST: u16 = 20_000;
 const COUNT: u16 = 10_000;
-/// A port is nobody else's for so long after an attempt has ended: somebody may still ask there for the one before.
-const REST: Duration = Duration::from_secs(60);
+/// A port is not reused for this long after its attempt has ended: clients may still have the old address.
+const REUSE_DELAY: Duration = Duration::from_secs(60);
 
 /// The ports that attempts have, or had.
 #[derive(Default)]
 pub(super) struct Ports(BTreeMap<Token, (Vec<NamedPort>, Option<Monotonic>)>);
 
 fn is_free(port: u16) -> io::Result<()> {
-    // Where there is no IPv6, an address of it cannot be taken.
+    // The machine may have no IPv6.
     match TcpListener::bind(("::", port)) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => TcpListener::bind(("0.0.0.0", port)).map(|_| ()),
         bound => bound.map(|_| ()),
@@ -29,14 +29,14 @@ fn is_free(port: u16) -> io::Result<()> {
 }
 
 impl Ports {
-    /// Chooses the ports of an attempt that wants these, where 0 is any.
+    /// Allocates the `wanted` ports; 0 stands for any free one.
     ///
     /// # Errors
-    /// Address in use: somebody else has a port that it must have.
+    /// Address in use: a fixed port is taken, or no dynamic one is free.
     pub(super) fn choose(&mut self, token: Token, wanted: &[NamedPort], now: Monotonic) -> io::Result<Vec<NamedPort>> {
         let mut chosen: Vec<NamedPort> = Vec::new();
-        self.0.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REST));
-        // Each attempt begins to look elsewhere.
+        self.0.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REUSE_DELAY));
+        // Each attempt starts its search at another port.
         let mut next = (token.0.wrapping_mul(61) % u64::from(COUNT)) as u16;
         for (name, number) in wanted {
             if *number > 0 {
@@ -45,7 +45,7 @@ impl Ports {
                         let text = format!("port {number} ({name}) {PORT_TAKEN}");
                         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
                     }
-                    // Whether the program itself may have it, it will find out.
+                    // The program may have permissions that the node lacks.
                     _ => chosen.push((name.clone(), *number)),
                 }
                 continue;
@@ -69,7 +69,7 @@ impl Ports {
         Ok(chosen)
     }
 
-    /// Notes which ports an attempt has, and when it was seen that it has ended.
+    /// Records an attempt's ports, and when its end was first seen.
     pub(super) fn note(&mut self, token: Token, ports: &[NamedPort], ended: Option<Monotonic>) {
         if !ports.is_empty() {
             let (_, before) = self.0.entry(token).or_insert_with(|| (ports.to_vec(), None));
@@ -88,12 +88,12 @@ mod tests {
         let wanted = [("http".to_owned(), 0), ("admin".to_owned(), 0)];
         let first = ports.choose(Token(1), &wanted, now).unwrap();
         assert_ne!(first[0].1, first[1].1);
-        // The same place to begin at.
+        // This token starts its search at the same port.
         let again = Token(1 + u64::from(COUNT));
         ports.note(Token(1), &first, Some(now));
-        let second = ports.choose(again, &wanted, now + REST / 2).unwrap();
+        let second = ports.choose(again, &wanted, now + REUSE_DELAY / 2).unwrap();
         assert!(second.iter().all(|port| !first.contains(port)), "{first:?} {second:?}");
-        let third = ports.choose(again, &wanted, now + REST).unwrap();
+        let third = ports.choose(again, &wanted, now + REUSE_DELAY).unwrap();
         assert_eq!(third[0].1, first[0].1);
     }
 

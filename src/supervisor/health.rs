@@ -1,34 +1,74 @@
-//! When an instance of a service counts as healthy.
+//! When an attempt is probed, and when it counts as healthy.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::time::Monotonic;
 
-/// Between two checks.
+/// The time from the end of one probe to the start of the next.
 pub const PERIOD: Duration = Duration::from_secs(2);
-/// How long a check may take.
-pub const PATIENCE: Duration = Duration::from_secs(5);
-/// Good answers in a row that make an instance healthy, and bad ones that end that.
+/// How long a probe may take.
+pub const TIMEOUT: Duration = Duration::from_secs(5);
+/// Consecutive successes that make an attempt healthy.
 const GOOD: u32 = 2;
+/// Consecutive failures that make it unhealthy.
 const BAD: u32 = 3;
-/// So many changes within this time, and it is unhealthy until no check has failed for a while.
+/// An attempt that changes `CHANGES` times in `CHANGES_WITHIN` is flapping. It stays unhealthy until no probe has
+/// failed for `QUIET`.
 const CHANGES: usize = 5;
 const CHANGES_WITHIN: Duration = Duration::from_secs(600);
 const QUIET: Duration = Duration::from_secs(60);
 
-/// What the checks of an instance have come to.
+/// The health of an attempt, as its worker reads it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Status {
+    pub(crate) is_healthy: bool,
+    /// Why the last probe failed; empty if it succeeded.
+    pub(crate) error: String,
+}
+
+impl Status {
+    /// The status before the first probe.
+    pub(crate) fn starting() -> Self {
+        Self { is_healthy: false, error: "it has just started".into() }
+    }
+}
+
+/// The probes of one attempt, one at a time.
+pub(super) struct Schedule {
+    /// `None` while a probe is in flight.
+    next: Option<Monotonic>,
+    verdict: Verdict,
+}
+
+impl Schedule {
+    pub(super) fn new(now: Monotonic) -> Self {
+        Self { next: Some(now + PERIOD), verdict: Verdict::default() }
+    }
+
+    /// Whether a probe starts now.
+    pub(super) fn poll(&mut self, now: Monotonic) -> bool {
+        self.next.take_if(|next| now >= *next).is_some()
+    }
+
+    pub(super) fn record(&mut self, now: Monotonic, result: Result<(), String>) -> Status {
+        self.next = Some(now + PERIOD);
+        Status { is_healthy: self.verdict.note(now, result.is_ok()), error: result.err().unwrap_or_default() }
+    }
+}
+
+/// The health that follows from an attempt's probes so far.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
     is_healthy: bool,
-    /// Answers in a row that speak against that.
+    /// Consecutive results that contradict `is_healthy`.
     against: u32,
     changes: VecDeque<Monotonic>,
     failed: Option<Monotonic>,
 }
 
 impl Verdict {
-    /// Notes the outcome of a check. Says whether the instance is healthy.
+    /// Records the result of a probe, and returns whether the attempt is healthy.
     pub fn note(&mut self, now: Monotonic, is_good: bool) -> bool {
         if !is_good {
             self.failed = Some(now);
@@ -56,7 +96,7 @@ impl Verdict {
 mod tests {
     use super::*;
 
-    /// What the verdict is after each check; one letter for each, at the usual pace.
+    /// The verdict after each probe, as one letter.
     fn after(checks: &str) -> String {
         let (mut verdict, mut now) = (Verdict::default(), Monotonic::from_nanos(0));
         let mut note = |check| {
@@ -72,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_all_the_time_is_unhealthy_until_it_is_quiet() {
+    fn a_flapping_attempt_is_unhealthy_until_it_is_quiet() {
         let flaps = "++---".repeat(3);
         let quiet = "+".repeat(31);
         let shown = after(&format!("{flaps}{quiet}"));

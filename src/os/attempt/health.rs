@@ -1,0 +1,70 @@
+//! An attempt's health check in `launch.json`, and its latest result.
+
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::overwrite;
+use crate::io::Launch;
+use crate::limits::TROUBLE_BYTES_MAX;
+use crate::proto::v1::health_check::Way;
+use crate::state::task;
+use crate::supervisor::health::Status;
+
+/// `+` or `-`, then the last probe's error.
+const HEALTH: &str = "health";
+
+/// A health check, with its port resolved.
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::os) struct Check {
+    pub(in crate::os) host: String,
+    pub(in crate::os) port: u16,
+    #[serde(rename = "way")]
+    pub(in crate::os) kind: Kind,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::os) enum Kind {
+    /// Always succeeds.
+    Runs,
+    Http(String),
+    Tcp,
+    Exec(Vec<String>),
+    Banner(String),
+}
+
+impl Check {
+    /// The check of an attempt whose ports are allocated.
+    pub(in crate::os) fn of(launch: &Launch) -> Option<Self> {
+        let health = launch.health.clone()?;
+        let port = launch.ports.iter().find(|(name, _)| health.port.is_empty() || *name == health.port);
+        let kind = match health.way {
+            None => Kind::Runs,
+            Some(Way::Http(path)) => Kind::Http(path),
+            Some(Way::Tcp(_)) => Kind::Tcp,
+            Some(Way::Exec(program)) => Kind::Exec(program.command),
+            Some(Way::Banner(text)) => Kind::Banner(text),
+        };
+        Some(Self { host: launch.host.clone(), port: port.map_or(0, |(_, number)| *number), kind })
+    }
+}
+
+pub(in crate::os) fn create(dir: &Path) -> io::Result<()> {
+    fs::write(dir.join(HEALTH), encode(&Status::starting()))
+}
+
+pub(in crate::os) fn write(dir: &Path, status: &Status) -> io::Result<()> {
+    overwrite(&dir.join(HEALTH), &encode(status))
+}
+
+/// Whether the attempt is healthy, and the last probe's error.
+pub(in crate::os) fn read(dir: &Path) -> Option<(bool, String)> {
+    let text = String::from_utf8_lossy(&fs::read(dir.join(HEALTH)).ok()?).into_owned();
+    Some((text.starts_with('+'), text.get(1..)?.trim_end().to_owned()))
+}
+
+fn encode(status: &Status) -> String {
+    let error: String = status.error.chars().filter(|char| !char.is_control()).collect();
+    format!("{}{:<TROUBLE_BYTES_MAX$}", if status.is_healthy { '+' } else { '-' }, task::cut(&error, TROUBLE_BYTES_MAX))
+}

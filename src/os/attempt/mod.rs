@@ -1,0 +1,205 @@
+//! The directory of an attempt, `tasks/<token>`: the only channel between a node and a shim, so either may be gone at
+//! any time. `docs/internals/data-directory.md` lists the files.
+//!
+//! This is a stored format: the shims of a released version keep running under a newer node.
+//!
+//! Files that change while the program runs have a fixed length and are overwritten in place, which needs no free space.
+
+pub(super) mod health;
+pub(super) mod output;
+pub(super) mod snapshots;
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::shim::cgroup::Bounds;
+use super::storage::atomic::replace;
+use crate::io::{Launch, NamedPort};
+use crate::proto::v1::{Exit, exit::Reason};
+use crate::time::Monotonic;
+
+/// Locked while the shim lives. The node takes the lock, and the shim inherits it.
+pub(super) const ALIVE: &str = "alive";
+/// The program's standard input, if it has any.
+pub(super) const INPUT: &str = "input";
+/// A named pipe to the console of a VM.
+pub(super) const CONSOLE: &str = "keys";
+/// Why the program could not be executed.
+pub(super) const NOT_STARTED: &str = "not-started";
+/// The default working directory.
+pub(super) const WORK: &str = "work";
+const LAUNCH: &str = "launch.json";
+const DEADLINE: &str = "deadline";
+const STOP: &str = "stop";
+const EXIT: &str = "exit.json";
+/// Reserves space for [`EXIT`] on a disk that fills up.
+const SPARE: &str = "spare";
+
+/// The length of [`STOP`].
+const STOP_CHARS: usize = 4;
+/// More than most exit records take.
+const SPARE_BYTES: usize = 4096;
+
+/// What a shim runs. Fields with a default are missing in the files of some released versions.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct LaunchFile {
+    pub(super) command: Vec<String>,
+    pub(super) env: Vec<(String, String)>,
+    pub(super) timeout_ms: Option<u64>,
+    pub(super) kill_grace_ms: u64,
+    #[serde(default)]
+    pub(super) dir: String,
+    #[serde(default)]
+    pub(super) run_as: String,
+    #[serde(default)]
+    pub(super) check: Option<health::Check>,
+    #[serde(default)]
+    pub(super) ports: Vec<NamedPort>,
+    #[serde(default)]
+    pub(super) lasts: bool,
+    #[serde(default)]
+    pub(super) bounds: Option<Bounds>,
+    #[serde(default)]
+    pub(super) driver: Option<String>,
+    /// The driver's own settings. Released shims read QEMU's under this key, and so reject those of a newer driver.
+    #[serde(default, rename = "guest")]
+    pub(super) settings: serde_json::Value,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ExitFile {
+    reason: i32,
+    code: Option<i32>,
+    signal: Option<i32>,
+    message: String,
+}
+
+/// Fills an empty directory with the files that a shim needs.
+pub(super) fn create(dir: &Path, launch: &Launch, file: &LaunchFile, deadline: Monotonic) -> io::Result<()> {
+    fs::create_dir(dir.join(WORK))?;
+    if file.check.is_some() {
+        health::create(dir)?;
+    }
+    if !launch.input.is_empty() {
+        fs::write(dir.join(INPUT), &launch.input)?;
+    }
+    if launch.is_read {
+        output::expect_reader(dir)?;
+    }
+    fs::write(dir.join(DEADLINE), encode_number(deadline.as_nanos()))?;
+    fs::write(dir.join(STOP), " ".repeat(STOP_CHARS))?;
+    fs::write(dir.join(SPARE), [0; SPARE_BYTES])?;
+    replace(dir, LAUNCH, &serde_json::to_vec(file)?, true)
+}
+
+pub(super) fn read_launch(dir: &Path) -> io::Result<LaunchFile> {
+    Ok(serde_json::from_slice(&fs::read(dir.join(LAUNCH))?)?)
+}
+
+pub(super) fn write_deadline(dir: &Path, deadline: Monotonic) -> io::Result<()> {
+    overwrite(&dir.join(DEADLINE), &encode_number(deadline.as_nanos()))
+}
+
+/// Returns `None` for a torn or damaged file.
+pub(super) fn read_deadline(dir: &Path) -> io::Result<Option<Monotonic>> {
+    Ok(decode_number(&fs::read_to_string(dir.join(DEADLINE))?).map(Monotonic::from_nanos))
+}
+
+/// Asks the shim to stop the program. The first reason stays.
+pub(super) fn write_stop(dir: &Path, reason: Reason) -> io::Result<()> {
+    let file = File::options().write(true).create(true).truncate(false).open(dir.join(STOP))?;
+    if read_stop(dir).is_none() {
+        file.write_all_at(format!("{:<STOP_CHARS$}", i32::from(reason)).as_bytes(), 0)?;
+    }
+    Ok(())
+}
+
+pub(super) fn read_stop(dir: &Path) -> Option<Reason> {
+    let file = File::open(dir.join(STOP)).ok()?;
+    let mut digits = [0; STOP_CHARS];
+    let len = file.read_at(&mut digits, 0).ok()?;
+    let text = std::str::from_utf8(&digits[..len]).ok()?;
+    Reason::try_from(text.trim().parse::<i32>().ok()?).ok()
+}
+
+pub(super) fn write_exit(dir: &Path, exit: &Exit) -> io::Result<()> {
+    let Exit { reason, code, signal, message } = exit.clone();
+    let bytes = serde_json::to_vec(&ExitFile { reason, code, signal, message })?;
+    replace(dir, EXIT, &bytes, true).or_else(|_| {
+        fs::remove_file(dir.join(SPARE))?;
+        replace(dir, EXIT, &bytes, true)
+    })
+}
+
+/// Returns `None` until the attempt has ended.
+pub(super) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
+    match fs::read(dir.join(EXIT)) {
+        Ok(bytes) => {
+            let parsed = serde_json::from_slice(&bytes);
+            Ok(Some(match parsed {
+                Ok(ExitFile { reason, code, signal, message }) => Exit { reason, code, signal, message },
+                // The file appears only after every process has ended, whatever it contains.
+                Err(error) => {
+                    let message = format!("the exit record is damaged: {error}");
+                    Exit { reason: Reason::Lost.into(), message, ..Exit::default() }
+                }
+            }))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Removes a directory tree, including read-only directories.
+pub(super) fn remove_all(dir: &Path) -> io::Result<()> {
+    fs::remove_dir_all(dir).or_else(|_| {
+        let mut all = vec![dir.to_owned()];
+        while let Some(dir) = all.pop() {
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
+            for entry in fs::read_dir(&dir)? {
+                let entry = entry?;
+                all.extend(entry.file_type()?.is_dir().then(|| entry.path()));
+            }
+        }
+        fs::remove_dir_all(dir)
+    })
+}
+
+fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+    File::options().write(true).open(path)?.write_all_at(text.as_bytes(), 0)
+}
+
+/// Encodes a number at a fixed length, and twice, so that a reader detects a torn write.
+fn encode_number(number: u64) -> String {
+    format!("{number:020}\n{number:020}\n")
+}
+
+fn decode_number(text: &str) -> Option<u64> {
+    // The oldest nodes replaced the whole file, and wrote the number once.
+    let (first, second) = text.trim_end().split_once('\n').unwrap_or((text, text));
+    (first == second).then(|| first.parse().ok())?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_torn_number_is_not_read() {
+        let [old, new] = [199_999, 200_000].map(|secs| secs * 1_000_000_000);
+        let (before, after) = (encode_number(old), encode_number(new));
+        assert_eq!(before.len(), after.len());
+        for written in 0..=after.len() {
+            let text = format!("{}{}", &after[..written], &before[written..]);
+            let read = decode_number(&text);
+            assert!(read.is_none_or(|read| read == old || read == new), "{text}");
+        }
+        assert_eq!([&before, &after].map(|text| decode_number(text)), [Some(old), Some(new)]);
+        assert_eq!(["", "x", "1\n2\n", "x\nx\n"].map(decode_number), [None; 4]);
+        assert_eq!(decode_number("200000000000000"), Some(new), "the oldest format");
+    }
+}

@@ -1,0 +1,351 @@
+//! The node's side of attempts: creates their [directories](super::attempt), starts their shims, and reads what these
+//! report.
+
+mod orphans;
+mod ports;
+mod resources;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use self::orphans::MARK;
+use self::ports::Ports;
+use super::attempt::health::{self, Check};
+use super::attempt::{self, ALIVE, CONSOLE, LaunchFile, output, read_exit, read_launch, snapshots, write_exit};
+use super::shim::cgroup::{self, Bounds};
+use super::storage::blobs::BlobDir;
+use super::{SystemClock, driver};
+use crate::ids::Token;
+use crate::io::{Blobs, Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, SnapshotOrder};
+use crate::proto::v1::{Exit, Resources, Snapshot, exit::Reason};
+use crate::scheduler::LIMITS;
+use crate::time::Monotonic;
+
+/// The extension of a directory that is being removed.
+const REMOVED: &str = "removed";
+
+/// The real [`Launcher`]: runs each attempt under a shim process.
+pub struct Shims {
+    dir: PathBuf,
+    binary: fn() -> PathBuf,
+    /// Overrides `binary`.
+    installed: Option<PathBuf>,
+    blobs: Arc<BlobDir>,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// The shims that this process has started and must reap.
+    children: Vec<Child>,
+    /// Ended attempts, whose files no longer change.
+    ended: BTreeMap<Token, Found>,
+    /// Bytes of their output.
+    outputs: BTreeMap<Token, u64>,
+    deadlines: BTreeMap<Token, Monotonic>,
+    /// The parts of `launch.json` that every listing of a running attempt needs.
+    launched: BTreeMap<Token, Launched>,
+    ports: Ports,
+}
+
+#[derive(Clone, Default)]
+struct Launched {
+    ports: Vec<NamedPort>,
+    has_check: bool,
+}
+
+impl Shims {
+    /// Keeps attempts under `dir`, which is created with mode 0700, and runs `binary shim` for each.
+    ///
+    /// # Errors
+    /// The directory cannot be created.
+    pub fn open(dir: PathBuf, binary: fn() -> PathBuf) -> io::Result<Self> {
+        let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
+        fs::create_dir_all(&dir).map_err(at)?;
+        if let Err(error) = fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)) {
+            tracing::warn!(dir = %dir.display(), %error, "other users may be able to read the tasks' files");
+        }
+        let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
+        let shims = Self { dir, binary, installed: None, blobs, inner: Mutex::default() };
+        // Removals that the last stop of the node interrupted.
+        let names = fs::read_dir(&shims.dir)?.flatten().map(|entry| entry.path());
+        names.filter(|path| path.extension().is_some_and(|end| end == REMOVED)).for_each(remove_in_background);
+        Ok(shims)
+    }
+
+    /// Sets the binary that runs as the shim.
+    #[must_use]
+    pub fn with_binary(self, binary: PathBuf) -> Self {
+        Self { installed: Some(binary), ..self }
+    }
+
+    fn dir_of(&self, token: Token) -> PathBuf {
+        self.dir.join(token.to_string())
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
+        self.inner.lock().expect("no code panics while it holds the list of shims")
+    }
+
+    fn launch_one(&self, request: &LaunchRequest, deadline: Monotonic) -> io::Result<()> {
+        if deadline <= SystemClock.now() {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the lease has ended"));
+        }
+        let launch = &request.launch;
+        let ports = self.lock().ports.choose(launch.token, &launch.ports, SystemClock.now())?;
+        let request = &LaunchRequest { launch: launch.clone().on_ports(ports), options: request.options.clone() };
+        let dir = self.dir_of(launch.token);
+        let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
+        fs::create_dir(&dir).map_err(at)?;
+        match self.start_shim(&dir, request, deadline) {
+            Ok(child) => {
+                self.lock().children.push(child);
+                Ok(())
+            }
+            Err(error) => {
+                let _ = fs::remove_dir_all(&dir);
+                Err(at(error))
+            }
+        }
+    }
+
+    fn start_shim(&self, dir: &Path, request: &LaunchRequest, deadline: Monotonic) -> io::Result<Child> {
+        let launch = &request.launch;
+        let (driver, settings) = driver::select(request, &self.blobs)?;
+        let file = LaunchFile {
+            command: launch.command.clone(),
+            env: launch.env.iter().cloned().chain([(MARK.to_owned(), dir.display().to_string())]).collect(),
+            timeout_ms: launch.timeout.map(|timeout| timeout.as_millis() as u64),
+            kill_grace_ms: launch.kill_grace.as_millis() as u64,
+            dir: launch.dir.clone(),
+            run_as: launch.run_as.clone(),
+            check: Check::of(launch),
+            ports: launch.ports.clone(),
+            lasts: launch.lasts,
+            bounds: launch.limits.as_ref().map(Bounds::of).filter(|_| cgroup::top().is_some()),
+            driver: Some(driver.name().into()),
+            settings,
+        };
+        if launch.limits.is_some() && file.bounds.is_none() {
+            tracing::warn!(task = launch.name, "its limits are not enforced: this needs root and cgroup v2");
+        }
+        attempt::create(dir, launch, &file, deadline)?;
+        // An attempt that a power cut erased would start again under the same token.
+        File::open(&self.dir)?.sync_all()?;
+        let alive = File::create(dir.join(ALIVE))?;
+        alive.try_lock().map_err(io::Error::from)?;
+        let mut command = Command::new(self.installed.clone().unwrap_or_else(self.binary));
+        // Its own process group keeps a Ctrl-C on the node's terminal away.
+        command.arg("shim").arg(dir).process_group(0);
+        // Secrets travel in the environment, so that they never reach the disk.
+        command.envs(launch.secrets.iter().map(|(name, value)| (name, value)));
+        command.stdin(alive).stdout(Stdio::null()).stderr(Stdio::null());
+        command.spawn()
+    }
+
+    /// What an attempt was launched with, possibly before the node restarted.
+    fn launched(&self, inner: &mut Inner, token: Token) -> Launched {
+        if let Some(launched) = inner.launched.get(&token) {
+            return launched.clone();
+        }
+        // The file is missing while the launch is under way.
+        let Ok(file) = read_launch(&self.dir_of(token)) else { return Launched::default() };
+        let launched = Launched { ports: file.ports, has_check: file.check.is_some() };
+        inner.launched.insert(token, launched.clone());
+        launched
+    }
+
+    /// How an attempt has ended; `None` while it runs. One whose shim is gone without a record is lost.
+    fn poll_exit(dir: &Path) -> io::Result<Option<Exit>> {
+        if let Some(exit) = read_exit(dir)? {
+            return Ok(Some(exit));
+        }
+        match File::options().write(true).open(dir.join(ALIVE)).map(|alive| alive.try_lock()) {
+            Ok(Err(TryLockError::WouldBlock)) => return Ok(None),
+            Ok(Err(TryLockError::Error(error))) => return Err(error),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            // A shim stops when its lock file is removed.
+            Ok(Ok(())) | Err(_) => {}
+        }
+        // The shim may have ended since the first read.
+        if let Some(exit) = read_exit(dir)? {
+            return Ok(Some(exit));
+        }
+        orphans::kill_all(dir);
+        let message = "its shim has died".to_string();
+        let exit = Exit { reason: Reason::Lost.into(), message, ..Exit::default() };
+        // If this fails, the next poll has the same result.
+        let _ = write_exit(dir, &exit);
+        Ok(Some(exit))
+    }
+}
+
+impl Launcher for Shims {
+    fn resources(&self) -> Resources {
+        resources::measure(&self.dir)
+    }
+
+    fn features(&self) -> Vec<String> {
+        driver::features().chain(cgroup::top().map(|_| LIMITS)).map(str::to_owned).collect()
+    }
+
+    fn files(&self) -> Option<Arc<dyn Blobs>> {
+        Some(self.blobs.clone())
+    }
+
+    fn volumes(&self) -> Vec<String> {
+        self.blobs.all()
+    }
+
+    fn discard(&self, volume: &str) {
+        self.blobs.discard(volume);
+    }
+
+    fn type_keys(&self, token: Token, keys: &[u8]) -> io::Result<()> {
+        // Opening a pipe without a reader must not block.
+        let fifo =
+            File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(self.dir_of(token).join(CONSOLE));
+        fifo.map_err(|error| match error.raw_os_error() {
+            Some(nix::libc::ENXIO) => io::ErrorKind::NotFound.into(),
+            _ => error,
+        })?
+        .write_all(keys)
+    }
+
+    fn order(&self, token: Token, order: &SnapshotOrder) -> io::Result<u64> {
+        snapshots::submit(&self.dir_of(token), order)
+    }
+
+    fn answer(&self, token: Token, number: u64) -> io::Result<Option<Result<Vec<Snapshot>, String>>> {
+        snapshots::read_answer(&self.dir_of(token), number)
+    }
+
+    fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()> {
+        self.launch_one(&launch.clone().into(), deadline)
+    }
+
+    fn launch_all(&self, launches: &[&Launch], deadline: Monotonic) -> Vec<io::Result<()>> {
+        let requests: Vec<LaunchRequest> = launches.iter().map(|launch| (*launch).clone().into()).collect();
+        self.launch_requests(&requests.iter().collect::<Vec<_>>(), deadline)
+    }
+
+    fn launch_requests(&self, requests: &[&LaunchRequest], deadline: Monotonic) -> Vec<io::Result<()>> {
+        // Most of a launch is waiting for the disk.
+        std::thread::scope(|scope| {
+            let mut started = Vec::new();
+            for request in requests {
+                let thread =
+                    std::thread::Builder::new().spawn_scoped(scope, move || self.launch_one(request, deadline));
+                // Tasks may have exhausted the thread limit.
+                started.push(thread.map_err(|_| self.launch_one(request, deadline)));
+            }
+            let ended = started.into_iter().map(|started| match started {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                Err(result) => result,
+            });
+            ended.collect()
+        })
+    }
+
+    fn list(&self) -> io::Result<Vec<Found>> {
+        let inner = &mut *self.lock();
+        inner.children.retain_mut(|child| !matches!(child.try_wait(), Ok(Some(_))));
+        let mut all = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let Some(token) = entry?.file_name().to_str().and_then(|name| name.parse().ok()).map(Token) else {
+                continue;
+            };
+            if let Some(found) = inner.ended.get(&token) {
+                all.push(found.clone());
+                continue;
+            }
+            // An unreadable attempt counts as running, so that it is not started again.
+            let exit = Self::poll_exit(&self.dir_of(token)).unwrap_or_else(|error| {
+                tracing::error!(%token, %error, "cannot read the state of an attempt");
+                None
+            });
+            let Launched { ports, has_check } = self.launched(inner, token);
+            inner.ports.note(token, &ports, exit.is_some().then(|| SystemClock.now()));
+            let health = if has_check && exit.is_none() { health::read(&self.dir_of(token)) } else { None };
+            let found = Found { token, exit, ports, health };
+            if found.exit.is_some() {
+                inner.launched.remove(&token);
+                inner.ended.insert(token, found.clone());
+                inner.deadlines.remove(&token);
+            }
+            all.push(found);
+        }
+        all.sort_by_key(|found| found.token);
+        Ok(all)
+    }
+
+    fn end_unlisted(&self, token: Token) {
+        orphans::kill_all(&self.dir_of(token));
+    }
+
+    fn extend(&self, token: Token, deadline: Monotonic) -> io::Result<()> {
+        if self.lock().deadlines.get(&token) != Some(&deadline) {
+            attempt::write_deadline(&self.dir_of(token), deadline)?;
+            self.lock().deadlines.insert(token, deadline);
+        }
+        Ok(())
+    }
+
+    fn stop(&self, token: Token, reason: Reason) -> io::Result<()> {
+        attempt::write_stop(&self.dir_of(token), reason)
+    }
+
+    fn hasten(&self, token: Token, deadline: Monotonic) -> io::Result<()> {
+        if read_launch(&self.dir_of(token)).is_ok_and(|launch| launch.lasts) {
+            return Ok(());
+        }
+        let current = attempt::read_deadline(&self.dir_of(token))?;
+        if current.is_some_and(|current| current <= deadline) { Ok(()) } else { self.extend(token, deadline) }
+    }
+
+    fn output_bytes(&self, token: Token) -> u64 {
+        if let Some(bytes) = self.lock().outputs.get(&token) {
+            return *bytes;
+        }
+        let files = fs::read_dir(self.dir_of(token)).into_iter().flatten().flatten();
+        let bytes = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        self.lock().outputs.insert(token, bytes);
+        bytes
+    }
+
+    fn remove(&self, token: Token) -> io::Result<()> {
+        let removed = self.dir_of(token).with_extension(REMOVED);
+        fs::rename(self.dir_of(token), &removed)?;
+        let inner = &mut *self.lock();
+        inner.ended.remove(&token);
+        inner.outputs.remove(&token);
+        remove_in_background(removed);
+        Ok(())
+    }
+
+    fn note_reader(&self, token: Token, offset: Option<u64>) -> io::Result<()> {
+        output::move_reader(&self.dir_of(token), offset)
+    }
+
+    fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece> {
+        output::read(&self.dir_of(token), offset, bytes)
+    }
+}
+
+/// Removes a directory on another thread: it may be large, and deadlines must be extended meanwhile.
+fn remove_in_background(dir: PathBuf) {
+    let removal = std::thread::Builder::new().spawn(move || {
+        if let Err(error) = attempt::remove_all(&dir) {
+            tracing::warn!(dir = %dir.display(), %error, "cannot remove the directory of an attempt");
+        }
+    });
+    if let Err(error) = removal {
+        tracing::warn!(%error, "the directory of an attempt stays until the next start");
+    }
+}
