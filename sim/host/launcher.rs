@@ -1,11 +1,9 @@
-//! Simulated processes: a shim per attempt that outlives its node, and a ledger of what really ran where and when.
+//! The simulated launcher: the attempts and volumes of one host, and their entries in the ledger of what really ran.
 //!
-//! What a process does is in its command: `sim MS CODE` runs for that long and exits with that code, `sim MS CODE
-//! stubborn` also ignores the signal to end; as an instance of a service it is healthy after a second, and `sim MS CODE sick` never. Shims
-//! belong to the host, not to the node on it: a killed or frozen node
-//! leaves them running, a power cut takes them all.
+//! Shims belong to the host, not to the node on it: a killed or frozen node leaves them running, and a power cut ends
+//! them all.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,15 +11,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use madsim::runtime::NodeHandle;
 
+use super::shim::{AttemptDir, Shim};
+pub use super::shim::{Program, program};
+use super::vm::Volume;
 use crate::ids::Token;
-use crate::io::{Clock, Found, Launch, Launcher, LogPiece, RngStream};
-use crate::limits::{LEASE_KILL_GRACE, WORKER_LEASE};
+use crate::io::{Clock, Found, Launch, Launcher, LogPiece, Rng, RngStream, SnapshotOrder};
+use crate::limits::WORKER_LEASE;
 use crate::proto::v1::{Exit, Resources, exit::Reason};
 use crate::scheduler::VM;
 use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
 use crate::sim::oracle::attempts::Ledger;
 use crate::sim::record::trace::Trace;
+use crate::supervisor::Orders;
+use crate::supervisor::health::Status;
+use crate::supervisor::vm::Outcome;
 use crate::time::Monotonic;
 
 /// What every simulated host has; what it says that it has may be less, but enough for any task, or twice as much.
@@ -39,31 +43,15 @@ fn quarters(of: u64) -> Resources {
     Resources { cpu_milli: cpu_milli * of / 4, memory_bytes: memory_bytes * of / 4, disk_bytes: disk_bytes * of / 4 }
 }
 
-/// How often a shim looks at its deadline.
-const LOOK: Duration = Duration::from_millis(50);
-
-/// When the check of a service has been good.
-const HEALTHY_AFTER: Duration = Duration::from_secs(1);
-
-struct Attempt {
-    launch: Launch,
-    deadline: Monotonic,
-    stop: Option<Reason>,
-    exit: Option<Exit>,
-    /// What it runs in is there.
-    listed: bool,
-    began: Monotonic,
-}
-
 /// The processes of one host. They outlive its node's boots.
 pub struct SimLauncher {
     host: HostId,
-    attempts: Arc<Mutex<BTreeMap<Token, Attempt>>>,
+    attempts: Arc<Mutex<BTreeMap<Token, AttemptDir>>>,
     clock: SimClock,
     shims: Mutex<NodeHandle>,
     claim: Mutex<Claim>,
     /// Disks of virtual machines.
-    volumes: Mutex<BTreeSet<String>>,
+    volumes: Arc<Mutex<BTreeMap<String, Volume>>>,
     /// While its node is slow, what draws whether it stands still in the middle of a launch.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
@@ -106,17 +94,17 @@ impl SimLauncher {
     pub fn tidy(&self) {
         let mut attempts = self.attempts.lock().unwrap();
         sometimes!(
-            attempts.values().any(|attempt| attempt.listed && attempt.exit.is_none()),
+            attempts.values().any(|attempt| attempt.orders.is_listed && attempt.exit.is_none()),
             "what an attempt runs in was removed"
         );
-        attempts.values_mut().for_each(|attempt| attempt.listed = false);
+        attempts.values_mut().for_each(|attempt| attempt.orders.is_listed = false);
     }
 
     /// A node begins on the host: of attempts that are over, and whose directories are gone, it knows nothing. If nobody was told
     /// that they began, they begin again; whether somebody was is not looked at here.
     pub fn boot(&self) {
         self.attempts.lock().unwrap().retain(|token, attempt| {
-            let known = attempt.listed || attempt.exit.is_none();
+            let known = attempt.orders.is_listed || attempt.exit.is_none();
             if !known {
                 self.ledger.forget(attempt.launch.task, *token);
             }
@@ -130,81 +118,46 @@ impl SimLauncher {
         self.volumes.lock().unwrap().clear();
     }
 
-    fn with<T>(&self, token: Token, body: impl FnOnce(&mut Attempt) -> T) -> io::Result<T> {
+    fn spawn_shim(&self, launch: &Launch) {
+        let Launch { token, task, .. } = *launch;
+        let clock = self.clock.clone();
+        let attempts = self.attempts.clone();
+        let volumes = self.volumes.clone();
+        let ledger = self.ledger.clone();
+        let trace = self.trace.clone();
+        // The host's clock follows from the seed.
+        let rng = Rng::from_seed([0; 32]).stream(&format!("shim {token} at {:?}", clock.now()));
+        let mut shim = Shim::new(launch, clock.now(), rng);
+        let mut step = move |now| {
+            let mut attempts = attempts.lock().unwrap();
+            // The worker kills an attempt that it cannot list, and a later boot may forget it.
+            let dir = attempts.get_mut(&token).filter(|dir| dir.exit.is_none())?;
+            let mut volumes = volumes.lock().unwrap();
+            let volume = volumes.get_mut(&dir.launch.volume);
+            let Some(exit) = shim.step(now, dir, volume, &ledger.violations) else { return Some(shim.wake_at(now)) };
+            trace.event(format_args!("exit attempt {token} {:?} {:?} {}", exit.reason(), exit.code, exit.message));
+            ledger.end(task, token, exit.code);
+            dir.exit = Some(exit);
+            None
+        };
+        let shims = self.shims.lock().unwrap().clone();
+        shims.spawn(async move {
+            while let Some(next) = step(clock.now()) {
+                clock.sleep_until(next).await;
+            }
+        });
+    }
+
+    fn with<T>(&self, token: Token, body: impl FnOnce(&mut AttemptDir) -> T) -> io::Result<T> {
         let mut attempts = self.attempts.lock().unwrap();
         let none = || io::Error::new(io::ErrorKind::NotFound, format!("there is no attempt {token}"));
-        attempts.get_mut(&token).filter(|attempt| attempt.listed).map(body).ok_or_else(none)
+        attempts.get_mut(&token).filter(|attempt| attempt.orders.is_listed).map(body).ok_or_else(none)
     }
 }
 
 /// The port that an attempt gets, if it asks for more than one of this number: each attempt has others.
 pub fn port_of(token: Token, at: usize) -> u16 {
     (20_000 + (token.0 * 4 + at as u64) % 10_000) as u16
-}
-
-/// What a command does.
-#[derive(Clone, Copy)]
-pub struct Program {
-    /// How long it runs if nothing ends it.
-    pub runs: Duration,
-    code: i32,
-    stubborn: bool,
-}
-
-/// What this command does; `None` if there is no such program.
-pub fn program(command: &[String]) -> Option<Program> {
-    match command {
-        [sim, millis, code, rest @ ..] if sim == "sim" => Some(Program {
-            runs: Duration::from_millis(millis.parse().ok()?),
-            code: code.parse().ok()?,
-            stubborn: rest.first().is_some_and(|word| word == "stubborn"),
-        }),
-        _ => None,
-    }
-}
-
-/// How a process ends under its shim; nothing if somebody else has ended it.
-async fn run(
-    program: Option<Program>,
-    token: Token,
-    clock: SimClock,
-    attempts: Arc<Mutex<BTreeMap<Token, Attempt>>>,
-) -> Option<Exit> {
-    let Some(program) = program else {
-        return Some(Exit { reason: Reason::NotStarted.into(), ..Exit::default() });
-    };
-    let began = clock.now();
-    let mut asked: Option<(Monotonic, Reason)> = None;
-    loop {
-        let now = clock.now();
-        let (deadline, stop, timeout, grace) = {
-            let attempts = attempts.lock().unwrap();
-            // Of one that is over, another boot may know nothing.
-            let Attempt { launch, deadline, stop, exit, listed, .. } = attempts.get(&token)?;
-            match (exit, listed) {
-                (Some(_), _) => return None,
-                (None, false) => return Some(Exit { reason: Reason::Lost.into(), signal: Some(9), ..Exit::default() }),
-                (None, true) => {}
-            }
-            (*deadline, *stop, launch.timeout, launch.kill_grace)
-        };
-        let timed_out = timeout.is_some_and(|timeout| now >= began + timeout).then_some(Reason::TimedOut);
-        let lease_ends = (now + LEASE_KILL_GRACE >= deadline).then_some(Reason::LeaseEnded);
-        if asked.is_none() {
-            asked = stop.or(timed_out).or(lease_ends).map(|reason| (now, reason));
-        }
-        if let Some((at, reason)) = asked
-            && (!program.stubborn || now >= at + grace || now >= deadline)
-        {
-            let signal = Some(if program.stubborn { 9 } else { 15 });
-            return Some(Exit { reason: reason.into(), signal, ..Exit::default() });
-        }
-        if now >= began + program.runs {
-            return Some(Exit { reason: Reason::Exited.into(), code: Some(program.code), ..Exit::default() });
-        }
-        let next = (began + program.runs).min(now + LOOK);
-        clock.sleep_until(next).await;
-    }
 }
 
 impl Launcher for SimLauncher {
@@ -217,7 +170,7 @@ impl Launcher for SimLauncher {
     }
 
     fn volumes(&self) -> Vec<String> {
-        self.volumes.lock().unwrap().iter().cloned().collect()
+        self.volumes.lock().unwrap().keys().cloned().collect()
     }
 
     fn discard(&self, volume: &str) {
@@ -226,6 +179,23 @@ impl Launcher for SimLauncher {
             self.ledger.lose_disk(volume);
         }
         self.volumes.lock().unwrap().remove(volume);
+    }
+
+    fn order(&self, token: Token, order: &SnapshotOrder) -> io::Result<u64> {
+        self.with(token, |attempt| {
+            if attempt.launch.guest.is_none() || attempt.exit.is_some() {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            attempt.snapshot_orders.push(order.clone());
+            Ok(attempt.snapshot_orders.len() as u64 - 1)
+        })?
+    }
+
+    fn answer(&self, token: Token, number: u64) -> io::Result<Option<Outcome>> {
+        self.with(token, |attempt| match attempt.answers.get(number as usize) {
+            None if attempt.exit.is_some() => Err(io::ErrorKind::NotFound.into()),
+            answer => Ok(answer.cloned()),
+        })?
     }
 
     fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()> {
@@ -239,8 +209,15 @@ impl Launcher for SimLauncher {
         let wanted = launch.ports.iter().enumerate();
         let ports = wanted.map(|(at, (name, fixed))| (name.clone(), if *fixed > 0 { *fixed } else { number(at) }));
         let launch = &launch.clone().on_ports(ports.collect());
-        let began = self.clock.now();
-        let attempt = Attempt { launch: launch.clone(), deadline, stop: None, exit: None, listed: true, began };
+        let orders = Orders { is_listed: true, deadline: Some(deadline), stop: None };
+        let attempt = AttemptDir {
+            launch: launch.clone(),
+            orders,
+            health: Status::starting(),
+            snapshot_orders: Vec::new(),
+            answers: Vec::new(),
+            exit: None,
+        };
         let before = self.attempts.lock().unwrap().insert(token, attempt);
         let most = self.claim.lock().unwrap().most;
         self.ledger.begin(task, token, (self.host, &most), launch.resources, before.is_some());
@@ -249,32 +226,21 @@ impl Launcher for SimLauncher {
         }
         if launch.guest.is_some() {
             self.ledger.enter(&launch.volume, task);
-            self.volumes.lock().unwrap().insert(launch.volume.clone());
+            self.volumes.lock().unwrap().entry(launch.volume.clone()).or_default();
         }
         self.trace.event(format_args!("launch {} task {task} attempt {token}", self.host));
-        let (program, attempts, clock) = (program(&launch.command), self.attempts.clone(), self.clock.clone());
-        let (ledger, trace) = (self.ledger.clone(), self.trace.clone());
-        let shims = self.shims.lock().unwrap().clone();
-        shims.spawn(async move {
-            let Some(exit) = run(program, token, clock, attempts.clone()).await else { return };
-            trace.event(format_args!("exit attempt {token} {:?} {:?}", exit.reason(), exit.code));
-            ledger.end(task, token, exit.code);
-            attempts.lock().unwrap().get_mut(&token).expect("a running attempt is listed").exit = Some(exit);
-        });
+        self.spawn_shim(launch);
         Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<Found>> {
         let attempts = self.attempts.lock().unwrap();
-        let now = self.clock.now();
-        let found = |(token, attempt): (&Token, &Attempt)| {
-            let is_sick = attempt.launch.command.iter().any(|word| word == "sick");
-            let is_healthy = !is_sick && now >= attempt.began + HEALTHY_AFTER;
-            let health = attempt.launch.health.as_ref().filter(|_| attempt.exit.is_none());
-            let health = health.map(|_| (is_healthy, if is_healthy { String::new() } else { "sick".into() }));
+        let found = |(token, attempt): (&Token, &AttemptDir)| {
+            let is_probed = attempt.launch.health.is_some() && attempt.exit.is_none();
+            let health = is_probed.then(|| (attempt.health.is_healthy, attempt.health.error.clone()));
             Found { token: *token, exit: attempt.exit.clone(), ports: attempt.launch.ports.clone(), health }
         };
-        Ok(attempts.iter().filter(|(_, attempt)| attempt.listed).map(found).collect())
+        Ok(attempts.iter().filter(|(_, attempt)| attempt.orders.is_listed).map(found).collect())
     }
 
     fn end_unlisted(&self, token: Token) {
@@ -286,20 +252,20 @@ impl Launcher for SimLauncher {
     }
 
     fn extend(&self, token: Token, deadline: Monotonic) -> io::Result<()> {
-        self.with(token, |attempt| attempt.deadline = deadline)
+        self.with(token, |attempt| attempt.orders.deadline = Some(deadline))
     }
 
     fn hasten(&self, token: Token, deadline: Monotonic) -> io::Result<()> {
         self.with(token, |attempt| {
             if !attempt.launch.lasts {
-                attempt.deadline = attempt.deadline.min(deadline);
+                attempt.orders.deadline = attempt.orders.deadline.min(Some(deadline));
             }
         })
     }
 
     fn stop(&self, token: Token, reason: Reason) -> io::Result<()> {
         self.with(token, |attempt| {
-            attempt.stop.get_or_insert(reason);
+            attempt.orders.stop.get_or_insert(reason);
         })
     }
 

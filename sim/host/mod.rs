@@ -5,6 +5,8 @@ pub mod clock;
 pub mod disk;
 pub mod launcher;
 pub mod network;
+mod shim;
 pub mod spawn;
 pub mod timer;
+mod vm;
 pub mod world;

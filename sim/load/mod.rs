@@ -17,6 +17,7 @@ pub mod tasks;
 pub mod unauthenticated;
 pub mod user_leases;
 pub mod users;
+mod vms;
 pub mod watchers;
 pub mod workflows;
 
@@ -68,6 +69,7 @@ impl Loads {
             Arc::new(keys::Keys),
             // These end before the next one waits until all tasks have.
             Arc::<services::Services>::default(),
+            Arc::new(vms::Vms),
             Arc::<workflows::Workflows>::default(),
             Arc::<jobs::Jobs>::default(),
             Arc::<tasks::Submissions>::default(),

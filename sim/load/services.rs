@@ -1,5 +1,4 @@
-//! Load: in some runs, a client that keeps two services, one of them exclusive, and changes their versions and how many instances there are;
-//! and a virtual machine that it starts, changes, stops and removes.
+//! Load: in some runs, a client that keeps two services, one of them exclusive, and changes their versions and how many instances there are.
 //! `oracle/services` says what must be true of them.
 
 use std::sync::Arc;
@@ -9,11 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
-use crate::client::{Client, ClientError};
 use crate::io::RngStream;
-use crate::limits::GUEST_MEMORY_MIN;
 use crate::node::Role;
-use crate::proto::v1::{File, Guest, JobSpec, JobStep, Port, Resources, Service, TaskOptions, TaskSpec};
+use crate::proto::v1::{JobSpec, JobStep, Port, Resources, Service, TaskOptions, TaskSpec};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::host::disk::PowerCut;
 use crate::sim::oracle::services::{self, Addresses};
@@ -22,8 +19,6 @@ use crate::sim::run::{Run, Verdict};
 
 /// The services.
 pub const NAMES: [&str; 2] = ["many", "one"];
-/// The virtual machine.
-const GUEST: &str = "machine";
 /// Between two looks at the published addresses.
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -43,11 +38,6 @@ impl Load for Services {
         run.background.start(&node, |goes_on| async move {
             while goes_on() {
                 let spec = draw(&mut rng);
-                if rng.chance(300) {
-                    let turned = turn(&mut rng, &client).await;
-                    world.trace.event(format_args!("the virtual machine is turned: {turned:?}"));
-                    continue;
-                }
                 // While members of an older version are there, it is refused.
                 let put = client.put_job(spec.clone(), None).await;
                 world.trace.event(format_args!("service {} is put: {put:?}", spec.name));
@@ -85,24 +75,6 @@ impl Load for Services {
     }
 }
 
-/// Does something to the virtual machine.
-async fn turn(rng: &mut RngStream, client: &Client) -> Result<(), ClientError> {
-    let (memory, removes) = (rng.range(1, 4) * GUEST_MEMORY_MIN, rng.chance(300));
-    if rng.chance(400) {
-        return match removes {
-            true => client.stop_job(GUEST, true).await.map(|_| ()),
-            false => client.suspend_job(GUEST).await.map(|_| ()),
-        };
-    }
-    let mut spec = service(GUEST, if rng.chance(300) { "20000" } else { "1000000000" }, "0", 1);
-    let (file, step) = (File { hash: "a".repeat(64), bytes: 1, name: "kernel".into() }, &mut spec.steps[0]);
-    let guest = Guest { cpu: 1, memory_bytes: memory, kernel: Some(file), ..Guest::default() };
-    step.options = Some(TaskOptions { guest: Some(guest), ..TaskOptions::default() });
-    let resources = Resources { cpu_milli: 10, memory_bytes: memory, disk_bytes: 0 };
-    step.task.get_or_insert_default().resources = Some(resources);
-    client.put_job(spec, None).await.map(|_| ())
-}
-
 fn draw(rng: &mut RngStream) -> JobSpec {
     // Some do not last, and some never get healthy.
     let (millis, code) =
@@ -110,7 +82,7 @@ fn draw(rng: &mut RngStream) -> JobSpec {
     service(NAMES[rng.range(0, 2) as usize], millis, code, rng.range(1, 4) as u32)
 }
 
-fn service(name: &str, millis: &str, code: &str, count: u32) -> JobSpec {
+pub(super) fn service(name: &str, millis: &str, code: &str, count: u32) -> JobSpec {
     let is_one = name == NAMES[1];
     let mut command = vec!["sim".to_owned(), millis.into(), code.replace("sick", "0")];
     command.extend((code == "sick").then(|| code.into()));

@@ -22,6 +22,7 @@ pub mod exactly_once;
 pub mod fail_stops;
 pub mod far;
 pub mod formats;
+pub(crate) mod guest;
 pub mod jobs;
 pub mod key_leases;
 pub mod linearizable;
