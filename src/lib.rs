@@ -1,24 +1,19 @@
-//! Cairn: a deterministic simulation-first consensus node.
+//! Cairn is a replicated key-value store with etcd's API, a scheduler for tasks, services and VMs, and an engine for
+//! durable workflows. This crate is its library.
 //!
-//! The same code runs in production and in the simulator; every way out of the process is a trait of [`io`].
-//! `ARCHITECTURE.md` draws the floors; a module imports from its own floor and those below.
-//!
-//! | floor | modules |
+//! | to | use |
 //! |---|---|
-//! | 0 words | [`ids`], [`time`], [`limits`], [`error`] |
-//! | 1 seams | [`io`], [`proto`], [`metrics`] |
-//! | 2 replicated | [`state`], [`raft`] |
-//! | 3 decide | [`scheduler`], [`controller`] |
-//! | 4 act | [`worker`] |
-//! | 5 serve | [`server`], [`pool`], [`batcher`], [`client`] |
-//! | 6 face | [`api`], [`workflow`] |
-//! | 7 node | [`node`] |
-//! | 8 edge | [`cli`], [`os`] |
+//! | call a cluster: keys, watches, leases, locks, tasks, jobs | [`client`] |
+//! | run a node in your process | [`node`], or [`open`] for a single one |
+//! | write, serve and test durable workflows | [`workflow`] |
 //!
-//! # In your own program
+//! The other modules have the types that these take and return. `cargo doc --features doc-internals` also shows the
+//! internal modules, which `ARCHITECTURE.md` maps.
 //!
-//! A node is a library: [`node::NodeBuilder`] makes one over the seams of [`os::io`], [`node::Node::client`] asks it without a socket,
-//! and others may join it at its address. It needs a tokio runtime, and no more than one thread of it.
+//! # Embedding a node
+//!
+//! [`node::NodeBuilder`] starts a node on the I/O from [`os::io`], and [`node::Node::client`] calls it without a socket.
+//! It needs a tokio runtime; a single-threaded one is enough.
 //!
 //! ```
 //! use std::time::Duration;
@@ -49,8 +44,8 @@
 //! # }
 //! ```
 //!
-//! One that was started alone grows while it serves. Others join it, in this process, in another, or as `cairn start --join`: they catch
-//! up as learners, and get a vote by themselves when they have. What a process runs by the way is kept by a lock, and seen by a watch:
+//! A single node can grow into a cluster while it serves. Other nodes join it from this process, from another, or with
+//! `cairn start --join`. They catch up as learners, and then become voters. This example also uses a watch and a lock:
 //!
 //! ```
 //! # use std::time::Duration;
@@ -92,14 +87,15 @@
 //! # }
 //! ```
 //!
-//! For a single node, [`open`] does all of that in one call. A node whose seams have no launcher, as those of [`os::io`], runs no tasks,
-//! whatever its role; with those of [`os::io_with_tasks`] it does. A client of a node keeps the node's data
-//! directory locked until it is dropped, also when the node has been stopped. A node that cannot go on safely ends the process, see
-//! [`NodeBuilder::start`](node::NodeBuilder::start).
+//! A node runs tasks only on the I/O from [`os::io_with_tasks`], whatever its role. A node's client keeps the data
+//! directory locked until it is dropped, even after the node has stopped. A node that cannot continue safely exits the
+//! process: see [`NodeBuilder::start`](node::NodeBuilder::start).
 
 #[macro_use]
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod mark;
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod entry;
 pub mod error;
 pub mod ids;
@@ -107,23 +103,33 @@ pub mod limits;
 pub mod time;
 
 pub mod io;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod metrics;
 pub mod proto;
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod raft;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod state;
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod controller;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod scheduler;
 mod supervisor;
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod worker;
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod batcher;
 pub mod client;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod pool;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod server;
 
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod api;
 pub mod workflow;
 

@@ -54,7 +54,7 @@ pub enum Role {
 /// // A setting that is out of range is reported before the node starts.
 /// let refused = builder()?.voters_max(0).start().await.err().expect("a voter is needed");
 /// assert_eq!(refused.to_string(), "number of voters 0: must be from 1 to 32");
-/// let flow = cairn::raft::core::Flow { uncommitted_bytes: 1, ..Default::default() };
+/// let flow = cairn::node::Flow { uncommitted_bytes: 1, ..Default::default() };
 /// let refused = builder()?.log_flow(flow).start().await.err().expect("less than in one message");
 /// assert_eq!(refused.to_string(), "uncommitted bytes 1: must be from 1048576 to 67108864");
 ///

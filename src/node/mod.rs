@@ -25,6 +25,15 @@ pub use builder::{NodeBuilder, Origin, Role};
 pub(crate) use identity::found;
 pub use restore::restore;
 
+#[doc(inline)]
+pub use crate::{
+    controller::History,
+    raft::core::{Flow, Status},
+    raft::log::Identity,
+    raft::tail::Retention,
+    worker::WorkerConfig,
+};
+
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_node::*;
 
@@ -44,8 +53,6 @@ use crate::ids::{Address, Incarnation, NodeId};
 use crate::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
 use crate::limits;
 use crate::metrics::spans::Tracer;
-use crate::raft::core::Status;
-use crate::raft::log::Identity;
 use crate::server::Server;
 use crate::worker::Worker;
 
