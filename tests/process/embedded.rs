@@ -9,7 +9,18 @@ use cairn::proto::health::HealthCheckRequest;
 use cairn::proto::health::health_client::HealthClient;
 use tokio_stream::StreamExt as _;
 
-use super::running::{PATIENCE, run};
+use super::running::{PATIENCE, run, text};
+
+#[test]
+fn a_program_written_against_the_last_release_passes_and_stops_without_a_panic() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_free = |port| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
+    // Below the ports that tasks and the kernel allocate.
+    let port = (17_400..18_000_u16).find(|port| (*port..port + 4).all(is_free)).unwrap();
+    let output = super::example("released-library").arg(dir.path()).arg(port.to_string()).output().unwrap();
+    assert_eq!(text(&output.stderr), "");
+    assert_eq!(text(&output.stdout), "library: passed\n");
+}
 
 #[tokio::test]
 async fn one_call_opens_a_store_that_keeps_what_it_was_given() {

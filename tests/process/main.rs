@@ -32,6 +32,13 @@ use serde_json::Value;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
+/// The program of one of the package's examples.
+fn example(name: &str) -> Command {
+    let program = std::path::Path::new(env!("CARGO_BIN_EXE_cairn")).with_file_name("examples").join(name);
+    assert!(program.exists(), "{name} is not built: cargo build --examples, with --release if this test is");
+    Command::new(program)
+}
+
 /// Runs a command that must fail with this status and say these words.
 fn fails(code: i32, words: &[&str], args: &[&str]) {
     let output = run(args);

@@ -12,12 +12,9 @@ struct Host {
 
 impl Host {
     fn start(dir: &std::path::Path, name: &str, endpoints: &str) -> Self {
-        let target = std::env::current_exe().unwrap().parent().unwrap().parent().unwrap().to_owned();
-        let program = target.join("examples/orders");
-        assert!(program.exists(), "it is not built: cargo build --example orders, with --release if this test is");
         let said = dir.join(name);
         let out = fs::File::create(&said).unwrap();
-        let child = Command::new(program).env("CAIRN_ENDPOINTS", endpoints).stdout(out).spawn().unwrap();
+        let child = example("orders").env("CAIRN_ENDPOINTS", endpoints).stdout(out).spawn().unwrap();
         Self { child, said }
     }
 
