@@ -155,6 +155,10 @@ impl Supervisor {
                 self.phase = Phase::Running { timeout_at: self.config.timeout.map(|timeout| now + timeout) };
                 self.health = self.config.has_health_check.then(|| health::Schedule::new(now));
                 self.vm = boot.map(vm::Sequencer::new);
+                // The orders are from before the start, which may have been slow. Only the deadline itself is urgent.
+                if now + POLL < self.deadline {
+                    return effects;
+                }
             }
             Event::StartFailed { error, is_permanent: true } => return self.give_up(Reason::NotStarted, error),
             Event::StartFailed { error, is_permanent: false } => match &mut self.phase {
@@ -168,6 +172,8 @@ impl Supervisor {
             Event::Probed(result) => {
                 effects.extend(self.health.as_mut().map(|health| Effect::PublishHealth(health.record(now, result))));
             }
+            // The kill fails the command in flight, which must not count against a snapshot that was being loaded.
+            Event::Vm(_) if self.has_killed => {}
             Event::Vm(event) => effects.extend(self.vm.as_mut().and_then(|vm| vm.handle(event)).map(Effect::Vm)),
             Event::Exited(termination) => return self.finish(self.exit(termination)),
         }
@@ -229,7 +235,7 @@ impl Supervisor {
     fn kill_if_due(&mut self, now: Monotonic) -> Option<Effect> {
         let Phase::Stopping { kill_at, .. } = &mut self.phase else { return None };
         // A VM whose suspend has failed powers off instead, within the ordinary grace.
-        if self.vm.as_ref().is_some_and(vm::Sequencer::is_powering_off) {
+        if self.vm.as_ref().is_some_and(vm::Sequencer::has_pressed_power_button) {
             *kill_at = (*kill_at).min(now + self.config.kill_grace);
         }
         let is_grace_over = now >= *kill_at;

@@ -128,3 +128,19 @@ fn a_suspend_succeeds_only_with_a_durable_marker() {
         assert_eq!(finished(&mut supervisor, 1, exited()), (Reason::Suspended, message.into()));
     }
 }
+
+#[test]
+fn a_renewal_during_a_slow_start_counts() {
+    let mut supervisor = Supervisor::new(CONFIG, at(0));
+    assert_eq!(supervisor.handle(at(0), orders(2_500, None)), [Effect::Start]);
+    assert_eq!(supervisor.handle(at(1_600), Event::Started(None)), []);
+    assert_eq!(supervisor.handle(at(1_601), orders(11_000, None)), []);
+}
+
+#[test]
+fn a_kill_during_a_resume_keeps_the_marker() {
+    let mut supervisor = started_vm(Some("old"));
+    supervisor.handle(at(0), Event::Vm(vm::Event::Ready));
+    assert_eq!(supervisor.handle(at(1), orders(1, None)), [Effect::Kill]);
+    assert_eq!(supervisor.handle(at(2), Event::Vm(vm::Event::Done(Err("it has exited".into())))), [Effect::Kill]);
+}

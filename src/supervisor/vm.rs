@@ -88,7 +88,7 @@ pub(super) struct Sequencer {
 enum Goal {
     Run,
     PowerOff {
-        next_press: Monotonic,
+        next_press: Option<Monotonic>,
     },
     Suspend,
     /// Reached: the marker is durable.
@@ -139,11 +139,11 @@ impl Sequencer {
     }
 
     pub(super) fn power_off(&mut self) {
-        self.goal = Goal::PowerOff { next_press: Monotonic::default() };
+        self.goal = Goal::PowerOff { next_press: None };
     }
 
-    pub(super) fn is_powering_off(&self) -> bool {
-        matches!(self.goal, Goal::PowerOff { .. })
+    pub(super) fn has_pressed_power_button(&self) -> bool {
+        matches!(self.goal, Goal::PowerOff { next_press: Some(_) })
     }
 
     /// What the exit must report. Clients take a suspend whose exit has no message for a success.
@@ -171,8 +171,8 @@ impl Sequencer {
     pub(super) fn poll(&mut self, now: Monotonic) -> Option<Effect> {
         match (&self.step, self.goal) {
             (Step::Idle, Goal::Suspend) => self.execute(Command::Pause, Step::SuspendPause),
-            (Step::Idle, Goal::PowerOff { next_press }) if now >= next_press => {
-                self.goal = Goal::PowerOff { next_press: now + POWER_BUTTON_PERIOD };
+            (Step::Idle, Goal::PowerOff { next_press }) if next_press.is_none_or(|at| now >= at) => {
+                self.goal = Goal::PowerOff { next_press: Some(now + POWER_BUTTON_PERIOD) };
                 self.execute(Command::PressPowerButton, Step::Last)
             }
             (Step::Idle, _) => {
@@ -212,11 +212,14 @@ impl Sequencer {
                 self.goal = Goal::Suspended;
                 self.execute(Command::Quit, Step::Quitting)
             }
-            (Step::SuspendPause | Step::SuspendSave | Step::SuspendSetMarker, Err(error)) => {
+            (step @ (Step::SuspendPause | Step::SuspendSave | Step::SuspendSetMarker), Err(error)) => {
                 sometimes!("a suspend failed, and the VM powered off");
                 self.failure = Some(format!("its memory could not be saved: {error}"));
                 self.power_off();
-                self.execute(Command::ClearMarker, Step::SuspendUndo)
+                match step {
+                    Step::SuspendSetMarker => self.execute(Command::ClearMarker, Step::SuspendUndo),
+                    _ => self.execute(Command::Continue, Step::Continue { obsolete: own_tag }),
+                }
             }
             (Step::SuspendUndo, Ok(_)) => self.execute(Command::Continue, Step::Continue { obsolete: own_tag }),
 

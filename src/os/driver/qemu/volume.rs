@@ -33,7 +33,8 @@ pub(super) fn prepare(vm: &Settings) -> Result<(), String> {
             let _ = fs::remove_file(entry.path());
         }
     }
-    Ok(())
+    // The last attempt may have died between removing the marker and syncing. A power cut must not bring it back.
+    File::open(vm.volume_dir()).and_then(|dir| dir.sync_all()).map_err(at("sync the volume"))
 }
 
 /// Creates the disk from its image. The volume appears atomically.
