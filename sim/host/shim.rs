@@ -17,6 +17,8 @@ use crate::time::Monotonic;
 const READY_AFTER: Duration = Duration::from_secs(1);
 /// How many of 1,000 starts fail, as at the limit of processes.
 const START_FAILS_PERMILLE: u64 = 20;
+/// How many of 1,000 reads of the deadline see half a write.
+const TORN_READS_PERMILLE: u64 = 10;
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
 
@@ -86,7 +88,8 @@ impl Shim {
         if let Some(program) = self.program.filter(|_| self.ends_at().is_some_and(|at| now >= at)) {
             events.push_back(Event::Exited(Termination { code: Some(program.code), ..Termination::default() }));
         }
-        events.push_back(Event::Orders(dir.orders));
+        let is_torn = self.started.is_some() && self.rng.chance(TORN_READS_PERMILLE);
+        events.push_back(Event::Orders(Orders { deadline: dir.orders.deadline.filter(|_| !is_torn), ..dir.orders }));
         if let (Some(vm), Some(volume)) = (&mut self.vm, &mut volume) {
             events.extend(vm.step(now, volume, &mut self.rng, violations));
             if let Some(order) = dir.snapshot_orders.get(self.orders_taken)

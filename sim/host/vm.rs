@@ -1,4 +1,4 @@
-//! A simulated hypervisor. Its commands take time, some fail, and it may crash in any of them. It refuses what QEMU
+//! A simulated hypervisor. Its commands take time, some fail, and it may hang or crash in any of them. It refuses what QEMU
 //! refuses, and its guest is the oracle [`Guest`].
 
 use std::collections::BTreeMap;
@@ -15,6 +15,9 @@ use crate::time::Monotonic;
 /// How many of 1,000 commands fail, and in how many the hypervisor crashes.
 const FAILS_PERMILLE: u64 = 40;
 const CRASHES_PERMILLE: u64 = 20;
+/// How many of 1,000 commands outlast the grace of a stop.
+const HANGS_PERMILLE: u64 = 10;
+const HANG: Duration = Duration::from_secs(20);
 /// A guest ignores the power button while it boots.
 const BOOT_TIME: Duration = Duration::from_secs(2);
 const SIGSEGV: i32 = 11;
@@ -42,6 +45,7 @@ pub(super) struct SimVm {
     memory: Option<u64>,
     memory_bytes: u64,
     is_paused: bool,
+    has_failed: bool,
     ignores_power_button: bool,
 }
 
@@ -60,6 +64,7 @@ impl SimVm {
             memory: None,
             memory_bytes: launch.guest.as_ref().map_or(0, |guest| guest.memory_bytes),
             is_paused: volume.marker.is_some(),
+            has_failed: false,
             ignores_power_button: is_stubborn,
         }
     }
@@ -68,7 +73,7 @@ impl SimVm {
         assert!(self.ready_at.is_none() && self.command.is_none(), "the hypervisor is not ready for {command:?}");
         let copies_memory = matches!(command, Command::SaveSnapshot(_) | Command::LoadSnapshot(_));
         let takes = Duration::from_millis(rng.range(0, if copies_memory { 1_500 } else { 100 }));
-        self.command = Some((command, now + takes));
+        self.command = Some((command, now + if rng.chance(HANGS_PERMILLE) { HANG } else { takes }));
     }
 
     /// Runs the guest, and ends the command in flight if its time has come.
@@ -88,6 +93,9 @@ impl SimVm {
             Guest::left_paused(violations);
         }
         let (command, _) = self.command.take_if(|(_, at)| now >= *at)?;
+        if command == Command::Quit && volume.marker.is_none() && !self.has_failed {
+            Guest::cut_off(violations);
+        }
         let powers_off = !self.is_paused && !self.ignores_power_button && now >= self.started + BOOT_TIME;
         if command == Command::Quit || command == Command::PressPowerButton && powers_off {
             return Some(Event::Exited(Termination { code: Some(0), ..Termination::default() }));
@@ -99,6 +107,7 @@ impl SimVm {
         // The sync of the directory can fail after the marker has changed.
         let has_effect = !fails || matches!(command, Command::SetMarker(_) | Command::ClearMarker) && rng.chance(500);
         let outcome = has_effect.then(|| self.execute(command, volume)).filter(|_| !fails);
+        self.has_failed |= !matches!(outcome, Some(Ok(_)));
         Some(Event::Vm(vm::Event::Done(outcome.unwrap_or_else(|| Err("input/output error".into())))))
     }
 

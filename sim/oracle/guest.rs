@@ -62,6 +62,11 @@ impl Guest {
         violations.add("no guest stays paused", "no command is in flight".into());
     }
 
+    /// The hypervisor quits without a marker, although no command has failed.
+    pub(crate) fn cut_off(violations: &Violations) {
+        violations.add(MEMORY, "the memory is dropped without a cause".into());
+    }
+
     pub(crate) fn ordered(&mut self, order: &SnapshotOrder) {
         self.order = Some(order.clone());
         self.was_reverted = false;
