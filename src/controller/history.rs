@@ -12,15 +12,15 @@ use crate::time::Monotonic;
 /// How finely the past is cut: by tenths of what is kept.
 const PARTS: u32 = 10;
 
-/// What of the past can be read.
+/// How much of the keys' history automatic compaction keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum History {
-    /// All of it, until somebody compacts.
+    /// All of it, until a client compacts.
     #[default]
     All,
-    /// So many revisions before the newest, and up to a tenth more.
+    /// This many revisions before the newest, and up to a tenth more.
     Revisions(u64),
-    /// What was so long ago, and up to a tenth more. Counted by the clock of the member that leads, from its start on.
+    /// This much time, and up to a tenth more, by the leader's clock and since the leader's node started.
     Age(Duration),
 }
 

@@ -1,4 +1,4 @@
-//! Processes: attempts at tasks that run under something which outlives the node.
+//! Starts and observes attempts, which run under shims that outlive the node.
 
 use std::io;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::time::Monotonic;
 /// An attempt to be started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launch {
-    /// Which attempt.
+    /// The attempt's fencing token.
     pub token: Token,
-    /// At which task.
+    /// The attempt's task.
     pub task: TaskId,
     /// The task's name.
     pub name: String,
@@ -25,35 +25,35 @@ pub struct Launch {
     pub command: Vec<String>,
     /// Variables added to the environment that the node was started in.
     pub env: Vec<(String, String)>,
-    /// What it reserved. It is told, not enforced.
+    /// The reserved resources, which are not enforced.
     pub resources: Resources,
     /// How long it may run.
     pub timeout: Option<Duration>,
-    /// Between the signal to end and the one that kills.
+    /// The time between the request to stop and the kill.
     pub kill_grace: Duration,
-    /// The directory that it runs in; empty: one of its own, which goes when it has ended.
+    /// The directory that it runs in; empty for a temporary one.
     pub dir: String,
     /// The user that it runs as; empty: the node's.
     pub run_as: String,
     /// Its standard input.
     pub input: Bytes,
-    /// Somebody reads its output while it runs: what is behind the reader must not be dropped.
+    /// A client reads the output while the program runs, so unread output must not be dropped.
     pub is_read: bool,
-    /// Variables that must not come to lie on a disk.
+    /// Variables that must never be written to disk.
     pub secrets: Vec<(String, String)>,
-    /// The ports that it is to have; 0: a free one.
+    /// The requested ports; 0 for any free one.
     pub ports: Vec<NamedPort>,
-    /// What is asked to find out whether it is healthy, and where this machine can be reached; without a check it is after a while.
+    /// The health check. An empty check passes while the program runs.
     pub health: Option<HealthCheck>,
     /// The host at which its ports are published.
     pub host: String,
-    /// It goes on when its worker has no lease: only [`Launcher::extend`] moves its deadline.
+    /// It keeps running when its worker has no lease: only [`Launcher::extend`] moves its deadline.
     pub lasts: bool,
-    /// What it may take at most, where that can be enforced.
+    /// Resource limits, enforced where the worker can.
     pub limits: Option<Limits>,
-    /// It is a virtual machine: the command is the emulator, which is told the rest.
+    /// The VM, if it is one; `command` is then the emulator.
     pub guest: Option<Guest>,
-    /// What that machine's disk is called.
+    /// The name of the VM's volume.
     pub volume: String,
 }
 
@@ -106,7 +106,7 @@ pub fn with_ports(text: &str, ports: &[NamedPort]) -> String {
 }
 
 impl Launch {
-    /// Tells the program of its ports: in its command, in the command of its check, and in its environment.
+    /// Substitutes the allocated ports into the command and the health check, and adds them to the environment.
     #[must_use]
     pub fn on_ports(mut self, ports: Vec<NamedPort>) -> Self {
         let check = match self.health.as_mut().and_then(|health| health.way.as_mut()) {
@@ -122,96 +122,96 @@ impl Launch {
     }
 }
 
-/// An attempt that is, or was, here.
+/// A running or ended attempt on this worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Which attempt.
+    /// The attempt's fencing token.
     pub token: Token,
     /// How it ended; `None` while it runs. One whose shim is gone without a record of its exit is lost.
     pub exit: Option<Exit>,
     /// The ports that it has.
     pub ports: Vec<NamedPort>,
-    /// Whether it is healthy, and what is wrong if it is not; `None` if nobody looks.
+    /// Whether it is healthy, and what is wrong if it is not; `None` without a health check.
     pub health: Option<(bool, String)>,
 }
 
 impl Found {
-    /// One of which nothing more is known.
+    /// An attempt without ports or health.
     pub fn new(token: Token, exit: Option<Exit>) -> Self {
         Self { token, exit, ports: Vec::new(), health: None }
     }
 }
 
-/// What may be wanted of the snapshots of a virtual machine: its memory and disk under a name.
+/// An operation on a VM's snapshots, each of which holds its memory and disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotOrder {
     /// Take one.
     Save(String),
-    /// Go back to one.
+    /// Restore one.
     Load(String),
-    /// Forget one.
+    /// Delete one.
     Delete(String),
-    /// Say which there are.
+    /// List them.
     List,
 }
 
 /// A piece of an attempt's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogPiece {
-    /// Where it begins: after the offset that was asked for if what lay between is not kept any more.
+    /// Its offset, which is beyond the requested one if output was dropped.
     pub begin: u64,
     /// Where the next piece begins.
     pub next: u64,
     /// What the program wrote, in order: whether to standard error, and the bytes.
     pub records: Vec<(bool, Bytes)>,
-    /// Nothing follows, ever.
+    /// This is the end of the output.
     pub ended: bool,
 }
 
 /// Runs attempts on this machine. Each runs under a shim, a process of its own that survives the node and holds the
-/// attempt's deadlines even while the node is frozen or gone. Calls block briefly: only an owner makes them.
+/// attempt's deadlines even while the node is frozen or gone. Calls block briefly: make them on a dedicated thread.
 pub trait Launcher: Send + Sync + 'static {
-    /// What the machine has, as far as it can be told.
+    /// The machine's detected resources.
     fn resources(&self) -> Resources;
 
-    /// Features that it has without being told.
+    /// The machine's detected features.
     fn features(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// What virtual machines are made from; `None` where none are.
+    /// The blob store, if there is one.
     fn files(&self) -> Option<Arc<dyn Blobs>> {
         None
     }
 
-    /// The disks of virtual machines that are here.
+    /// The names of this worker's volumes.
     fn volumes(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Removes such a disk, if it is here.
+    /// Removes a volume, if it exists.
     fn discard(&self, _volume: &str) {}
 
-    /// Types something at the console of a virtual machine.
+    /// Sends input to a VM's console.
     ///
     /// # Errors
-    /// Not found: none runs here under this token. Else what the system says.
+    /// Not found: none runs here under this token. Otherwise an I/O error.
     fn type_keys(&self, _token: Token, _keys: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// Wants something of a virtual machine's snapshots. Says under which number the [answer](Self::answer) will be.
+    /// Submits a snapshot order, and returns the number of its [answer](Self::answer).
     ///
     /// # Errors
-    /// Not found: it does not run here. Else what the system says.
+    /// Not found: it does not run here. Otherwise an I/O error.
     fn order(&self, _token: Token, _order: &SnapshotOrder) -> io::Result<u64> {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// What came of an order: the snapshots that there are, or why it was not carried out; `None`: nothing yet.
+    /// The result of an order: the VM's snapshots, or why it failed. `None` while it is pending.
     ///
     /// # Errors
-    /// Not found: the virtual machine has ended. Else what the system says.
+    /// Not found: the virtual machine has ended. Otherwise an I/O error.
     fn answer(&self, _token: Token, _number: u64) -> io::Result<Option<Result<Vec<Snapshot>, String>>> {
         Err(io::ErrorKind::NotFound.into())
     }
@@ -220,7 +220,7 @@ pub trait Launcher: Send + Sync + 'static {
     /// listed even after a power cut: it is never started twice.
     ///
     /// # Errors
-    /// This machine could not start it, and nothing of it runs. Timed out: the deadline has passed. Address in use: somebody else has a
+    /// This machine could not start it, and nothing of it runs. Timed out: the deadline has passed. Address in use: another process has a
     /// port that it must have. What is wrong with the program itself is no error: then it has ended as soon as it began.
     fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()>;
 
@@ -235,39 +235,39 @@ pub trait Launcher: Send + Sync + 'static {
         self.launch_all(&requests.iter().map(|request| &request.launch).collect::<Vec<_>>(), deadline)
     }
 
-    /// Everything that is or was here and was not removed, by token. Trouble with one attempt hides no other.
+    /// All attempts that were not removed, sorted by token. An error in one attempt hides no other.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn list(&self) -> io::Result<Vec<Found>>;
 
-    /// Ends whatever may still run of an attempt that was started and is not listed any more, for somebody has removed what it ran in.
+    /// Kills the remaining processes of an attempt whose directory was removed.
     fn end_unlisted(&self, token: Token);
 
     /// Moves an attempt's deadline.
     ///
     /// # Errors
-    /// What the system says; then the old deadline holds.
+    /// An I/O error; then the old deadline holds.
     fn extend(&self, token: Token, deadline: Monotonic) -> io::Result<()>;
 
     /// Asks an attempt to end, and kills it after its grace, or sooner if its deadline comes first. `reason` is what its
     /// exit will say.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn stop(&self, token: Token, reason: Reason) -> io::Result<()>;
 
     /// Removes what an ended attempt has left, its output included.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn remove(&self, token: Token) -> io::Result<()>;
 
-    /// Notes how far somebody has read the output of an attempt that was launched with [`Launch::is_read`]; `None`: nobody reads any more.
+    /// Records how far a client has read the output of an attempt that was launched with [`Launch::is_read`]; `None` if it has disconnected.
     /// A program that is further ahead than output is kept waits for its reader.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     fn note_reader(&self, _token: Token, _offset: Option<u64>) -> io::Result<()> {
         Ok(())
     }
@@ -277,10 +277,10 @@ pub trait Launcher: Send + Sync + 'static {
         0
     }
 
-    /// Has everything of an attempt dead at `deadline`, if its own is later; what [lasts](Launch::lasts) keeps its own.
+    /// Shortens an attempt's deadline to `deadline`, unless the attempt [lasts](Launch::lasts).
     ///
     /// # Errors
-    /// What the system says; then the old deadline holds.
+    /// An I/O error; then the old deadline holds.
     fn hasten(&self, _token: Token, _deadline: Monotonic) -> io::Result<()> {
         Ok(())
     }
@@ -288,7 +288,7 @@ pub trait Launcher: Send + Sync + 'static {
     /// The output of an attempt from an offset on, about `bytes` of it. What has been rotated away is left out.
     ///
     /// # Errors
-    /// Not found: there is no such attempt here. Else what the system says.
+    /// Not found: there is no such attempt here. Otherwise an I/O error.
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece>;
 }
 

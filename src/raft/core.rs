@@ -60,7 +60,7 @@ pub struct CoreConfig {
     pub flow: Flow,
 }
 
-/// How much a member has under way at once. One entry always is, however large.
+/// Flow control of replication. One entry is always allowed, however large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     /// Bytes of the entries in one append message; at most [`limits::APPEND_BYTES_MAX`].

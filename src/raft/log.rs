@@ -30,7 +30,7 @@ const INSTALLED: &str = "installed";
 const INCARNATION: &str = "incarnation";
 const UUID: &str = "uuid";
 
-/// Who this member is, for good.
+/// The permanent identity of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster it belongs to.
@@ -40,7 +40,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// What a member is that was taken in so.
+    /// The identity that a reply to a join assigns.
     pub fn of(joined: &v1::JoinReply) -> Self {
         Self { cluster: ClusterId(joined.cluster_id), id: NodeId(joined.id) }
     }

@@ -231,7 +231,7 @@ fn cut(message: &str) -> String {
 /// What fails here is tried again in the next round; an attempt that cannot be stopped ends at its deadline.
 fn note(token: Token, verb: &str, result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::error!(%token, verb, %error, "an attempt could not be looked after");
+        tracing::error!(%token, verb, %error, "an operation on an attempt failed");
     }
 }
 
@@ -249,7 +249,7 @@ impl Worker for Executor {
                 Job::Hasten { deadline, reply } => {
                     let done = self.hasten(deadline);
                     if let Err(error) = &done {
-                        tracing::error!(%error, "what runs cannot be given an earlier end");
+                        tracing::error!(%error, "cannot shorten the deadlines of running attempts");
                     }
                     let _ = reply.send(done.is_ok());
                 }

@@ -142,7 +142,7 @@ fn a_leader_that_is_short_of_space_lets_another_lead() {
     let dir = tempfile::tempdir().unwrap();
     let first = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--free-space-floor", "1000000Gi"]);
     let refused = first.kv(&["put", "k", "v", "--command-timeout", "2"]);
-    assert!(text(&refused.stderr).contains("space is left: at member 1"), "{}", text(&refused.stderr));
+    assert!(text(&refused.stderr).contains("space is left: on the leader, member 1"), "{}", text(&refused.stderr));
     let join = ["--join", &first.address.clone()];
     let others = ["n2", "n3"].map(|name| Running::member(dir.path(), name, "127.0.0.1:0", &join));
     until("another leads", || others[0].status()["leader"].as_u64().is_some_and(|leader| leader != 1));
@@ -297,7 +297,7 @@ fn bad_input_is_named() {
     fs::create_dir(path("no-tasks")).unwrap();
     fs::write(path("no-tasks/tasks"), "in the way").unwrap();
     let blocked = ["start", "--data-dir", &path("no-tasks"), "--listen", "127.0.0.1:0", "--bootstrap"];
-    fails(1, &["make the directory for tasks", "no-tasks/tasks"], &blocked);
+    fails(1, &["create the directory for tasks", "no-tasks/tasks"], &blocked);
     assert!(!dir.path().join("no-tasks/log").exists(), "a member was founded all the same");
     fs::write(path("file"), "not a directory").unwrap();
     fails(1, &["data directory", "file"], &["start", "--data-dir", &path("file"), "--bootstrap"]);

@@ -228,7 +228,7 @@ impl Auth {
                         output::simple(&[status.enabled.to_string(), status.auth_revision.to_string()]);
                     }
                     Output::Table if status.enabled => say!("enabled: calls need the token of a user"),
-                    Output::Table => say!("not enabled: whoever may call may do everything"),
+                    Output::Table => say!("not enabled: every client that can connect has all permissions"),
                 }
                 return Ok(());
             }

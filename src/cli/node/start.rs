@@ -133,7 +133,7 @@ pub struct Start {
     /// Answer linearizable reads under a leader lease instead of asking a majority
     ///
     /// It takes effect while the node leads. Reads may be stale if a member's clock runs more than 4.5 % fast or slow,
-    /// or stands still while its machine does not.
+    /// or pauses while its machine keeps running.
     #[arg(long, help_heading = CLUSTER)]
     lease_reads: bool,
     /// Newest state format that the node supports [default: that of this version]

@@ -32,11 +32,11 @@ use crate::os::net::tls::{Shown, client_name};
 use crate::os::net::{KEEPALIVE, WINDOW_BYTES};
 use crate::server::parse_timeout;
 
-/// How long a server waits for a client's answer to a ping (etcd's value, too): clients stand still longer than members may.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(20);
-/// Calls that a client has begun and given up while this node stood still: with more, the connection is closed, and all watches on it. h2's
+/// How long a server waits for a client's answer to a ping (etcd's value, too): clients may pause for longer than members.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Calls that a client has started and cancelled while this node was paused: with more, the connection is closed, and all watches on it. h2's
 /// default is 20.
-const GIVEN_UP_MAX: usize = 10_000;
+const CANCELLED_MAX: usize = 10_000;
 /// Streams that this server resets because of a client's errors before it closes the connection (hyper's default, which tonic replaces by
 /// none).
 const RESETS_MAX: usize = 1_024;
@@ -126,8 +126,8 @@ where
         .auto_date_header(false)
         .max_concurrent_streams(None)
         .keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(CLIENT_PATIENCE)
-        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .max_pending_accept_reset_streams(CANCELLED_MAX)
         .max_local_error_reset_streams(RESETS_MAX)
         .initial_connection_window_size(WINDOW_BYTES)
         .initial_stream_window_size(WINDOW_BYTES / 4);
