@@ -11,8 +11,10 @@ use madsim::runtime::NodeHandle;
 use crate::client::Client;
 use crate::ids::{Address, Index, NodeId};
 use crate::io::Io;
-use crate::limits::SESSION_TTL;
-use crate::proto::etcdserverpb::{PutRequest, PutResponse};
+use crate::limits::{BATCH_BYTES_MAX, SESSION_TTL};
+use crate::proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, PutResponse, RequestOp, TxnRequest, compare, request_op,
+};
 use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster, wait, wait_closely};
 use crate::sim::host::disk::{Files, PowerCut};
 use crate::sim::host::network::{HostId, Words};
@@ -187,6 +189,7 @@ impl Cluster {
         let Some(id) = member.id() else { return };
         // Of our own clients' commands few are under way at once; of etcd's, all.
         let (io, at, node, _) = self.caller_of(|place| place == old);
+        let for_padding = Protocol::Etcd(EtcdClient::new(io.clone(), &at, ANSWER_PATIENCE));
         let of_old = Protocol::Etcd(EtcdClient::new(io, &at, ANSWER_PATIENCE));
         let (of_others, others, _) = self.client_of(|place| place != old);
         // The session that it needs can be had as yet.
@@ -197,6 +200,7 @@ impl Cluster {
         }
         let rest = |place: Place| place != old && place < self.plan.nodes;
         self.set_between(|place| place == old, rest, true);
+        node.spawn(pad_log(for_padding));
         let in_vain = node.spawn(put_one_by_one(of_old, "in vain".into(), IN_VAIN, |done| done.is_ok()));
         wait(PATIENCE, || self.leader().is_some_and(|leader| leader != old)).await;
         let meanwhile =
@@ -448,6 +452,24 @@ impl Cluster {
             network.open(gate);
         }
     }
+}
+
+/// Makes a leader that cannot commit append entries. It holds small commands back, so these are large; they change
+/// nothing.
+async fn pad_log(protocol: Protocol) {
+    let value = Some(compare::TargetUnion::Value(vec![0; BATCH_BYTES_MAX / 4].into()));
+    let target = compare::CompareTarget::Value.into();
+    let compare = Compare { key: "padding".into(), target, target_union: value, ..Compare::default() };
+    let delete = DeleteRangeRequest { key: "padding".into(), ..DeleteRangeRequest::default() };
+    let delete = RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) };
+    let txn = TxnRequest { compare: vec![compare], success: vec![delete], failure: vec![] };
+    let protocol = &protocol;
+    let txn = &txn;
+    let send = |number: u64| async move {
+        protocol.pause(Duration::from_millis(number * 30)).await;
+        let _ = protocol.txn(txn.clone()).await;
+    };
+    join_all((0..IN_VAIN / 2).map(send)).await;
 }
 
 /// Sets one key after another, without waiting for the answers; gives those whose answer is as wanted.
