@@ -126,3 +126,12 @@ fn a_task_runs_where_it_is_told() {
     assert_eq!(missing.status.code(), Some(127));
     assert!(text(&missing.stderr).contains("/no/such/place"), "{}", text(&missing.stderr));
 }
+
+#[test]
+fn a_paused_task_handles_its_termination() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);
+    let script = "trap 'echo clean; exit' TERM; kill -STOP $$";
+    let output = run(&["run", "--endpoints", &node.address, "--timeout", "3s", "--", "sh", "-c", script]);
+    assert_eq!((output.status.code(), &*text(&output.stdout)), (Some(124), "clean\n"));
+}

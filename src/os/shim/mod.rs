@@ -86,7 +86,11 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
             let running = || program.as_ref().expect("the program has started");
             match effect {
                 Effect::Start => start_result = Some(Program::start(attempt, &inbox)),
-                Effect::Terminate => running().signal(Signal::SIGTERM),
+                Effect::Terminate => {
+                    running().signal(Signal::SIGTERM);
+                    // A stopped process handles no signal until it continues.
+                    running().signal(Signal::SIGCONT);
+                }
                 Effect::Kill => running().signal(Signal::SIGKILL),
                 Effect::Probe => running().send_to_prober(probe::Job::Probe),
                 Effect::PublishHealth(status) => running().send_to_prober(probe::Job::Publish(status)),
