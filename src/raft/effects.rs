@@ -37,20 +37,20 @@ impl Role {
     }
 }
 
-/// What the core knows of itself and the group.
+/// A member's view of its Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// This member.
     pub id: NodeId,
-    /// What it is.
+    /// Its role.
     pub role: Role,
-    /// Whom it follows; itself if it leads.
+    /// The leader, which may be this member.
     pub leader: Option<NodeId>,
     /// Its term.
     pub term: Term,
-    /// Up to where it knows the log to be committed.
+    /// Its commit index.
     pub commit: Index,
-    /// Up to where its state has applied the log.
+    /// Its applied index.
     pub applied: Index,
     /// Where its log begins.
     pub first: Index,
@@ -58,7 +58,7 @@ pub struct Status {
     pub last: Index,
     /// As leader: where each other member's log is known to agree with its own.
     pub matched: BTreeMap<NodeId, Index>,
-    /// As leader: who has answered within the last election timeout.
+    /// As leader: the members that have answered within the last election timeout.
     pub active: Vec<NodeId>,
     /// Voters of the configuration.
     pub voters: Vec<NodeId>,
