@@ -97,7 +97,7 @@ enum Command {
         Exit status: that of the command, or 128 and the number of the signal that ended it. Others:\n  \
         2    invalid command line or file\n  124  the time limit was reached\n  \
         125  the command may have run: its worker or the cluster was lost\n  126  the command was not started\n  \
-        127  there is no such program on the worker\n  \
+        127  the worker could not execute the program\n  \
         128  the command succeeded, but its output is incomplete, or has more than one attempt\n  130  the task was stopped\n  \
         141  the reader of the output has gone")]
     Run {

@@ -230,7 +230,7 @@ pub(super) async fn wait(
         }
         let failing = reply.instances.iter().find(|task| (job.good_version == 0 || !changed) && fails(task, before));
         if let Some(task) = failing {
-            let text = format!("{} fails again and again, and is tried on: {}", task::name(task), trouble(task));
+            let text = format!("{} keeps failing, and is still being retried: {}", task::name(task), trouble(task));
             result("does not get healthy", &text);
             return Ok(1);
         }

@@ -6,7 +6,7 @@
 //! | 124 | the time limit was reached |
 //! | 125 | the command may have run: it was lost, or the cluster was |
 //! | 126 | the command was certainly not started |
-//! | 127 | there is no such program |
+//! | 127 | the worker could not execute the program |
 //! | 128 | the command succeeded, but not all of its output is there, or some of it twice |
 //! | 130 | the task was stopped |
 //! | 141 | the reader of the output has gone; the task was stopped |

@@ -221,7 +221,8 @@ impl Seen {
         match (exit.reason(), &*exit.message) {
             (Reason::Suspended, "") => None,
             (Reason::Suspended, why) => Some(why.to_owned()),
-            _ => Some("it was off, or powering off".into()),
+            (Reason::Stopped, _) => Some("it was off, or powering off".into()),
+            _ => Some(crate::cli::task::exit_text(exit)),
         }
     }
 
@@ -309,8 +310,8 @@ impl VmCommand {
             }
             Self::Snapshot { vm, name } | Self::Restore { vm, name } | Self::Forget { vm, name } => {
                 let (order, what) = match self {
-                    Self::Snapshot { .. } => (Order::Save(name.clone()), "snapshot taken"),
-                    Self::Restore { .. } => (Order::Load(name.clone()), "gone back to snapshot"),
+                    Self::Snapshot { .. } => (Order::Save(name.clone()), "saved snapshot"),
+                    Self::Restore { .. } => (Order::Load(name.clone()), "restored snapshot"),
                     _ => (Order::Delete(name.clone()), "removed snapshot"),
                 };
                 snapshots(&client, vm, Some(order)).await?;
@@ -416,9 +417,9 @@ async fn status(connection: &Connection, client: &Client, seen: &Seen) -> Result
     let mut why = String::new();
     if let Some(task) = seen.task() {
         why = client.get_task(By::Id(task.id)).await?.waiting_for;
-        if why.is_empty() {
-            why = service::trouble(task);
-        }
+        let cause = service::trouble(task);
+        let separator = if why.is_empty() || cause.is_empty() { "" } else { "; last attempt: " };
+        why = format!("{why}{separator}{cause}");
     }
     let name = |file: Option<&File>| file.map(|file| file.name.clone()).unwrap_or_default();
     let files = [("image", &guest.image), ("kernel", &guest.kernel), ("initrd", &guest.initrd)];
