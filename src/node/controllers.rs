@@ -63,10 +63,16 @@ async fn control_once(
         let raise = controller::raise_format(&head, &members, |id| server.newest_format_of(id));
         let since = *jobs.leads_since.get_or_insert(clock.now());
         let is_new = clock.now().since(since) < limits::OUTAGE_MIN / 2;
-        let calendar = controller::set_calendar(&head, soon, server.raft.wall(), is_new);
+        let wall = server.raft.wall();
+        let calendar = controller::set_calendar(&head, soon, wall, is_new);
+        let sets_back = calendar.is_some() && calendar::at(&head, soon) > Some(wall);
         let mut commands = controller::expire(&head, &rows, soon, keep_time)?;
         commands.extend(calendar);
-        commands.extend(jobs.schedules.due(&head, &rows, soon)?);
+        // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait
+        // until that time has really come.
+        if !sets_back {
+            commands.extend(jobs.schedules.due(&head, &rows, soon)?);
+        }
         commands.extend(jobs.services.due(&head, &rows, soon)?);
         (commands, raise, members, Index(head.applied_index))
     };
