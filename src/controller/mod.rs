@@ -1,6 +1,7 @@
 //! What a leader proposes by itself: pure functions from what it sees to commands. Each is checked again when applied,
 //! so that a leader that sees old things does no harm.
 
+pub(crate) mod clocks;
 mod history;
 mod schedules;
 mod services;
@@ -134,11 +135,8 @@ pub fn set_calendar(head: &v1::Head, soon: ClusterTime, wall: WallTime, is_new: 
     if head.format < format::CALENDAR {
         return None;
     }
-    let is_right = calendar::at(head, soon).is_some_and(|shown| {
-        let slowed = soon.0.saturating_sub(head.calendar_at_ms) / 2;
-        let ahead = head.calendar_ahead_ms.saturating_sub(slowed);
-        shown.0.saturating_sub(ahead).abs_diff(wall.0) <= CALENDAR_DRIFT.as_millis() as u64
-    });
+    let is_right = calendar::target_at(head, soon)
+        .is_some_and(|target| target.0.abs_diff(wall.0) <= CALENDAR_DRIFT.as_millis() as u64);
     let lacks = calendar::at(head, soon).map_or(0, |shown| wall.0.saturating_sub(shown.0));
     let after_outage = is_new && head.format >= format::SERVICES && u128::from(lacks) >= OUTAGE_MIN.as_millis();
     sometimes!(after_outage, "a leader began after a time without one");

@@ -26,7 +26,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
             Ok((head, _)) => historian.look(server.io.clock.now(), &head),
             Err(fault) => return server.io.spawn.fail_stop(fault),
         };
-        if !server.leads() {
+        if !server.leads() || !server.raft.is_time_anchored() {
             jobs.leads_since = None;
             continue;
         }
@@ -63,9 +63,11 @@ async fn control_once(
         let raise = controller::raise_format(&head, &members, |id| server.newest_format_of(id));
         let since = *jobs.leads_since.get_or_insert(clock.now());
         let is_new = clock.now().since(since) < limits::OUTAGE_MIN / 2;
-        let wall = server.raft.wall();
-        let calendar = controller::set_calendar(&head, soon, wall, is_new);
-        let sets_back = calendar.is_some() && calendar::at(&head, soon) > Some(wall);
+        let current = calendar::target_at(&head, soon).unwrap_or_default();
+        let wall =
+            controller::clocks::agreed_time(server.raft.wall_clocks(), server.raft.status().voters.len(), current);
+        let calendar = wall.and_then(|wall| controller::set_calendar(&head, soon, wall, is_new));
+        let sets_back = calendar.is_some() && calendar::at(&head, soon) > wall;
         let mut commands = controller::expire(&head, &rows, soon, keep_time)?;
         commands.extend(calendar);
         // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait

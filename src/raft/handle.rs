@@ -1,7 +1,7 @@
 //! How others reach a running manager: proposals, reads, and what it knows, from any task.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -105,6 +105,8 @@ pub(super) struct Shared {
     removed: AtomicBool,
     /// What cluster time was, and when: as of the latest stamp, or of the beginning of the term in which this member leads.
     time: Mutex<(ClusterTime, Monotonic)>,
+    /// The last term in which this member has led and applied an entry of its own.
+    anchored_term: AtomicU64,
     /// What has come from each member.
     heard: Mutex<BTreeMap<NodeId, Heard>>,
     /// What was given of the snapshot that there is.
@@ -153,6 +155,7 @@ impl Shared {
             leader_changed: Notify::new(),
             removed: AtomicBool::default(),
             time: Mutex::new((time, now)),
+            anchored_term: AtomicU64::new(0),
             heard: Mutex::default(),
             served: Mutex::default(),
         }
@@ -171,6 +174,10 @@ impl Shared {
 
     pub(super) fn note_time(&self, time: ClusterTime, now: Monotonic) {
         *self.time.lock().expect("no code panics while it holds the time") = (time, now);
+    }
+
+    pub(super) fn note_anchored(&self, term: Term) {
+        self.anchored_term.store(term.0, Ordering::Release);
     }
 
     pub(super) fn served(&self) -> MutexGuard<'_, Served> {
@@ -328,18 +335,21 @@ impl RaftHandle {
         self.heard(id).filter(|heard| answers && heard.streams > 0).map(|heard| heard.life.1)
     }
 
-    /// The median of the wall clocks of the voters that this member, which leads, hears, its own among them: a single wrong clock does not
-    /// count.
+    /// The median of the wall clocks of the voters that this leader hears, including its own; of two, the earlier.
     pub fn wall(&self) -> WallTime {
+        let mut clocks = self.wall_clocks();
+        clocks.sort_unstable();
+        clocks[(clocks.len() - 1) / 2]
+    }
+
+    /// The wall clocks of the voters that this leader hears, including its own.
+    pub(crate) fn wall_clocks(&self) -> Vec<WallTime> {
         let (now, status) = (self.clock.now(), self.status());
         let heard = self.heard_mut();
         let others = status.voters.iter().filter(|id| **id != status.id && status.active.contains(id));
         let shown =
             others.filter_map(|id| heard.get(id)?.wall).map(|(wall, at)| wall.0 + now.since(at).as_millis() as u64);
-        let mut clocks: Vec<u64> = shown.chain([self.clock.wall().0]).collect();
-        clocks.sort_unstable();
-        // Of two, the earlier: time that was ahead has to be waited for.
-        WallTime(clocks[(clocks.len() - 1) / 2])
+        shown.map(WallTime).chain([self.clock.wall()]).collect()
     }
 
     /// Whether a member is in the configuration that this one knows.
@@ -409,6 +419,12 @@ impl RaftHandle {
     pub fn cluster_time(&self) -> ClusterTime {
         let (time, at) = *self.shared.time.lock().expect("no code panics while it holds the time");
         time + self.clock.now().since(at)
+    }
+
+    /// Whether [`Self::cluster_time`] is what this member stamps entries with. Until a new leader has applied an entry of
+    /// its term, that still includes the time without a leader, in which cluster time stood still.
+    pub(crate) fn is_time_anchored(&self) -> bool {
+        self.shared.anchored_term.load(Ordering::Acquire) == self.status().term.0
     }
 
     /// What the member last knew of itself and the group.

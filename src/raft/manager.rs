@@ -562,6 +562,7 @@ impl Manager {
             let now = self.io.clock.now();
             self.anchor = Some((term, self.cluster_time, now));
             self.shared.note_time(self.cluster_time, now);
+            self.shared.note_anchored(term);
         }
     }
 

@@ -29,6 +29,12 @@ pub fn at(head: &Head, time: ClusterTime) -> Option<WallTime> {
     Some(WallTime(head.calendar_ms + passed - (passed / 2).min(head.calendar_ahead_ms)))
 }
 
+/// Calendar time without the lead that it is still losing at half speed.
+pub(crate) fn target_at(head: &Head, time: ClusterTime) -> Option<WallTime> {
+    let lead = head.calendar_ahead_ms.saturating_sub(time.0.saturating_sub(head.calendar_at_ms) / 2);
+    at(head, time).map(|shown| WallTime(shown.0.saturating_sub(lead)))
+}
+
 /// What it was when the last entry was applied; `None` before it was first set.
 pub fn now(head: &Head) -> Option<WallTime> {
     at(head, ClusterTime(head.cluster_time_ms))
