@@ -70,7 +70,9 @@ impl Load for Services {
         let lost = Fault::Power { node: plan.nodes, cut, down: Duration::from_secs(30) };
         let may_lose = plan.workers > 0 && runs > 1 && !plan.is_undisturbed();
         let lose_worker = may_lose.then(|| run.cluster.inflict(lost));
-        let check = async move { services::check(&client, &good, lose_worker, &ledger, &watch.violations).await };
+        let keeps_tasks = plan.keeps_tasks;
+        let check =
+            async move { services::check(&client, &good, keeps_tasks, lose_worker, &ledger, &watch.violations).await };
         run.ask(node.spawn(check)).await
     }
 }

@@ -11,6 +11,7 @@ use crate::client::{Client, ClientError};
 use crate::proto::v1::{GetJobReply, Job, JobRun, JobSpec, RunPhase, Task, TaskPhase};
 use crate::sim::host::timer::sleep;
 use crate::sim::oracle::recovery::TASKS_MAX;
+use crate::sim::record::mark;
 
 /// Between two moments of a schedule that runs every minute: calendar time may run at half speed.
 const MINUTE_MAX: Duration = Duration::from_secs(150);
@@ -85,7 +86,9 @@ async fn all(client: &Client) -> Result<Vec<GetJobReply>, ClientError> {
 
 fn look(reply: &GetJobReply, tasks: &BTreeMap<u64, Task>, violations: &Violations) {
     let moments: Vec<u64> = reply.runs.iter().map(|run| run.moment_ms).filter(|moment| *moment > 0).collect();
-    if !moments.is_sorted_by(|one, next| one < next) || moments.iter().any(|moment| moment % 60_000 != 0) {
+    // After the correction of a wrong date, the times since the right one come again.
+    let repeats = moments.windows(2).filter(|pair| pair[0] >= pair[1]).count() as u64;
+    if repeats > mark::count("calendar time went back") || moments.iter().any(|moment| moment % 60_000 != 0) {
         violations.add("at most one run for each moment", format!("{moments:?}"));
     }
     for run in &reply.runs {

@@ -10,11 +10,11 @@ use super::Violations;
 use super::attempts::Ledger;
 use super::jobs::Patience;
 use crate::client::Client;
-use crate::limits::{OUTAGE_MIN, OUTAGE_PATIENCE};
+use crate::limits::{KEPT_LEASE, OUTAGE_MIN, OUTAGE_PATIENCE};
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1::{JobSpec, Task, TaskPhase, WorkerStatus};
 use crate::sim::host::launcher::port_of;
-use crate::sim::host::timer::sleep;
+use crate::sim::host::timer::{sleep, sleep_until};
 use crate::state::task;
 
 const STALE: &str = "no published address is stale for long";
@@ -80,21 +80,27 @@ impl Addresses {
 pub async fn check(
     client: &Client,
     good: &[JobSpec],
+    keeps_tasks: bool,
     lose_worker: Option<impl Future<Output = ()> + Send + 'static>,
     ledger: &Ledger,
     violations: &Violations,
 ) -> Result<(), String> {
-    let patience = Patience::begin(HEALTHY_MAX);
+    // The instances of a worker that stopped with `--keep-tasks` and never returns stay listed until that lease ends.
+    let patience = Patience::begin(HEALTHY_MAX + if keeps_tasks { KEPT_LEASE } else { Duration::ZERO });
     for spec in good {
         while client.put_job(spec.clone(), None).await.is_err() {
             patience.pause("a service cannot be put").await?;
         }
     }
+    // The faults may have ended with an outage, after which no worker counts as silent for a while.
+    let outage_over = TimeHandle::current().now_instant() + OUTAGE_PATIENCE;
     // Whoever comes back has come back: it may bring an instance that was replaced.
     sleep(STALE_MAX).await;
     let mut settled = BTreeMap::new();
+    let mut unsettled = String::new();
     while settled.len() < good.len() {
-        patience.pause("a service does not get healthy, or old instances of it stay").await?;
+        let paused = patience.pause("a service does not get healthy, or old instances of it stay").await;
+        paused.map_err(|what| format!("{what}: {unsettled}"))?;
         for spec in good {
             let Ok(reply) = client.get_job(&spec.name).await else { continue };
             let Some(job) = reply.job else { continue };
@@ -112,6 +118,8 @@ pub async fn check(
             let is_over = live.len() == wanted && live.iter().all(is_settled);
             if job.good_version == job.version && is_over {
                 settled.insert(spec.name.clone(), job.changes);
+            } else {
+                unsettled = format!("{job:?} has {live:?} on {workers:?}");
             }
         }
     }
@@ -129,6 +137,7 @@ pub async fn check(
     let workers = client.list_workers().await.map_err(|error| format!("nobody tells of the workers: {error}"))?;
     let online = workers.iter().filter(|worker| worker.status() == WorkerStatus::Online).count();
     if let Some(lose_worker) = lose_worker.filter(|_| online > 1) {
+        sleep_until(outage_over).await;
         let lost = madsim::task::spawn(lose_worker);
         sleep(STALE_MAX).await;
         let shared: Vec<_> =

@@ -248,6 +248,11 @@ pub fn unset(node: madsim::task::NodeId) {
     TRAPS.with_borrow_mut(|traps| traps.retain(|trap| trap.node != node));
 }
 
+/// How often the run on this thread has hit a mark so far.
+pub(crate) fn count(name: &str) -> u64 {
+    HITS.with_borrow(|hits| hits.get(name).copied().unwrap_or(0))
+}
+
 /// What was noted since the last call.
 pub fn take() -> Hits {
     HITS.take()
