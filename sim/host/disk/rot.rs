@@ -1,6 +1,7 @@
 //! What becomes of what was durable, where nobody looks: pages that hold something else, and rows of a state that are others than
 //! were written under checksums that are right, for they had rotted before their page was written once more.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use redb::{Builder, ReadableTable};
@@ -56,7 +57,9 @@ impl SimDisk {
         let names = self.state.lock().unwrap().directory.live().keys().cloned().collect::<Vec<_>>();
         for name in names.iter().filter(|name| Files::State.has(name) && which.has(name)) {
             // What is not a whole database has no rows, and of one that has no room none is written.
-            let rotten = damaged(&*disk, name, permille, rng).unwrap_or_default();
+            // redb may also panic while it opens a file whose pages an earlier fault has damaged.
+            let damage = AssertUnwindSafe(|| damaged(&*disk, name, permille, rng).unwrap_or_default());
+            let rotten = catch_unwind(damage).unwrap_or_default();
             self.state.lock().unwrap().counts.rotten += rotten;
         }
         self.cut_after(0);
