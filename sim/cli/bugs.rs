@@ -21,14 +21,23 @@ pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
         true => !mode.model || mutant.is_in(&model::RUNS),
         false => names.contains(&mutant.name),
     };
+    let sound = child::Pool::new(Mode { mutant: None, ..mode });
     let mut wrong = Vec::new();
     println!("{}", mutant::heading(effort.ablation));
     for mutant in all.iter().filter(is_wanted) {
         let mode = Mode { mutant: Some(mutant.name.clone().leak()), ..mode };
         let pool = child::Pool::new(mode);
-        let notices = |seed, without| match mode.model || mutant.may_show(&mode.plan(Seed(seed))) {
-            true => pool.run(child::Job { seed, plan: None, without }).map(|done| done.symptom),
-            false => Ok(None),
+        let notices = |seed, without| {
+            if !mode.model && !mutant.may_show(&mode.plan(Seed(seed))) {
+                return Ok(None);
+            }
+            let run = |pool: &child::Pool| pool.run(child::Job { seed, plan: None, without }).map(|done| done.symptom);
+            match run(&pool)? {
+                Some(_) if let Some(symptom) = run(&sound)? => {
+                    Err(format!("seed {seed} fails without a planted bug: {symptom}"))
+                }
+                noticed => Ok(noticed),
+            }
         };
         let fate = match mutant::try_mutant(mutant.control, effort, &notices) {
             Ok(fate) => fate,
