@@ -1,4 +1,4 @@
-//! Oracle 2: one canonical entry per index, for ever, and one answer to it (Raft paper, §5.4, State StateMachine Safety).
+//! Oracle 2: one canonical entry per index, for ever, and one answer to it (Raft paper, §5.4, State Machine Safety).
 //!
 //! Every member, in every life, is compared with the first that applied the index. That is as strong as a chain of hashes:
 //! members that agree at every index agree on every prefix.
