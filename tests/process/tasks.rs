@@ -57,9 +57,13 @@ fn processes_with(word: &str) -> Vec<u32> {
 
 /// The shim of the attempt in a directory.
 fn shim_of(attempt: &Path) -> u32 {
-    let found = processes_with(&format!("shim\0{}\0", attempt.display()));
-    let [shim] = found[..] else { panic!("{found:?}") };
-    shim
+    let mut found = Vec::new();
+    // Between fork and exec, the shim's child has the shim's command line.
+    until("the attempt has one shim", || {
+        found = processes_with(&format!("shim\0{}\0", attempt.display()));
+        found.len() == 1
+    });
+    found[0]
 }
 
 fn send(signal: &str, process: u32) {
