@@ -1,6 +1,7 @@
-//! Load: in some runs, two hosts of a workflow, which are killed or stopped and begin again, and a client that starts runs and signals them.
-//! `oracle/workflows` says what must be true of these.
+//! Load: in some runs, two hosts of a workflow, which are killed, stopped or frozen, and a client that starts runs and
+//! signals them. `oracle/workflows` checks the runs.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use async_trait::async_trait;
 use super::Load;
 use crate::client::{Client, ClientError};
 use crate::io::{Io, RngStream};
+use crate::limits::HOST_LEASE;
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::host::timer::sleep;
 use crate::sim::oracle::workflows::{self, Effects, Started};
@@ -29,17 +31,30 @@ pub struct Workflows {
 
 fn host(io: &Io, client: &Client, effects: &Effects) -> Host {
     let effects = effects.clone();
-    Host::new(io.clone(), client.clone()).workflow(NAME, 1, move |run, ops| workflows::work(run, ops, effects.clone()))
+    Host::new(io.clone(), client.clone())
+        .workflow(NAME, 1, move |run, input| workflows::work(run, input, effects.clone()))
 }
 
-/// Serves for a while, and is killed, or stops.
+/// Serves for a while, and is then killed or stops. Some hosts freeze for longer than their lease on the way.
 async fn live(rng: &mut RngStream, io: &Io, client: &Client, effects: &Effects) {
     let span = Duration::from_millis(rng.range(1_000, 30_000));
-    let host = host(io, client, effects);
-    let _ = match rng.chance(500) {
-        true => client.within(span, host.serve()).await,
-        false => Some(host.until(sleep(span)).serve().await),
+    // A host with a short timeout sends records again that the cluster has already applied.
+    let host = match rng.chance(500) {
+        true => host(io, &client.clone().with_attempt_timeout(Duration::from_millis(rng.range(5, 100))), effects),
+        false => host(io, client, effects),
     };
+    match rng.range(0, 3) {
+        0 => drop(client.within(span, host.serve()).await),
+        1 => drop(host.until(sleep(span)).serve().await),
+        _ => {
+            // The handlers are tasks of their own: they go on, and their records queue until the host is polled again.
+            let mut serves = pin!(host.serve());
+            if client.within(span / 2, &mut serves).await.is_none() {
+                client.pause(HOST_LEASE + Duration::from_millis(rng.range(0, 3_000))).await;
+                client.within(span / 2, serves).await;
+            }
+        }
+    }
     client.pause(Duration::from_millis(rng.range(0, 3_000))).await;
 }
 

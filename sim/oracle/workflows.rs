@@ -40,6 +40,23 @@ pub enum Op {
     Both,
     /// Another run, which it waits for.
     Child(Vec<Op>),
+    /// Restarts with an empty journal, and the rest of the program as its input.
+    Restart,
+}
+
+/// The input of a run.
+#[derive(Serialize, Deserialize)]
+pub struct Input {
+    ops: Vec<Op>,
+    /// How many operations were done before the last restart, and their results.
+    done: usize,
+    came: Vec<Came>,
+}
+
+impl Input {
+    fn new(ops: &[Op]) -> Self {
+        Self { ops: ops.to_vec(), done: 0, came: Vec::new() }
+    }
 }
 
 /// What came of an [`Op`].
@@ -54,18 +71,20 @@ pub enum Came {
     Signal(u64),
     TimedOut,
     Child(Vec<Came>),
+    Restarted,
 }
 
 /// Draws a program.
 pub fn draw(rng: &mut RngStream, is_child: bool) -> Vec<Op> {
     let mut ops = Vec::new();
     for _ in 0..rng.range(0, 6) {
-        ops.push(match rng.range(0, if is_child { 4 } else { 6 }) {
+        ops.push(match rng.range(0, if is_child { 5 } else { 7 }) {
             0 => Op::Step,
             1 => Op::Put,
             2 => Op::Sleep(rng.range(0, 5_000)),
             3 => Op::Both,
-            4 => Op::Race(rng.range(0, 5_000)),
+            4 => Op::Restart,
+            5 => Op::Race(rng.range(0, 5_000)),
             _ => Op::Child(draw(rng, true)),
         });
     }
@@ -89,10 +108,10 @@ async fn try_effect(step: workflow::Step, effects: Effects) -> Result<(String, u
 ///
 /// # Errors
 /// It is cancelled, or a change is refused.
-pub fn work(run: workflow::Run, ops: Vec<Op>, effects: Effects) -> BoxFuture<'static, Result<Vec<Came>, Stop>> {
+pub fn work(run: workflow::Run, input: Input, effects: Effects) -> BoxFuture<'static, Result<Vec<Came>, Stop>> {
     Box::pin(async move {
-        let mut came = Vec::new();
-        for (number, op) in ops.into_iter().enumerate() {
+        let Input { ops, done, mut came } = input;
+        for (number, op) in ops.iter().cloned().enumerate().skip(done) {
             let one = match op {
                 Op::Step => step(&run, &effects).await?,
                 Op::Put => match run.put(format!("/workflows/{}/{number}", run.id()), "").await {
@@ -118,7 +137,13 @@ pub fn work(run: workflow::Run, ops: Vec<Op>, effects: Effects) -> BoxFuture<'st
                     came.push(one);
                     other
                 }
-                Op::Child(ops) => Came::Child(run.run(NAME, &format!("{}.{number}", run.id()), &ops).await?),
+                Op::Child(ops) => {
+                    Came::Child(run.run(NAME, &format!("{}.{number}", run.id()), &Input::new(&ops)).await?)
+                }
+                Op::Restart => {
+                    came.push(Came::Restarted);
+                    return Err(run.restart(&Input { ops, done: number + 1, came }));
+                }
             };
             came.push(one);
         }
@@ -140,7 +165,7 @@ fn may_come(ops: &[Op], came: &[Came], puts: &mut u64) -> bool {
     let mut came = came.iter();
     let all = ops.iter().all(|op| match (op, came.next()) {
         (Op::Step, Some(Came::Step(..))) | (Op::Sleep(_), Some(Came::Slept)) | (Op::Put, Some(Came::Refused)) => true,
-        (Op::Race(_), Some(Came::Signal(_) | Came::TimedOut)) => true,
+        (Op::Race(_), Some(Came::Signal(_) | Came::TimedOut)) | (Op::Restart, Some(Came::Restarted)) => true,
         (Op::Both, Some(Came::Step(..))) => matches!(came.next(), Some(Came::Step(..))),
         (Op::Put, Some(Came::Put)) => {
             *puts += 1;
@@ -159,7 +184,7 @@ fn flat<'a>(came: &'a [Came], steps: &mut Vec<(&'a str, u64)>, signals: &mut Vec
             Came::Step(key, token) => steps.push((key, *token)),
             Came::Signal(value) => signals.push(*value),
             Came::Child(came) => flat(came, steps, signals),
-            Came::Put | Came::Refused | Came::Slept | Came::TimedOut => {}
+            Came::Put | Came::Refused | Came::Slept | Came::TimedOut | Came::Restarted => {}
         }
     }
 }
@@ -230,7 +255,7 @@ pub async fn check(
 
 /// Starts a program.
 pub fn start(ops: &[Op]) -> Change {
-    Change::Start(StartRun { input: serde_json::to_vec(ops).expect("a program becomes JSON").into() })
+    Change::Start(StartRun { input: serde_json::to_vec(&Input::new(ops)).expect("a program becomes JSON").into() })
 }
 
 /// A signal that races take.
