@@ -44,6 +44,8 @@ use crate::time::ClusterTime;
 
 /// How many times the log that is kept may pile up behind a snapshot on its way.
 const SNAPSHOT_RETENTIONS: u64 = 4;
+/// Entries that may pile up however few are kept. Lease renewals alone would otherwise outrun every snapshot.
+const SNAPSHOT_ENTRIES_MIN: u64 = 256;
 /// Ticks after which a snapshot is announced again to a member that has not said that it is installed.
 const ANNOUNCE_TICKS: u64 = (limits::ANNOUNCE_PERIOD.as_millis() / limits::TICK.as_millis()) as u64;
 
@@ -523,7 +525,7 @@ impl Core {
         // Whoever gets a snapshot goes on from there by the log; but one that takes for ever does not hold it up.
         let in_flight = self.snapshots_in_flight().into_iter().map(|(_, index)| index);
         let awaited = in_flight.chain(self.taking).chain(self.snapshot_ready()).min().unwrap_or(excess);
-        let patience = store.excess(self.applied, SNAPSHOT_RETENTIONS).unwrap_or_default();
+        let patience = store.excess_beyond(self.applied, SNAPSHOT_RETENTIONS, SNAPSHOT_ENTRIES_MIN).unwrap_or_default();
         let upto = excess.min(awaited.max(patience));
         sometimes!(upto < excess, "the log was kept for a snapshot on its way");
         if upto <= store.compacted() || self.installing.is_some() {

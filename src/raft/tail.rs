@@ -159,10 +159,15 @@ impl Tail {
     /// Up to where the log may be forgotten so that about so many `times` of what is to be kept is left, counted from
     /// `applied` back; `None` if there is no more than that.
     pub fn excess(&self, applied: Index, times: u64) -> Option<Index> {
+        self.excess_beyond(applied, times, 0)
+    }
+
+    /// Like [`Self::excess`], but the bound on entries is at least `entries_min`.
+    pub(super) fn excess_beyond(&self, applied: Index, times: u64, entries_min: u64) -> Option<Index> {
         let Retention { entries: entries_kept, bytes: bytes_kept, .. } = self.retention;
         let (mut entries, mut bytes) = (0, 0);
         let kept = self.stretches.iter().rev().skip_while(|(end, ..)| *end > applied).find(|(_, count, sum)| {
-            let full = entries >= entries_kept * times || bytes >= bytes_kept * times;
+            let full = entries >= (entries_kept * times).max(entries_min) || bytes >= bytes_kept * times;
             (entries, bytes) = (entries + count, bytes + sum);
             full
         });
@@ -357,6 +362,7 @@ mod tests {
         assert_eq!(tail.excess(Index(4), 1), None, "no more is applied than is kept");
         assert_eq!(tail.excess(Index(9), 2), Some(Index(1)));
         assert_eq!(tail.excess(Index(9), 1), Some(Index(5)));
+        assert_eq!(tail.excess_beyond(Index(9), 1, 7), Some(Index(2)));
         assert_eq!(tail.compact(Index(5)), Term(2));
         assert_eq!((tail.first_index().unwrap(), tail.term(5).unwrap(), tail.term(8).unwrap()), (6, 2, 3));
         assert!(tail.term(4).is_err() && tail.entries(5, 7, None, GetEntriesContext::empty(true)).is_err());
