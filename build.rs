@@ -4,6 +4,19 @@
 
 use std::path::{Path, PathBuf};
 
+/// Messages that a volume, an attempt's directory or an exported VM holds as JSON. Their field names are stored formats.
+const STORED_AS_JSON: [&str; 9] = [
+    "Manifest",
+    "OrderResult",
+    "Placement",
+    "Progress",
+    "Revert",
+    "Shape",
+    "VmStatus",
+    "VolumeOrder",
+    "VolumeSnapshot",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut files = Vec::new();
@@ -14,7 +27,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     std::fs::write(out.join("ui.rs"), dashboard()?)?;
-    tonic_prost_build::configure()
+    let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+    STORED_AS_JSON
+        .iter()
+        .fold(tonic_prost_build::configure(), |builder, name| {
+            builder.message_attribute(format!(".cairn.v1.{name}"), serde)
+        })
         // Transports are chosen at the network seam, never by generated code.
         .build_transport(false)
         .bytes(".")

@@ -365,6 +365,28 @@ pub const FILE_PIECE_BYTES: usize = 512 * 1024;
 pub const SSH_KEY_BYTES_MAX: usize = 8 * 1024;
 /// Disks of virtual machines on one worker.
 pub const VOLUMES_MAX: usize = 1_000;
+/// Length of a volume's name, in bytes.
+pub(crate) const VOLUME_NAME_BYTES_MAX: usize = 128;
+/// Deleted volumes that are remembered, so that a worker that returns removes its copy.
+pub(crate) const VOLUMES_DELETED_KEPT: usize = 1_000;
+/// Copies of volumes that one list has.
+pub(crate) const COPIES_LISTED_MAX: usize = 10_000;
+/// Orders that wait for one volume; one more is refused.
+pub(crate) const ORDERS_MAX: usize = 8;
+/// Finished orders of a volume whose results are kept.
+pub(crate) const ORDERS_KEPT: usize = 32;
+/// Snapshots of a volume; one more is refused.
+pub(crate) const SNAPSHOTS_MAX: usize = 64;
+/// Length of a snapshot's name, in bytes.
+pub(crate) const SNAPSHOT_NAME_BYTES_MAX: usize = 63;
+/// Size of a volume's manifest in the log, in bytes.
+pub(crate) const MANIFEST_BYTES_MAX: usize = 64 * 1024;
+/// Volumes and VMs that one report of a worker has, each.
+pub(crate) const VOLUME_REPORTS_MAX: usize = 16;
+/// A move that makes no progress for this long is abandoned.
+pub(crate) const MOVE_PATIENCE: Duration = Duration::from_secs(60);
+/// Size of cloud-init's user data, in bytes.
+pub(crate) const USER_DATA_BYTES_MAX: usize = 64 * 1024;
 /// Changes of health that one command reports.
 pub const HEALTH_CHANGES_MAX: usize = 256;
 /// Shortest pause between two such commands of a worker.

@@ -490,7 +490,7 @@ fn a_decision_on_an_older_state_is_not_carried_out() {
     let decided = plan(&driver);
     assert_eq!(assigned(&mut driver, decided.clone()), 1);
     let exit = Some(Exit { reason: v1::exit::Reason::Exited.into(), code: Some(1), ..Exit::default() });
-    driver.apply(Kind::ReportAttempt(v1::ReportAttempt { task: 1, token: 1, exit, epoch: 1, ports: Vec::new() }));
+    driver.apply(Kind::ReportAttempt(v1::ReportAttempt { task: 1, token: 1, exit, epoch: 1, ..Default::default() }));
     driver.time += 2_000;
     driver.apply(register(&[]));
     assert_eq!(assigned(&mut driver, decided), 0);
@@ -540,7 +540,7 @@ fn what_was_said_in_another_life_does_not_last() {
     drop(view);
     driver.apply(assign.kind.unwrap());
     let report = |driver: &mut Driver, epoch, exit: Option<Exit>| {
-        driver.apply(Kind::ReportAttempt(v1::ReportAttempt { task: 1, token: 1, exit, epoch, ports: Vec::new() }));
+        driver.apply(Kind::ReportAttempt(v1::ReportAttempt { task: 1, token: 1, exit, epoch, ..Default::default() }));
         driver.seen().tasks[&1].phase()
     };
     assert_eq!(report(&mut driver, 4, None), TaskPhase::Running);

@@ -1,5 +1,5 @@
 //! Virtual machines on the real apply path, with workers that do what they are told, late or never: whatever users ask for at once, no disk
-//! has two guests, and none is removed under its guest.
+//! has two guests, and none is removed under its guest. The workers know volumes by name only, as released ones do.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -12,6 +12,7 @@ use cairn::entry::{Body, Entry};
 use cairn::ids::{Index, NodeId, Term};
 use cairn::proto::v1::{self, Exit, TaskPhase, command::Kind, exit::Reason, reply};
 use cairn::sim::host::disk::SimDisk;
+use cairn::state::format::NEWEST;
 use cairn::state::machine::State;
 use cairn::state::{command, task};
 use cairn::time::ClusterTime;
@@ -77,15 +78,14 @@ struct World {
 }
 
 impl World {
-    fn new() -> Self {
+    fn new(format: u32) -> Self {
         let state = State::open(SimDisk::new("disk".into()).boot(), Index(0)).unwrap();
         let hosts = WORKERS.map(|id| (id, Host::default())).collect();
         let mut world = Self { state, time: 1, hosts, homes: BTreeMap::new(), begun: 0 };
         let members = WORKERS.map(|id| v1::Member { id, role: v1::MemberRole::Voter.into(), ..v1::Member::default() });
         let change = v1::MemberChange { members: members.collect() }.encode_to_vec().into();
         world.entry(Body::Members { conf_state: Bytes::new(), change });
-        world
-            .apply(Kind::RaiseFormat(v1::RaiseFormat { to: cairn::state::format::NEWEST, members: WORKERS.collect() }));
+        world.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format, members: WORKERS.collect() }));
         world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1_700_000_000_000, after_outage: false }));
         world
     }
@@ -191,7 +191,8 @@ fn machine(memory_bytes: u64) -> v1::JobSpec {
 
 #[test]
 fn an_empty_disk_of_a_failed_start_is_never_booted() {
-    let mut world = World::new();
+    // From format 7 on, the worker of a failed start stays the home.
+    let mut world = World::new(6);
     let rounds = |world: &mut World, workers: &[u64], count: usize| {
         for _ in 0..count {
             workers.iter().for_each(|worker| world.work(*worker));
@@ -219,9 +220,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_disk_has_one_guest(steps in prop::collection::vec(step(), 1..120)) {
-        let mut world = World::new();
-        steps.iter().for_each(|step| world.step(step));
+    fn a_disk_has_one_guest(steps in prop::collection::vec(step(), 1..120), upgrade_at in 0usize..160) {
+        let mut world = World::new(6);
+        for (at, step) in steps.iter().enumerate() {
+            if at == upgrade_at.saturating_sub(20) {
+                world.apply(Kind::RaiseFormat(v1::RaiseFormat { to: NEWEST, members: WORKERS.collect() }));
+            }
+            world.step(step);
+        }
         // Whatever has happened, it can run again.
         world.step(&Step::Put { mebibytes: 32 });
         let before = world.begun;

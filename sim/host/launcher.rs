@@ -13,11 +13,11 @@ use madsim::runtime::NodeHandle;
 
 use super::shim::{AttemptDir, Shim};
 pub use super::shim::{Program, program};
-use super::vm::Volume;
+use super::volumes::SimVolumes;
 use crate::ids::Token;
-use crate::io::{Clock, Found, Launch, Launcher, LogPiece, Rng, RngStream, SnapshotOrder};
+use crate::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, Rng, RngStream, SnapshotOrder, Volumes};
 use crate::limits::WORKER_LEASE;
-use crate::proto::v1::{Exit, Resources, exit::Reason};
+use crate::proto::v1::{Exit, OrderResult, Resources, VmStatus, VolumeOrder, exit::Reason};
 use crate::scheduler::VM;
 use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
@@ -25,7 +25,7 @@ use crate::sim::oracle::attempts::Ledger;
 use crate::sim::record::trace::Trace;
 use crate::supervisor::Orders;
 use crate::supervisor::health::Status;
-use crate::supervisor::vm::Outcome;
+use crate::supervisor::vm::Answer;
 use crate::time::Monotonic;
 
 /// What every simulated host has; what it says that it has may be less, but enough for any task, or twice as much.
@@ -50,8 +50,7 @@ pub struct SimLauncher {
     clock: SimClock,
     shims: Mutex<NodeHandle>,
     claim: Mutex<Claim>,
-    /// Disks of virtual machines.
-    volumes: Arc<Mutex<BTreeMap<String, Volume>>>,
+    volumes: Arc<SimVolumes>,
     /// While its node is slow, what draws whether it stands still in the middle of a launch.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
@@ -62,7 +61,11 @@ impl SimLauncher {
     /// The processes of a host, which run on `shims`.
     pub fn new(host: HostId, clock: SimClock, shims: NodeHandle, ledger: Arc<Ledger>, trace: Arc<Trace>) -> Self {
         let claim = Mutex::new(Claim { now: RESOURCES, most: RESOURCES });
-        let (attempts, slow, volumes) = Default::default();
+        let attempts = Arc::<Mutex<BTreeMap<Token, AttemptDir>>>::default();
+        // The host's clock follows from the seed.
+        let label = format!("volumes of {host} at {:?}", clock.wall());
+        let volumes = Arc::new(SimVolumes::new(&label, attempts.clone(), ledger.clone()));
+        let slow = Mutex::default();
         Self { host, attempts, clock, shims: Mutex::new(shims), claim, volumes, slow, ledger, trace }
     }
 
@@ -84,6 +87,7 @@ impl SimLauncher {
     /// The power goes: nothing runs any more, and what ran leaves no record. What is started from now on runs on `shims`.
     pub fn power_cut(&self, shims: NodeHandle) {
         *self.shims.lock().unwrap() = shims;
+        self.volumes.power_cut();
         for (token, attempt) in self.attempts.lock().unwrap().iter_mut().filter(|(_, a)| a.exit.is_none()) {
             self.ledger.end(attempt.launch.task, *token, None);
             attempt.exit = Some(Exit { reason: Reason::Lost.into(), ..Exit::default() });
@@ -115,11 +119,53 @@ impl SimLauncher {
     /// Another host is here: it knows of nothing that ran.
     pub fn wipe(&self) {
         self.attempts.lock().unwrap().clear();
-        self.volumes.lock().unwrap().clear();
+        self.volumes.wipe();
     }
 
-    fn spawn_shim(&self, launch: &Launch) {
-        let Launch { token, task, .. } = *launch;
+    fn launch_one(&self, request: &LaunchRequest, deadline: Monotonic) -> io::Result<()> {
+        let launch = &request.launch;
+        let stands_still = self.slow.lock().unwrap().as_mut().is_some_and(|rng| rng.chance(300));
+        let takes = if stands_still { WORKER_LEASE } else { Duration::ZERO };
+        if deadline <= self.clock.now() + takes {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the deadline has passed"));
+        }
+        let (token, task) = (launch.token, launch.task);
+        let number = |at: usize| port_of(token, at);
+        let wanted = launch.ports.iter().enumerate();
+        let ports = wanted.map(|(at, (name, fixed))| (name.clone(), if *fixed > 0 { *fixed } else { number(at) }));
+        let launch = &launch.clone().on_ports(ports.collect());
+        let orders = Orders { is_listed: true, deadline: Some(deadline), stop: None };
+        let attempt = AttemptDir {
+            launch: launch.clone(),
+            orders,
+            health: Status::starting(),
+            snapshot_orders: Vec::new(),
+            answers: Vec::new(),
+            order: None,
+            result: None,
+            status: None,
+            exit: None,
+        };
+        let before = self.attempts.lock().unwrap().insert(token, attempt);
+        let most = self.claim.lock().unwrap().most;
+        self.ledger.begin(task, token, (self.host, &most), launch.resources, before.is_some());
+        if launch.health.is_some() && !launch.lasts {
+            self.ledger.enter(&launch.name, task);
+        }
+        if launch.guest.is_some() {
+            self.ledger.enter(&launch.volume, task);
+            // Formats before 7 take the volume of a started attempt for made.
+            if request.placement.is_none() {
+                self.volumes.lock().entry(launch.volume.clone()).or_default();
+            }
+        }
+        self.trace.event(format_args!("launch {} task {task} attempt {token}", self.host));
+        self.spawn_shim(LaunchRequest { launch: launch.clone(), ..request.clone() });
+        Ok(())
+    }
+
+    fn spawn_shim(&self, request: LaunchRequest) {
+        let Launch { token, task, .. } = request.launch;
         let clock = self.clock.clone();
         let attempts = self.attempts.clone();
         let volumes = self.volumes.clone();
@@ -127,14 +173,14 @@ impl SimLauncher {
         let trace = self.trace.clone();
         // The host's clock follows from the seed.
         let rng = Rng::from_seed([0; 32]).stream(&format!("shim {token} at {:?}", clock.now()));
-        let mut shim = Shim::new(launch, clock.now(), rng);
+        let mut shim = Shim::new(request, clock.now(), rng);
         let mut step = move |now| {
             let mut attempts = attempts.lock().unwrap();
             // The worker kills an attempt that it cannot list, and a later boot may forget it.
             let dir = attempts.get_mut(&token).filter(|dir| dir.exit.is_none())?;
-            let mut volumes = volumes.lock().unwrap();
-            let volume = volumes.get_mut(&dir.launch.volume);
-            let Some(exit) = shim.step(now, dir, volume, &ledger.violations) else { return Some(shim.wake_at(now)) };
+            let Some(exit) = shim.step(now, dir, &mut volumes.lock(), &ledger.guests()) else {
+                return Some(shim.wake_at(now));
+            };
             trace.event(format_args!("exit attempt {token} {:?} {:?} {}", exit.reason(), exit.code, exit.message));
             ledger.end(task, token, exit.code);
             dir.exit = Some(exit);
@@ -170,15 +216,31 @@ impl Launcher for SimLauncher {
     }
 
     fn volumes(&self) -> Vec<String> {
-        self.volumes.lock().unwrap().keys().cloned().collect()
+        self.volumes.lock().keys().cloned().collect()
     }
 
     fn discard(&self, volume: &str) {
-        let attempts = self.attempts.lock().unwrap();
-        if attempts.values().any(|attempt| attempt.exit.is_none() && attempt.launch.volume == volume) {
+        if self.volumes.is_in_use(volume) {
             self.ledger.lose_disk(volume);
         }
-        self.volumes.lock().unwrap().remove(volume);
+        self.volumes.lock().remove(volume);
+    }
+
+    fn volume_store(&self) -> Option<Arc<dyn Volumes>> {
+        Some(self.volumes.clone())
+    }
+
+    fn give_order(&self, token: Token, order: &VolumeOrder) -> io::Result<Option<OrderResult>> {
+        self.with(token, |attempt| {
+            if attempt.order.as_ref().is_none_or(|given| given.token < order.token) {
+                attempt.order = Some(order.clone());
+            }
+            attempt.result.clone().filter(|result| result.token == order.token)
+        })
+    }
+
+    fn vm_status(&self, token: Token) -> Option<VmStatus> {
+        self.with(token, |attempt| attempt.status.clone()).ok()?
     }
 
     fn order(&self, token: Token, order: &SnapshotOrder) -> io::Result<u64> {
@@ -191,7 +253,7 @@ impl Launcher for SimLauncher {
         })?
     }
 
-    fn answer(&self, token: Token, number: u64) -> io::Result<Option<Outcome>> {
+    fn answer(&self, token: Token, number: u64) -> io::Result<Option<Answer>> {
         self.with(token, |attempt| match attempt.answers.get(number as usize) {
             None if attempt.exit.is_some() => Err(io::ErrorKind::NotFound.into()),
             answer => Ok(answer.cloned()),
@@ -199,38 +261,11 @@ impl Launcher for SimLauncher {
     }
 
     fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()> {
-        let stands_still = self.slow.lock().unwrap().as_mut().is_some_and(|rng| rng.chance(300));
-        let takes = if stands_still { WORKER_LEASE } else { Duration::ZERO };
-        if deadline <= self.clock.now() + takes {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the deadline has passed"));
-        }
-        let (token, task) = (launch.token, launch.task);
-        let number = |at: usize| port_of(token, at);
-        let wanted = launch.ports.iter().enumerate();
-        let ports = wanted.map(|(at, (name, fixed))| (name.clone(), if *fixed > 0 { *fixed } else { number(at) }));
-        let launch = &launch.clone().on_ports(ports.collect());
-        let orders = Orders { is_listed: true, deadline: Some(deadline), stop: None };
-        let attempt = AttemptDir {
-            launch: launch.clone(),
-            orders,
-            health: Status::starting(),
-            snapshot_orders: Vec::new(),
-            answers: Vec::new(),
-            exit: None,
-        };
-        let before = self.attempts.lock().unwrap().insert(token, attempt);
-        let most = self.claim.lock().unwrap().most;
-        self.ledger.begin(task, token, (self.host, &most), launch.resources, before.is_some());
-        if launch.health.is_some() && !launch.lasts {
-            self.ledger.enter(&launch.name, task);
-        }
-        if launch.guest.is_some() {
-            self.ledger.enter(&launch.volume, task);
-            self.volumes.lock().unwrap().entry(launch.volume.clone()).or_default();
-        }
-        self.trace.event(format_args!("launch {} task {task} attempt {token}", self.host));
-        self.spawn_shim(launch);
-        Ok(())
+        self.launch_one(&launch.clone().into(), deadline)
+    }
+
+    fn launch_requests(&self, requests: &[&LaunchRequest], deadline: Monotonic) -> Vec<io::Result<()>> {
+        requests.iter().map(|request| self.launch_one(request, deadline)).collect()
     }
 
     fn list(&self) -> io::Result<Vec<Found>> {

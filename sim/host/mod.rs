@@ -9,4 +9,5 @@ mod shim;
 pub mod spawn;
 pub mod timer;
 mod vm;
+pub(crate) mod volumes;
 pub mod world;

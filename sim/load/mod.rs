@@ -69,7 +69,7 @@ impl Loads {
             Arc::new(keys::Keys),
             // These end before the next one waits until all tasks have.
             Arc::<services::Services>::default(),
-            Arc::new(vms::Vms),
+            Arc::<vms::Vms>::default(),
             Arc::<workflows::Workflows>::default(),
             Arc::<jobs::Jobs>::default(),
             Arc::<tasks::Submissions>::default(),

@@ -1,87 +1,263 @@
-//! Load: in some runs, two clients that use every verb on one VM, also in the middle of each other's commands.
+//! Load: in some runs, three clients that use every verb on one VM, also in the middle of each other's commands.
 //! `oracle/guest` and `oracle/attempts` check the VM.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use async_trait::async_trait;
 
 use super::Load;
 use super::services::service;
 use crate::client::{Client, ClientError};
+use crate::error::Reject;
 use crate::io::RngStream;
 use crate::limits::GUEST_MEMORY_MIN;
 use crate::proto::v1::snapshots_request::Order;
-use crate::proto::v1::{File, Guest, JobSpec, Resources, SnapshotsRequest, TaskOptions};
+use crate::proto::v1::volume_order::Verb as OrderVerb;
+use crate::proto::v1::{
+    CopyRole, DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions,
+    VolumeOrder, WorkerCopy, get_task::By,
+};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::host::timer::timeout;
-use crate::sim::run::Run;
+use crate::sim::host::volumes::Image;
+use crate::sim::oracle::attempts::Ledger;
+use crate::sim::oracle::guest::{HAPPENED, UNCHANGED};
+use crate::sim::oracle::jobs::Patience;
+use crate::sim::run::{Run, Verdict};
 use crate::state::task;
 
 const NAME: &str = "vm";
+/// How long a client waits for one command.
+const COMMAND_MAX: Duration = Duration::from_secs(15);
+/// How long a healed cluster may take to run the VM: an abandoned move, a hung suspend, and pauses after failures.
+const RUNNING_MAX: Duration = Duration::from_secs(900);
 
 #[derive(Clone, Copy, Debug)]
 enum Verb {
     Start,
     Update,
     Stop,
+    PowerOff,
     Suspend,
     Delete,
     Snapshot,
     Restore,
     Forget,
     ListSnapshots,
+    Move,
+    Export,
+    Discard,
 }
 
 /// The verbs of each client. Repeated ones are drawn more often.
-const VERBS: [&[Verb]; 2] = {
+const VERBS: [&[Verb]; 3] = {
     use Verb::*;
     [
-        &[Start, Start, Start, Start, Start, Update, Update, Suspend, Suspend, Suspend, Suspend, Stop, Delete],
-        &[Start, Snapshot, Snapshot, Restore, Restore, Forget, ListSnapshots],
+        &[Start, Start, Start, Start, Start, Start, Start, Update, Update, Suspend, Suspend, Suspend, Stop, PowerOff],
+        &[Start, Snapshot, Snapshot, Snapshot, Restore, Restore, Restore, Restore, Forget, ListSnapshots],
+        &[Start, Start, Start, Start, Start, Start, Start, Move, Move, Move, Export, Export, Discard, Delete],
     ]
 };
 
-/// The clients.
-pub(crate) struct Vms;
+/// The clients, and whether there are any.
+#[derive(Default)]
+pub(crate) struct Vms(AtomicBool);
 
+#[async_trait(?Send)]
 impl Load for Vms {
     fn start(self: Arc<Self>, run: &Run) {
         if run.cluster.plan.submitters == 0 || !run.rng("vms").chance(300) {
             return;
         }
+        self.0.store(true, Ordering::Relaxed);
         for (id, verbs) in VERBS.into_iter().enumerate() {
             let (client, node) = run.client(CLIENT_TIMEOUT);
-            let mut rng = run.rng(&format!("vm client {id}"));
             let world = run.cluster.world.clone();
+            let rng = run.rng(&format!("vm client {id}"));
+            let mut user = User { client, rng, ledger: world.ledger.clone(), snapshots: 0 };
             run.background.start(&node, move |goes_on| async move {
                 while goes_on() {
-                    let verb = *rng.pick(verbs);
-                    // The client itself would wait an hour for a snapshot.
-                    let result = timeout(2 * CLIENT_TIMEOUT, perform(verb, &client, &mut rng)).await;
+                    let verb = *user.rng.pick(verbs);
+                    let result = timeout(COMMAND_MAX, user.perform(verb)).await;
                     world.trace.event(format_args!("vm {verb:?}: {result:?}"));
-                    client.pause(Duration::from_millis(rng.range(1, 5_000))).await;
+                    user.client.pause(Duration::from_millis(user.rng.range(1, 5_000))).await;
                 }
             });
         }
     }
+
+    async fn healed(&self, run: &Run) -> Result<(), Verdict> {
+        if !self.0.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        // Formats before 7 keep the volume of a VM that was lost during its first start.
+        let may_have_orphans = run.cluster.plan.old != 0;
+        let recovers = async move {
+            let patience = Patience::begin(RUNNING_MAX);
+            while let Some(why) =
+                not_recovered(&client, may_have_orphans).await.unwrap_or_else(|it| Some(it.to_string()))
+            {
+                patience.pause(&format!("the VM does not recover ({why})")).await?;
+            }
+            let _ = client.stop_job(NAME, true).await;
+            Ok(())
+        };
+        run.ask(node.spawn(recovers)).await
+    }
 }
 
-async fn perform(verb: Verb, client: &Client, rng: &mut RngStream) -> Result<(), ClientError> {
-    let name = (*rng.pick(&["a", "b"])).to_owned();
-    let order = match verb {
-        Verb::Start => return client.put_job(spec("1000000000", GUEST_MEMORY_MIN), None).await.map(drop),
-        Verb::Update => return client.put_job(draw(rng), None).await.map(drop),
-        Verb::Stop => return client.stop_job(NAME, false).await.map(drop),
-        Verb::Suspend => return client.suspend_job(NAME).await.map(drop),
-        Verb::Delete => return client.stop_job(NAME, true).await.map(drop),
-        Verb::Snapshot => Some(Order::Save(name)),
-        Verb::Restore => Some(Order::Load(name)),
-        Verb::Forget => Some(Order::Delete(name)),
-        Verb::ListSnapshots => None,
+/// Starts the VM. Says why it does not run on exactly one copy, unless its volume is lost or it has no room.
+async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option<String>, ClientError> {
+    let reply = client.get_job(NAME).await?;
+    let manifest = reply.volume.as_ref().and_then(|volume| volume.manifest.as_ref());
+    let saved = manifest.and_then(|manifest| manifest.saved_memory()?.1);
+    let memory_bytes =
+        saved.or(manifest.and_then(|it| it.shape.as_ref())).map_or(GUEST_MEMORY_MIN, |it| it.memory_bytes);
+    if client.put_job(spec("1000000000", memory_bytes), None).await?.changed {
+        return Ok(Some("it was updated".into()));
+    }
+    let (Some(volume), Some(task)) = (&reply.volume, reply.instances.iter().find(|task| !task::is_ended(task))) else {
+        return Ok(Some("it has no task".into()));
     };
-    let instances = client.get_job(NAME).await?.instances;
-    match instances.iter().find_map(|task| Some((task.id, task::current(task)?.token))) {
-        Some((task, token)) => client.snapshots(SnapshotsRequest { task, token, order }).await.map(drop),
-        None => Ok(()),
+    let mut copies = client.list_volumes().await?.copies;
+    copies.retain(|one| !may_have_orphans || one.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
+    let is_active = |one: &WorkerCopy| one.copy.as_ref().is_some_and(|copy| copy.role() == CopyRole::Active);
+    let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
+    let is_lost = waits.contains("on no worker of this cluster") && !copies.iter().any(is_active);
+    let is_healthy = task.instance.as_ref().is_some_and(|instance| instance.healthy);
+    let has_recovered =
+        volume.orders.is_empty() && (is_lost || waits.contains("short by") || is_healthy && copies.len() == 1);
+    Ok((!has_recovered).then(|| format!("{waits}; {volume:?}; {task:?}; {copies:?}")))
+}
+
+struct User {
+    client: Client,
+    rng: RngStream,
+    ledger: Arc<Ledger>,
+    /// How many snapshots it has ordered. Each has a name of its own.
+    snapshots: u64,
+}
+
+impl User {
+    async fn perform(&mut self, verb: Verb) -> Result<(), ClientError> {
+        let client = self.client.clone();
+        let recent = format!("s{}.", self.snapshots.saturating_sub(self.rng.range(0, 3)));
+        // As released clients do.
+        let is_direct = self.rng.chance(200);
+        match verb {
+            Verb::Start => client.put_job(spec("1000000000", GUEST_MEMORY_MIN), None).await.map(drop),
+            Verb::Update => client.put_job(draw(&mut self.rng), None).await.map(drop),
+            Verb::Stop => client.stop_job(NAME, false).await.map(drop),
+            Verb::Delete => client.stop_job(NAME, true).await.map(drop),
+            Verb::Suspend if is_direct => client.suspend_job(NAME).await.map(drop),
+            Verb::Suspend => self.order(OrderVerb::Suspend, VolumeOrder::default()).await,
+            Verb::PowerOff => {
+                let number = self.ledger.guests().order(None);
+                let result = self.order(OrderVerb::PowerOff, VolumeOrder::default()).await;
+                // Even a failed one has cut the power.
+                result.inspect(|()| self.ledger.guests().answered(number, true))
+            }
+            Verb::Snapshot => {
+                self.snapshots += 1;
+                let name = format!("s{}.", self.snapshots);
+                match is_direct {
+                    true => self.call(Some(Order::Save(name))).await,
+                    false => self.change_snapshot(OrderVerb::Snapshot, name).await,
+                }
+            }
+            Verb::Forget if is_direct => self.call(Some(Order::Delete(recent))).await,
+            Verb::Forget => self.change_snapshot(OrderVerb::Forget, recent).await,
+            Verb::ListSnapshots => self.call(None).await,
+            Verb::Restore => self.restore(recent, is_direct).await,
+            Verb::Move => {
+                let workers: Vec<u64> =
+                    client.list_workers().await?.iter().map(|worker| worker.id).chain([0]).collect();
+                let (to, suspends) = (*self.rng.pick(&workers), self.rng.chance(400));
+                self.order(OrderVerb::Move, VolumeOrder { to, suspends, ..VolumeOrder::default() }).await
+            }
+            Verb::Export => self.export().await,
+            // The cluster must refuse any copy that its VM needs.
+            Verb::Discard => {
+                let copies = client.list_volumes().await?.copies;
+                let Some(WorkerCopy { worker, copy }) = copies.into_iter().max_by_key(|_| self.rng.bits()) else {
+                    return Ok(());
+                };
+                client.decide_copy(DecideCopy { worker, copy, adopts: false }).await
+            }
+        }
+    }
+
+    /// Gives an order, and sometimes the same again.
+    async fn order(&mut self, verb: OrderVerb, order: VolumeOrder) -> Result<(), ClientError> {
+        let order = VolumeOrder { id: self.rng.bits().max(1), verb: verb.into(), ..order };
+        let result = self.client.order_volume(NAME, order.clone(), |_| {}).await;
+        if result.is_ok() && verb == OrderVerb::Restore && self.rng.chance(300) {
+            self.client.pause(Duration::from_secs(1)).await;
+            let _ = self.client.order_volume(NAME, order, |_| {}).await;
+        }
+        result
+    }
+
+    /// Calls the shim directly.
+    async fn call(&self, order: Option<Order>) -> Result<(), ClientError> {
+        let instances = self.client.get_job(NAME).await?.instances;
+        let running = instances.iter().find_map(|task| Some((task.id, task::current(task)?.token)));
+        let (task, token) = running.ok_or_else(|| ClientError::Rejected(Reject::NotFound("a running VM".into())))?;
+        self.client.snapshots(SnapshotsRequest { task, token, order }).await.map(drop)
+    }
+
+    async fn restore(&mut self, snapshot: String, is_direct: bool) -> Result<(), ClientError> {
+        let (number, disk_only) = (self.ledger.guests().order(Some(&snapshot)), self.rng.chance(200));
+        let result = match is_direct {
+            true => self.call(Some(Order::Load(snapshot))).await,
+            false => {
+                self.order(OrderVerb::Restore, VolumeOrder { snapshot, disk_only, ..VolumeOrder::default() }).await
+            }
+        };
+        match &result {
+            Ok(()) => self.ledger.guests().answered(number, true),
+            Err(ClientError::Rejected(Reject::Conflict(_) | Reject::NotFound(_))) => {
+                self.ledger.guests().answered(number, false)
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Takes or forgets a snapshot, and compares the list with the answer.
+    async fn change_snapshot(&mut self, verb: OrderVerb, name: String) -> Result<(), ClientError> {
+        let result = self.order(verb, VolumeOrder { snapshot: name.clone(), ..VolumeOrder::default() }).await;
+        let volume = self.client.get_job(NAME).await?.volume.unwrap_or_default();
+        let is_finished = volume.finished.iter().any(|order| order.snapshot == name && order.verb() == verb);
+        let is_listed =
+            volume.manifest.filter(|_| is_finished).map(|it| it.snapshots.iter().any(|one| one.name == name));
+        let oracle = match (verb, &result, is_listed) {
+            (OrderVerb::Snapshot, Ok(()), Some(false)) | (OrderVerb::Forget, Ok(()), Some(true)) => HAPPENED,
+            (OrderVerb::Snapshot, Err(ClientError::Rejected(_)), Some(true)) => UNCHANGED,
+            _ => return result,
+        };
+        self.ledger.violations.add(oracle, format!("{verb:?} {name}: {result:?}; listed: {is_listed:?}"));
+        result
+    }
+
+    /// Reads the volume. If that succeeds, its disk is whole.
+    async fn export(&self) -> Result<(), ClientError> {
+        let volume = self.client.get_job(NAME).await?.volume.unwrap_or_default();
+        let (worker, name) = (volume.home, volume.name);
+        let contents = self.client.describe_volume(DescribeVolume { worker, name: name.clone() }).await?;
+        let (file, generation) = (&contents.files[0], contents.manifest.unwrap_or_default().generation);
+        let request = ReadVolume { worker, name, generation, file: file.name.clone(), offset: 0 };
+        let (mut pieces, mut read) = (self.client.read_volume(request).await?, vec![0; file.bytes as usize]);
+        while let Some(piece) = self.client.volume_piece(&mut pieces, file).await? {
+            read[piece.offset as usize..][..piece.data.len()].copy_from_slice(&piece.data);
+        }
+        if Image::from_file(&read).is_none() {
+            self.ledger.violations.add(HAPPENED, format!("an exported disk is not whole: {read:?}"));
+        }
+        Ok(())
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use madsim::time::TimeHandle;
 
 use super::Violations;
+use super::guest::{Guests, Notes};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::Resources;
 use crate::sim::host::network::HostId;
@@ -25,6 +26,7 @@ pub const BY_LEASE: [&str; 4] = [ONE_LIVE, TOKENS, CAPACITY, EXCLUSIVE];
 #[derive(Default)]
 pub struct Ledger {
     inner: Mutex<Inner>,
+    guests: Notes,
     /// What it found.
     pub violations: Violations,
 }
@@ -45,6 +47,11 @@ struct Inner {
 }
 
 impl Ledger {
+    /// The guests of all VMs.
+    pub(crate) fn guests(&self) -> Guests<'_> {
+        Guests { notes: &self.guests, violations: &self.violations }
+    }
+
     /// An attempt begins to have effects on a host that says that it has so much.
     pub fn begin(&self, task: TaskId, token: Token, (host, has): (HostId, &Resources), wants: Resources, again: bool) {
         let inner = &mut *self.inner.lock().unwrap();

@@ -1,102 +1,154 @@
-//! Oracle: the guest of a VM, which keeps writing a counter to its disk and its memory and reads it back, and the user
-//! who orders its snapshots (promised in docs/vms.md).
+//! Oracle: the guest of a VM, which keeps writing a counter to its disk and its memory and reads it back, on whichever
+//! worker it runs; and its user, who knows what was ordered and what was answered (promised in docs/vms.md).
 //!
-//! The disk goes back only to a snapshot whose restore the user has ordered. That includes a restore that then fails:
-//! see "Disks" in docs/vms.md.
+//! The disk goes back only to a snapshot whose restore was ordered, once for each order, and never for one that failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::sync::Mutex;
+
+use serde::{Deserialize, Serialize};
 
 use super::Violations;
-use crate::io::SnapshotOrder;
-use crate::proto::v1::{Exit, Snapshot, exit::Reason};
 
 const DISK: &str = "a guest reads back what it wrote";
 const MEMORY: &str = "a suspended VM keeps its memory";
+pub(crate) const HAPPENED: &str = "a successful order has happened";
+pub(crate) const UNCHANGED: &str = "a failed order changes nothing";
 
 /// The counter, as a guest finds it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Contents {
     pub(crate) disk: u64,
     /// `None` after a boot.
     pub(crate) memory: Option<u64>,
 }
 
-/// What the guest of one volume expects, across its attempts.
+/// What all guests and their user remember.
 #[derive(Default)]
-pub(crate) struct Guest {
+pub(crate) struct Notes(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
     writes: u64,
-    disk: u64,
-    /// The guest has run in the current attempt.
-    has_run: bool,
-    /// The last exit reported a successful suspend.
-    is_suspended: bool,
-    /// The current attempt follows such an exit, and the guest has not run yet.
-    expects_memory: bool,
-    order: Option<SnapshotOrder>,
-    was_reverted: bool,
+    guests: BTreeMap<String, Guest>,
+    /// The volume and the disk of each snapshot that was ever saved, by tag.
+    saved: BTreeMap<String, BTreeSet<(String, u64)>>,
+    /// Orders that may lose data, until they have failed, or a guest has run after their success.
+    orders: BTreeMap<u64, Order>,
+    ordered: u64,
 }
 
-impl Guest {
-    pub(crate) fn started(&mut self, resumes: bool, violations: &Violations) {
-        if self.is_suspended && !resumes {
-            violations.add(MEMORY, "the VM was reported as suspended, and boots".into());
-        }
-        self.expects_memory = std::mem::take(&mut self.is_suspended) & std::mem::take(&mut self.has_run);
-        self.order = None;
-    }
+/// What the guest of one volume expects, across attempts and workers.
+#[derive(Default)]
+struct Guest {
+    written: u64,
+    /// It has run in the current attempt.
+    has_run: bool,
+    /// Its last attempt reported a successful suspend.
+    is_suspended: bool,
+}
 
-    /// Checks what the guest finds, and returns what it writes.
-    pub(crate) fn run(&mut self, found: Contents, violations: &Violations) -> Contents {
-        if found.disk != self.disk {
-            violations.add(DISK, format!("it wrote {}, and finds {found:?}", self.disk));
-        }
-        if std::mem::take(&mut self.expects_memory) && found.memory != Some(self.writes) {
-            violations.add(MEMORY, format!("it wrote {}, and finds {found:?}", self.writes));
-        }
-        self.has_run = true;
-        self.writes += 1;
-        self.disk = self.writes;
-        Contents { disk: self.writes, memory: Some(self.writes) }
-    }
+#[derive(Default)]
+struct Order {
+    /// The snapshot of a restore; `None` for a power cut.
+    snapshot: Option<String>,
+    has_succeeded: bool,
+    /// Since the order, a guest has found the snapshot's disk; and found it instead of what it had written.
+    was_seen: bool,
+    was_used: bool,
+}
 
-    /// The guest is paused, and the hypervisor has nothing to do.
-    pub(crate) fn left_paused(violations: &Violations) {
-        violations.add("no guest stays paused", "no command is in flight".into());
-    }
+/// The notes, and where violations go.
+pub(crate) struct Guests<'a> {
+    pub(crate) notes: &'a Notes,
+    pub(crate) violations: &'a Violations,
+}
 
-    /// The hypervisor quits without a marker, although no command has failed.
-    pub(crate) fn cut_off(violations: &Violations) {
-        violations.add(MEMORY, "the memory is dropped without a cause".into());
-    }
-
-    pub(crate) fn ordered(&mut self, order: &SnapshotOrder) {
-        self.order = Some(order.clone());
-        self.was_reverted = false;
-    }
-
-    /// The hypervisor has reverted the disk to a snapshot.
-    pub(crate) fn reverted(&mut self, name: &str, disk: u64) {
-        if self.order == Some(SnapshotOrder::Load(name.into())) {
-            self.disk = disk;
-            self.was_reverted = true;
-        }
-    }
-
-    pub(crate) fn answered(&mut self, answer: &Result<Vec<Snapshot>, String>, violations: &Violations) {
-        let order = self.order.take();
-        let Ok(snapshots) = answer else { return };
-        let is_listed = |name: &str| snapshots.iter().any(|snapshot| snapshot.name == name);
-        let is_done = match &order {
-            Some(SnapshotOrder::Save(name)) => is_listed(name),
-            Some(SnapshotOrder::Load(name)) => is_listed(name) && self.was_reverted,
-            Some(SnapshotOrder::Delete(name)) => !is_listed(name),
-            Some(SnapshotOrder::List) => true,
-            None => false,
+impl Guests<'_> {
+    /// Checks what a guest finds, and returns what it writes.
+    pub(crate) fn run(&self, volume: &str, found: Contents, is_memory_garbage: bool) -> Contents {
+        let Inner { writes, guests, saved, orders, .. } = &mut *self.notes.0.lock().unwrap();
+        let guest = guests.entry(volume.into()).or_default();
+        let disks_of = |order: &Order| -> Vec<u64> {
+            let tags = saved.iter().filter(|(tag, _)| order.snapshot.as_ref().is_some_and(|name| tag.ends_with(name)));
+            tags.flat_map(|(_, all)| all).filter(|(of, _)| of == volume).map(|(_, disk)| *disk).collect()
         };
-        if !is_done {
-            violations.add("a successful order has happened", format!("{order:?} was answered with {snapshots:?}"));
+        let mut is_explained = found.disk == guest.written;
+        for order in orders.values_mut().filter(|order| disks_of(order).contains(&found.disk)) {
+            order.was_seen = true;
+            if !is_explained && !order.was_used {
+                order.was_used = true;
+                is_explained = true;
+            }
+        }
+        if !is_explained {
+            self.violations.add(DISK, format!("{volume}: it wrote {}, and finds {found:?}", guest.written));
+        }
+        let restores = || orders.values().filter(|order| order.snapshot.is_some());
+        if let Some(last) = restores().next_back().filter(|_| restores().all(|order| order.has_succeeded))
+            && !last.was_seen
+            && !disks_of(last).is_empty()
+        {
+            self.violations.add(HAPPENED, format!("{:?} was restored, and the guest finds {found:?}", last.snapshot));
+        }
+        let expects_memory = std::mem::take(&mut guest.is_suspended) && orders.is_empty();
+        if is_memory_garbage || expects_memory && found.memory != Some(guest.written) {
+            self.violations.add(MEMORY, format!("{volume}: it wrote {}, and finds {found:?}", guest.written));
+        }
+        orders.retain(|_, order| !order.has_succeeded);
+        *writes += 1;
+        guest.written = *writes;
+        guest.has_run = true;
+        Contents { disk: *writes, memory: Some(*writes) }
+    }
+
+    pub(crate) fn saved(&self, volume: &str, tag: &str, disk: u64) {
+        self.notes.0.lock().unwrap().saved.entry(tag.into()).or_default().insert((volume.into(), disk));
+    }
+
+    /// An attempt starts.
+    pub(crate) fn started(&self, volume: &str) {
+        self.notes.0.lock().unwrap().guests.entry(volume.into()).or_default().has_run = false;
+    }
+
+    /// An attempt has ended, and says that the memory is saved.
+    pub(crate) fn suspended(&self, volume: &str) {
+        let mut inner = self.notes.0.lock().unwrap();
+        let guest = inner.guests.entry(volume.into()).or_default();
+        guest.is_suspended |= guest.has_run;
+    }
+
+    /// The user is about to order a restore of a snapshot, or else a power cut. Returns the order's number.
+    pub(crate) fn order(&self, snapshot: Option<&str>) -> u64 {
+        let inner = &mut *self.notes.0.lock().unwrap();
+        inner.ordered += 1;
+        inner.orders.insert(inner.ordered, Order { snapshot: snapshot.map(Into::into), ..Order::default() });
+        inner.ordered
+    }
+
+    /// The user has learnt for certain whether that order was done.
+    pub(crate) fn answered(&self, number: u64, is_done: bool) {
+        let orders = &mut self.notes.0.lock().unwrap().orders;
+        if is_done {
+            orders.entry(number).or_default().has_succeeded = true;
+        } else if let Some(Order { snapshot, was_used: true, .. }) = orders.remove(&number) {
+            self.violations.add(UNCHANGED, format!("the restore of {snapshot:?} failed, and the guest found its disk"));
         }
     }
 
-    pub(crate) fn ended(&mut self, exit: &Exit) {
-        self.is_suspended |= exit.reason() == Reason::Suspended && exit.message.is_empty();
+    /// The guest does not run, and the hypervisor has nothing to do.
+    pub(crate) fn left_paused(&self, state: &impl Debug) {
+        self.violations.add("no guest stays paused", format!("it is {state:?}, and gets no command"));
+    }
+
+    /// The hypervisor quits without saved memory, although nothing has failed.
+    pub(crate) fn cut_off(&self) {
+        self.violations.add(MEMORY, "the memory is dropped without a cause".into());
+    }
+
+    pub(crate) fn loaded_into_other_shape(&self, tag: &str) {
+        self.violations
+            .add(UNCHANGED, format!("{tag} is loaded into another memory size, which only reverts the disk"));
     }
 }

@@ -23,7 +23,7 @@ use crate::limits::{WATCH_PATIENCE, WATCH_PAUSE, WATCH_SILENCE, WATCHES_MAX};
 use crate::proto::v1::{self, LookEnd, MemberRole, WatchReply, WatchRequest, watch_reply::Kind};
 use crate::raft::transport::REMOVED;
 use crate::server::{Server, desired, internal};
-use crate::state::member;
+use crate::state::{member, volume};
 use crate::time::Monotonic;
 
 /// The service for workers that keep no state.
@@ -147,7 +147,8 @@ impl Watching {
         let cluster = self.server.identity.cluster;
         if asked.cluster_id != cluster.0 {
             return Err(Status::failed_precondition(format!(
-                "this member belongs to cluster {}, not {}",
+                "this member belongs to cluster {}, not {}; to join it, stop the worker, run `cairn reset`, which keeps \
+                 its volumes, and start it with --join",
                 cluster.hex(),
                 ClusterId(asked.cluster_id).hex()
             )));
@@ -207,10 +208,11 @@ impl Watching {
             tasks: now.len() as u64,
             address,
             servers: servers.map(|member| member.address).collect(),
+            volumes: volume::work(&head, &rows, *id).map_err(internal)?.map(|work| work.encode_to_vec().into()),
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);
-        if asked.is_some() || !self.parts.is_empty() || elsewhere {
+        if asked.is_some() || !self.parts.is_empty() || elsewhere || end.volumes != self.end.volumes {
             self.parts.push_back(WatchReply { kind: Some(Kind::End(end.clone())) });
             (self.sent, self.end) = (now, end);
         }

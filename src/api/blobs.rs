@@ -1,14 +1,26 @@
-//! Blobs, such as VM images: clients upload them, and workers download them.
+//! Blobs, such as VM images: clients upload them, servers replicate them, and workers download them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{BoxStream, FuturesUnordered};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::proto::v1::{FetchFile, FilePiece, FindFile, FindFileReply, SendFileReply, files_server};
-use crate::server::Server;
-use crate::worker::blobs::{BlobStore, pieces};
+use crate::error::Fault;
+use crate::io::as_member;
+use crate::limits::REQUEST_TIMEOUT;
+use crate::proto::v1::files_client::FilesClient;
+use crate::proto::v1::{FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, files_server};
+use crate::server::{FORWARDED, Server, internal};
+use crate::state::{format, job, vm, volume};
+use crate::worker::Desired;
+use crate::worker::blobs::{BlobStore, fetch, pieces};
+
+/// How long another server may take to fetch a blob.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// How often a server looks for blobs that it lacks.
+const REPAIR_PERIOD: Duration = Duration::from_secs(30);
 
 /// The gRPC service for blobs.
 pub struct FilesService(pub Arc<Server>);
@@ -23,6 +35,64 @@ impl FilesService {
         let has = self.store()?.ask(move |files| files.has(&hash)).await;
         has.map_err(|error| Status::unavailable(error.to_string()))
     }
+
+    /// Fetches a blob from the other servers, unless this one has it.
+    async fn ensure(&self, file: &File) -> Result<(), Status> {
+        match self.has(&file.hash).await? {
+            true => Ok(()),
+            false => fetch(&self.0.io, &*self.0, self.store()?, file).await.map_err(Status::unavailable),
+        }
+    }
+
+    /// Checks that a majority of the servers has a blob that this one has. Servers that store no blobs do not count.
+    async fn check_majority(&self, request: FindFile, patience: Duration) -> Result<Result<(), String>, Status> {
+        let (io, others) = (&self.0.io, self.0.servers());
+        // Older servers do not fetch blobs.
+        if self.0.reader.view().map_err(internal)?.0.format < format::VOLUMES {
+            return Ok(Ok(()));
+        }
+        let ask = |address| {
+            let (mut client, request) = (FilesClient::new(io.network.connect(address)), request.clone());
+            async move { (address, io.clock.timeout(patience, client.find(as_member(request))).await) }
+        };
+        let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
+        let (mut holders, mut servers, mut causes) = (1, others.len() + 1, Vec::new());
+        while holders <= servers / 2 {
+            match answers.next().await {
+                Some((_, Ok(Ok(reply)))) => holders += usize::from(reply.get_ref().found),
+                Some((_, Ok(Err(status)))) if status.code() == tonic::Code::Unimplemented => servers -= 1,
+                Some((address, Ok(Err(status)))) => causes.push(format!("{address}: {}", status.message())),
+                Some((address, Err(_))) => causes.push(format!("{address}: no answer within {patience:?}")),
+                None => return Ok(Err(format!("only {holders} of {servers} servers have it ({})", causes.join("; ")))),
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Keeps the blobs here that VMs may still need, for as long as the server lives. Looking for one also protects it
+    /// from eviction.
+    pub(crate) async fn repair(self) {
+        while self.0.files.is_some() {
+            self.0.io.clock.sleep(REPAIR_PERIOD).await;
+            for file in self.needed().unwrap_or_default() {
+                if let Err(status) = self.ensure(&file).await {
+                    tracing::info!(file = file.name, why = status.message(), "cannot replicate a blob");
+                }
+            }
+        }
+    }
+
+    fn needed(&self) -> Result<Vec<File>, Fault> {
+        let (_, rows) = self.0.reader.view()?;
+        let mut needed = Vec::new();
+        for job in job::all(&rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
+            let is_made = volume::find(&rows, &job.volume)?.map_or(job.home > 0, |volume| volume.is_made);
+            if let Some(guest) = vm::of(&job::spec(&rows, &job)?) {
+                needed.extend(vm::files(guest).filter(|file| !is_made || vm::origin(guest) != Some(file)).cloned());
+            }
+        }
+        Ok(needed)
+    }
 }
 
 #[tonic::async_trait]
@@ -30,12 +100,26 @@ impl files_server::Files for FilesService {
     type FetchStream = BoxStream<'static, Result<FilePiece, Status>>;
 
     async fn find(&self, request: Request<FindFile>) -> Result<Response<FindFileReply>, Status> {
-        Ok(Response::new(FindFileReply { found: self.has(&request.into_inner().hash).await? }))
+        let is_from_server = request.metadata().contains_key(FORWARDED);
+        let FindFile { hash, fetch } = request.into_inner();
+        if let Some(file) = &fetch {
+            self.ensure(file).await?;
+        }
+        let found = self.has(&hash).await?
+            && (is_from_server || self.check_majority(FindFile { hash, fetch }, REQUEST_TIMEOUT / 5).await?.is_ok());
+        Ok(Response::new(FindFileReply { found }))
     }
 
     async fn send(&self, request: Request<Streaming<FilePiece>>) -> Result<Response<SendFileReply>, Status> {
-        self.store()?.take(request.into_inner(), None).await?;
-        Ok(Response::new(SendFileReply {}))
+        let mut pieces = request.into_inner();
+        let first = pieces.message().await?.unwrap_or_default();
+        let file = first.file.clone().unwrap_or_default();
+        self.store()?.take(futures_util::stream::iter([Ok(first)]).chain(pieces), None).await?;
+        let (name, hash) = (file.name.clone(), file.hash.clone());
+        match self.check_majority(FindFile { hash, fetch: Some(file) }, REPLICATION_TIMEOUT).await? {
+            Ok(()) => Ok(Response::new(SendFileReply {})),
+            Err(why) => Err(Status::failed_precondition(format!("{name} was not replicated: {why}"))),
+        }
     }
 
     async fn fetch(&self, request: Request<FetchFile>) -> Result<Response<Self::FetchStream>, Status> {

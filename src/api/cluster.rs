@@ -83,10 +83,10 @@ impl ClusterService {
             let id = known.id;
             return match known.role() {
                 MemberRole::Removed => Err(Status::failed_precondition(format!(
-                    "this node was member {id} and was removed; to join again give it an empty data directory",
+                    "this node was member {id} and was removed; to join again, run `cairn reset` on its data directory",
                 ))),
                 found if (found == MemberRole::Worker) != is_worker => Err(Status::failed_precondition(format!(
-                    "this node is member {id} with another role; to change it give it an empty data directory, and remove member \
+                    "this node is member {id} with another role; to change it run `cairn reset` on its data directory, and remove member \
                      {id}",
                 ))),
                 _ => Ok(taken_in(id, servers)),

@@ -8,6 +8,7 @@
 //! | `cluster` | status, and changes of members |
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
 //! | `output` | what tasks have written, from whichever worker has it |
+//! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
 //! | `runs` | the stream that tells hosts of workflows of their runs |
 //! | `worker_only` | all that a node without state answers |
 //! | `peer` | Raft's messages and snapshots |
@@ -20,7 +21,7 @@
 mod admission;
 mod answer;
 mod assignments;
-mod blobs;
+pub(crate) mod blobs;
 mod cluster;
 pub(crate) mod dashboard;
 mod dispatch;
@@ -33,6 +34,7 @@ mod output;
 mod peer;
 mod probe;
 mod store;
+mod volumes;
 mod worker_only;
 mod workflow;
 
@@ -59,10 +61,12 @@ use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::runs_server::RunsServer;
 use crate::proto::v1::store_server::StoreServer;
 use crate::proto::v1::tasks_server::TasksServer;
+use crate::proto::v1::volumes_server::VolumesServer;
 use crate::proto::v1::work_server::WorkServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::server::Server;
+use crate::worker::transfer::open_store;
 
 pub use cluster::ClusterService;
 #[doc(hidden)]
@@ -120,6 +124,11 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         .add_service(ClusterServer::new(ClusterService(node.clone())))
         .add_service(TasksServer::new(output::TasksService(node.clone())))
         .add_service(FilesServer::new(blobs::FilesService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(VolumesServer::new(volumes::VolumesService {
+            id: node.identity.id,
+            store: node.outputs.as_ref().and_then(|_| open_store(&node.io)),
+            server: Some(node.clone()),
+        }))
         .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
@@ -153,6 +162,11 @@ pub(crate) fn worker_routes_on(
         .add_service(store)
         .add_service(ClusterServer::new(worker.clone()))
         .add_service(TasksServer::new(worker.clone()))
+        .add_service(VolumesServer::new(volumes::VolumesService {
+            id: worker.remote.identity.id,
+            store: io.as_ref().and_then(open_store),
+            server: None,
+        }))
         .prepare();
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(metrics::plain_route(metrics.clone(), io));
     Routes::from(routes.layer(from_fn_with_state(worker.clock.clone(), admission::admit_members)))

@@ -8,16 +8,15 @@ use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status};
 
 use crate::ids::{NodeId, TaskId, Token};
-use crate::io::{Clock, SnapshotOrder};
-use crate::limits::{FEATURE_BYTES_MAX, MESSAGE_BYTES_MAX, WORKER_PERIOD};
+use crate::io::{Clock, SnapshotOrder, as_member};
+use crate::limits::{MESSAGE_BYTES_MAX, WORKER_PERIOD};
 use crate::proto::v1::tasks_client::TasksClient;
 use crate::proto::v1::{
     OutputPiece, OutputRecord, OutputRequest, SnapshotsReply, SnapshotsRequest, TypeReply, TypeRequest,
     snapshots_request, tasks_server,
 };
 use crate::server::{FORWARDED, ReadOptions, Server, internal};
-use crate::state::task;
-use crate::supervisor::vm::INTERNAL_PREFIX;
+use crate::state::{task, volume};
 use crate::time::Monotonic;
 use crate::worker::Outputs;
 
@@ -58,8 +57,7 @@ impl tasks_server::Tasks for TasksService {
         }
         let address = server.address_of(worker)?.filter(|_| !forwarded);
         let address = address.ok_or_else(|| Status::unavailable(format!("worker {worker} cannot be reached")))?;
-        let mut request = Request::new(request);
-        request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
+        let request = as_member(request);
         TasksClient::new(server.io.network.connect(&address)).r#type(request).await
     }
 
@@ -73,8 +71,7 @@ impl tasks_server::Tasks for TasksService {
         }
         let address = server.address_of(worker)?.filter(|_| !forwarded);
         let address = address.ok_or_else(|| Status::unavailable(format!("worker {worker} cannot be reached")))?;
-        let mut request = Request::new(request);
-        request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
+        let request = as_member(request);
         TasksClient::new(server.io.network.connect(&address)).snapshots(request).await
     }
 }
@@ -85,14 +82,9 @@ pub(super) async fn snapshots(
     request: SnapshotsRequest,
 ) -> Result<Response<SnapshotsReply>, Status> {
     let off = || Status::not_found(format!("attempt {} is not a running VM on this worker", request.token));
-    let name = |name: &String| match name.len() {
-        1..=FEATURE_BYTES_MAX if !name.starts_with(INTERNAL_PREFIX) && !name.chars().any(char::is_control) => {
-            Ok(name.clone())
-        }
-        _ => {
-            let rule = format!("1 to {FEATURE_BYTES_MAX} bytes, and does not begin with cairn-");
-            Err(Status::invalid_argument(format!("the name of a snapshot has {rule}")))
-        }
+    let name = |name: &String| match volume::check_snapshot_name(name) {
+        Ok(()) => Ok(name.clone()),
+        Err(reject) => Err(Status::invalid_argument(reject.to_string())),
     };
     let order = match &request.order {
         None => SnapshotOrder::List,
@@ -215,8 +207,7 @@ impl TasksService {
             }
         };
         let Some(address) = address else { return Err(unreachable(Status::unavailable("it has left"))) };
-        let mut request = Request::new(request);
-        request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
+        let request = as_member(request);
         let mut client =
             TasksClient::new(self.0.io.network.connect(&address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let pieces = client.output(request).await.map_err(&unreachable)?.into_inner();

@@ -44,7 +44,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use self::admin::{alarm, auth, cluster, debug, snapshot, worker};
+use self::admin::{alarm, auth, cluster, debug, snapshot, volume, worker};
 use self::connection::Connection;
 use self::failure::Failure;
 use self::job::events;
@@ -80,6 +80,12 @@ enum Command {
     /// Run it once, as the user that runs the node. A service that starts without --bootstrap cannot found a second cluster by accident.
     #[command(after_help = "Example:\n  cairn init --data-dir /var/lib/cairn")]
     Init(start::Init),
+    /// Take a stopped node out of its cluster, and keep its volumes
+    ///
+    /// This stops the node's tasks and VMs, and renames its log and state. Afterwards the node can join a cluster, or a backup can be
+    /// restored into its data directory. It does not tell the cluster: remove a member with `cairn cluster remove` first.
+    #[command(after_help = "Example:\n  cairn reset --data-dir n2\n  cairn start --data-dir n2 --join 10.0.0.1:7400")]
+    Reset(start::Reset),
     /// Start a node: found a cluster, join one, or restart a member
     ///
     /// The data directory holds the identity of a member, so --bootstrap and --join are needed only at its first start.
@@ -138,6 +144,14 @@ enum Command {
         connection: Connection,
         #[command(subcommand)]
         command: vm::VmCommand,
+    },
+    /// List the volumes of virtual machines, and decide about copies that no VM uses
+    #[command(after_help = "Examples:\n  cairn volume list\n  cairn volume discard web-1767225600000 --worker 2")]
+    Volume {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: volume::VolumeCommand,
     },
     /// Start and watch durable workflows, which programs serve
     #[command(
@@ -375,6 +389,8 @@ pub fn main() -> i32 {
         match cli.command {
             Command::Dev(dev) => dev.run().await.map(|()| 0),
             Command::Init(init) => init.run().await.map(|()| 0),
+            Command::Reset(reset) => reset.run().await.map(|()| 0),
+            Command::Volume { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
             Command::Start(start) => start.run().await.map(|()| 0),

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use prost::Message;
 use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
@@ -29,7 +30,7 @@ use crate::limits::{
     WORKER_ATTEMPT,
 };
 use crate::proto::v1::work_client::WorkClient;
-use crate::proto::v1::{LookEnd, Task, WatchRequest, command::Kind, reply, watch_reply};
+use crate::proto::v1::{LookEnd, Task, VolumeWork, WatchRequest, command::Kind, reply, watch_reply};
 use crate::raft::log::Identity;
 use crate::raft::transport::REMOVED;
 use crate::state::task;
@@ -56,6 +57,7 @@ pub struct Remote {
 /// What the worker last learned from a server.
 struct Known {
     look: Option<Look>,
+    volumes: Option<VolumeWork>,
     /// The server that sent `look`.
     server: Option<Address>,
     /// The worker's address as recorded in the cluster.
@@ -85,6 +87,7 @@ impl Remote {
     ) -> Arc<Self> {
         let known = Known {
             look: None,
+            volumes: None,
             server: None,
             address: None,
             client: client(&io, &servers, &seeds),
@@ -266,6 +269,9 @@ impl Remote {
         if !(1..=MEMBERS_MAX).contains(&servers.len()) {
             return odd("names no servers, or too many");
         }
+        let Ok(volumes) = end.volumes.clone().map(VolumeWork::decode).transpose() else {
+            return odd("has unreadable volumes");
+        };
         let look = Look {
             index: Index(end.applied_index),
             epoch: Some(end.epoch).filter(|epoch| *epoch > 0),
@@ -286,6 +292,7 @@ impl Remote {
                 known.client = client(&self.io, &servers, &self.seeds);
                 known.servers = servers;
             }
+            known.volumes = volumes;
             known.answered = known.answered.max(end.answered);
             (known.look, known.address) = (Some(look), Some(address));
         }
@@ -334,6 +341,10 @@ impl Question {
 impl Desired for Remote {
     fn look(&self) -> Result<Option<Look>, Fault> {
         Ok(self.lock().look.clone())
+    }
+
+    fn volumes(&self) -> Result<Option<VolumeWork>, Fault> {
+        Ok(self.lock().volumes.clone())
     }
 
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {

@@ -15,6 +15,7 @@ mod lock;
 mod maintenance;
 mod tasks;
 pub(crate) mod troubles;
+mod volumes;
 mod watch;
 mod workflows;
 
@@ -225,6 +226,11 @@ impl Client {
     /// Sleeps for `span` on the client's clock.
     pub async fn pause(&self, span: Duration) {
         self.io.clock.sleep(span).await;
+    }
+
+    /// How long a call may take, retries included.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// Awaits `future` for at most `span`. Returns `None` on timeout.

@@ -1,12 +1,13 @@
 //! Client calls for tasks, workers, VMs and blobs.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tonic::{Request, Streaming};
+use tonic::{Request, Status, Streaming};
 
-use super::{Client, ClientError, unexpected};
+use super::{Client, ClientError, Failure, failure, unexpected};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1::files_client::FilesClient;
@@ -178,30 +179,42 @@ impl Client {
 
     /// Performs a snapshot operation on a VM, and returns the VM's snapshots afterwards. Times out after one hour.
     ///
+    /// The call bypasses the log, so it is not repeated once it may have arrived. Prefer [`Self::order_volume`].
+    ///
     /// # Errors
     /// See [`ClientError`]. `Invalid` if the VM is not running or the operation failed.
     pub async fn snapshots(&self, request: SnapshotsRequest) -> Result<Vec<Snapshot>, ClientError> {
         let client = self.with_timeout(TRANSFER_TIMEOUT).with_attempt_timeout(TRANSFER_TIMEOUT);
+        let is_sent = Arc::new(AtomicBool::new(false));
         let done = client.attempts(|channel, _| {
-            let request = request.clone();
-            Box::pin(async move { TasksClient::new(channel).snapshots(Request::new(request)).await })
+            let (request, is_sent) = (request.clone(), is_sent.clone());
+            Box::pin(async move {
+                if is_sent.load(Ordering::Relaxed) {
+                    return Err(Status::failed_precondition("the connection broke during the order"));
+                }
+                let is_change = request.order.is_some();
+                let reply = TasksClient::new(channel).snapshots(Request::new(request)).await;
+                let is_unknown = |status: &Status| matches!(failure(status.clone()), Failure::Unknown(_));
+                is_sent.store(is_change && reply.as_ref().is_err_and(is_unknown), Ordering::Relaxed);
+                reply
+            })
         });
         done.await.map(|reply| reply.snapshots)
     }
 
-    /// Whether a server has the blob with this SHA-256 hash.
+    /// Whether a majority of the servers has the blob with this SHA-256 hash.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn has_file(&self, hash: &str) -> Result<bool, ClientError> {
         let found = self.attempts(|channel, _| {
-            let request = Request::new(FindFile { hash: hash.into() });
+            let request = Request::new(FindFile { hash: hash.into(), fetch: None });
             Box::pin(async move { FilesClient::new(channel).find(request).await })
         });
         found.await.map(|reply| reply.found).map_err(ClientError::of_read)
     }
 
-    /// Uploads a blob to a server, from which workers fetch it. `pieces` is called for each attempt, and must start
+    /// Uploads a blob to a majority of the servers, from which workers fetch it. `pieces` is called for each attempt, and must start
     /// from the beginning. Times out after one hour.
     ///
     /// # Errors

@@ -52,7 +52,7 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
         if own.cluster_id != status.cluster_id {
             troubles.push(format!(
                 "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
-                 --bootstrap. Stop it, remove the member (cairn cluster remove {id}), and start it with an empty data directory and --join.",
+                 --bootstrap. Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and start it with --join.",
                 ClusterId(own.cluster_id).hex()
             ));
         }

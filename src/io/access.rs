@@ -27,6 +27,16 @@ use crate::error::Repeats;
 use crate::ids::Address;
 use crate::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
+/// The metadata of a call that a member makes in its own name, or passes on.
+pub const FORWARDED: &str = "cairn-forwarded";
+
+/// A request with [`FORWARDED`].
+pub(crate) fn as_member<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
+    request
+}
+
 /// The prefix of the token in the `authorization` header.
 pub const BEARER: &str = "Bearer ";
 /// The largest body of a rejected request that is drained.

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Blobs;
+use super::{Blobs, Volumes};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
-use crate::proto::v1::{Exit, Guest, HealthCheck, Limits, Resources, Snapshot, TaskOptions, exit::Reason};
+use crate::proto::v1::{
+    Exit, Guest, HealthCheck, Limits, OrderResult, Placement, Resources, Snapshot, TaskOptions, VmStatus, VolumeOrder,
+    exit::Reason,
+};
 use crate::time::Monotonic;
 
 /// An attempt to be started.
@@ -65,11 +68,14 @@ pub struct LaunchRequest {
     pub launch: Launch,
     /// The task's options, as submitted.
     pub options: TaskOptions,
+    /// What the cluster knows of the attempt's volume, from format 7 on.
+    pub placement: Option<Placement>,
 }
 
 impl From<Launch> for LaunchRequest {
     fn from(launch: Launch) -> Self {
-        Self { options: TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() }, launch }
+        let options = TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() };
+        Self { options, launch, placement: None }
     }
 }
 
@@ -191,6 +197,26 @@ pub trait Launcher: Send + Sync + 'static {
 
     /// Removes a volume, if it exists.
     fn discard(&self, _volume: &str) {}
+
+    /// The volumes with their manifests. A launcher that has them also implements [`Self::give_order`] and
+    /// [`Self::vm_status`], and honours [`LaunchRequest::placement`].
+    fn volume_store(&self) -> Option<Arc<dyn Volumes>> {
+        None
+    }
+
+    /// Gives a running VM an order from the log, and returns its result once there is one. The order is executed once,
+    /// however often it is given.
+    ///
+    /// # Errors
+    /// Not found: the attempt has not started here. Otherwise an I/O error.
+    fn give_order(&self, _token: Token, _order: &VolumeOrder) -> io::Result<Option<OrderResult>> {
+        Err(io::ErrorKind::NotFound.into())
+    }
+
+    /// What the hypervisor of an attempt last reported.
+    fn vm_status(&self, _token: Token) -> Option<VmStatus> {
+        None
+    }
 
     /// Sends input to a VM's console.
     ///

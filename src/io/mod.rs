@@ -13,12 +13,14 @@ mod launcher;
 mod network;
 mod rng;
 mod spawn;
+mod volumes;
 
 use std::sync::Arc;
 
+pub(crate) use access::as_member;
 pub use access::{
-    AS_JSON, AS_JSON_OLDER, BEARER, ClientName, DASHBOARD, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ, Shown,
-    TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
+    AS_JSON, AS_JSON_OLDER, BEARER, ClientName, DASHBOARD, FORWARDED, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ,
+    Shown, TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
 };
 pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};
@@ -29,6 +31,7 @@ pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, h
 pub(crate) use rng::scale;
 pub use rng::{Rng, RngStream};
 pub use spawn::{BlockingLoop, Process, Spawn, TaskHandle, Wanted, Worker, own};
+pub use volumes::{Position, Volumes};
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_io::*;

@@ -133,21 +133,21 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
     let runs = |place: &Address, how: &str| {
         Fault::new(format!(
             "member {} runs at {place} already, {how}; {} is a copy of its data. To move the member, stop it there first; to add \
-             another, start with an empty data directory and --join",
+             another, start with a new data directory and --join",
             identity.id,
             io.disk.describe()
         ))
     };
     others.extend(seeds.iter().cloned());
     others.remove(&own);
-    let mut before = heard(io, identity, &others).await;
+    let mut before = heard(io, identity.id, &others).await;
     for seed in &seeds {
         if let Some(HeardReply { cluster_id, .. }) = before.get(seed)
             && *cluster_id != identity.cluster.0
         {
             return Err(Fault::new(format!(
-                "{} holds member {} of cluster {}, and {seed} is of cluster {}: choose the right one with --data-dir, or join \
-                 with an empty one",
+                "{} holds member {} of cluster {}, and {seed} is of cluster {}: choose the right one with --data-dir, or leave \
+                 the old cluster with `cairn reset`, which keeps volumes",
                 io.disk.describe(),
                 identity.id,
                 identity.cluster.hex(),
@@ -176,7 +176,7 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
     // What was under way when this member went down may still arrive; what goes on and on comes from somebody.
     for pause in HEARD_PAUSES {
         io.clock.sleep(pause).await;
-        let mut now = heard(io, identity, &others).await;
+        let mut now = heard(io, identity.id, &others).await;
         now.retain(|_, reply| reply.cluster_id == identity.cluster.0);
         let goes_on = |(other, reply): (&Address, &HeardReply)| {
             let more = before.get(other).is_some_and(|before| reply.frames > before.frames);
@@ -197,10 +197,10 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
 }
 
 /// What those who answer have heard of this member.
-async fn heard(io: &Io, identity: Identity, others: &BTreeSet<Address>) -> BTreeMap<Address, HeardReply> {
+pub(super) async fn heard(io: &Io, id: NodeId, others: &BTreeSet<Address>) -> BTreeMap<Address, HeardReply> {
     let ask = |other: &Address| {
         let mut client = ClusterClient::new(io.network.connect(other));
-        async move { io.clock.timeout(OTHERS_TIMEOUT, client.heard(HeardRequest { id: identity.id.0 })).await }
+        async move { io.clock.timeout(OTHERS_TIMEOUT, client.heard(HeardRequest { id: id.0 })).await }
     };
     let answers = join_all(others.iter().map(ask)).await;
     let answered = |(other, answer): (&Address, _)| match answer {

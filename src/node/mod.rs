@@ -15,6 +15,7 @@ mod controllers;
 mod identity;
 mod join;
 mod observe;
+mod reset;
 mod restore;
 mod space;
 mod start;
@@ -23,6 +24,7 @@ mod worker_only;
 
 pub use builder::{NodeBuilder, Origin, Role};
 pub(crate) use identity::found;
+pub(crate) use reset::{RETIRED, reset};
 pub use restore::restore;
 
 #[doc(inline)]

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use raft::eraftpb::ConfState;
 
 use super::identity::draw_uuid;
+use super::reset::restored_id;
 use crate::error::{Context, Fault, ImportError};
-use crate::ids::{Address, Index, Term};
+use crate::ids::{Address, ClusterId, Index, Term};
 use crate::io::Io;
 use crate::limits::REVISIONS_SKIPPED_MAX;
 use crate::proto::v1::{BackupHead, JoinReply, Member, MemberRole};
@@ -16,7 +17,7 @@ use crate::raft::log::{Identity, Log};
 use crate::state::backup::Reader;
 use crate::state::snapshot::{Import, refound};
 
-/// Restores a backup into an empty data directory, as the only member of a new cluster. Keys, leases and tasks are
+/// Restores a backup into a data directory without a member, as the only member of a new cluster. Keys, leases and tasks are
 /// preserved, and revisions continue. The old members, workers and sessions are dropped.
 ///
 /// Clients of the old cluster may have seen revisions later than the backup, and would miss the new cluster's changes
@@ -40,7 +41,10 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
     let mut head = backup.head().clone();
     let mut log = Log::open(&*io.disk)?;
     if let Some(identity) = log.identity()? {
-        let text = format!("{place} holds member {} of a cluster already; restore to an empty directory", identity.id);
+        let text = format!(
+            "{place} holds member {} of a cluster already; restore to a new directory, or run `cairn reset` on this one",
+            identity.id
+        );
         return Err(Fault::new(text));
     }
     // Write the uuid first: a directory with a state must never have an empty log.
@@ -64,7 +68,7 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
     let founder = refound(&*io.disk, index, founder, conf_state, auth_key, skipped)?;
     head.revision += skipped;
     let founded = JoinReply {
-        cluster_id: io.rng.stream("cluster").bits() | 1,
+        cluster_id: restored_id(ClusterId(head.cluster_id), io.rng.stream("cluster").bits()).0,
         id: founder.id,
         members: vec![founder],
         role: MemberRole::Unspecified.into(),

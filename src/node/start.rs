@@ -130,6 +130,7 @@ impl NodeBuilder {
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];
         tasks.extend(sending);
+        tasks.push(io.spawn.spawn("blobs", Box::pin(api::blobs::FilesService(server.clone()).repair())));
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
         let start = |outputs| Worker::start_traced(io.clone(), called, config, server.clone(), outputs, tracer.clone());

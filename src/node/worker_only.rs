@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::identity::{check_role, draw_uuid};
-use super::{Life, Node, NodeBuilder, Origin, Role, Serving, join, join::Joins};
+use super::{Life, Node, NodeBuilder, Origin, Role, Serving, join, join::Joins, reset};
 use crate::api::{self, Health, WorkerService};
 use crate::client::Remote;
 use crate::error::{Context, Fault};
@@ -39,6 +39,14 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
     };
     let outputs = worker::outputs(&io).ok_or_else(|| Fault::new("a worker must be able to run something"))?;
     let mut log = Log::open(&*io.disk)?;
+    if let Some(joined) = log.joined()?.filter(|joined| joined.role() == MemberRole::Worker)
+        && reset::is_replaced(&io, Identity::of(&joined).cluster, &seeds, &servers(&joined)?).await
+    {
+        tracing::warn!("this worker's cluster was restored from a backup; stopping its tasks, and joining anew");
+        drop(log);
+        reset::reset(&io).await?;
+        log = Log::open(&*io.disk)?;
+    }
     let uuid = log.uuid(|| draw_uuid(&io))?;
     let joined = match log.joined()? {
         Some(joined) => check_role(&io, &joined, Role::Worker).map(|()| joined)?,
@@ -86,8 +94,8 @@ fn check_taken_in(joined: &JoinReply) -> Result<(), Fault> {
         MemberRole::Worker => Ok(()),
         _ => Err(Fault::new(format!(
             "the leader does not support stateless workers, and added this node as learner {id}: \
-             upgrade the members, remove it with `cairn cluster remove {id}`, and start with an empty \
-             data directory",
+             upgrade the members, remove it with `cairn cluster remove {id}`, run `cairn reset` on this \
+             data directory, and start again",
             id = joined.id
         ))),
     }
@@ -119,7 +127,7 @@ async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
         if there.is_some_and(|there| (there.cluster_id, there.id) == (cluster.0, id.0) && there.life != life) {
             io.spawn.fail_stop(Fault::new(format!(
                 "worker {id} runs at {known} already, where it answers; {} is a copy of its data. To move the worker, stop it there \
-                 first; to add another, start with an empty data directory, --role worker and --join",
+                 first; to add another, start with a new data directory, --role worker and --join",
                 io.disk.describe()
             )));
             return;

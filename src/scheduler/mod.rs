@@ -20,6 +20,8 @@ use crate::time::ClusterTime;
 
 /// The feature of workers that can run virtual machines; they find out by themselves.
 pub const VM: &str = "vm";
+/// The feature of workers that have UEFI firmware for virtual machines.
+pub(crate) const UEFI: &str = "uefi";
 /// The feature of workers that enforce limits; they find out by themselves.
 pub const LIMITS: &str = "limits";
 
@@ -81,7 +83,10 @@ impl Unfit {
             Self::Offline => format!("start worker {worker} again, or remove it"),
             Self::Draining => format!("cairn worker resume {worker}"),
             Self::Old => format!("upgrade worker {worker}"),
-            Self::Disk(home) => format!("start worker {home} again"),
+            Self::Disk(_) => "see: cairn volume list".into(),
+            Self::Features(missing) if missing.iter().any(|name| name == UEFI) => {
+                format!("install the package ovmf on worker {worker}")
+            }
             Self::Features(missing) if missing.iter().any(|name| name == VM) => {
                 format!("install qemu-system-x86_64 and qemu-img on worker {worker}, and start it again")
             }

@@ -13,13 +13,18 @@ use crate::state::auth::ROOT;
 use crate::state::command::{self, Checked};
 use crate::state::kv::Store;
 use crate::state::table::View;
-use crate::state::{member, secret, task, worker};
+use crate::state::{member, secret, task, volume, worker};
 use crate::worker::{self as workers, Desired, Look, Refusal};
 
 impl Desired for Server {
     fn look(&self) -> Result<Option<Look>, Fault> {
         let (head, rows) = self.reader.view()?;
         look(&head, &rows, self.identity.id).map(Some)
+    }
+
+    fn volumes(&self) -> Result<Option<v1::VolumeWork>, Fault> {
+        let (head, rows) = self.reader.view()?;
+        volume::work(&head, &rows, self.identity.id)
     }
 
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {

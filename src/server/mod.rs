@@ -36,6 +36,7 @@ use self::budget::Budget;
 use self::forward::{Forwarder, not_done};
 use self::startup::Startup;
 use crate::ids::{Address, NodeId};
+pub use crate::io::FORWARDED;
 use crate::io::{Channel, Io, RngStream};
 use crate::limits::{
     ANSWER_MARGIN, PASSWORDS_WAITING_MAX, QUERIES_WAITING_MAX, READERS, REQUEST_TIMEOUT, REQUEST_TIMEOUT_MAX, TICK,
@@ -53,9 +54,6 @@ use crate::worker::blobs::BlobStore;
 
 pub use self::caller::Caller;
 pub use self::read::{Answered, ReadOptions, internal};
-
-/// Metadata of a call that a follower forwarded: the receiver does not forward it again.
-pub const FORWARDED: &str = "cairn-forwarded";
 
 /// Metadata, with the value `true`, of a call or stream that ends when its member has known no leader for a while. etcd's clients send
 /// the same.

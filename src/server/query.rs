@@ -19,7 +19,7 @@ use crate::scheduler;
 use crate::state::auth::Rights;
 use crate::state::kv::{NoAnswer, Store, check_txn_within};
 use crate::state::table::View;
-use crate::state::{command, event, job, lease, secret, task, worker, workflow};
+use crate::state::{command, event, job, lease, secret, task, volume, worker, workflow};
 use crate::time::{ClusterTime, Monotonic};
 
 /// A read-only transaction with at most so many comparisons and operations, each of one key, is answered at once.
@@ -95,6 +95,7 @@ impl Server {
             Kind::GetJob(get) => told(self.read(options, caller, get).await?, Answer::GetJob),
             Kind::ListJobs(list) => told(self.read(options, caller, list).await?, Answer::ListJobs),
             Kind::ListEvents(list) => told(self.read(options, caller, list).await?, Answer::ListEvents),
+            Kind::ListVolumes(list) => told(self.read(options, caller, list).await?, Answer::ListVolumes),
             Kind::GetRun(get) => told(self.await_run(options, caller, get).await?, Answer::GetRun),
             Kind::ListRuns(list) => told(self.read(options, caller, list).await?, Answer::ListRuns),
         })
@@ -228,16 +229,20 @@ impl Query for v1::GetTask {
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetTaskReply, NoAnswer> {
         rights.all()?;
-        let found = match &self.by {
+        let mut found = match &self.by {
             Some(By::Id(id)) => task::find(rows, TaskId(*id))?,
             Some(By::Name(name)) => task::find_name(rows, name)?,
             None => None,
         };
+        if let Some(task) = found.as_mut().filter(|task| task.phase() == TaskPhase::Pending) {
+            volume::attach(rows, task)?;
+        }
         let now = ClusterTime(head.cluster_time_ms);
         let pending = found.as_ref().filter(|task| task.phase() == TaskPhase::Pending);
         let missing = pending.map(|task| secret::missing(&Store::of(head, rows), task)).transpose()?.flatten();
         let waiting_for = match pending {
             _ if missing.is_some() => format!("the key {} does not exist", missing.unwrap_or_default()),
+            Some(task) if let Some(cause) = volume::waits_for(task) => cause.into(),
             Some(task) if task.not_before_ms > now.0 => {
                 "the pause after an attempt that failed, or was lost again".into()
             }
@@ -297,6 +302,15 @@ impl Query for v1::ListEvents {
     fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListEventsReply, NoAnswer> {
         rights.all()?;
         Ok(event::list(rows, self)?)
+    }
+}
+
+impl Query for v1::ListVolumes {
+    type Answer = v1::ListVolumesReply;
+
+    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListVolumesReply, NoAnswer> {
+        rights.all()?;
+        Ok(volume::list(rows)?)
     }
 }
 

@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::kind::{Batching, traits};
 use super::machine::Apply;
-use super::{alarm, auth, calendar, format, job, kv, lease, service, session, task, worker, workflow};
+use super::{alarm, auth, calendar, format, job, kv, lease, service, session, task, volume, worker, workflow};
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
 use crate::limits::{COMMAND_BYTES_MAX, TXN_OPERATIONS_CEILING};
@@ -119,6 +119,9 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::RecordRuns(record) => workflow::check_records(record),
         command::Kind::ChangeRun(change) => workflow::check_change(change),
         command::Kind::KeepHost(keep) => workflow::check_host(keep),
+        command::Kind::OrderVolume(order) => volume::check_order(order),
+        command::Kind::ReportVolumes(report) => volume::check_report(report),
+        command::Kind::DecideCopy(_) => Ok(()),
     }
 }
 
@@ -239,6 +242,9 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::KeepHost(keep) => workflow::keep_host(apply, keep, user)?.map(reply::Kind::KeepHost),
         command::Kind::RecordRuns(record) => workflow::record(apply, record, user)?.map(reply::Kind::RecordRuns),
         command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
+        command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
+        command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),
+        command::Kind::DecideCopy(decide) => volume::decide(apply, decide)?.map(reply::Kind::DecideCopy),
         command::Kind::OpenSession(open) => session::open(apply, open, user)?.map(reply::Kind::OpenSession),
         command::Kind::KeepSession(_) => Ok(reply::Kind::KeepSession(v1::KeepSessionReply {})),
         command::Kind::CloseSession(close) => session::close(apply, SessionId(close.session), user)?

@@ -13,6 +13,7 @@
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
+//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
@@ -23,7 +24,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::machine::Apply;
-use super::member;
+use super::{member, volume};
 use crate::error::Fault;
 use crate::proto::v1;
 
@@ -31,7 +32,7 @@ use crate::proto::v1;
 pub use crate::limits::FORMAT_FIRST as FIRST;
 
 /// The newest that this version takes part in.
-pub const NEWEST: u32 = 6;
+pub const NEWEST: u32 = 7;
 /// The first in which sessions are called what was drawn for them, and what is kept and read is bounded.
 pub(crate) const BOUNDED: u32 = 3;
 /// The first with calendar time.
@@ -44,6 +45,8 @@ pub(crate) const SWEPT_BY_BYTES: u32 = 6;
 pub(crate) const UNIQUE_DISKS: u32 = 6;
 /// The first in which a task notes the span that submitted it.
 pub(crate) const TRACED: u32 = 6;
+/// The first in which volumes have rows.
+pub(crate) const VOLUMES: u32 = 7;
 /// All of them.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 
@@ -54,7 +57,7 @@ pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 pub(super) fn check(found: u32, newest: u32) -> Result<(), String> {
     match found {
         found if found < FIRST => {
-            Err("it predates the first supported format: start with an empty data directory".into())
+            Err("it predates the first supported format: run `cairn reset` on its data directory".into())
         }
         found if found > newest => Err(format!(
             "it is in format {found}, and this node supports formats from {FIRST} to {newest}: start a newer \
@@ -72,7 +75,11 @@ pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
     let keep: BTreeSet<u64> = members.iter().filter(|row| member::is_server(row)).map(|row| row.id).collect();
     if keep == raise.members.iter().copied().collect() && raise.to > apply.head.format {
         sometimes!("a format was begun");
+        let had_volumes = apply.has(VOLUMES);
         apply.head.format = raise.to;
+        if !had_volumes && apply.has(VOLUMES) {
+            volume::migrate(apply)?;
+        }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })
 }

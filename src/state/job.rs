@@ -18,7 +18,7 @@ use super::event::{self, job_key, job_prefix, numbers_of_job};
 use super::machine::Apply;
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
-use super::{calendar, format, publish, service, task, vm};
+use super::{calendar, format, publish, service, task, vm, volume};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{
@@ -171,7 +171,8 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let versions = all_of(rows, Table::JobVersions, name)?;
     let runs = all_of(rows, Table::JobRuns, name)?.into_iter().map(|run| as_now(rows, run));
     let instances = service::outline(rows, name)?;
-    Ok(v1::GetJobReply { job: Some(job), versions, runs: runs.collect::<Result<_, Fault>>()?, instances })
+    let volume = volume::find(rows, &job.volume)?;
+    Ok(v1::GetJobReply { job: Some(job), versions, runs: runs.collect::<Result<_, Fault>>()?, instances, volume })
 }
 
 /// A page of jobs, in the order of their names.
@@ -259,6 +260,9 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     if let Err(reject) = may_be {
         return Ok(Err(reject));
     }
+    if let Err(reject) = volume::check_put(apply, found.as_ref(), spec)? {
+        return Ok(Err(reject));
+    }
     let runs_now = spec.schedule.is_empty() && spec.service.is_none();
     if runs_now
         && !spec.overlap
@@ -274,9 +278,9 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     if apply.has(format::SERVICES) {
         job.removed = false;
     }
-    if job.volume.is_empty() && vm::of(spec).is_some() {
+    if let Some(guest) = vm::of(spec).filter(|_| job.volume.is_empty()) {
         // Another of the same name, later, has another disk.
-        job.volume = format!("{}-{}", job.name, now.0);
+        job.volume = if guest.volume.is_empty() { format!("{}-{}", job.name, now.0) } else { guest.volume.clone() };
     }
     if !is_same {
         job.gone_back_from = 0;
@@ -293,6 +297,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     }
     apply.head.jobs += u64::from(is_new);
     write(apply, &job)?;
+    volume::on_put(apply, &mut job, spec)?;
     let run = if runs_now { begin(apply, &mut job, spec, 0)? } else { Some(0) };
     let Some(run) = run else {
         let text = format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name);
@@ -447,7 +452,10 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
-    vm::on_removed(apply, job)?;
+    match apply.has(format::VOLUMES) {
+        true => volume::on_removed(apply, job)?,
+        false => vm::on_removed(apply, job)?,
+    }
     for version in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
         apply.rows.remove(Table::JobVersions, &job_key(&job.name, version))?;
     }
@@ -465,6 +473,9 @@ pub(super) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         note(apply, &job.name, "stopped", "nothing begins until the job is put again".into())?;
     }
     job.removed |= stop.remove;
+    if stop.remove {
+        volume::on_removing(apply, &job)?;
+    }
     if service::is_live(&apply.rows, &job.name)? {
         job.suspended = stop.suspend;
     }

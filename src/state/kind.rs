@@ -13,7 +13,7 @@
 //! There is no default: a new kind does not compile until it has its row. What the columns `growth`, `corrupt` and `sender` say of a
 //! kind decides what apply does with it, so a change there belongs to a [new format](super::format).
 
-use super::{format, kv, service, task};
+use super::{format, kv, service, task, vm};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
@@ -157,6 +157,9 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::StartJobRun(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::ReportHealth(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
+        Kind::OrderVolume(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::DecideCopy(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::ReportVolumes(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -174,7 +177,11 @@ impl Sender<'_> {
 
 /// Services and secrets came later than jobs.
 fn of_job(put: &PutJob) -> u32 {
-    if put.spec.as_ref().is_some_and(service::is_needed) { format::SERVICES } else { format::CALENDAR }
+    match &put.spec {
+        Some(spec) if vm::of(spec).is_some_and(vm::needs_volumes) => format::VOLUMES,
+        Some(spec) if service::is_needed(spec) => format::SERVICES,
+        _ => format::CALENDAR,
+    }
 }
 
 fn of_options(submit: &SubmitWith) -> u32 {

@@ -107,8 +107,7 @@ fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
             // Closing it would write to it.
             std::mem::forget(db);
             let place = disk.describe();
-            let what =
-                format!("{name} in {place} is damaged; remove this member, and join with an empty data directory");
+            let what = format!("{name} in {place} is damaged; remove this member, run `cairn reset`, and join again");
             Err(Fault::because(what, why))
         }
         Err(error) => Err(error).context(|| format!("check {name} in {}", disk.describe())),
@@ -227,8 +226,8 @@ impl State {
             std::mem::forget(db);
             let disk = disk.describe();
             return Err(Fault::new(format!(
-                "{name} in {disk} is damaged: its rows do not match its digest. Remove this member, and \
-                 join with an empty data directory"
+                "{name} in {disk} is damaged: its rows do not match its digest. Remove this member, run \
+                 `cairn reset`, and join again"
             )));
         }
         let store = Store::new(db, &head)?;

@@ -60,6 +60,9 @@ pub(super) fn change(apply: &mut Apply<'_>, change: &v1::MemberChange) -> Result
         }
         apply.head.members_added = apply.head.members_added.max(id.0);
         apply.rows.put(Table::Members, &key(id), &member.encode_to_vec())?;
+        if member.role() == MemberRole::Removed {
+            super::volume::on_member_removed(apply, id)?;
+        }
     }
     Ok(())
 }

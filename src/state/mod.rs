@@ -29,6 +29,7 @@ pub mod snapshot;
 pub mod table;
 pub mod task;
 pub mod vm;
+pub(crate) mod volume;
 pub mod worker;
 pub mod workflow;
 

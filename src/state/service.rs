@@ -16,7 +16,7 @@ use prost::Message as _;
 use super::event::{self, job_prefix};
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key};
-use super::{calendar, job, publish, task, vm, worker};
+use super::{calendar, format, job, publish, task, vm, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{
@@ -230,7 +230,7 @@ fn begin(apply: &mut Apply<'_>, job: &Job, spec: &JobSpec, service: &Service, pl
 }
 
 /// Writes an instance whose phase stays what it is.
-fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+pub(super) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     apply.rows.put(Table::Tasks, &number_key(task.id), &task.encode_to_vec())?;
     on_changed(apply, task)
 }
@@ -250,7 +250,7 @@ pub(super) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     apply.rows.put(Table::Instances, &key(&task.job, instance.place, task.id), &[])?;
     let Some(mut job) = job::find(&apply.rows, &task.job)? else { return Ok(()) };
     job.changes += 1;
-    if !instance.volume.is_empty() {
+    if !instance.volume.is_empty() && !apply.has(format::VOLUMES) {
         job.home = instance.home;
         job.volume.clone_from(&instance.volume);
     }
@@ -317,7 +317,9 @@ pub(super) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spe
 
 /// An attempt at an instance has ended.
 pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
-    vm::on_attempt_ended(apply, task, exit.reason())?;
+    if !apply.has(format::VOLUMES) {
+        vm::on_attempt_ended(apply, task, exit.reason())?;
+    }
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let Some(instance) = task.instance.as_mut() else { return Ok(()) };
@@ -326,6 +328,7 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     }
     (instance.healthy, instance.health_at_ms, instance.silent) = (false, now, false);
     instance.ports.clear();
+    instance.vm = None;
     let how = match (exit.reason(), exit.code, exit.signal) {
         (Reason::Exited, Some(code), _) => format!("exit status {code}"),
         (Reason::Exited, None, Some(signal)) => format!("signal {signal}"),
@@ -352,7 +355,7 @@ pub(super) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
         instance.placed_ms = now.max(1);
     }
     instance.ports = ports.to_vec();
-    if has_begun && !instance.volume.is_empty() {
+    if (has_begun || instance.placement.is_some()) && !instance.volume.is_empty() {
         instance.home = worker;
     } else if !instance.volume.is_empty() {
         vm::on_assigned(apply, instance, NodeId(worker))?;

@@ -85,10 +85,16 @@ pub enum Table {
     RunHosts,
     /// Workflow, a zero byte, version and host; with host 0 to [`crate::proto::v1::ServedRow`].
     Served,
+    /// Name to [`crate::proto::v1::Volume`].
+    Volumes,
+    /// Worker to the [`crate::proto::v1::Inventory`] of its copies.
+    Inventories,
+    /// Worker to [`crate::proto::v1::VolumeWork`].
+    VolumeWork,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 32] = [
+pub const TABLES: [Table; 35] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -121,6 +127,9 @@ pub const TABLES: [Table; 32] = [
     Table::RunsWaiting,
     Table::RunHosts,
     Table::Served,
+    Table::Volumes,
+    Table::Inventories,
+    Table::VolumeWork,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -160,6 +169,9 @@ impl Table {
             Self::RunsWaiting => "runs waiting",
             Self::RunHosts => "run hosts",
             Self::Served => "served",
+            Self::Volumes => "volumes",
+            Self::Inventories => "inventories",
+            Self::VolumeWork => "volume work",
         }
     }
 

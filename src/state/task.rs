@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, format, job, service, vm, worker};
+use super::{calendar, format, job, service, vm, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{
@@ -60,6 +60,8 @@ pub const OUT_OF_MEMORY: &str = "out of memory";
 pub const OPTIONS: u32 = 1;
 /// What it must understand to run services, and tasks with secrets.
 pub const SERVICES: u32 = 2;
+/// What it must understand to keep manifests and execute orders.
+pub(crate) const VOLUMES: u32 = 3;
 
 /// What a worker must understand to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
@@ -70,6 +72,7 @@ pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
         {
             OPTIONS
         }
+        Some(options) if options.guest.as_ref().is_some_and(vm::needs_volumes) => VOLUMES,
         Some(_) => SERVICES,
     }
 }
@@ -281,6 +284,7 @@ pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault>
         if let Some(spec) = task.as_mut().and_then(|task| task.spec.as_mut()) {
             (spec.command, spec.env) = (Vec::new(), Vec::new());
         }
+        task.as_mut().map(|task| volume::attach(rows, task)).transpose()?;
         tasks.extend(task);
         Ok(ControlFlow::Continue(()))
     })?;
@@ -515,6 +519,7 @@ pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result
     for assignment in request.assignments.iter().take(ASSIGN_TASKS_MAX) {
         // The leader decided on what it saw; all of it is looked at again.
         let Some(mut task) = find(&apply.rows, TaskId(assignment.task))? else { continue };
+        volume::attach(&apply.rows, &mut task)?;
         let as_assumed = task.phase() == TaskPhase::Pending
             && (task.failures, task.losses) == (assignment.failures, assignment.losses)
             && ClusterTime(task.not_before_ms) <= now;
@@ -542,6 +547,7 @@ pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result
         task.attempts.drain(..excess);
         apply.rows.put(Table::Assigned, &assigned_key(id, TaskId(task.id)), &[])?;
         service::on_going(apply, &mut task, &[])?;
+        volume::on_assigned(apply, &task)?;
         go(apply, &mut task, Some(TaskPhase::Pending), TaskPhase::Assigned)?;
         assigned += 1;
     }
@@ -570,7 +576,12 @@ pub(super) fn report(
         }
     }
     match &report.exit {
-        Some(exit) => end_attempt(apply, &mut task, exit.clone())?,
+        Some(exit) => {
+            if report.lacks_volume {
+                volume::on_not_created(apply, &task)?;
+            }
+            end_attempt(apply, &mut task, exit.clone())?;
+        }
         None if task.phase() == TaskPhase::Assigned => {
             let attempt = task.attempts.last_mut().expect("an assigned task has an attempt");
             attempt.started_ms = apply.head.cluster_time_ms;
@@ -617,7 +628,8 @@ fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) -> Result<(),
         Some(_) => next_phase_of_instance(task, &exit, ClusterTime(now)),
         None => next_phase(task, &exit, ClusterTime(now), apply.has(format::BOUNDED)),
     };
-    go(apply, task, Some(from), to)
+    go(apply, task, Some(from), to)?;
+    volume::on_attempt_ended(apply, task)
 }
 
 /// How long a task waits after the so-manieth time that something befell it: twice as long each time.

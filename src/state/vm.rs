@@ -1,5 +1,6 @@
-//! Virtual machines: services with one instance and a disk. The disk stays on the worker where the VM first started,
-//! its home, so the VM always restarts there.
+//! Virtual machines: services with one instance and a [volume](super::volume).
+//!
+//! Before format 7 a volume has no row. The job and the workers' rows then say where it is:
 //!
 //! ```text
 //!   (put) ──► job.volume: the disk's name ──(the VM starts on a worker)──► job.home
@@ -8,10 +9,12 @@
 //! ```
 
 use super::machine::Apply;
-use super::{calendar, format, worker};
+use super::{calendar, format, task, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
-use crate::limits::{FILE_BYTES_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX, VOLUMES_MAX};
+use crate::limits::{
+    FILE_BYTES_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX, USER_DATA_BYTES_MAX, VOLUMES_MAX,
+};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, File, Guest, Job, JobSpec, RegisterWorker, Task, TaskOptions, TaskSpec, Worker};
 
@@ -22,6 +25,12 @@ fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
 /// The guest that a job runs, if it is a virtual machine.
 pub fn of(spec: &JobSpec) -> Option<&Guest> {
     spec.steps.first()?.options.as_ref()?.guest.as_ref()
+}
+
+/// Whether a VM uses settings that format 7 has added.
+pub(super) fn needs_volumes(guest: &Guest) -> bool {
+    let is_imported = guest.imported.is_some() || guest.imported_disk.is_some();
+    guest.uefi || guest.loopback || is_imported || !guest.user_data.is_empty() || !guest.volume.is_empty()
 }
 
 /// Validates the VM-specific part of a specification.
@@ -47,6 +56,17 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     if guest.image.is_none() && (guest.disk_bytes > 0 || !guest.user.is_empty() || !guest.ssh_keys.is_empty()) {
         return invalid("vm.image", "missing; disk, user and ssh_keys are for what boots from an image".into());
     }
+    if guest.image.is_none() && !guest.user_data.is_empty() {
+        return invalid("vm.image", "missing; user_data is for what boots from an image".into());
+    }
+    if guest.user_data.len() > USER_DATA_BYTES_MAX {
+        return invalid("vm.user_data", format!("{} bytes; at most {USER_DATA_BYTES_MAX}", guest.user_data.len()));
+    }
+    if !guest.volume.is_empty() {
+        volume::check_name(&guest.volume)?;
+    }
+    guest.imported_disk.iter().try_for_each(|disk| check_file("vm.imported_disk", disk))?;
+    guest.imported.iter().try_for_each(volume::check_manifest)?;
     if guest.disk_bytes > FILE_BYTES_MAX {
         return invalid("vm.disk", format!("{} bytes; at most {FILE_BYTES_MAX}", guest.disk_bytes));
     }
@@ -98,8 +118,16 @@ pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
 
 /// Whether a worker has the disk that a task needs, or may create it.
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
-    let instance = task.instance.as_ref().filter(|instance| instance.home > 0);
-    instance.is_none_or(|instance| worker.volumes.contains(&instance.volume))
+    let Some(instance) = &task.instance else { return true };
+    let has_it = || worker.volumes.contains(&instance.volume);
+    match &instance.placement {
+        None => instance.home == 0 || has_it(),
+        Some(placement) => {
+            // An older worker would create a missing volume anew.
+            let is_safe = worker.understands >= task::VOLUMES || !placement.is_made || has_it();
+            placement.waits_for.is_empty() && [0, worker.id].contains(&instance.home) && is_safe
+        }
+    }
 }
 
 /// Records whether a newly assigned attempt creates the disk. After a restore, the worker may already have the disk
@@ -167,5 +195,10 @@ pub(super) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> 
 
 /// The blobs that a VM is created from.
 pub fn files(guest: &Guest) -> impl Iterator<Item = &v1::File> {
-    [&guest.image, &guest.kernel, &guest.initrd].into_iter().flatten()
+    origin(guest).into_iter().chain(&guest.kernel).chain(&guest.initrd)
+}
+
+/// The blob that the disk is a copy of.
+pub(crate) fn origin(guest: &Guest) -> Option<&File> {
+    guest.imported_disk.as_ref().or(guest.image.as_ref())
 }

@@ -24,7 +24,7 @@ use crate::time::ClusterTime;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, number_key};
-use super::{format, member, service, task, vm};
+use super::{format, member, service, task, vm, volume};
 
 /// Whether a worker may go from one status to another. `None` is before it registered.
 pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
@@ -177,9 +177,10 @@ pub(super) fn register(
     note(apply, &mut worker, request);
     worker.away_ms = 0;
     let was_silent = std::mem::take(&mut worker.was_silent);
-    let lease = lease(apply, &mut worker, 0);
+    let mut lease = lease(apply, &mut worker, 0);
     let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
     go(apply, &mut worker, from, to)?;
+    volume::on_heard(apply, &worker, &mut lease)?;
     if was_silent {
         service::on_heard(apply, NodeId(worker.id))?;
     }
@@ -195,9 +196,10 @@ pub(super) fn renew(
             if let Some(registered) = request.registered.as_ref().filter(|_| apply.has(format::BOUNDED)) {
                 note(apply, &mut worker, registered);
             }
-            let lease = lease(apply, &mut worker, request.keep_ms);
+            let mut lease = lease(apply, &mut worker, request.keep_ms);
             let was_silent = std::mem::take(&mut worker.was_silent);
             write(apply, &worker)?;
+            volume::on_heard(apply, &worker, &mut lease)?;
             if was_silent {
                 service::on_heard(apply, NodeId(worker.id))?;
             }

@@ -174,7 +174,7 @@ impl Supervisor {
             }
             // The kill fails the command in flight, which must not count against a snapshot that was being loaded.
             Event::Vm(_) if self.has_killed => {}
-            Event::Vm(event) => effects.extend(self.vm.as_mut().and_then(|vm| vm.handle(event)).map(Effect::Vm)),
+            Event::Vm(event) => self.vm.as_mut().expect("the attempt is a VM").handle(now, event),
             Event::Exited(termination) => return self.finish(self.exit(termination)),
         }
         if let Phase::Starting { next_try, .. } = self.phase {
@@ -183,8 +183,8 @@ impl Supervisor {
         effects.extend(self.begin_stop(now));
         effects.extend(self.kill_if_due(now));
         if !self.has_killed {
-            effects.extend(self.vm.as_mut().and_then(|vm| vm.poll(now)).map(Effect::Vm));
-            effects.extend(self.health.as_mut().is_some_and(|health| health.poll(now)).then_some(Effect::Probe));
+            effects.extend(self.vm.iter_mut().flat_map(|vm| vm.poll(now)).map(Effect::Vm));
+            effects.extend(self.probe_if_due(now));
         }
         effects
     }
@@ -207,6 +207,15 @@ impl Supervisor {
         } else {
             Vec::from_iter((now >= next_try).then_some(Effect::Start))
         }
+    }
+
+    /// A guest that does not run fails its probe, whatever the probe would find.
+    fn probe_if_due(&mut self, now: Monotonic) -> Option<Effect> {
+        let health = self.health.as_mut()?;
+        health.poll(now).then(|| match self.vm.as_ref().and_then(vm::Sequencer::not_running) {
+            Some(why) => Effect::PublishHealth(health.record(now, Err(why))),
+            None => Effect::Probe,
+        })
     }
 
     fn is_lease_ending(&self, now: Monotonic) -> bool {
@@ -233,7 +242,8 @@ impl Supervisor {
     }
 
     fn kill_if_due(&mut self, now: Monotonic) -> Option<Effect> {
-        let Phase::Stopping { kill_at, .. } = &mut self.phase else { return None };
+        self.has_killed |= self.vm.as_mut().is_some_and(|vm| vm.gives_up(now));
+        let Phase::Stopping { kill_at, .. } = &mut self.phase else { return self.has_killed.then_some(Effect::Kill) };
         // A VM whose suspend has failed powers off instead, within the ordinary grace.
         if self.vm.as_ref().is_some_and(vm::Sequencer::has_pressed_power_button) {
             *kill_at = (*kill_at).min(now + self.config.kill_grace);
@@ -247,6 +257,7 @@ impl Supervisor {
 
     fn exit(&self, end: Termination) -> Exit {
         let (reason, code) = match self.phase {
+            _ if self.vm.as_ref().is_some_and(vm::Sequencer::is_suspended) => (Reason::Suspended, end.code),
             // Whatever its status, a program that was asked to stop may not have finished its work.
             Phase::Stopping { reason, .. } => (reason, end.code),
             _ if end.exec_error.is_some() => (Reason::NotStarted, None),
@@ -257,6 +268,7 @@ impl Supervisor {
         let was_cut_off = self.vm.is_some() && self.has_killed && end.signal.is_some();
         let detail = match reason {
             Reason::NotStarted => end.exec_error,
+            Reason::Stopped if was_cut_off && self.deadline == Monotonic::default() => Some("killed by force".into()),
             Reason::Stopped if was_cut_off => {
                 Some(format!("the guest did not power off within {:?}, and was cut off", self.config.kill_grace))
             }

@@ -1,7 +1,9 @@
 //! Exact times and sequences. The simulator checks the supervisor's promises as part of a whole cluster.
 
-use super::vm::Command;
+use super::vm::{Command, Reply, RunState};
 use super::*;
+use crate::proto::v1::volume_order::Verb;
+use crate::proto::v1::{Manifest, VolumeOrder, VolumeSnapshot, vm_status::State};
 
 const CONFIG: Config = Config { timeout: None, kill_grace: Duration::from_secs(5), has_health_check: false };
 const NEVER: u64 = 1 << 40;
@@ -21,8 +23,30 @@ fn started(config: Config, deadline: u64, boot: Option<vm::Boot>) -> Supervisor 
     supervisor
 }
 
-fn started_vm(resume_from: Option<&str>) -> Supervisor {
-    started(CONFIG, NEVER, Some(vm::Boot { attempt: "7".into(), resume_from: resume_from.map(Into::into) }))
+fn started_vm() -> Supervisor {
+    started(CONFIG, NEVER, Some(vm::Boot { attempt: "7".into() }))
+}
+
+/// A volume with the snapshot `s`, and with suspended memory under this tag.
+fn ready(suspended: &str) -> Event {
+    let manifest = Manifest { suspended: suspended.into(), snapshots: in_image(&["s"]), ..Manifest::default() };
+    Event::Vm(vm::Event::Ready(Box::new(manifest)))
+}
+
+fn in_image(tags: &[&str]) -> Vec<VolumeSnapshot> {
+    let snapshot =
+        |tag: &&str| VolumeSnapshot { name: (*tag).into(), tag: (*tag).into(), bytes: 1, ..Default::default() };
+    tags.iter().map(snapshot).collect()
+}
+
+fn running_vm() -> Supervisor {
+    let mut supervisor = started_vm();
+    assert_eq!(commands(&mut supervisor, ready(""), "nothing"), "ListSnapshots Continue DeleteSnapshot(cairn-1)");
+    supervisor
+}
+
+fn order(verb: Verb) -> Event {
+    Event::Vm(vm::Event::Order(VolumeOrder { token: 9, verb: verb.into(), snapshot: "s".into(), ..Default::default() }))
 }
 
 fn finished(supervisor: &mut Supervisor, millis: u64, event: Event) -> (Reason, String) {
@@ -36,15 +60,32 @@ fn exited() -> Event {
     Event::Exited(Termination { code: Some(0), ..Termination::default() })
 }
 
-/// The commands that follow an event, if those whose name starts with `failing` fail.
-fn commands(supervisor: &mut Supervisor, mut event: Event, failing: &str) -> String {
-    let mut names = Vec::new();
-    while let [Effect::Vm(vm::Effect::Execute(command))] = &supervisor.handle(at(0), event)[..] {
-        let name = format!("{command:?}").replace('"', "");
-        event = Event::Vm(vm::Event::Done(if name.starts_with(failing) { Err("EIO".into()) } else { Ok(vec![]) }));
-        names.push(name);
+/// The commands and answers that follow an event, if the commands whose name starts with `failing` fail. A store shows
+/// the snapshot that the next attempt would start from.
+fn commands(supervisor: &mut Supervisor, event: Event, failing: &str) -> String {
+    let (mut names, mut next) = (Vec::new(), Some(event));
+    while let Some(event) = next.take() {
+        for effect in supervisor.handle(at(0), event) {
+            let name = match &effect {
+                Effect::Vm(vm::Effect::Execute(Command::Store(manifest))) => {
+                    let reverts = manifest.revert.as_ref().and_then(|revert| Some(&revert.snapshot.as_ref()?.tag));
+                    format!("Store({})", reverts.unwrap_or(&manifest.suspended))
+                }
+                Effect::Vm(vm::Effect::Execute(command)) => format!("{command:?}").replace('"', ""),
+                Effect::Vm(vm::Effect::Answer(answer)) => if answer.is_ok() { "done" } else { "failed" }.into(),
+                _ => continue,
+            };
+            if let Effect::Vm(vm::Effect::Execute(command)) = effect {
+                let listed = (command == Command::ListSnapshots).then(|| Reply::Snapshots(in_image(&["s", "cairn-1"])));
+                let outcome =
+                    if name.starts_with(failing) { Err("EIO".into()) } else { Ok(listed.unwrap_or(Reply::Nothing)) };
+                next = Some(Event::Vm(vm::Event::Done(outcome)));
+            }
+            names.push(name);
+        }
     }
-    names.join(" ")
+    // Every sequence prunes, and the image above never loses its garbage.
+    names.join(" ").replace("ListSnapshots DeleteSnapshot(cairn-1)", "prune")
 }
 
 #[test]
@@ -92,25 +133,46 @@ fn probes_do_not_overlap() {
 }
 
 #[test]
-fn a_resumed_guest_runs_only_after_the_marker_is_gone() {
+fn a_resumed_guest_runs_only_once_the_manifest_has_let_go_of_its_memory() {
     for (failing, expected) in [
-        ("nothing", "LoadSnapshot(old) ClearMarker Continue DeleteSnapshot(old)"),
-        ("Load", "LoadSnapshot(old) ClearMarker DeleteSnapshot(old) Quit"),
-        ("Clear", "LoadSnapshot(old) ClearMarker Quit"),
+        ("nothing", "ListSnapshots LoadSnapshot(cairn-1) Store() Continue DeleteSnapshot(cairn-1)"),
+        ("Load", "ListSnapshots LoadSnapshot(cairn-1) Quit"),
+        ("Store", "ListSnapshots LoadSnapshot(cairn-1) Store()"),
     ] {
-        let mut supervisor = started_vm(Some("old"));
-        assert_eq!(commands(&mut supervisor, Event::Vm(vm::Event::Ready), failing), expected);
-        assert_eq!(finished(&mut supervisor, 1, exited()).1.contains("EIO"), failing != "nothing");
+        let mut supervisor = started_vm();
+        assert_eq!(commands(&mut supervisor, ready("cairn-1"), failing), expected);
+        assert_eq!(finished(&mut supervisor, 1, exited()).1.contains("EIO"), failing == "Load");
     }
 }
 
 #[test]
-fn a_failed_suspend_powers_off_within_the_ordinary_grace() {
-    let mut supervisor = started_vm(None);
-    supervisor.handle(at(0), Event::Vm(vm::Event::Ready));
+fn a_restore_has_a_way_back_before_it_loads() {
+    let way_back = "prune Pause SaveDisk(cairn-undo-7) Store(cairn-undo-7) LoadSnapshot(s)";
+    for (failing, expected) in [
+        ("nothing", format!("{way_back} Store() Continue prune done")),
+        ("Load", format!("{way_back} Store(cairn-undo-7) failed Quit")),
+        ("SaveDisk", "prune Pause SaveDisk(cairn-undo-7) Continue prune failed".into()),
+    ] {
+        assert_eq!(commands(&mut running_vm(), order(Verb::Restore), failing), expected);
+    }
+}
+
+#[test]
+fn a_failed_suspend_order_leaves_the_guest_running() {
+    let sequence = commands(&mut running_vm(), order(Verb::Suspend), "Save");
+    assert_eq!(sequence, "prune Pause SaveSnapshot(cairn-7) Continue prune failed");
+    let mut supervisor = running_vm();
+    let sequence = commands(&mut supervisor, order(Verb::Suspend), "nothing");
+    assert_eq!(sequence, "prune Pause SaveSnapshot(cairn-7) Store(cairn-7) done Quit");
+    assert_eq!(finished(&mut supervisor, 1, exited()), (Reason::Suspended, String::new()));
+}
+
+#[test]
+fn a_failed_suspend_of_the_job_powers_off_within_the_ordinary_grace() {
+    let mut supervisor = running_vm();
     assert_eq!(
-        commands(&mut supervisor, orders(NEVER, Some(Reason::Suspended)), "SetMarker"),
-        "Pause SaveSnapshot(cairn-7) SetMarker(cairn-7) ClearMarker Continue DeleteSnapshot(cairn-7) PressPowerButton"
+        commands(&mut supervisor, orders(NEVER, Some(Reason::Suspended)), "Save"),
+        "prune Pause SaveSnapshot(cairn-7) Continue prune PressPowerButton"
     );
     assert_eq!(supervisor.handle(at(3_000), Event::Tick), [Effect::Vm(vm::Effect::Execute(Command::PressPowerButton))]);
     assert_eq!(supervisor.handle(at(5_000), Event::Tick), [Effect::Kill]);
@@ -118,15 +180,33 @@ fn a_failed_suspend_powers_off_within_the_ordinary_grace() {
 }
 
 #[test]
-fn a_suspend_succeeds_only_with_a_durable_marker() {
-    for (event, message) in
-        [(Event::Vm(vm::Event::Ready), ""), (Event::Tick, "the VM ended before its memory was saved")]
-    {
-        let mut supervisor = started_vm(None);
+fn a_suspend_succeeds_only_with_a_durable_manifest() {
+    for (event, message) in [(ready(""), ""), (Event::Tick, "the VM ended before its memory was saved")] {
+        let mut supervisor = started_vm();
         assert_eq!(supervisor.handle(at(0), orders(NEVER, Some(Reason::Suspended))), []);
         commands(&mut supervisor, event, "nothing");
         assert_eq!(finished(&mut supervisor, 1, exited()), (Reason::Suspended, message.into()));
     }
+}
+
+#[test]
+fn a_full_disk_shows_until_the_guest_runs_and_a_panic_ends_the_attempt() {
+    let mut supervisor = running_vm();
+    let mut finds = |millis, state| {
+        assert_eq!(supervisor.handle(at(millis), Event::Tick), [Effect::Vm(vm::Effect::Execute(Command::QueryState))]);
+        let effects = supervisor.handle(at(millis), Event::Vm(vm::Event::Done(Ok(Reply::State(state)))));
+        if matches!(effects[0], Effect::Vm(vm::Effect::Execute(_))) {
+            assert_eq!(supervisor.handle(at(millis), Event::Vm(vm::Event::Done(Ok(Reply::Nothing)))), []);
+        }
+        effects
+    };
+    assert!(matches!(
+        finds(1_000, RunState::DiskFull)[..],
+        [Effect::Vm(vm::Effect::Execute(Command::Continue)), Effect::Vm(vm::Effect::Publish(State::Paused, _))]
+    ));
+    assert_eq!(finds(2_000, RunState::Running), [Effect::Vm(vm::Effect::Publish(State::Running, String::new()))]);
+    assert_eq!(finds(3_000, RunState::Crashed("panic".into())), [Effect::Vm(vm::Effect::Execute(Command::Quit))]);
+    assert_eq!(finished(&mut supervisor, 3_001, exited()), (Reason::Exited, "panic".into()));
 }
 
 #[test]
@@ -138,9 +218,9 @@ fn a_renewal_during_a_slow_start_counts() {
 }
 
 #[test]
-fn a_kill_during_a_resume_keeps_the_marker() {
-    let mut supervisor = started_vm(Some("old"));
-    supervisor.handle(at(0), Event::Vm(vm::Event::Ready));
+fn a_kill_during_a_resume_keeps_the_memory() {
+    let mut supervisor = started_vm();
+    supervisor.handle(at(0), ready("cairn-1"));
     assert_eq!(supervisor.handle(at(1), orders(1, None)), [Effect::Kill]);
     assert_eq!(supervisor.handle(at(2), Event::Vm(vm::Event::Done(Err("it has exited".into())))), [Effect::Kill]);
 }

@@ -1,6 +1,6 @@
 //! Async access to a node's blobs, and a worker's downloads of missing ones.
 //!
-//! A client uploads blobs to a server, outside the log. A worker fetches them from there before it starts a VM.
+//! A client uploads blobs to the servers, outside the log. A worker fetches them from there before it starts a VM.
 
 use std::collections::BTreeMap;
 use std::io as std_io;
@@ -10,41 +10,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use ring::digest::{Context, SHA256};
-use tokio::sync::{mpsc, oneshot};
-use tonic::{Request, Status};
+use tonic::Status;
 
+use super::offload::Offload;
 use super::{Desired, Shared};
-use crate::io::{Blobs, Io, TaskHandle, Worker, own};
+use crate::io::{Blobs, Io, TaskHandle, as_member};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1::files_client::FilesClient;
 use crate::proto::v1::{FetchFile, File, FilePiece, Task, TaskPhase};
 
-type Job = Box<dyn FnOnce(&dyn Blobs) + Send>;
-
 /// How long the worker's reconciliation waits for the blob thread.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// The capacity of the blob thread's queue.
-const JOBS_MAX: usize = 16;
-
-struct Owner(Arc<dyn Blobs>);
-
-impl Worker for Owner {
-    type Job = Job;
-
-    fn run(&mut self, jobs: &mut Vec<Job>) {
-        jobs.drain(..).for_each(|job| job(&*self.0));
-    }
-}
 
 /// A handle to this node's blobs. Cheap to clone.
 #[derive(Clone)]
-pub struct BlobStore(mpsc::Sender<Job>);
+pub struct BlobStore(Offload<dyn Blobs>);
 
 impl BlobStore {
     /// Starts the blob thread. Returns `None` if the node has no blob storage.
     pub fn open(io: &Io) -> Option<Self> {
-        let files = io.launcher.as_ref()?.files()?;
-        Some(Self(own(&*io.spawn, "files", Owner(files), JOBS_MAX)))
+        Some(Self(Offload::start(&*io.spawn, "files", io.launcher.as_ref()?.files()?)))
     }
 
     /// Runs `ask` on the blob thread.
@@ -55,11 +40,7 @@ impl BlobStore {
         &self,
         ask: impl FnOnce(&dyn Blobs) -> std_io::Result<T> + Send + 'static,
     ) -> std_io::Result<T> {
-        let gone = || std_io::Error::other("the blob store has stopped");
-        let (reply, answer) = oneshot::channel();
-        let job: Job = Box::new(move |files| drop(reply.send(ask(files))));
-        self.0.send(job).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+        self.0.ask(move |files| ask(files)).await
     }
 
     /// Stores a streamed blob, described by `wanted` or else by the first piece. Discards it if its length or SHA-256
@@ -147,9 +128,9 @@ pub(super) async fn lacks(shared: &Arc<Shared>, task: &Task) -> Option<String> {
         Some(Fetch::Failed(why)) => return Some(why),
         Some(under_way) => drop(fetches.insert(file.hash.clone(), under_way)),
         None => {
-            let (all, fetched) = (shared.clone(), file.clone());
+            let (all, store, fetched) = (shared.clone(), store.clone(), file.clone());
             let fetch = async move {
-                let result = fetch(&all.io, &*all.desired, all.files.as_ref(), &fetched).await;
+                let result = fetch(&all.io, &*all.desired, &store, &fetched).await;
                 let mut fetches = all.fetches.lock();
                 match result {
                     Ok(()) => drop(fetches.remove(&fetched.hash)),
@@ -163,12 +144,12 @@ pub(super) async fn lacks(shared: &Arc<Shared>, task: &Task) -> Option<String> {
     Some(String::new())
 }
 
-async fn fetch(io: &Io, desired: &dyn Desired, store: Option<&BlobStore>, file: &File) -> Result<(), String> {
-    let Some(store) = store else { return Err("this worker has no blob store".into()) };
+/// Downloads a blob from the first server that has it.
+pub(crate) async fn fetch(io: &Io, desired: &dyn Desired, store: &BlobStore, file: &File) -> Result<(), String> {
     let mut said = Vec::new();
     for address in desired.servers() {
         let mut client = FilesClient::new(io.network.connect(&address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let taken = match client.fetch(Request::new(FetchFile { hash: file.hash.clone() })).await {
+        let taken = match client.fetch(as_member(FetchFile { hash: file.hash.clone() })).await {
             Ok(pieces) => store.take(pieces.into_inner(), Some(file)).await,
             Err(status) => Err(status),
         };

@@ -34,6 +34,8 @@ pub(super) struct Wanted {
     pub(super) begun: bool,
     /// It is to end, and this is why.
     pub(super) stop: Option<Reason>,
+    /// It is to end without its grace.
+    pub(super) kills: bool,
 }
 
 /// What came of an order, if anything has.
@@ -82,13 +84,14 @@ impl Executor {
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
         // What runs comes first: to start something takes its time.
-        for Wanted { request, stop, .. } in wanted {
+        for Wanted { request, stop, kills, .. } in wanted {
             let token = request.launch.token;
             let running = found.get(&token).map(|found| found.exit.is_none());
             match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline))) {
                 (Some(true), Some(reason), deadline) => {
                     let stopped = self.launcher.stop(token, *reason);
-                    // Its grace may be longer than what is left of the lease.
+                    // Its grace may be longer than what is left of the lease. A deadline in the past kills it.
+                    let deadline = if *kills { Some(Monotonic::default()) } else { deadline };
                     if let (Ok(()), Some(deadline)) = (&stopped, deadline) {
                         note(token, "extend", self.launcher.extend(token, deadline));
                     }
@@ -102,7 +105,7 @@ impl Executor {
         // What began shortly before the end of the lease would be ended at once, and lost each time it is given back here.
         let lasts = |deadline: Monotonic| deadline > began + 2 * LEASE_KILL_GRACE;
         let mut new = Vec::new();
-        for Wanted { request, lacks, begun, stop } in
+        for Wanted { request, lacks, begun, stop, .. } in
             wanted.iter().filter(|wanted| !found.contains_key(&wanted.request.launch.token))
         {
             let token = request.launch.token;

@@ -15,7 +15,10 @@
 
 pub(crate) mod blobs;
 mod executor;
+mod offload;
 mod trace;
+pub(crate) mod transfer;
+mod volumes;
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_worker::*;
@@ -31,6 +34,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::blobs::{BlobStore, Fetches};
 use self::executor::{Executor, Job, Wanted};
+use self::transfer::VolumeStore;
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, TaskId, Token};
 use crate::io::{Clock, Found, Io, Launch, LaunchRequest, LogPiece, SnapshotOrder, TaskHandle, own};
@@ -41,13 +45,13 @@ use crate::limits::{
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
     HealthChange, HealthCheck, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
-    SetWorkerStatus, Snapshot, Task, TaskPhase, WorkerStatus, command::Kind, exit::Reason, reply,
+    SetWorkerStatus, Snapshot, Task, TaskPhase, VolumeWork, WorkerStatus, command::Kind, exit::Reason, reply,
 };
 use crate::state::{command, service, task};
 use crate::time::Monotonic;
 
-/// What workers of this version can do: run services.
-pub const UNDERSTANDS: u32 = task::SERVICES;
+/// What workers of this version can do, if their launcher has a volume store.
+pub const UNDERSTANDS: u32 = task::VOLUMES;
 
 /// What a worker offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -106,6 +110,14 @@ pub trait Desired: Send + Sync + 'static {
     /// # Errors
     /// This node's database failed.
     fn look(&self) -> Result<Option<Look>, Fault>;
+
+    /// What is known to be wanted of this worker's volumes; `None` before format 7.
+    ///
+    /// # Errors
+    /// This node's database failed.
+    fn volumes(&self) -> Result<Option<VolumeWork>, Fault> {
+        Ok(None)
+    }
 
     /// Waits until there may be another look than the one at `seen`, and says where. Give it a deadline.
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index>;
@@ -215,6 +227,7 @@ struct Shared {
     /// What virtual machines are made from, and what of that is on its way.
     files: Option<BlobStore>,
     fetches: Fetches,
+    volumes: Option<VolumeStore>,
     tracer: Option<Arc<Tracer>>,
 }
 
@@ -222,7 +235,7 @@ struct Shared {
 pub struct Worker {
     shared: Arc<Shared>,
     lease: TaskHandle,
-    _rounds: TaskHandle,
+    _rounds: [TaskHandle; 2],
 }
 
 impl Worker {
@@ -248,6 +261,7 @@ impl Worker {
     ) -> Self {
         let (lease, looked, draining, removed, hastened, fetches) = Default::default();
         let files = BlobStore::open(&io);
+        let volumes = transfer::open_store(&io);
         let shared = Shared {
             io,
             id,
@@ -262,13 +276,15 @@ impl Worker {
             life,
             files,
             fetches,
+            volumes,
             tracer,
         };
         let shared = Arc::new(shared);
         let spawn = &shared.io.spawn;
         let lease = spawn.spawn("worker lease", Box::pin(keep_lease(shared.clone())));
         let rounds = spawn.spawn("worker rounds", Box::pin(run_rounds(shared.clone())));
-        Self { shared, lease, _rounds: rounds }
+        let volumes = spawn.spawn("worker volumes", Box::pin(volumes::keep(shared.clone())));
+        Self { shared, lease, _rounds: [rounds, volumes] }
     }
 
     /// Takes nothing new, and leaves what runs to the next life of this worker, which must come within [`KEPT_LEASE`]: what it has not taken
@@ -403,7 +419,8 @@ impl Shared {
         features.extend(found.into_iter().filter(|name| !self.config.features.contains(name)));
         let volumes = launcher.map(|launcher| launcher.volumes()).unwrap_or_default();
         let (capacity, life) = (Some(self.capacity()), self.life);
-        let register = RegisterWorker { worker, capacity, features, life, understands: UNDERSTANDS, volumes };
+        let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
+        let register = RegisterWorker { worker, capacity, features, life, understands, volumes };
         let kind = match before {
             Some(Lease { epoch, .. }) => {
                 Kind::RenewWorker(RenewWorker { worker, epoch, registered: Some(register), keep_ms: 0 })
@@ -478,8 +495,10 @@ impl Shared {
                 "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| files.remove(&task.id)),
                 key => Some(format!("the key {key} is missing, which it needs as a secret")),
             };
-            let request = LaunchRequest { launch, options: task.options.clone().unwrap_or_default() };
-            Some(Wanted { request, lacks, begun: task.phase() == TaskPhase::Running, stop: self.stop_reason(task) })
+            let placement = task.instance.as_ref().and_then(|instance| instance.placement.clone());
+            let request = LaunchRequest { launch, options: task.options.clone().unwrap_or_default(), placement };
+            let begun = task.phase() == TaskPhase::Running;
+            Some(Wanted { request, lacks, begun, stop: self.stop_reason(task), kills: task.kill_wanted })
         });
         let (reply, found) = oneshot::channel();
         let job = Job::Round { wanted: wanted.collect(), deadline, may_begin: look.live, reply };
@@ -514,9 +533,11 @@ impl Shared {
     }
 
     /// Tells the cluster of an attempt that was seen in an epoch. True if it need not be told again.
-    async fn report(&self, epoch: u64, task: u64, found: Found) -> bool {
+    async fn report(&self, epoch: u64, task: &Task, found: Found) -> bool {
         let ports = found.ports.into_iter().map(|(name, number)| Port { name, number: number.into() }).collect();
-        let report = ReportAttempt { task, token: found.token.0, exit: found.exit, epoch, ports };
+        let lacks_volume = found.exit.is_some() && volumes::is_uncreated(self, task).await;
+        let report =
+            ReportAttempt { task: task.id, token: found.token.0, exit: found.exit, epoch, ports, lacks_volume };
         // Briefly: meanwhile nothing is extended.
         match self.desired.execute(Kind::ReportAttempt(report), WORKER_RENEWAL).await {
             // It has another epoch since: what is seen in that is said again.
@@ -620,7 +641,7 @@ async fn run_rounds(shared: Arc<Shared>) {
             let traced = shared.tracer.as_ref().zip(found.exit.as_ref());
             let span = traced.and_then(|(tracer, exit)| Some((tracer, trace::span(&task, exit, clock.wall())?)));
             async move {
-                let is_told = shared.report(epoch, task.id, found).await;
+                let is_told = shared.report(epoch, &task, found).await;
                 if let Some((tracer, span)) = span.filter(|_| is_told) {
                     tracer.record(span);
                 }

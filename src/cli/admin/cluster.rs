@@ -35,6 +35,8 @@ pub enum Cluster {
         id: NodeId,
     },
     /// Remove a member or a worker permanently; its node exits
+    ///
+    /// Volumes on it are not deleted, but their VMs cannot start. Move them first: cairn worker drain ID --move-volumes
     Remove {
         /// Id of the member or worker, as `status` shows it
         #[arg(value_parser = units::member)]
@@ -91,8 +93,19 @@ impl Cluster {
                 output::told(output, &document, &[id.to_string()], format_args!("member {id} votes"));
             }
             (Self::Remove { id }, output) => {
+                // Without a majority this fails, and the removal says why.
+                let stranded = super::volume::on_worker(&client, *id).await.unwrap_or_default();
                 client.remove_member(*id).await?;
-                let document = json!({ "removed": id.0 });
+                for (vm, volume) in &stranded {
+                    tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");
+                }
+                if !stranded.is_empty() {
+                    tell!(
+                        "to bring them back, run `cairn reset` on that node's data directory, and start it with --join"
+                    );
+                }
+                let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
+                let document = json!({ "removed": id.0, "stranded_volumes": volumes });
                 output::told(output, &document, &[id.to_string()], format_args!("member {id} is removed"));
             }
             (Self::TransferLeader { id }, output) => {

@@ -5,4 +5,5 @@ pub(super) mod auth;
 pub(super) mod cluster;
 pub(super) mod debug;
 pub(super) mod snapshot;
+pub(super) mod volume;
 pub(super) mod worker;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::cli::units::{self, bytes_text};
 use crate::cli::{Connection, Failure, Output};
-use crate::cli::{job, output, task};
+use crate::cli::{job, output, task, vm};
 use crate::client::Client;
 use crate::ids::NodeId;
 use crate::proto::v1::{Member, MemberRole, Worker, WorkerStatus};
@@ -30,6 +30,9 @@ pub enum WorkerCommand {
         /// Wait until no service runs on it any more
         #[arg(long)]
         wait: bool,
+        /// Move the volumes of its VMs to other workers, one after the other; the VMs start again there
+        #[arg(long)]
+        move_volumes: bool,
     },
     /// Assign tasks to a drained worker again
     Resume {
@@ -81,13 +84,36 @@ impl WorkerCommand {
             Self::Resume { id } => (*id, WorkerStatus::Online),
         };
         client.set_worker_status(set.0, set.1).await?;
-        if let Self::Drain { id, wait: true } = self {
+        if let Self::Drain { id, move_volumes: true, .. } = self {
+            move_volumes(&client, *id).await?;
+        }
+        if let Self::Drain { id, wait: true, .. } = self {
             wait_moved(&client, *id).await?;
         }
         let (id, status) = (set.0, status_name(set.1));
         let document = json!({ "id": id.0, "status": status });
         output::told(connection.output, &document, &[&id.to_string(), status], format_args!("worker {id} is {status}"));
         Ok(())
+    }
+}
+
+/// Moves every volume off a worker. One that cannot be moved does not keep the others there.
+async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
+    let mut left = Vec::new();
+    for (name, _) in super::volume::on_worker(client, id).await? {
+        match vm::orders::move_volume(client, &name, 0, false).await {
+            Ok(home) => tell!("the volume of {name} is on worker {home}"),
+            Err(failure) => {
+                tell!("{failure}");
+                left.push(name);
+            }
+        }
+    }
+    match left.is_empty() {
+        true => Ok(()),
+        false => {
+            Err(Failure::Refused(format!("worker {id} is draining, and keeps the volumes of {}", left.join(", "))))
+        }
     }
 }
 

@@ -166,8 +166,12 @@ impl JobCommand {
             }
             Self::Stop { job, remove } => {
                 let client = connection.client()?;
-                let what = if newest(&client.get_job(job).await?).service.is_some() { "instance" } else { "run" };
+                let before = client.get_job(job).await?;
+                let what = if newest(&before).service.is_some() { "instance" } else { "run" };
                 let reply = client.stop_job(job, *remove).await?;
+                if let Some(job) = before.job.filter(|job| *remove && job.home > 0) {
+                    tell!("the volume {} on worker {} is deleted with it", job.volume, job.home);
+                }
                 service::tell_silent(&client, job).await?;
                 let document = json!({ "name": job, "stopping": reply.stopping, "removed": remove });
                 let words = match (reply.stopping, remove) {
@@ -204,7 +208,11 @@ pub(super) async fn run(
     let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
     if spec.service.is_some() {
         let after = known.last().map_or(0, |event| event.number);
-        return service::wait(connection, &client, &spec.name, (version, changed), after).await;
+        let status = service::wait(connection, &client, &spec.name, (version, changed), after).await?;
+        if status == 0 && crate::state::vm::of(&spec).is_some() {
+            crate::cli::vm::status::warn_if_exposed(&client, &spec.name).await?;
+        }
+        return Ok(status);
     }
     if run == 0 {
         let (job, _) = find(&client, &spec.name).await?;

@@ -77,9 +77,8 @@ pub(in crate::cli) async fn serve(
     let program = program(data_dir, &options).map_err(Failure::usage)?;
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
-    if options.role != node::Role::Server {
-        io.launcher = Some(Arc::new(os::shims(data_dir)?));
-    }
+    // A server runs no tasks, but keeps blobs.
+    io.launcher = Some(Arc::new(os::shims(data_dir)?));
     let clock = io.clock.clone();
     let is_worker = options.role == node::Role::Worker;
     let mut builder = NodeBuilder::new(io, options.listen)
@@ -149,8 +148,8 @@ pub(in crate::cli) async fn serve(
     if removed {
         let what = if is_worker { "worker" } else { "member" };
         return Err(Fault::new(format!(
-            "{what} {id} was removed from the cluster permanently; to rejoin, start this node with an \
-             empty data directory and --join"
+            "{what} {id} was removed from the cluster permanently; to rejoin, run `cairn reset` on its \
+             data directory, which keeps its volumes, and start it with --join"
         ))
         .into());
     }

@@ -95,6 +95,30 @@ impl Init {
     }
 }
 
+/// Options of `cairn reset`.
+#[derive(Args)]
+pub struct Reset {
+    /// Data directory of a node that is not running
+    #[arg(long)]
+    data_dir: PathBuf,
+}
+
+impl Reset {
+    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
+        let dir = self.data_dir.display();
+        if !self.data_dir.join(crate::raft::log::LOG_FILE).exists() {
+            return Err(Failure::Refused(format!("{dir} holds no node of a cluster; nothing has changed")));
+        }
+        let mut io = os::io(&self.data_dir, None)?;
+        let launcher = std::sync::Arc::new(os::shims(&self.data_dir)?);
+        let volumes = crate::io::Launcher::volumes(&*launcher).len();
+        io.launcher = Some(launcher);
+        node::reset(&io).await?;
+        say!("{dir} belongs to no cluster, and keeps {volumes} volumes; its old data is in {}*", node::RETIRED);
+        Ok(())
+    }
+}
+
 /// Options of `cairn start`.
 #[derive(Args)]
 pub struct Start {

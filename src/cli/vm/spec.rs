@@ -1,5 +1,6 @@
 //! The specification of a VM, from a job file or the command line.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -9,16 +10,24 @@ use crate::cli::units::{Amount, bytes};
 use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::limits::{EMULATOR_BYTES, FILE_PIECE_BYTES, POWER_OFF_GRACE};
-use crate::os::driver::qemu::{EMULATOR, image_format};
-use crate::os::storage::user_files::{digest, pieces};
+use crate::os::driver::qemu::{EMULATOR, image};
+use crate::os::storage::user_files::{WHOLE, digest, pieces_of_part};
+use crate::os::terminal::progress::Bar;
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
-use crate::scheduler::VM;
+use crate::scheduler::{UEFI, VM};
 
 /// Memory of a VM whose specification sets none.
 pub(in crate::cli) const DEFAULT_MEMORY: u64 = 512 << 20;
 
-/// The blobs that a specification names, with their local paths.
-pub(in crate::cli) type Sources = Vec<(File, PathBuf)>;
+/// A blob that a specification names, and where its bytes are on this machine.
+#[derive(Debug)]
+pub(in crate::cli) struct Source {
+    pub(super) file: File,
+    pub(super) path: PathBuf,
+    pub(super) range: Range<u64>,
+}
+
+pub(in crate::cli) type Sources = Vec<Source>;
 
 /// The VM in a job file: `vm = { … }`.
 #[derive(Default, Deserialize)]
@@ -33,6 +42,36 @@ pub(in crate::cli) struct VmSpec {
     pub(in crate::cli) user: String,
     /// Each is a public key, or the path of a file that contains one.
     pub(in crate::cli) ssh_keys: Vec<String>,
+    pub(in crate::cli) user_data: Option<PathBuf>,
+    pub(in crate::cli) uefi: bool,
+    pub(in crate::cli) loopback: bool,
+    pub(in crate::cli) volume: String,
+}
+
+/// Checks that an image can be the disk of a VM.
+fn check_image(path: &Path, has_kernel: bool, disk_bytes: u64) -> Result<(), String> {
+    let header = image::inspect(path)?;
+    if !header.may_boot && !has_kernel {
+        return Err(
+            "the image is neither qcow2 nor a raw disk with a boot sector; a bare file system needs a kernel".into()
+        );
+    }
+    if (1..header.bytes).contains(&disk_bytes) {
+        return Err(format!("the image has {} bytes, so the disk cannot have {disk_bytes}", header.bytes));
+    }
+    Ok(())
+}
+
+/// Reads cloud-init's user data. cloud-init ignores a file whose first line it does not know.
+fn read_user_data(path: &Path) -> Result<String, Fault> {
+    let text = crate::os::read_text(path).context(|| "read vm.user_data".into())?;
+    let text = text.trim_start_matches('\u{feff}').trim_start().replace("\r\n", "\n");
+    let first = text.lines().next().unwrap_or_default().to_ascii_lowercase();
+    let starts = ["#cloud-", "#!", "#include", "#part-handler", "## template:", "content-type:", "mime-version:"];
+    match starts.iter().any(|start| first.starts_with(start)) {
+        true => Ok(text),
+        false => Err(Fault::new(format!("vm.user_data: {} must begin with #cloud-config or #!", path.display()))),
+    }
 }
 
 impl VmSpec {
@@ -50,11 +89,14 @@ impl VmSpec {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let (hash, bytes) = digest(&path).context(|| format!("read {key}"))?;
             let file = File { hash, bytes, name };
-            sources.push((file.clone(), path));
+            sources.push(Source { file: file.clone(), path, range: WHOLE });
             Ok::<_, Fault>(Some(file))
         };
+        let disk_bytes = Amount::read("vm.disk", self.disk.as_ref(), bytes)?.unwrap_or(0);
+        let user_data = self.user_data.map(|path| read_user_data(&beside.join(path))).transpose()?.unwrap_or_default();
         if let Some(image) = &self.image {
-            image_format(&beside.join(image)).map_err(|why| Fault::new(format!("vm.image: {why}")))?;
+            let checked = check_image(&beside.join(image), self.kernel.is_some(), disk_bytes);
+            checked.map_err(|why| Fault::new(format!("vm.image: {why}")))?;
         }
         let (image, kernel, initrd) =
             (file("vm.image", self.image)?, file("vm.kernel", self.kernel)?, file("vm.initrd", self.initrd)?);
@@ -70,13 +112,19 @@ impl VmSpec {
             cpu: self.cpu.unwrap_or(1),
             memory_bytes: resources.memory_bytes,
             image,
-            disk_bytes: Amount::read("vm.disk", self.disk.as_ref(), bytes)?.unwrap_or(0),
+            disk_bytes,
             kernel,
             initrd,
             append: self.append,
             user: self.user,
             ssh_keys: self.ssh_keys.iter().map(key).collect::<Result<_, Fault>>()?,
             ports,
+            uefi: self.uefi,
+            user_data,
+            loopback: self.loopback,
+            volume: self.volume,
+            imported_disk: None,
+            imported: None,
         };
         resources.memory_bytes += EMULATOR_BYTES;
         if task.command.is_empty() {
@@ -85,8 +133,10 @@ impl VmSpec {
         if task.kill_grace_ms == 0 {
             task.kill_grace_ms = POWER_OFF_GRACE.as_millis() as u64;
         }
-        if !task.features.iter().any(|name| name == VM) {
-            task.features.push(VM.into());
+        for feature in [VM].into_iter().chain(self.uefi.then_some(UEFI)) {
+            if !task.features.iter().any(|name| name == feature) {
+                task.features.push(feature.into());
+            }
         }
         options.guest = Some(guest);
         Ok(sources)
@@ -95,12 +145,19 @@ impl VmSpec {
 
 /// Uploads the blobs that the cluster's servers lack.
 pub(in crate::cli) async fn send(client: &Client, sources: &Sources) -> Result<(), Failure> {
-    for (file, path) in sources {
+    for Source { file, path, range } in sources {
         if client.has_file(&file.hash).await? {
             continue;
         }
         tell!("sending {} ({} MiB)", file.name, file.bytes.div_ceil(1 << 20));
-        client.send_file(file, || pieces(path, FILE_PIECE_BYTES)).await?;
+        let pieces = || {
+            let (mut bar, total) = (Bar::new(), file.bytes);
+            pieces_of_part(path, range.clone(), FILE_PIECE_BYTES).zip(0..).map(move |(piece, count)| {
+                bar.show(count * FILE_PIECE_BYTES as u64, total);
+                piece
+            })
+        };
+        client.send_file(file, pieces).await?;
     }
     Ok(())
 }

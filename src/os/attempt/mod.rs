@@ -8,6 +8,7 @@
 pub(super) mod health;
 pub(super) mod output;
 pub(super) mod snapshots;
+pub(super) mod vm;
 
 use std::fs::{self, File};
 use std::io;
@@ -86,6 +87,9 @@ pub(super) fn create(dir: &Path, launch: &Launch, file: &LaunchFile, deadline: M
     }
     if !launch.input.is_empty() {
         fs::write(dir.join(INPUT), &launch.input)?;
+    }
+    if launch.guest.is_some() {
+        vm::create(dir)?;
     }
     if launch.is_read {
         output::expect_reader(dir)?;

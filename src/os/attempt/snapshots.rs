@@ -1,4 +1,5 @@
-//! Snapshot orders for a VM, as numbered files: the node writes `order-<n>`, the shim replies with `answer-<n>`.
+//! Snapshot orders that do not come from the log, as numbered files: the node writes `order-<n>`, the shim replies with
+//! `answer-<n>`. Released clients and released shims know no others.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use super::{CONSOLE, read_exit};
 use crate::io::SnapshotOrder;
 use crate::os::storage::atomic::replace;
 use crate::proto::v1::Snapshot;
-use crate::supervisor::vm::Outcome;
+use crate::supervisor::vm::Answer;
 
 const ORDER: &str = "order-";
 /// An order in progress, which keeps its number from being reused. Released shims delete the order instead.
@@ -54,7 +55,7 @@ pub(in crate::os) fn take(dir: &Path) -> Option<(u64, io::Result<SnapshotOrder>)
     Some((number, fs::read(taken).and_then(parse)))
 }
 
-pub(in crate::os) fn write_answer(dir: &Path, number: u64, outcome: &Outcome) -> io::Result<()> {
+pub(in crate::os) fn write_answer(dir: &Path, number: u64, outcome: &Answer) -> io::Result<()> {
     let row = |snapshot: Snapshot| (snapshot.name, snapshot.at_ms / 1_000, snapshot.bytes);
     let answer: AnswerFile = outcome.clone().map(|all| all.into_iter().map(row).collect());
     replace(dir, &format!("{ANSWER}{number}"), &serde_json::to_vec(&answer)?, false)?;
@@ -63,7 +64,7 @@ pub(in crate::os) fn write_answer(dir: &Path, number: u64, outcome: &Outcome) ->
 }
 
 /// Returns `None` while the order is pending. Fails with `NotFound` if the VM ended without answering.
-pub(in crate::os) fn read_answer(dir: &Path, number: u64) -> io::Result<Option<Outcome>> {
+pub(in crate::os) fn read_answer(dir: &Path, number: u64) -> io::Result<Option<Answer>> {
     let answer: AnswerFile = match fs::read(dir.join(format!("{ANSWER}{number}"))) {
         Ok(bytes) => serde_json::from_slice(&bytes)?,
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

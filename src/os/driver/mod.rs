@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::attempt::{LaunchFile, read_launch};
 use super::storage::blobs::BlobDir;
 use crate::io::LaunchRequest;
+use crate::proto::v1::{Manifest, VmStatus};
 use crate::supervisor::vm;
 
 /// The first driver that accepts an attempt runs it. The last accepts all.
@@ -26,8 +27,8 @@ pub(super) trait Driver: Sync {
     /// The name in `launch.json`, which is a stored format.
     fn name(&self) -> &'static str;
 
-    /// In the node: the feature that the worker announces, if this machine can use the driver and tasks must ask for it.
-    fn feature(&self) -> Option<&'static str>;
+    /// In the node: the features that the worker announces, if this machine can use the driver and tasks must ask for it.
+    fn features(&self) -> Vec<&'static str>;
 
     /// In the node: the [settings](Attempt::settings) of an attempt whose ports are allocated, or `None` if the attempt
     /// is for another driver.
@@ -49,17 +50,11 @@ pub(super) trait Driver: Sync {
 
 /// The control channel of a VM. It executes single commands; [`vm`] decides their order.
 pub(super) trait Hypervisor: Send {
-    /// The snapshot that the volume's marker named when the VM was started.
-    fn marker(&self) -> Option<String>;
-
-    /// Blocks until the started hypervisor accepts commands.
-    fn connect(&mut self) -> Result<(), String>;
+    /// Blocks until the started hypervisor accepts commands. Returns the volume's manifest, and how the VM runs.
+    fn connect(&mut self) -> Result<(Manifest, VmStatus), String>;
 
     /// Blocks until a command has ended.
-    fn execute(&mut self, command: &vm::Command) -> vm::Outcome;
-
-    /// Does the channel's housekeeping; called often while there is no command.
-    fn idle(&mut self);
+    fn execute(&mut self, command: &vm::Command) -> Result<vm::Reply, String>;
 }
 
 /// An attempt, as its shim and the shim's children see it.
@@ -101,5 +96,5 @@ pub(super) fn select(request: &LaunchRequest, blobs: &BlobDir) -> io::Result<(&'
 
 /// The features of the drivers that this machine can use.
 pub(super) fn features() -> impl Iterator<Item = &'static str> {
-    DRIVERS.iter().filter_map(|driver| driver.feature())
+    DRIVERS.iter().flat_map(|driver| driver.features())
 }

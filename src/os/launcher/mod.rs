@@ -20,10 +20,11 @@ use super::attempt::health::{self, Check};
 use super::attempt::{self, ALIVE, CONSOLE, LaunchFile, output, read_exit, read_launch, snapshots, write_exit};
 use super::shim::cgroup::{self, Bounds};
 use super::storage::blobs::BlobDir;
+use super::storage::volumes::VolumeDir;
 use super::{SystemClock, driver};
 use crate::ids::Token;
-use crate::io::{Blobs, Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, SnapshotOrder};
-use crate::proto::v1::{Exit, Resources, Snapshot, exit::Reason};
+use crate::io::{Blobs, Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, SnapshotOrder, Volumes};
+use crate::proto::v1::{Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, exit::Reason};
 use crate::scheduler::LIMITS;
 use crate::time::Monotonic;
 
@@ -37,6 +38,7 @@ pub struct Shims {
     /// Overrides `binary`.
     installed: Option<PathBuf>,
     blobs: Arc<BlobDir>,
+    volumes: Arc<VolumeDir>,
     inner: Mutex<Inner>,
 }
 
@@ -72,7 +74,8 @@ impl Shims {
             tracing::warn!(dir = %dir.display(), %error, "other users may be able to read the tasks' files");
         }
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
-        let shims = Self { dir, binary, installed: None, blobs, inner: Mutex::default() };
+        let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
+        let shims = Self { dir, binary, installed: None, blobs, volumes, inner: Mutex::default() };
         // Removals that the last stop of the node interrupted.
         let names = fs::read_dir(&shims.dir)?.flatten().map(|entry| entry.path());
         names.filter(|path| path.extension().is_some_and(|end| end == REMOVED)).for_each(remove_in_background);
@@ -99,7 +102,7 @@ impl Shims {
         }
         let launch = &request.launch;
         let ports = self.lock().ports.choose(launch.token, &launch.ports, SystemClock.now())?;
-        let request = &LaunchRequest { launch: launch.clone().on_ports(ports), options: request.options.clone() };
+        let request = &LaunchRequest { launch: launch.clone().on_ports(ports), ..request.clone() };
         let dir = self.dir_of(launch.token);
         let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
         fs::create_dir(&dir).map_err(at)?;
@@ -200,11 +203,24 @@ impl Launcher for Shims {
     }
 
     fn volumes(&self) -> Vec<String> {
-        self.blobs.all()
+        self.volumes.remove_unfinished();
+        self.volumes.names()
     }
 
     fn discard(&self, volume: &str) {
-        self.blobs.discard(volume);
+        self.volumes.discard(volume);
+    }
+
+    fn volume_store(&self) -> Option<Arc<dyn Volumes>> {
+        Some(self.volumes.clone())
+    }
+
+    fn give_order(&self, token: Token, order: &VolumeOrder) -> io::Result<Option<OrderResult>> {
+        attempt::vm::give_order(&self.dir_of(token), order)
+    }
+
+    fn vm_status(&self, token: Token) -> Option<VmStatus> {
+        attempt::vm::read_report(&self.dir_of(token)).map(|report| report.status)
     }
 
     fn type_keys(&self, token: Token, keys: &[u8]) -> io::Result<()> {

@@ -13,6 +13,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
 use super::cgroup::Group;
+use super::vm::VmThread;
 use super::{Message, exec, probe, reap};
 use crate::limits::OUTPUT_PIECE_BYTES;
 use crate::os::attempt::NOT_STARTED;
@@ -31,7 +32,7 @@ pub(super) struct Program {
     /// Disconnects when both output pipes have been read to their end.
     copying: Receiver<()>,
     prober: Option<Sender<probe::Job>>,
-    vm: Option<Sender<vm::Effect>>,
+    vm: Option<VmThread>,
 }
 
 impl Program {
@@ -51,8 +52,8 @@ impl Program {
         spawn_copy(STDERR, child.stderr.take().expect("it is piped"), output.clone(), is_copying);
         let exits = inbox.clone();
         std::thread::spawn(move || drop(exits.send(Message::Exited(child.wait()))));
-        let boot = hypervisor.as_ref().map(|vm| vm::Boot { attempt: attempt.token(), resume_from: vm.marker() });
-        let vm = hypervisor.map(|hypervisor| super::vm::spawn(attempt.dir.clone(), hypervisor, inbox.clone()));
+        let boot = hypervisor.as_ref().map(|_| vm::Boot { attempt: attempt.token() });
+        let vm = hypervisor.map(|hypervisor| VmThread::spawn(attempt.dir.clone(), hypervisor, inbox.clone()));
         let prober = probe::spawn(attempt.clone(), cgroup_path, inbox.clone());
         Ok((Self { pid, cgroup, output, copying, prober, vm }, boot))
     }
@@ -66,13 +67,14 @@ impl Program {
     }
 
     pub(super) fn send_to_vm(&self, effect: vm::Effect) {
-        let _ = self.vm.as_ref().expect("the attempt is a VM").send(effect);
+        self.vm.as_ref().expect("the attempt is a VM").send(effect);
     }
 
     /// Kills what the exited program has left, drains its output, and collects the facts of its end.
     pub(super) fn clean_up(&self, dir: &Path, status: ExitStatus) -> Termination {
         self.signal(Signal::SIGKILL);
         let survivors = reap::kill_all();
+        self.vm.iter().for_each(VmThread::close);
         let is_drained = loop {
             match self.copying.recv_timeout(LAST_OUTPUT) {
                 Err(RecvTimeoutError::Disconnected) => break true,

@@ -1,11 +1,8 @@
-//! A node's blobs, and the volumes that were created from them:
+//! A node's blobs:
 //!
 //! ```text
-//!   files/<sha-256>             a blob; its modification time is its last use
-//!   files/<number>.part         a blob that is being received
-//!   volumes/<name>/disk.qcow2   the disk of a VM
-//!   volumes/<name>/<sha-256>    its kernel or initial ramdisk, linked so that it restarts without a server
-//!   volumes/<name>.new          a volume that is being created
+//!   files/<sha-256>        a blob; its modification time is its last use
+//!   files/<number>.part    a blob that is being received
 //! ```
 
 use std::fs::{self, File};
@@ -17,14 +14,13 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
+use super::volumes::DISK;
 use crate::io::Blobs;
 use crate::limits::FILES_BYTES_KEPT;
 use crate::proto::v1::{self, Guest};
+use crate::state::vm;
 
-/// The disk of a virtual machine, in its volume.
-pub(in crate::os) const DISK: &str = "disk.qcow2";
-
-/// The free space that must remain after a blob is stored, in bytes.
+/// The free space that must remain after a blob or a volume is received, in bytes.
 const SPARE: u64 = 1 << 30;
 
 /// The directories of blobs and volumes.
@@ -35,9 +31,26 @@ pub(in crate::os) struct BlobDir {
 }
 
 /// Checks that a name from outside is safe as a file name.
-fn plain(name: &str) -> io::Result<&str> {
+pub(super) fn plain(name: &str) -> io::Result<&str> {
     let is_plain = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if is_plain { Ok(name) } else { Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid name {name:?}"))) }
+}
+
+/// Checks that the file system of `dir` has room for `bytes` more.
+pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+    let disk = nix::sys::statvfs::statvfs(dir)?;
+    #[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
+    let free = disk.blocks_available() as u64 * disk.fragment_size() as u64;
+    if bytes.saturating_add(SPARE) > free {
+        let text = format!(
+            "it needs {} MiB, and {} MiB are free, of which {} MiB are reserved",
+            bytes >> 20,
+            free >> 20,
+            SPARE >> 20
+        );
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    Ok(())
 }
 
 impl BlobDir {
@@ -53,28 +66,6 @@ impl BlobDir {
 
     fn part(&self, part: u64) -> PathBuf {
         self.files.join(format!("{part}.part"))
-    }
-
-    /// The names of all volumes.
-    pub(in crate::os) fn all(&self) -> Vec<String> {
-        let names = fs::read_dir(&self.volumes).into_iter().flatten().flatten();
-        let names = names.filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| plain(name).is_ok()).collect()
-    }
-
-    /// Removes a volume in the background, because that can take long.
-    pub(in crate::os) fn discard(&self, volume: &str) {
-        let Ok(volume) = plain(volume) else { return };
-        let (path, removed) = (self.volumes.join(volume), self.volumes.join(format!("{volume}.removed")));
-        if fs::rename(path, &removed).is_ok() {
-            let removing = std::thread::Builder::new().spawn({
-                let removed = removed.clone();
-                move || fs::remove_dir_all(removed)
-            });
-            if removing.is_err() {
-                let _ = fs::remove_dir_all(removed);
-            }
-        }
     }
 
     /// Evicts the least recently used blobs, down to [`FILES_BYTES_KEPT`].
@@ -112,9 +103,9 @@ impl Blobs for BlobDir {
     fn lacks(&self, guest: &Guest, volume: &str) -> io::Result<Option<v1::File>> {
         let volume = self.volumes.join(plain(volume)?);
         let is_made = |file: &v1::File| {
-            volume.join(&file.hash).exists() || guest.image.as_ref() == Some(file) && volume.join(DISK).exists()
+            volume.join(&file.hash).exists() || vm::origin(guest) == Some(file) && volume.join(DISK).exists()
         };
-        for file in crate::state::vm::files(guest).filter(|file| !is_made(file)) {
+        for file in vm::files(guest).filter(|file| !is_made(file)) {
             if !self.has(&file.hash)? {
                 return Ok(Some(file.clone()));
             }
@@ -124,18 +115,7 @@ impl Blobs for BlobDir {
 
     fn begin(&self, bytes: u64) -> io::Result<u64> {
         fs::create_dir_all(&self.files)?;
-        let disk = nix::sys::statvfs::statvfs(&self.files)?;
-        #[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
-        let free = disk.blocks_available() as u64 * disk.fragment_size() as u64;
-        if bytes.saturating_add(SPARE) > free {
-            let text = format!(
-                "it needs {} MiB, and {} MiB are free, of which {} MiB are reserved",
-                bytes >> 20,
-                free >> 20,
-                SPARE >> 20
-            );
-            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
-        }
+        check_space(&self.files, bytes)?;
         fs::set_permissions(&self.files, fs::Permissions::from_mode(0o700))?;
         let part = self.parts.fetch_add(1, Ordering::Relaxed);
         File::create(self.part(part)).map(|_| part)
@@ -150,6 +130,7 @@ impl Blobs for BlobDir {
             Some(hash) => {
                 File::open(self.part(part))?.sync_all()?;
                 fs::rename(self.part(part), self.files.join(plain(hash)?))?;
+                File::open(&self.files)?.sync_all()?;
                 self.evict()
             }
             None => fs::remove_file(self.part(part)),

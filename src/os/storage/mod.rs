@@ -1,4 +1,4 @@
-//! Files: a node's data directory and blobs, and the files that users name on the command line.
+//! Files: a node's data directory, blobs and volumes, and the files that users name on the command line.
 
 pub(super) mod atomic;
 pub(super) mod blobs;
@@ -6,3 +6,4 @@ pub(super) mod data_dir;
 pub(super) mod scratch;
 pub(super) mod text;
 pub mod user_files;
+pub(crate) mod volumes;

@@ -1,7 +1,9 @@
 //! Files outside the data directory, for the command line.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -21,14 +23,46 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
     File::open(path).map(|file| BufReader::with_capacity(1 << 20, file)).map_err(at(path))
 }
 
+/// All of a file, however long.
+pub(crate) const WHOLE: Range<u64> = 0..u64::MAX;
+
+/// Opens a range of a file's bytes.
+pub(crate) fn open_part(path: &Path, range: Range<u64>) -> io::Result<impl Read + Send + use<>> {
+    let mut file = File::open(path)?;
+    // A pipe cannot seek.
+    if range.start > 0 {
+        file.seek(SeekFrom::Start(range.start))?;
+    }
+    Ok(file.take(range.end - range.start))
+}
+
+/// Where the first members of a tar archive are, by their names. Fails with `InvalidData` if it is none.
+pub(crate) fn tar_members(path: &Path) -> io::Result<BTreeMap<String, Range<u64>>> {
+    const MEMBERS_MAX: usize = 64;
+    let mut archive = tar::Archive::new(File::open(path).map_err(at(path))?);
+    let member = |entry: io::Result<tar::Entry<'_, File>>| {
+        let entry = entry?;
+        let start = entry.raw_file_position();
+        Ok((String::from_utf8_lossy(&entry.path_bytes()).into_owned(), start..start.saturating_add(entry.size())))
+    };
+    // Raw entries keep the library from reading long names into memory. Its errors quote the file's bytes.
+    let members = archive.entries_with_seek().and_then(|all| all.raw(true).take(MEMBERS_MAX).map(member).collect());
+    members.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not a tar archive"))
+}
+
 /// The SHA-256 of a file, in hexadecimal, and its length.
 ///
 /// # Errors
 /// An I/O error that names the path.
 pub fn digest(path: &Path) -> io::Result<(String, u64)> {
+    digest_part(path, WHOLE)
+}
+
+/// The SHA-256 of a range of a file, in hexadecimal, and how much of the range the file has.
+pub(crate) fn digest_part(path: &Path, range: Range<u64>) -> io::Result<(String, u64)> {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
     let mut len = 0;
-    for piece in pieces(path, 1 << 20) {
+    for piece in pieces_of_part(path, range, 1 << 20) {
         let piece = piece?;
         digest.update(&piece);
         len += piece.len() as u64;
@@ -38,8 +72,17 @@ pub fn digest(path: &Path) -> io::Result<(String, u64)> {
 
 /// Reads a file in chunks of `bytes` bytes. An error names the path and ends the iteration.
 pub fn pieces(path: &Path, bytes: usize) -> impl Iterator<Item = io::Result<Bytes>> + Send + use<> {
+    pieces_of_part(path, WHOLE, bytes)
+}
+
+/// Reads a range of a file in chunks of `bytes` bytes.
+pub(crate) fn pieces_of_part(
+    path: &Path,
+    range: Range<u64>,
+    bytes: usize,
+) -> impl Iterator<Item = io::Result<Bytes>> + Send + use<> {
     let path = path.to_owned();
-    let mut file = Some(File::open(&path));
+    let mut file = Some(open_part(&path, range));
     std::iter::from_fn(move || {
         let mut piece = vec![0; bytes];
         let read = match file.as_mut()? {
@@ -109,6 +152,12 @@ impl NewFile {
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let file = self.file.as_mut().expect("it is finished once");
         file.write_all(bytes).map_err(at(&self.part))
+    }
+
+    /// Leaves a hole, which becomes part of the file with the next write.
+    pub(crate) fn skip(&mut self, bytes: u64) -> io::Result<()> {
+        let file = self.file.as_mut().expect("it is finished once");
+        file.seek_relative(i64::try_from(bytes).map_err(io::Error::other)?).map_err(at(&self.part))
     }
 
     /// Syncs the contents, and returns a reader to verify them before [`Self::finish`].

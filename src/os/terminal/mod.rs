@@ -2,6 +2,7 @@
 
 pub mod console;
 pub(crate) mod log;
+pub(crate) mod progress;
 pub(super) mod prompt;
 pub mod stderr;
 pub mod stdout;

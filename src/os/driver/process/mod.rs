@@ -18,8 +18,8 @@ impl Driver for Process {
         "process"
     }
 
-    fn feature(&self) -> Option<&'static str> {
-        None
+    fn features(&self) -> Vec<&'static str> {
+        Vec::new()
     }
 
     fn configure(&self, _: &LaunchRequest, _: &BlobDir) -> Option<serde_json::Result<Value>> {

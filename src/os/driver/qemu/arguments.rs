@@ -1,87 +1,136 @@
 //! QEMU's command line, and the cloud-init seed that it names.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use super::{DISK_NODE, QMP_SOCKET, RESUMES, Settings};
-use crate::os::storage::blobs::DISK;
+use serde_json::json;
 
-/// The arguments for the attempt in `dir`. The user's own follow them.
-pub(super) fn build(vm: &Settings, dir: &Path, accelerator: &str) -> io::Result<Vec<String>> {
-    let socket = std::env::var(QMP_SOCKET).map_err(|_| io::Error::other("a VM is started by its shim"))?;
+use super::{DISK_NODE, FIREWALL_SOCKETS, QMP_SOCKET, Settings};
+use crate::os::storage::volumes::DISK;
+use crate::proto::v1::Shape;
+
+/// Where Debian and Ubuntu install UEFI firmware as one file.
+const FIRMWARE: [&str; 2] = ["/usr/share/ovmf/OVMF.fd", "/usr/share/qemu/OVMF.fd"];
+/// The alias of the newest version of the machine type.
+const MACHINE: &str = "pc";
+
+/// How an attempt runs, besides its settings.
+pub(super) struct Run<'a> {
+    pub(super) shape: &'a Shape,
+    pub(super) accelerator: &'a str,
+    /// The directories of the volume and the seed, as QEMU reaches them.
+    pub(super) volume: &'a Path,
+    pub(super) seed: &'a Path,
+    /// The user's own arguments, which come last.
+    pub(super) extra: &'a [String],
+}
+
+pub(super) fn firmware() -> Option<PathBuf> {
+    FIRMWARE.into_iter().map(PathBuf::from).find(|path| path.exists())
+}
+
+/// The versioned machine type that an emulator uses by default. A volume keeps it, so that its saved memory still loads
+/// after an upgrade of QEMU.
+pub(super) fn newest_machine(emulator: &str) -> String {
+    let listed = Command::new(emulator).args(["-machine", "help"]).stdin(Stdio::null()).output();
+    let listed = listed.map(|listed| String::from_utf8_lossy(&listed.stdout).into_owned()).unwrap_or_default();
+    let line = listed.lines().find(|line| line.split(' ').next() == Some(MACHINE));
+    let version = line.and_then(|line| line.split_once("(alias of ")?.1.split_once(')'));
+    version.map_or(MACHINE, |(version, _)| version).into()
+}
+
+/// Whether a user's arguments add a network, which the firewall does not see.
+pub(super) fn adds_network(extra: &[String]) -> bool {
+    has_option(extra, &["netdev", "nic", "net"])
+}
+
+fn has_option(arguments: &[String], names: &[&str]) -> bool {
+    arguments.iter().any(|word| word.starts_with('-') && names.contains(&word.trim_start_matches('-')))
+}
+
+pub(super) fn build(vm: &Settings, run: &Run<'_>) -> io::Result<Vec<String>> {
+    let socket = |variable| std::env::var(variable).map_err(|_| io::Error::other("a VM is started by its shim"));
     let forwards: String = vm.forwards.iter().map(|(outer, inner)| format!(",hostfwd=tcp::{outer}-:{inner}")).collect();
-    let mut all: Vec<String> = [
-        "-nodefaults",
-        "-no-user-config",
-        "-display",
-        "none",
-        "-machine",
-        "pc",
-        "-accel",
-        accelerator,
-        "-cpu",
-        "max",
-        "-chardev",
-        "stdio,id=console,signal=off",
-        "-serial",
-        "chardev:console",
-        "-device",
-        "virtio-rng-pci",
-        "-mon",
-        "chardev=orders,mode=control",
-        "-device",
-        "virtio-net-pci,netdev=net,romfile=",
-    ]
-    .map(str::to_owned)
-    .into();
-    let mut add = |name: &str, value: String| all.extend([name.to_owned(), value]);
-    add("-name", format!("guest={}", vm.name));
-    add("-m", format!("{}M", vm.memory_bytes >> 20));
-    add("-smp", vm.cpu.to_string());
-    add("-chardev", format!("socket,id=orders,fd={socket}"));
-    add("-netdev", format!("user,id=net,hostname={}{forwards}", vm.name));
-    add("-blockdev", format!("driver=file,node-name=file,filename={}", escaped(&vm.volume_dir().join(DISK))));
-    add("-blockdev", format!("driver=qcow2,node-name={DISK_NODE},file=file,discard=unmap"));
-    if vm.image.is_some() {
-        add("-device", format!("virtio-blk-pci,drive={DISK_NODE},bootindex=0"));
-        let seed = dir.join("seed");
-        write_seed(vm, &seed)?;
-        add("-blockdev", format!("driver=vvfat,node-name=seed,read-only=on,label=CIDATA,dir={}", escaped(&seed)));
-        add("-device", "virtio-blk-pci,drive=seed".into());
-    }
-    for (name, hash) in [("-kernel", &vm.kernel), ("-initrd", &vm.initrd)] {
-        if let Some(hash) = hash {
-            add(name, vm.volume_dir().join(hash).display().to_string());
+    // The guest starts paused: the supervisor decides when it may run.
+    let mut all: Vec<String> = ["-nodefaults", "-no-user-config", "-S"].map(str::to_owned).into();
+    let mut add = |name: &str, value: &str| all.extend([name.to_owned(), value.to_owned()]);
+    add("-display", "none");
+    add("-name", &format!("guest={}", vm.name));
+    add("-machine", &run.shape.machine.replace(',', ",,"));
+    add("-accel", run.accelerator);
+    add("-cpu", "max");
+    add("-m", &format!("{}M", vm.memory_bytes >> 20));
+    add("-smp", &vm.cpu.to_string());
+    add("-chardev", "stdio,id=console,signal=off");
+    add("-serial", "chardev:console");
+    add("-chardev", &format!("socket,id=orders,fd={}", socket(QMP_SOCKET)?));
+    add("-mon", "chardev=orders,mode=control");
+    // The order of PCI devices decides their addresses, which saved memory depends on.
+    add("-device", "virtio-rng-pci");
+    add("-device", "virtio-net-pci,netdev=net,romfile=");
+    add("-netdev", &format!("user,id=net,hostname={}{forwards}", vm.name));
+    if !vm.loopback {
+        for (id, variable) in ["from-guest", "to-network"].into_iter().zip(FIREWALL_SOCKETS) {
+            add("-chardev", &format!("socket,id={id},fd={}", socket(variable)?));
         }
+        add("-object", "filter-redirector,id=firewall,netdev=net,queue=rx,outdev=from-guest,indev=to-network");
     }
-    if !vm.append.is_empty() {
-        add("-append", vm.append.clone());
+    add("-device", "pvpanic");
+    add("-action", "panic=pause");
+    match (has_option(run.extra, &["sandbox"]), adds_network(run.extra)) {
+        (true, _) => {}
+        // A tap device may need a script or a helper.
+        (false, true) => add("-sandbox", "on,obsolete=deny"),
+        (false, false) => add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"),
     }
-    if std::env::var_os(RESUMES).is_some() {
-        all.push("-S".into());
+    add("-blockdev", &format!("driver=file,node-name=file,discard=unmap,filename={}", escaped(&run.volume.join(DISK))));
+    add("-blockdev", &format!("driver=qcow2,node-name={DISK_NODE},file=file,discard=unmap"));
+    if vm.image.is_some() {
+        // A kernel has the first boot index itself.
+        let boots = if vm.kernel.is_some() { "" } else { ",bootindex=0" };
+        add("-device", &format!("virtio-blk-pci,drive={DISK_NODE}{boots}"));
+        add("-blockdev", &format!("driver=vvfat,node-name=seed,read-only=on,label=CIDATA,dir={}", escaped(run.seed)));
+        add("-device", "virtio-blk-pci,drive=seed");
     }
-    Ok(all)
+    if vm.uefi {
+        let firmware = firmware().ok_or_else(|| io::Error::other("this worker has no UEFI firmware; install ovmf"))?;
+        add("-bios", &firmware.display().to_string());
+    }
+    if let Some(hash) = &vm.kernel {
+        add("-kernel", &run.volume.join(hash).display().to_string());
+        // A kernel without a driver for pvpanic reboots by itself. The user's own setting comes later, and wins.
+        add("-append", format!("panic=1 {}", vm.append).trim_end());
+    }
+    if let Some(hash) = &vm.initrd {
+        add("-initrd", &run.volume.join(hash).display().to_string());
+    }
+    Ok([&all, run.extra].concat())
 }
 
 /// Writes cloud-init's `NoCloud` files. JSON is valid YAML, and quotes the user's text.
-fn write_seed(vm: &Settings, seed: &Path) -> io::Result<()> {
+pub(super) fn write_seed(vm: &Settings, seed: &Path) -> io::Result<()> {
     fs::create_dir_all(seed)?;
     // cloud-init runs once for each instance id, so the id belongs to the disk.
-    let meta_data = serde_json::json!({ "instance-id": vm.volume, "local-hostname": vm.name });
+    let meta_data = json!({ "instance-id": vm.volume, "local-hostname": vm.name });
     fs::write(seed.join("meta-data"), meta_data.to_string())?;
-    let mut user_data = serde_json::json!({
-        "ssh_authorized_keys": vm.ssh_keys,
-        "manage_etc_hosts": "localhost",
-    });
-    if !vm.user.is_empty() {
-        user_data["users"] = serde_json::json!([{
-            "name": vm.user,
-            "shell": "/bin/bash",
-            "sudo": "ALL=(ALL) NOPASSWD:ALL",
-            "ssh_authorized_keys": vm.ssh_keys,
-        }]);
+    let mut config = json!({ "manage_etc_hosts": "localhost" });
+    let mut user = json!({ "name": vm.user, "shell": "/bin/bash", "sudo": "ALL=(ALL) NOPASSWD:ALL" });
+    // cloud-init's schema rejects an empty list.
+    if !vm.ssh_keys.is_empty() {
+        config["ssh_authorized_keys"] = json!(vm.ssh_keys);
+        user["ssh_authorized_keys"] = json!(vm.ssh_keys);
     }
-    fs::write(seed.join("user-data"), format!("#cloud-config\n{user_data}\n"))
+    if !vm.user.is_empty() {
+        config["users"] = json!([user]);
+    }
+    let config = format!("#cloud-config\n{config}\n");
+    if vm.user_data.is_empty() {
+        return fs::write(seed.join("user-data"), config);
+    }
+    // cloud-init merges the user's data over the vendor's.
+    fs::write(seed.join("vendor-data"), config)?;
+    fs::write(seed.join("user-data"), &vm.user_data)
 }
 
 /// Escapes the commas of a path, which would end an option.

@@ -1,10 +1,14 @@
 //! Detects whether KVM works on this machine.
 
+use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+use nix::unistd::{User, getgrouplist};
 
 use crate::os::storage::atomic::replace;
 
@@ -27,6 +31,24 @@ pub(super) fn accelerator(volumes: &Path, emulator: &str) -> &'static str {
         }
     };
     if runs { "kvm" } else { "tcg" }
+}
+
+/// Whether a user may open `/dev/kvm`.
+pub(super) fn is_open_to(user: &User) -> bool {
+    let Ok(device) = fs::metadata("/dev/kvm") else { return false };
+    let groups = CString::new(&*user.name).ok().and_then(|name| getgrouplist(&name, user.gid).ok()).unwrap_or_default();
+    let is_in_group = groups.iter().any(|group| group.as_raw() == device.gid());
+    device.mode() & 0o006 == 0o006 || is_in_group && device.mode() & 0o060 == 0o060
+}
+
+/// The CPU that a guest sees with `-cpu max`. Its saved memory depends on that CPU's features.
+pub(super) fn processor(accelerator: &str) -> String {
+    if accelerator != "kvm" {
+        return "emulated".into();
+    }
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    model.map_or("unknown", |(_, model)| model).into()
 }
 
 /// Whether the firmware of an empty VM finishes in time under KVM.

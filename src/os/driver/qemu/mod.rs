@@ -4,48 +4,49 @@
 //! program. Commands go over QMP, on a socket that QEMU inherits.
 
 mod arguments;
+mod firewall;
+pub(crate) mod image;
 mod kvm;
 mod qmp;
 mod volume;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, IntoRawFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::stat::Mode;
-use nix::unistd::mkfifo;
+use nix::unistd::{Uid, User, mkfifo};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::qmp::Qmp;
-pub(crate) use self::volume::image_format;
 use super::{Attempt, Driver, Hypervisor};
 use crate::io::LaunchRequest;
 use crate::os::attempt::CONSOLE;
 use crate::os::storage::blobs::BlobDir;
-use crate::proto::v1;
-use crate::scheduler::VM;
+use crate::os::storage::volumes::{create_parent, read_manifest, store_manifest};
+use crate::proto::v1::{self, Manifest, Placement, Shape, VmStatus};
+use crate::scheduler::{UEFI, VM};
 use crate::supervisor::vm;
 
 /// The default command of a VM.
 pub(crate) const EMULATOR: &str = "qemu-system-x86_64";
-/// The program that creates disks from images.
-const IMAGE_TOOL: &str = "qemu-img";
 /// The variable that gives the child the descriptor of the QMP socket.
 const QMP_SOCKET: &str = "CAIRN_ORDERS";
-/// The variable that tells the child to start the guest paused, for a resume.
-const RESUMES: &str = "CAIRN_RESUMES";
+/// The variables with the descriptors on which frames go to the firewall, and come back.
+const FIREWALL_SOCKETS: [&str; 2] = ["CAIRN_FROM_GUEST", "CAIRN_TO_NETWORK"];
 /// The name of the disk's block node.
 const DISK_NODE: &str = "disk";
 
 pub(super) struct Qemu;
 
-/// A VM in `launch.json`.
-#[derive(Serialize, Deserialize)]
+/// A VM in `launch.json`. The files of released versions lack the last fields.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Settings {
     name: String,
     /// The directory of blobs.
@@ -63,6 +64,12 @@ struct Settings {
     ssh_keys: Vec<String>,
     /// Pairs of a worker's port and the guest's port behind it.
     forwards: Vec<(u16, u16)>,
+    uefi: bool,
+    user_data: String,
+    loopback: bool,
+    imported_disk: Option<String>,
+    imported: Option<Manifest>,
+    placement: Option<Placement>,
 }
 
 impl Settings {
@@ -76,10 +83,13 @@ impl Driver for Qemu {
         "qemu"
     }
 
-    fn feature(&self) -> Option<&'static str> {
+    fn features(&self) -> Vec<&'static str> {
         let paths = std::env::var_os("PATH").unwrap_or_default();
         let is_installed = |program: &str| std::env::split_paths(&paths).any(|dir| dir.join(program).exists());
-        (is_installed(EMULATOR) && is_installed(IMAGE_TOOL)).then_some(VM)
+        match is_installed(EMULATOR) && is_installed(image::TOOL) {
+            true => [VM].into_iter().chain(arguments::firmware().map(|_| UEFI)).collect(),
+            false => Vec::new(),
+        }
     }
 
     fn configure(&self, request: &LaunchRequest, blobs: &BlobDir) -> Option<serde_json::Result<Value>> {
@@ -103,16 +113,28 @@ impl Driver for Qemu {
             user: guest.user,
             ssh_keys: guest.ssh_keys,
             forwards,
+            uefi: guest.uefi,
+            user_data: guest.user_data,
+            loopback: guest.loopback,
+            imported_disk: hash(guest.imported_disk),
+            imported: guest.imported,
+            placement: request.placement.clone(),
         }))
     }
 
     fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {
-        let volume = attempt.settings::<Settings>()?.volume_dir();
-        let marker = volume::read_marker(&volume)?;
-        child.env_remove(RESUMES).envs(marker.as_ref().map(|_| (RESUMES, "1")));
-        let (socket, child_socket) = UnixStream::pair()?;
-        fcntl(&child_socket, FcntlArg::F_SETFD(FdFlag::empty()))?;
-        child.env(QMP_SOCKET, child_socket.as_raw_fd().to_string());
+        let vm: Settings = attempt.settings()?;
+        let mut child_sockets = Vec::new();
+        let mut connect = |variable: &str| {
+            let (socket, child_socket) = UnixStream::pair()?;
+            fcntl(&child_socket, FcntlArg::F_SETFD(FdFlag::empty()))?;
+            child.env(variable, child_socket.as_raw_fd().to_string());
+            child_sockets.push(child_socket);
+            Ok::<_, io::Error>(socket)
+        };
+        let qmp = Qmp::new(connect(QMP_SOCKET)?);
+        let firewall =
+            if vm.loopback { None } else { Some((connect(FIREWALL_SOCKETS[0])?, connect(FIREWALL_SOCKETS[1])?)) };
         let console = attempt.dir.join(CONSOLE);
         match mkfifo(&console, Mode::S_IRUSR | Mode::S_IWUSR) {
             Ok(()) | Err(nix::Error::EEXIST) => {}
@@ -120,55 +142,89 @@ impl Driver for Qemu {
         }
         // Also open for writing, or the console would see end-of-file when its first writer closes.
         child.stdin(File::options().read(true).write(true).open(console)?);
-        Ok(Some(Box::new(Control { qmp: Qmp::new(socket), child_socket: Some(child_socket), volume, marker })))
+        let is_isolated = !vm.loopback && !arguments::adds_network(&attempt.launch.command);
+        Ok(Some(Box::new(Control { qmp, firewall, child_sockets, volume: vm.volume_dir(), is_isolated })))
     }
 
     fn prepare(&self, attempt: &Attempt, command: &[String]) -> Result<Command, String> {
         let vm: Settings = attempt.settings().map_err(|error| format!("read the VM's settings: {error}"))?;
-        volume::prepare(&vm)?;
-        let arguments = arguments::build(&vm, &attempt.dir, kvm::accelerator(&vm.volumes, &command[0]));
-        let mut qemu = Command::new(&command[0]);
-        qemu.args(arguments.map_err(|error| format!("prepare the VM: {error}"))?).args(&command[1..]);
+        let failed = |error: io::Error| format!("prepare the VM: {error}");
+        let (emulator, extra) = command.split_first().ok_or("the command is empty")?;
+        let other_user =
+            User::from_name(&attempt.launch.run_as).ok().flatten().filter(|user| user.uid != Uid::effective());
+        create_parent(&vm.volumes).map_err(failed)?;
+        let accelerator = match other_user.as_ref().is_none_or(kvm::is_open_to) {
+            true => kvm::accelerator(&vm.volumes, emulator),
+            false => "tcg",
+        };
+        let shape = |machine: &str| Shape {
+            machine: if machine.is_empty() { arguments::newest_machine(emulator) } else { machine.into() },
+            cpu: vm.cpu,
+            memory_bytes: vm.memory_bytes,
+            uefi: vm.uefi,
+            processor: kvm::processor(accelerator),
+        };
+        let (lock, shape) = volume::open(&vm, attempt.token().parse().unwrap_or(0), shape)?;
+        let (mut volume, mut seed) = (vm.volume_dir(), attempt.dir.join("seed"));
+        arguments::write_seed(&vm, &seed).map_err(failed)?;
+        let locked = inherit(lock).map_err(failed)?;
+        if let Some(user) = &other_user {
+            let shared = volume::share(&volume, user).and_then(|()| volume::share(&seed, user));
+            shared.map_err(|error| format!("run as {}: {error}; the node must run as root", user.name))?;
+            volume = locked;
+            seed = File::open(&seed).and_then(inherit).map_err(failed)?;
+        }
+        let run = arguments::Run { shape: &shape, accelerator, volume: &volume, seed: &seed, extra };
+        let mut qemu = Command::new(emulator);
+        qemu.args(arguments::build(&vm, &run).map_err(failed)?);
         Ok(qemu)
     }
+}
+
+/// Leaves a file open for QEMU, and returns the path under which QEMU finds it.
+fn inherit(file: File) -> io::Result<PathBuf> {
+    fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty()))?;
+    Ok(format!("/proc/self/fd/{}", file.into_raw_fd()).into())
 }
 
 /// The shim's handle on QEMU and its volume.
 struct Control {
     qmp: Qmp,
-    /// Kept open until the child has inherited it.
-    child_socket: Option<UnixStream>,
+    firewall: Option<(UnixStream, UnixStream)>,
+    /// Kept open until the child has inherited them.
+    child_sockets: Vec<UnixStream>,
     volume: PathBuf,
-    marker: Option<String>,
+    is_isolated: bool,
 }
 
 impl Hypervisor for Control {
-    fn marker(&self) -> Option<String> {
-        self.marker.clone()
+    fn connect(&mut self) -> Result<(Manifest, VmStatus), String> {
+        self.child_sockets.clear();
+        self.qmp.handshake()?;
+        if let Some((from_guest, to_network)) = self.firewall.take() {
+            firewall::spawn(from_guest, to_network);
+        }
+        let manifest = read_manifest(&self.volume).map_err(|error| format!("read the volume's manifest: {error}"))?;
+        Ok((
+            manifest,
+            VmStatus { uses_kvm: self.qmp.uses_kvm()?, is_isolated: self.is_isolated, ..VmStatus::default() },
+        ))
     }
 
-    fn connect(&mut self) -> Result<(), String> {
-        drop(self.child_socket.take());
-        self.qmp.handshake()
-    }
-
-    fn execute(&mut self, command: &vm::Command) -> vm::Outcome {
+    fn execute(&mut self, command: &vm::Command) -> Result<vm::Reply, String> {
         match command {
-            vm::Command::ListSnapshots => return self.qmp.snapshots(),
+            vm::Command::ListSnapshots => return self.qmp.snapshots().map(vm::Reply::Snapshots),
+            vm::Command::QueryState => return self.qmp.state().map(vm::Reply::State),
             vm::Command::Pause => self.qmp.run("stop"),
             vm::Command::Continue => self.qmp.run("cont"),
             vm::Command::PressPowerButton => self.qmp.run("system_powerdown"),
             vm::Command::Quit => self.qmp.run("quit"),
             vm::Command::SaveSnapshot(tag) => self.qmp.snapshot_job("snapshot-save", tag),
+            vm::Command::SaveDisk(tag) => self.qmp.save_disk(tag),
             vm::Command::LoadSnapshot(tag) => self.qmp.snapshot_job("snapshot-load", tag),
             vm::Command::DeleteSnapshot(tag) => self.qmp.snapshot_job("snapshot-delete", tag),
-            vm::Command::SetMarker(tag) => volume::set_marker(&self.volume, tag).map_err(|error| error.to_string()),
-            vm::Command::ClearMarker => volume::clear_marker(&self.volume).map_err(|error| error.to_string()),
+            vm::Command::Store(manifest) => store_manifest(&self.volume, manifest).map_err(|error| error.to_string()),
         }?;
-        Ok(Vec::new())
-    }
-
-    fn idle(&mut self) {
-        self.qmp.drain_events();
+        Ok(vm::Reply::Nothing)
     }
 }

@@ -2,29 +2,27 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::DISK_NODE;
-use crate::proto::v1::Snapshot;
+use super::{DISK_NODE, image};
+use crate::proto::v1::VolumeSnapshot;
+use crate::supervisor::vm::RunState;
 
 /// How long a reply may take: QEMU is silent while it writes the guest's memory.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
-/// How often QEMU's events are read and discarded, so that they do not pile up.
-const DRAIN_PERIOD: Duration = Duration::from_secs(60);
 const JOB_POLL: Duration = Duration::from_millis(10);
 
 pub(super) struct Qmp {
     socket: BufReader<UnixStream>,
     /// The id of the last request.
     requests: u64,
-    drained: Instant,
 }
 
 impl Qmp {
     pub(super) fn new(socket: UnixStream) -> Self {
-        Self { socket: BufReader::new(socket), requests: 0, drained: Instant::now() }
+        Self { socket: BufReader::new(socket), requests: 0 }
     }
 
     /// Waits for QEMU's greeting without a timeout, because the child may be creating the disk first.
@@ -59,23 +57,30 @@ impl Qmp {
         }
     }
 
-    pub(super) fn snapshots(&mut self) -> Result<Vec<Snapshot>, String> {
-        let nodes = self.call("query-named-block-nodes", json!({}))?;
-        let disk = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["node-name"] == DISK_NODE)).cloned();
-        let found = disk.map(|disk| disk["image"]["snapshots"].clone()).unwrap_or_default();
-        let number = |value: &Value| value.as_u64().unwrap_or(0);
-        let parse = |entry: &Value| {
-            let name = entry["name"].as_str()?.to_owned();
-            Some(Snapshot { name, at_ms: number(&entry["date-sec"]) * 1_000, bytes: number(&entry["vm-state-size"]) })
-        };
-        Ok(found.as_array().into_iter().flatten().filter_map(parse).collect())
+    /// Takes a snapshot of the disk alone.
+    pub(super) fn save_disk(&mut self, tag: &str) -> Result<(), String> {
+        self.call("blockdev-snapshot-internal-sync", json!({ "device": DISK_NODE, "name": tag })).map(drop)
     }
 
-    pub(super) fn drain_events(&mut self) {
-        if self.drained.elapsed() >= DRAIN_PERIOD {
-            self.drained = Instant::now();
-            let _ = self.run("query-status");
-        }
+    pub(super) fn snapshots(&mut self) -> Result<Vec<VolumeSnapshot>, String> {
+        let nodes = self.call("query-named-block-nodes", json!({}))?;
+        let disk = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["node-name"] == DISK_NODE));
+        Ok(image::parse_snapshots(&disk.ok_or("QEMU does not list the disk")?["image"]))
+    }
+
+    pub(super) fn state(&mut self) -> Result<RunState, String> {
+        Ok(match self.call("query-status", json!({}))?["status"].as_str().unwrap_or_default() {
+            "running" => RunState::Running,
+            // By default QEMU pauses only for ENOSPC, and reports other errors to the guest.
+            "io-error" => RunState::DiskFull,
+            "guest-panicked" => RunState::Crashed("the guest's kernel panicked".into()),
+            "internal-error" => RunState::Crashed("QEMU had an internal error".into()),
+            other => RunState::Paused(format!("QEMU reports the state {other}")),
+        })
+    }
+
+    pub(super) fn uses_kvm(&mut self) -> Result<bool, String> {
+        Ok(self.call("query-kvm", json!({}))?["enabled"] == true)
     }
 
     fn call(&mut self, command: &str, arguments: Value) -> Result<Value, String> {

@@ -1,134 +1,110 @@
-//! The volume of a VM: its disk, its kernel, and the marker of a suspend.
+//! Makes a VM's volume ready for an attempt. It runs in the process that becomes QEMU, which may be killed at any point.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt, chown};
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use super::{IMAGE_TOOL, Settings};
-use crate::os::storage::atomic::replace;
-use crate::os::storage::blobs::DISK;
+use nix::unistd::User;
 
-/// Holds the name of the snapshot that the VM resumes from.
-const MARKER: &str = "suspended";
+use super::{Settings, image};
+use crate::os::storage::user_files::pieces;
+use crate::os::storage::volumes::{DISK, NEW, is_blob, publish, read_manifest, store_manifest};
+use crate::proto::v1::{Manifest, Revert, Shape};
+use crate::state::volume::manifest::{INTERNAL_PREFIX, check_create};
 
-/// Creates the volume if it is missing, and links the kernel and the initial ramdisk into it.
-pub(super) fn prepare(vm: &Settings) -> Result<(), String> {
-    let at = |what: &'static str| move |error: io::Error| format!("{what}: {error}");
-    fs::create_dir_all(&vm.volumes).map_err(at("create the directory for disks"))?;
-    if !vm.volume_dir().exists() {
+/// The unit in which a copy keeps holes: a cluster of qcow2.
+const HOLE_BYTES: usize = 64 * 1024;
+
+fn at(what: &'static str) -> impl Fn(io::Error) -> String {
+    move |error| format!("{what}: {error}")
+}
+
+/// Creates the volume if it is new, and claims it for the attempt `token`. `shape` gets the machine type that the volume
+/// already has. Returns the volume's directory, locked, and the attempt's shape.
+pub(super) fn open(vm: &Settings, token: u64, shape: impl FnOnce(&str) -> Shape) -> Result<(File, Shape), String> {
+    let (dir, placement) = (vm.volume_dir(), vm.placement.as_ref());
+    if !dir.try_exists().map_err(at("find the volume"))? {
+        check_create(placement)?;
         create(vm)?;
     }
-    let linked = [&vm.kernel, &vm.initrd].into_iter().flatten().map(String::as_str).collect::<Vec<_>>();
-    for hash in &linked {
-        let (from, to) = (vm.files.join(hash), vm.volume_dir().join(hash));
-        if !to.exists() {
-            fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop)).map_err(at("find the kernel"))?;
-        }
+    let lock = File::open(&dir).and_then(|lock| lock.lock().map(|()| lock)).map_err(at("lock the volume"))?;
+    let mut manifest = read_manifest(&dir).map_err(at("read the volume's manifest"))?;
+    let shape = shape(manifest.shape.as_ref().map_or("", |shape| &shape.machine));
+    manifest.open(token, placement, shape.clone())?;
+    store_manifest(&dir, &manifest).map_err(at("write the volume's manifest"))?;
+    link_boot_files(vm)?;
+    let disk = dir.join(DISK);
+    if let Some(Revert { snapshot: Some(snapshot), disk_only: true }) = &manifest.revert {
+        image::revert(&disk, if snapshot.tag.starts_with(INTERNAL_PREFIX) { &snapshot.tag } else { &snapshot.id })?;
     }
-    // Remove the kernels of the job's earlier versions.
-    for entry in fs::read_dir(vm.volume_dir()).map_err(at("list the volume"))?.flatten() {
-        let is_old = |name: &str| name.len() == 64 && !linked.contains(&name);
-        if entry.file_name().to_str().is_some_and(is_old) {
+    // Loading memory reverts the disk's size, too.
+    if manifest.saved_memory().is_none() {
+        image::grow(&disk, vm.disk_bytes)?;
+    }
+    Ok((lock, shape))
+}
+
+/// Creates the disk from its image.
+fn create(vm: &Settings) -> Result<(), String> {
+    let (new, failed) = (vm.volume_dir().with_extension(NEW), at("create the volume"));
+    let _ = fs::remove_dir_all(&new);
+    // The node removes a new directory that is not locked.
+    let lock = fs::create_dir(&new).and_then(|()| File::open(&new)).map_err(&failed)?;
+    lock.lock().map_err(&failed)?;
+    let disk = new.join(DISK);
+    let made = match vm.imported_disk.as_ref().or(vm.image.as_ref()).map(|hash| vm.files.join(hash)) {
+        Some(image) if vm.imported_disk.is_some() => {
+            image::inspect(&image).and_then(|_| copy_sparse(&image, &disk).map_err(&failed))
+        }
+        Some(image) => image::convert(&image, &disk),
+        None => image::create_empty(&disk),
+    };
+    let made = made.and_then(|()| publish(&new, &Manifest::first(vm.imported.as_ref())).map_err(&failed));
+    made.inspect_err(|_| drop(fs::remove_dir_all(&new)))
+}
+
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    let (file, mut offset) = (File::create(to)?, 0);
+    for piece in pieces(from, HOLE_BYTES) {
+        let piece = piece?;
+        if piece.iter().any(|byte| *byte != 0) {
+            file.write_all_at(&piece, offset)?;
+        }
+        offset += piece.len() as u64;
+    }
+    file.set_len(offset)
+}
+
+/// Links the kernel and the initial ramdisk into the volume, and removes those of the job's earlier versions.
+fn link_boot_files(vm: &Settings) -> Result<(), String> {
+    let dir = vm.volume_dir();
+    let linked = [&vm.kernel, &vm.initrd].into_iter().flatten().map(String::as_str).collect::<Vec<_>>();
+    for hash in linked.iter().filter(|hash| !dir.join(hash).exists()) {
+        let (from, to) = (vm.files.join(hash), dir.join(hash));
+        let new = to.with_extension(NEW);
+        let copy =
+            |_| fs::copy(&from, &new).and_then(|_| File::open(&new)?.sync_all()).and_then(|()| fs::rename(&new, &to));
+        fs::hard_link(&from, &to).or_else(copy).map_err(at("find the kernel"))?;
+    }
+    for entry in fs::read_dir(&dir).map_err(at("list the volume"))?.flatten() {
+        if entry.file_name().to_str().is_some_and(|name| is_blob(name) && !linked.contains(&name)) {
             let _ = fs::remove_file(entry.path());
         }
     }
-    // The last attempt may have died between removing the marker and syncing. A power cut must not bring it back.
-    File::open(vm.volume_dir()).and_then(|dir| dir.sync_all()).map_err(at("sync the volume"))
+    Ok(())
 }
 
-/// Creates the disk from its image. The volume appears atomically.
-fn create(vm: &Settings) -> Result<(), String> {
-    let new = vm.volumes.join(format!("{}.new", vm.volume));
-    let at = |error: io::Error| format!("create the disk {}: {error}", vm.volume_dir().display());
-    let _ = fs::remove_dir_all(&new);
-    fs::create_dir(&new).map_err(at)?;
-    let disk = new.join(DISK).display().to_string();
-    if let Some(hash) = &vm.image {
-        let image = vm.files.join(hash);
-        let format = image_format(&image)?;
-        run_tool(&["convert", "-f", format, "-O", "qcow2", &image.display().to_string(), &disk])?;
-        if vm.disk_bytes > 0 {
-            run_tool(&["resize", "-f", "qcow2", &disk, &vm.disk_bytes.to_string()])?;
+/// Lets a user write the disk in `dir`, and read its other files. The directories above stay closed, so only a process
+/// that has inherited `dir` gets there.
+pub(super) fn share(dir: &Path, user: &User) -> io::Result<()> {
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        match path.ends_with(DISK) {
+            true => chown(&path, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?,
+            false => fs::set_permissions(&path, fs::Permissions::from_mode(0o644))?,
         }
-    } else {
-        // A VM without an image still needs a place for its snapshots.
-        run_tool(&["create", "-q", "-f", "qcow2", &disk, "1M"])?;
     }
-    File::open(&disk).and_then(|disk| disk.sync_all()).map_err(at)?;
-    fs::rename(&new, vm.volume_dir()).map_err(at)
-}
-
-/// The format of an image. One that names another file is refused: it would let the guest read the worker's files.
-pub(crate) fn image_format(path: &Path) -> Result<&'static str, String> {
-    let mut start = [0; 512];
-    let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
-    read.map_err(|error| format!("cannot read the first 512 bytes of the image: {error}"))?;
-    let number = |at: usize| u64::from_be_bytes(start[at..at + 8].try_into().expect("eight bytes"));
-    /// The bit for an external data file among the incompatible features of qcow2.
-    const EXTERNAL_DATA: u64 = 4;
-    let is_v3 = start[7] >= 3;
-    match &start[..4] {
-        b"QFI\xfb" if number(8) != 0 => {
-            Err("the image has a backing file; flatten it: qemu-img convert -O qcow2 OLD NEW".into())
-        }
-        b"QFI\xfb" if is_v3 && number(72) & EXTERNAL_DATA != 0 => {
-            Err("the image's data is in another file; flatten it: qemu-img convert -O qcow2 OLD NEW".into())
-        }
-        b"QFI\xfb" => Ok("qcow2"),
-        _ if start[510..] == [0x55, 0xAA] => Ok("raw"),
-        _ => Err("the image is neither qcow2 nor a raw disk with a boot sector".into()),
-    }
-}
-
-fn run_tool(arguments: &[&str]) -> Result<(), String> {
-    let ended = Command::new(IMAGE_TOOL).args(arguments).stdin(Stdio::null()).output();
-    let ended =
-        ended.map_err(|error| format!("{IMAGE_TOOL}, which creates disks: {error}; install it on this worker"))?;
-    match ended.status.success() {
-        true => Ok(()),
-        false => Err(format!("{IMAGE_TOOL} {}: {}", arguments[0], String::from_utf8_lossy(&ended.stderr).trim())),
-    }
-}
-
-pub(super) fn read_marker(volume: &Path) -> io::Result<Option<String>> {
-    match fs::read_to_string(volume.join(MARKER)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => read.map(Some),
-    }
-}
-
-pub(super) fn set_marker(volume: &Path, tag: &str) -> io::Result<()> {
-    replace(volume, MARKER, tag.as_bytes(), true)
-}
-
-pub(super) fn clear_marker(volume: &Path) -> io::Result<()> {
-    match fs::remove_file(volume.join(MARKER)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| File::open(volume)?.sync_all()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_image_stands_alone() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("image");
-        let mut image = [0; 512];
-        let mut found = |change: &dyn Fn(&mut [u8; 512])| {
-            change(&mut image);
-            fs::write(&path, image).unwrap();
-            image_format(&path)
-        };
-        assert!(found(&|_| {}).unwrap_err().contains("neither"));
-        assert_eq!(found(&|image| image[510..].copy_from_slice(&[0x55, 0xAA])), Ok("raw"));
-        assert_eq!(found(&|image| image[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03")), Ok("qcow2"));
-        assert!(found(&|image| image[79] = 4).unwrap_err().contains("data is in another file"));
-        assert!(found(&|image| image[15] = 200).unwrap_err().contains("backing file"));
-        fs::write(&path, b"short").unwrap();
-        assert!(image_format(&path).unwrap_err().contains("first 512 bytes"));
-    }
+    Ok(())
 }

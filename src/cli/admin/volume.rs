@@ -1,0 +1,155 @@
+//! `cairn volume`: the copies of VMs' volumes on the workers.
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::cli::units::{self, bytes_text};
+use crate::cli::{Connection, Failure, Output, output};
+use crate::client::{Client, ClientError};
+use crate::ids::NodeId;
+use crate::proto::v1::{CopyRole, DecideCopy, ListVolumesReply, Volume, VolumeCopy};
+
+/// The commands for volumes.
+#[derive(Subcommand)]
+pub enum VolumeCommand {
+    /// List every copy of a volume, with its worker and its VM
+    List,
+    /// Let a VM go on with a copy that the cluster does not trust, because the current one is lost
+    ///
+    /// Whatever the guest wrote after this copy was made is lost.
+    Adopt {
+        /// Name of the volume, as `list` shows it
+        name: String,
+        /// Id of the worker that has the copy
+        #[arg(long, value_parser = units::member)]
+        worker: NodeId,
+    },
+    /// Delete a copy that no VM uses
+    Discard {
+        /// Name of the volume, as `list` shows it
+        name: String,
+        /// Id of the worker that has the copy
+        #[arg(long, value_parser = units::member)]
+        worker: NodeId,
+    },
+}
+
+/// A line of the list.
+struct Row<'a> {
+    name: &'a str,
+    worker: u64,
+    volume: Option<&'a Volume>,
+    copy: Option<&'a VolumeCopy>,
+}
+
+impl Row<'_> {
+    fn state(&self) -> &'static str {
+        let (volume, copy) = match (self.volume, self.copy) {
+            (Some(volume), Some(copy)) => (volume, copy),
+            (Some(volume), None) => return if volume.is_made { "missing" } else { "new" },
+            (None, _) => return "orphaned",
+        };
+        match copy.role() {
+            CopyRole::Outgoing => "outgoing",
+            CopyRole::Incoming => "incoming",
+            CopyRole::Partial => "partial",
+            _ if self.worker != volume.home && copy.generation >= volume.generation => "untrusted",
+            // The inventory may lag behind the manifest for a moment, but not while an attempt uses the copy.
+            _ if self.worker == volume.home && (copy.generation >= volume.generation || volume.attempt > 0) => {
+                "current"
+            }
+            _ => "stale",
+        }
+    }
+
+    fn used_bytes(&self) -> Option<u64> {
+        Some(self.volume.filter(|volume| volume.home == self.worker)?.manifest.as_ref()?.used_bytes)
+    }
+}
+
+fn rows(all: &ListVolumesReply) -> Vec<Row<'_>> {
+    let mut rows = Vec::new();
+    for (worker, copy) in all.copies.iter().filter_map(|one| Some((one.worker, one.copy.as_ref()?))) {
+        let volume = all.volumes.iter().find(|volume| volume.name == copy.name);
+        rows.push(Row { name: &copy.name, worker, volume, copy: Some(copy) });
+    }
+    for volume in &all.volumes {
+        if !rows.iter().any(|row| row.name == volume.name && row.worker == volume.home) {
+            rows.push(Row { name: &volume.name, worker: volume.home, volume: Some(volume), copy: None });
+        }
+    }
+    rows.sort_by_key(|row| (row.name, row.worker));
+    rows
+}
+
+impl VolumeCommand {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let client = connection.client()?;
+        let all = client.list_volumes().await?;
+        let (Self::Adopt { name, worker } | Self::Discard { name, worker }) = self else {
+            list(connection.output, &rows(&all));
+            return Ok(());
+        };
+        let copy =
+            rows(&all).into_iter().find(|row| row.name == name && row.worker == worker.0).and_then(|row| row.copy);
+        let missing = || Failure::Refused(format!("worker {worker} has no volume {name}; see: cairn volume list"));
+        let adopts = matches!(self, Self::Adopt { .. });
+        client
+            .decide_copy(DecideCopy { worker: worker.0, copy: Some(copy.ok_or_else(missing)?.clone()), adopts })
+            .await?;
+        let words = match adopts {
+            true => format!("the copy of {name} on worker {worker} is the current one"),
+            false => format!("worker {worker} will delete its copy of {name}"),
+        };
+        let document = json!({ "name": name, "worker": worker.0, "adopted": adopts });
+        output::told(connection.output, &document, &[name, &worker.to_string()], format_args!("{words}"));
+        Ok(())
+    }
+}
+
+fn list(output: Output, rows: &[Row<'_>]) {
+    let vm = |row: &Row<'_>| row.volume.map(|volume| volume.job.clone());
+    let generation =
+        |row: &Row<'_>| row.copy.map(|copy| copy.generation).or(row.volume.map(|volume| volume.generation));
+    if output == Output::Json {
+        let one = |row: &Row<'_>| {
+            json!({
+                "name": row.name,
+                "vm": vm(row),
+                "worker": row.worker,
+                "generation": generation(row),
+                "state": row.state(),
+                "used_bytes": row.used_bytes(),
+            })
+        };
+        return output::json(&rows.iter().map(one).collect());
+    }
+    let one = |row: &Row<'_>| {
+        let cells = [
+            Some(row.name.to_owned()),
+            vm(row),
+            (row.worker > 0).then(|| row.worker.to_string()),
+            generation(row).map(|generation| generation.to_string()),
+            Some(row.state().into()),
+            row.used_bytes().map(bytes_text),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".into())).to_vec()
+    };
+    let head = ["VOLUME", "VM", "WORKER", "GENERATION", "STATE", "USED"];
+    output::table(output, &head, &rows.iter().map(one).collect::<Vec<_>>());
+}
+
+/// The VMs whose volumes are on a worker, each with its volume's name.
+pub(in crate::cli) async fn on_worker(client: &Client, worker: NodeId) -> Result<Vec<(String, String)>, ClientError> {
+    let (mut found, mut after) = (Vec::new(), String::new());
+    loop {
+        let page = client.list_jobs(&after).await?;
+        for job in page.jobs.into_iter().filter_map(|summary| summary.job) {
+            found.extend((job.home == worker.0).then(|| (job.name.clone(), job.volume)));
+            after = job.name;
+        }
+        if !page.more {
+            return Ok(found);
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! The copies of volumes that workers have.
+//!
+//! A copy is discarded only if a row says that its volume is deleted, if it is left over from a move, or if an operator
+//! says so. Every discard names a generation, and spares a newer copy.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use prost::Message;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{all, check_manifest, check_name, find, find_any, invalid, is_stranded, orders, settle};
+use crate::error::{Context, Fault, Reject};
+use crate::ids::{NodeId, TaskId};
+use crate::limits::{COPIES_LISTED_MAX, EXIT_MESSAGE_BYTES_MAX, VOLUME_REPORTS_MAX, VOLUMES_MAX};
+use crate::proto::v1::volume_order::Verb;
+use crate::proto::v1::{
+    CopyRole, DecideCopy, DecideCopyReply, Head, Inventory, ListVolumesReply, Manifest, ReportVolumes,
+    ReportVolumesReply, Task, VmReport, Volume, VolumeCopy, VolumeWork, Worker, WorkerCopy, WorkerLease,
+};
+use crate::state::machine::Apply;
+use crate::state::table::{self, Read, Table, key_number, number_key};
+use crate::state::{format, job, member, service, task, worker};
+
+/// The greatest generation that a worker may report. It leaves the counter of tokens room to grow.
+const GENERATION_MAX: u64 = 1 << 62;
+
+impl VolumeCopy {
+    /// Whether a move has made or left it.
+    pub(crate) fn is_of_move(&self) -> bool {
+        matches!(self.role(), CopyRole::Outgoing | CopyRole::Incoming | CopyRole::Partial)
+    }
+}
+
+pub(crate) fn inventory_hash(inventory: &Inventory) -> u64 {
+    if inventory.copies.is_empty() { 0 } else { xxh3_64(&inventory.encode_to_vec()) }
+}
+
+pub(super) fn understands(rows: &impl Read, worker: u64) -> Result<bool, Fault> {
+    Ok(worker::find(rows, NodeId(worker))?.is_some_and(|worker| worker.understands >= task::VOLUMES))
+}
+
+/// The copies on all workers that are members.
+fn everywhere(rows: &impl Read) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
+    let mut inventories = Vec::new();
+    rows.scan(Table::Inventories, table::ALL, &mut |key, row| {
+        inventories.push((key_number(key)?, Inventory::decode(row).context(|| "decode an inventory".into())?));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut copies = Vec::new();
+    for (worker, inventory) in inventories {
+        if member::is_live(rows, NodeId(worker))? {
+            copies.extend(inventory.copies.into_iter().map(|copy| (worker, copy)));
+        }
+    }
+    Ok(copies)
+}
+
+pub(super) fn of_volume(rows: &impl Read, name: &str) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
+    Ok(everywhere(rows)?.into_iter().filter(|(_, copy)| copy.name == name).collect())
+}
+
+/// All volumes and their copies.
+pub(crate) fn list(rows: &impl Read) -> Result<ListVolumesReply, Fault> {
+    let volumes = all(rows)?.into_iter().filter(|volume| !volume.is_deleted).map(outline).collect();
+    let copies = everywhere(rows)?.into_iter().take(COPIES_LISTED_MAX);
+    Ok(ListVolumesReply {
+        volumes,
+        copies: copies.map(|(worker, copy)| WorkerCopy { worker, copy: Some(copy) }).collect(),
+    })
+}
+
+/// A volume without its long parts.
+fn outline(mut volume: Volume) -> Volume {
+    volume.orders.truncate(1);
+    volume.finished.clear();
+    volume.manifest = volume.manifest.map(|Manifest { generation, role, disk_bytes, used_bytes, .. }| Manifest {
+        generation,
+        role,
+        disk_bytes,
+        used_bytes,
+        ..Manifest::default()
+    });
+    volume
+}
+
+fn work_row(rows: &impl Read, worker: u64) -> Result<VolumeWork, Fault> {
+    Ok(table::find(rows, Table::VolumeWork, &number_key(worker))?.unwrap_or_default())
+}
+
+/// What the cluster wants of a worker's volumes; `None` before format 7.
+pub(crate) fn work(head: &Head, rows: &impl Read, worker: NodeId) -> Result<Option<VolumeWork>, Fault> {
+    if head.format < format::VOLUMES {
+        return Ok(None);
+    }
+    let mut work = work_row(rows, worker.0)?;
+    for name in std::mem::take(&mut work.ordered) {
+        let Some(volume) = find(rows, &name)? else { continue };
+        work.homes.push(member::find(rows, NodeId(volume.home))?.unwrap_or_default().address);
+        work.volumes.push(outline(volume));
+    }
+    Ok(Some(work))
+}
+
+fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut VolumeWork)) -> Result<(), Fault> {
+    let before = work_row(&apply.rows, worker)?;
+    let mut work = before.clone();
+    change(&mut work);
+    if work == before {
+        Ok(())
+    } else if work == VolumeWork::default() {
+        apply.rows.remove(Table::VolumeWork, &number_key(worker)).map(drop)
+    } else {
+        apply.rows.put(Table::VolumeWork, &number_key(worker), &work.encode_to_vec())
+    }
+}
+
+/// Updates which workers have an order of a volume to execute.
+pub(super) fn note_ordered(apply: &mut Apply<'_>, before: &Volume, now: &Volume) -> Result<(), Fault> {
+    let concerned = |volume: &Volume| -> BTreeSet<u64> {
+        let order = volume.orders.first().filter(|order| order.token > 0);
+        let target = order.filter(|order| order.verb() == Verb::Move).map(|order| order.to);
+        order.map(|_| volume.home).into_iter().chain(target).collect()
+    };
+    let (were, are) = (concerned(before), concerned(now));
+    for worker in were.difference(&are) {
+        change_work(apply, *worker, |work| work.ordered.retain(|name| *name != now.name))?;
+    }
+    for worker in are.difference(&were) {
+        change_work(apply, *worker, |work| work.ordered.push(now.name.clone()))?;
+    }
+    Ok(())
+}
+
+fn discard(apply: &mut Apply<'_>, worker: u64, copy: VolumeCopy) -> Result<(), Fault> {
+    change_work(apply, worker, |work| {
+        if !work.discard.contains(&copy) {
+            work.discard.push(copy);
+        }
+    })
+}
+
+/// Has workers discard the copies of a deleted volume, and those that a move has left.
+pub(super) fn discard_obsolete(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
+    let is_active = volume.manifest.as_ref().is_some_and(|manifest| manifest.role() == CopyRole::Active);
+    let is_safe = is_active && !is_stranded(&apply.rows, volume)?;
+    for (worker, copy) in of_volume(&apply.rows, &volume.name)? {
+        let is_deleted = volume.is_deleted && Some(copy.generation) <= volume.deletes_up_to;
+        let is_elsewhere = worker != volume.home || copy.role() == CopyRole::Partial;
+        let is_left_over = is_safe && is_elsewhere && copy.is_of_move() && copy.generation < volume.generation;
+        if is_deleted || is_left_over {
+            discard(apply, worker, copy)?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a volume without a home the copy that is certainly its newest, if a worker has reported one.
+pub(super) fn adopt_if_stranded(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), Fault> {
+    if volume.attempt > 0 || volume.deletes_up_to.is_some() || member::is_live(&apply.rows, NodeId(volume.home))? {
+        return Ok(());
+    }
+    let copies = of_volume(&apply.rows, &volume.name)?;
+    let newest = copies.iter().map(|(_, copy)| copy.generation).fold(volume.generation, u64::max);
+    let with = |role: CopyRole| -> Vec<&(u64, VolumeCopy)> {
+        copies.iter().filter(|(_, copy)| copy.generation == newest && copy.role() == role).collect()
+    };
+    match (&with(CopyRole::Active)[..], &with(CopyRole::Outgoing)[..], &with(CopyRole::Incoming)[..]) {
+        // If both ends of a move still have its generation, neither was activated, and they are equal.
+        ([(worker, copy)], [], []) | ([], [_], [(worker, copy)]) => {
+            sometimes!("a stranded volume was adopted");
+            adopt(apply, volume, *worker, copy)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn adopt(apply: &mut Apply<'_>, volume: &mut Volume, worker: u64, copy: &VolumeCopy) -> Result<(), Fault> {
+    volume.home = worker;
+    volume.generation = copy.generation;
+    volume.is_made = true;
+    volume.manifest = None;
+    change_work(apply, worker, |work| work.discard.retain(|other| other != copy))?;
+    if understands(&apply.rows, worker)? {
+        orders::push_activation(volume);
+    }
+    let text = format!("the volume {} of generation {} on worker {worker}", copy.name, copy.generation);
+    job::note(apply, &volume.job, "adopted", text)
+}
+
+/// Applies an operator's decision about a copy.
+pub(in crate::state) fn decide(
+    apply: &mut Apply<'_>,
+    request: &DecideCopy,
+) -> Result<Result<DecideCopyReply, Reject>, Fault> {
+    let (worker, copy) = (request.worker, request.copy.clone().unwrap_or_default());
+    if let Err(reject) = check_name(&copy.name) {
+        return Ok(Err(reject));
+    }
+    let name = copy.name.clone();
+    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("volume {name}: {why}"))));
+    let copies = of_volume(&apply.rows, &name)?;
+    if !copies.contains(&(worker, copy.clone())) {
+        return conflict(format!("worker {worker} has no such copy; see: cairn volume list"));
+    }
+    match (find(&apply.rows, &name)?, request.adopts) {
+        (Some(volume), _) if !volume.orders.is_empty() => return conflict("an order is being executed".into()),
+        (Some(Volume { home, job, .. }), false) if home == worker => {
+            return conflict(format!("{job} uses this copy; to delete both: cairn vm delete {job}"));
+        }
+        (_, false) => discard(apply, worker, copy)?,
+        (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
+        (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
+        (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(format!("{job} is running; stop it first")),
+        (Some(mut volume), true) => {
+            let is_whole = |copy: &VolumeCopy| copy.generation >= volume.generation;
+            if copies.iter().any(|(other, copy)| *other == volume.home && *other != worker && is_whole(copy)) {
+                return conflict(format!("worker {} has the current copy; use: cairn vm move", volume.home));
+            }
+            adopt(apply, &mut volume, worker, &copy)?;
+            settle(apply, volume)?;
+        }
+    }
+    Ok(Ok(DecideCopyReply {}))
+}
+
+/// Validates a report without reading the state.
+pub(in crate::state) fn check_report(report: &ReportVolumes) -> Result<(), Reject> {
+    let copies = report.inventory.as_ref().map_or(&[][..], |inventory| &inventory.copies);
+    let counts = [
+        ("inventory", copies.len(), VOLUMES_MAX),
+        ("volumes", report.volumes.len(), VOLUME_REPORTS_MAX),
+        ("vms", report.vms.len(), VOLUME_REPORTS_MAX),
+    ];
+    if let Some((field, count, max)) = counts.into_iter().find(|(_, count, max)| count > max) {
+        return invalid(field, format!("{count} entries; at most {max}"));
+    }
+    copies.iter().try_for_each(|copy| check_name(&copy.name))?;
+    let manifests = || report.volumes.iter().filter_map(|volume| volume.manifest.as_ref());
+    manifests().try_for_each(check_manifest)?;
+    let generations = copies.iter().map(|copy| copy.generation).chain(manifests().map(|manifest| manifest.generation));
+    if let Some(generation) = generations.max().filter(|generation| *generation > GENERATION_MAX) {
+        return invalid("generation", format!("{generation}; at most {GENERATION_MAX}"));
+    }
+    let errors = report.volumes.iter().filter_map(|volume| Some(&volume.result.as_ref()?.error));
+    let troubles = report.volumes.iter().filter_map(|volume| Some(&volume.progress.as_ref()?.trouble));
+    let causes = report.vms.iter().filter_map(|vm| Some(&vm.status.as_ref()?.cause));
+    match errors.chain(troubles).chain(causes).map(String::len).max().unwrap_or(0) {
+        0..=EXIT_MESSAGE_BYTES_MAX => Ok(()),
+        bytes => invalid("error", format!("{bytes} bytes; at most {EXIT_MESSAGE_BYTES_MAX}")),
+    }
+}
+
+/// Applies a worker's report.
+pub(in crate::state) fn report(
+    apply: &mut Apply<'_>,
+    report: &ReportVolumes,
+) -> Result<Result<ReportVolumesReply, Reject>, Fault> {
+    if let Err(reject) = check_report(report) {
+        return Ok(Err(reject));
+    }
+    let worker = report.worker;
+    if !member::is_live(&apply.rows, NodeId(worker))? {
+        return Ok(Err(Reject::NotFound(format!("member {worker}"))));
+    }
+    if let Some(inventory) = &report.inventory {
+        take_inventory(apply, worker, inventory)?;
+    }
+    for one in &report.volumes {
+        let Some(mut volume) = find(&apply.rows, &one.name)? else { continue };
+        let known = volume.manifest.as_ref().map_or(0, |manifest| manifest.revision);
+        let is_current = |manifest: &&Manifest| (manifest.generation, manifest.revision) >= (volume.generation, known);
+        if let Some(manifest) = one.manifest.as_ref().filter(is_current).filter(|_| worker == volume.home) {
+            volume.generation = manifest.generation;
+            volume.is_made = true;
+            volume.manifest = Some(manifest.clone());
+        }
+        if one.token > 0 {
+            orders::on_report(apply, &mut volume, worker, one)?;
+        }
+        settle(apply, volume)?;
+    }
+    for VmReport { task, token, status } in &report.vms {
+        let is_current = |task: &Task| task::current(task).is_some_and(|one| one.token == *token);
+        let Some(mut task) = task::find(&apply.rows, TaskId(*task))?.filter(is_current) else { continue };
+        if let Some(instance) = task.instance.as_mut().filter(|instance| instance.vm != *status) {
+            instance.vm.clone_from(status);
+            service::write(apply, &task)?;
+        }
+    }
+    Ok(Ok(ReportVolumesReply {}))
+}
+
+fn take_inventory(apply: &mut Apply<'_>, worker: u64, inventory: &Inventory) -> Result<(), Fault> {
+    let before: Inventory = table::find(&apply.rows, Table::Inventories, &number_key(worker))?.unwrap_or_default();
+    if before == *inventory {
+        return Ok(());
+    }
+    apply.rows.put(Table::Inventories, &number_key(worker), &inventory.encode_to_vec())?;
+    change_work(apply, worker, |work| {
+        work.inventory_hash = inventory_hash(inventory);
+        work.discard.retain(|copy| inventory.copies.contains(copy));
+    })?;
+    for copy in inventory.copies.iter().filter(|copy| !before.copies.contains(copy)) {
+        // The copy may come from an earlier restore of the same backup, whose tokens were as high as this cluster's.
+        apply.head.attempts_assigned = apply.head.attempts_assigned.max(copy.generation);
+        let Some(mut volume) = find_any(&apply.rows, &copy.name)? else { continue };
+        volume.is_made |= worker == volume.home && copy.role() != CopyRole::Partial;
+        settle(apply, volume)?;
+    }
+    Ok(())
+}
+
+/// A worker has renewed its lease.
+pub(in crate::state) fn on_heard(apply: &mut Apply<'_>, worker: &Worker, lease: &mut WorkerLease) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) {
+        return Ok(());
+    }
+    for name in work_row(&apply.rows, worker.id)?.ordered {
+        if let Some(volume) = find(&apply.rows, &name)? {
+            orders::check_stalled(apply, volume)?;
+        }
+    }
+    // An older worker knows volumes by their names alone.
+    if worker.understands < task::VOLUMES {
+        let names: BTreeSet<&String> = worker.volumes.iter().filter(|name| check_name(name).is_ok()).collect();
+        let copies = names.into_iter().map(|name| VolumeCopy { name: name.clone(), ..VolumeCopy::default() }).collect();
+        take_inventory(apply, worker.id, &Inventory { copies })?;
+        lease.discard.extend(work_row(&apply.rows, worker.id)?.discard.into_iter().map(|copy| copy.name));
+    }
+    Ok(())
+}
+
+/// Strands the volumes of a member that was removed.
+pub(in crate::state) fn on_member_removed(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) {
+        return Ok(());
+    }
+    for volume in all(&apply.rows)?.into_iter().filter(|volume| volume.home == id.0) {
+        settle(apply, volume)?;
+    }
+    apply.rows.remove(Table::Inventories, &number_key(id.0))?;
+    apply.rows.remove(Table::VolumeWork, &number_key(id.0)).map(drop)
+}

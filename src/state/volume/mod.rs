@@ -1,0 +1,258 @@
+//! Volumes: which worker has each, which generation may boot, and the orders that wait for it.
+//!
+//! ```text
+//!   (put) ──► no home ──(assigned)──► home ──(reported)──► made ──(job removed)──► deleted
+//!                ▲                     │                    │ ▲
+//!                └──(ended, and the ───┘                    └─┘ a move, or the adoption of a stranded copy
+//!                    worker has none)
+//! ```
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | the row, and how it follows its job and its attempts |
+//! | [`orders`] | the queue of orders, and moves |
+//! | [`copies`] | what workers report, which copies they discard, and which one a stranded volume adopts |
+//! | [`manifest`] | what a copy says about itself |
+//!
+//! Generations and order tokens come from the counter of fencing tokens, which a restore raises.
+
+mod copies;
+pub(crate) mod manifest;
+mod orders;
+
+use std::ops::ControlFlow;
+
+use prost::Message;
+
+pub(super) use self::copies::{check_report, decide, on_heard, on_member_removed, report};
+pub(crate) use self::copies::{inventory_hash, list, work};
+pub(crate) use self::orders::check_snapshot_name;
+pub(super) use self::orders::{check_order, order};
+use super::machine::Apply;
+use super::table::{self, Read, Table};
+use super::{format, job, member, service, task, vm, worker};
+use crate::error::{Fault, Reject};
+use crate::ids::NodeId;
+use crate::limits::{MANIFEST_BYTES_MAX, VOLUME_NAME_BYTES_MAX, VOLUMES_DELETED_KEPT};
+use crate::proto::v1::volume_order::Verb;
+use crate::proto::v1::{Job, JobSpec, Manifest, Placement, Shape, Task, Volume};
+
+fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
+    Err(Reject::Invalid { field: field.into(), why })
+}
+
+/// Checks that a name is safe as a file name.
+pub(crate) fn check_name(name: &str) -> Result<(), Reject> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if is_plain && (1..=VOLUME_NAME_BYTES_MAX).contains(&name.len()) {
+        return Ok(());
+    }
+    let name = task::cut(name, VOLUME_NAME_BYTES_MAX);
+    invalid("volume", format!("{name:?}; its name has 1 to {VOLUME_NAME_BYTES_MAX} letters, digits or -"))
+}
+
+pub(crate) fn check_manifest(manifest: &Manifest) -> Result<(), Reject> {
+    match manifest.encoded_len() {
+        0..=MANIFEST_BYTES_MAX => Ok(()),
+        bytes => invalid("manifest", format!("{bytes} bytes; at most {MANIFEST_BYTES_MAX}")),
+    }
+}
+
+/// A volume, unless it is deleted or the state is older than format 7.
+pub(crate) fn find(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
+    Ok(find_any(rows, name)?.filter(|volume| !volume.is_deleted))
+}
+
+fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
+    if name.is_empty() { Ok(None) } else { table::find(rows, Table::Volumes, name.as_bytes()) }
+}
+
+/// All rows, those of deleted volumes included.
+fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
+    let mut volumes = Vec::new();
+    table::each(rows, Table::Volumes, table::ALL, |volume| {
+        volumes.push(volume);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(volumes)
+}
+
+fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {
+    let is_vm = task.options.as_ref().is_some_and(|options| options.guest.is_some());
+    task.instance.as_ref().filter(|_| is_vm).map_or(Ok(None), |instance| find(rows, &instance.volume))
+}
+
+/// Whether the volume exists, or may, and its home has left the cluster.
+fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
+    Ok((volume.home > 0 || volume.is_made) && !member::is_live(rows, NodeId(volume.home))?)
+}
+
+/// Gives a pending VM the present state of its volume, by which it is placed.
+pub(crate) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+    let (Some(volume), Some(instance)) = (of_task(rows, task)?, task.instance.as_mut()) else { return Ok(()) };
+    let waits_for = match volume.orders.first() {
+        _ if is_stranded(rows, &volume)? => format!(
+            "its volume {} is on no worker of this cluster; bring that worker back, or see: cairn volume list",
+            volume.name
+        ),
+        Some(order) if order.verb() == Verb::Move => format!("its volume is being moved to worker {}", order.to),
+        Some(order) => format!("worker {} has yet to {}", volume.home, order.describe()),
+        None => String::new(),
+    };
+    instance.home = volume.home;
+    instance.placement = Some(Placement { generation: volume.generation, is_made: volume.is_made, waits_for });
+    Ok(())
+}
+
+/// Why the volume of an [attached](attach) task lets no attempt start.
+pub(crate) fn waits_for(task: &Task) -> Option<&str> {
+    Some(&*task.instance.as_ref()?.placement.as_ref()?.waits_for).filter(|cause| !cause.is_empty())
+}
+
+/// Stores a row, and updates the job and the workers' work by it.
+fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
+    let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
+    apply.rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+    let job = job::find(&apply.rows, &volume.job)?.filter(|job| job.volume == volume.name && job.home != volume.home);
+    if let Some(job) = job {
+        job::write(apply, &Job { home: volume.home, ..job })?;
+    }
+    copies::note_ordered(apply, &before, volume)
+}
+
+/// Does everything that a change of a volume has made possible, and stores it.
+fn settle(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
+    if is_stranded(&apply.rows, &volume)? {
+        orders::abandon_all(apply, &mut volume, "its worker has left the cluster")?;
+    }
+    copies::adopt_if_stranded(apply, &mut volume)?;
+    orders::advance(apply, &mut volume)?;
+    write(apply, &volume)?;
+    copies::discard_obsolete(apply, &volume)
+}
+
+fn draw_token(apply: &mut Apply<'_>) -> u64 {
+    apply.head.attempts_assigned += 1;
+    apply.head.attempts_assigned
+}
+
+/// Gives the volumes of earlier formats their rows.
+pub(super) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let workers = worker::of_members(&apply.rows)?;
+    for job in job::all(&apply.rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
+        let instances = service::instances(&apply.rows, &job.name)?;
+        let attempt = instances.iter().find_map(task::current);
+        let holders: Vec<u64> =
+            workers.iter().filter(|one| one.volumes.contains(&job.volume)).map(|one| one.id).collect();
+        // Earlier formats start a VM on any worker that has its volume.
+        let home = match (attempt, &holders[..]) {
+            (Some(attempt), _) => attempt.worker,
+            (None, [only]) => *only,
+            (None, _) => job.home,
+        };
+        let volume = Volume {
+            name: job.volume.clone(),
+            job: job.name.clone(),
+            home,
+            is_made: holders.contains(&home) || job.home > 0 && attempt.is_none(),
+            attempt: attempt.map_or(0, |attempt| attempt.token),
+            deletes_up_to: job.removed.then_some(apply.head.attempts_assigned),
+            ..Volume::default()
+        };
+        write(apply, &volume)?;
+    }
+    Ok(())
+}
+
+/// Refuses a specification that would lose data of the job's volume.
+pub(super) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    let Some(guest) = vm::of(spec).filter(|_| apply.has(format::VOLUMES)) else { return Ok(Ok(())) };
+    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("{}: {why}", spec.name))));
+    let own = job.map_or("", |job| &job.volume);
+    let wanted = &guest.volume;
+    if !wanted.is_empty() && wanted != own {
+        if !own.is_empty() {
+            return conflict(format!("its volume is {own}, and cannot become {wanted}"));
+        }
+        if let Some(other) = find(&apply.rows, wanted)? {
+            return conflict(format!("the volume {wanted} belongs to {}", other.job));
+        }
+        if copies::of_volume(&apply.rows, wanted)?.is_empty() {
+            return conflict(format!("no worker has a volume {wanted}; see: cairn volume list"));
+        }
+    }
+    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(&apply.rows, own)? else { return Ok(Ok(())) };
+    // Sizes are rounded up to whole sectors.
+    if guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
+        let [wanted, has] = [guest.disk_bytes, manifest.disk_bytes].map(|bytes| bytes >> 20);
+        return conflict(format!("its disk has {has} MiB, and cannot shrink to {wanted} MiB"));
+    }
+    match manifest.check_saved_memory(&Shape::of(guest)) {
+        Err(why) if attempt == 0 => conflict(why),
+        _ => Ok(Ok(())),
+    }
+}
+
+/// Creates the row of a job's volume, or calls its deletion off.
+pub(super) fn on_put(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) || job.volume.is_empty() {
+        return Ok(());
+    }
+    let volume = match find(&apply.rows, &job.volume)? {
+        Some(volume) => Volume { deletes_up_to: None, ..volume },
+        None => {
+            let is_made = vm::of(spec).is_some_and(|guest| !guest.volume.is_empty());
+            Volume { name: job.volume.clone(), job: job.name.clone(), is_made, ..Volume::default() }
+        }
+    };
+    settle(apply, volume)?;
+    if let Some(settled) = job::find(&apply.rows, &job.name)? {
+        *job = settled;
+    }
+    Ok(())
+}
+
+/// Fixes the generations that the removal of a job deletes. If a backup is restored to this point, a copy that was
+/// used afterwards is newer, and stays.
+pub(super) fn on_removing(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let Some(volume) = find(&apply.rows, &job.volume)? else { return Ok(()) };
+    let deletes_up_to = Some(draw_token(apply));
+    write(apply, &Volume { deletes_up_to, ..volume })
+}
+
+/// Replaces the row of a removed job's volume by one that says "deleted".
+pub(super) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let Some(Volume { name, job, deletes_up_to, .. }) = find(&apply.rows, &job.volume)? else { return Ok(()) };
+    settle(apply, Volume { name, job, deletes_up_to, is_deleted: true, ..Volume::default() })?;
+    let mut deleted = all(&apply.rows)?;
+    deleted.retain(|volume| volume.is_deleted);
+    deleted.sort_by_key(|volume| volume.deletes_up_to);
+    for oldest in &deleted[..deleted.len().saturating_sub(VOLUMES_DELETED_KEPT)] {
+        apply.rows.remove(Table::Volumes, oldest.name.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// The task's newest attempt uses the volume. Its worker is the home from now on, because the guest may write before
+/// any report arrives.
+pub(super) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let (Some(volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
+    let takes_orders = copies::understands(&apply.rows, attempt.worker)?;
+    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..volume })
+}
+
+/// An attempt has ended without creating its volume, so the next may run on any worker.
+pub(super) fn on_not_created(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    match of_task(&apply.rows, task)?.filter(|volume| !volume.is_made) {
+        Some(volume) => write(apply, &Volume { home: 0, ..volume }),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let Some(mut volume) = of_task(&apply.rows, task)? else { return Ok(()) };
+    volume.attempt = 0;
+    // A move counts its time without progress from the power-off.
+    volume.orders.iter_mut().for_each(|order| order.progress_ms = apply.head.cluster_time_ms);
+    settle(apply, volume)
+}

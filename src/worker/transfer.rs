@@ -1,0 +1,201 @@
+//! Sends a volume's files, and receives them: between two workers in a move, and to a client in an export.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use ring::digest::{Context, SHA256};
+use tonic::{Status, Streaming};
+
+use super::offload::Offload;
+use crate::ids::Address;
+use crate::io::{Clock, Io, Position, Volumes, as_member};
+use crate::limits::{FILE_PIECE_BYTES, MESSAGE_BYTES_MAX};
+use crate::proto::v1::volumes_client::VolumesClient;
+use crate::proto::v1::{
+    CopyRole, DescribeVolume, Manifest, Progress, ReadVolume, VolumeContents, VolumeCopy, VolumeFile, VolumePiece,
+};
+
+/// How long the other side may take for a call or a piece.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pieces between two checkpoints: 64 MiB.
+const CHECKPOINT_PIECES: u64 = 128;
+
+/// A handle to this node's volumes.
+pub(crate) type VolumeStore = Offload<dyn Volumes>;
+
+/// Starts a thread for the node's volumes; `None` if it has none.
+pub(crate) fn open_store(io: &Io) -> Option<VolumeStore> {
+    Some(Offload::start(&*io.spawn, "volumes", io.launcher.as_ref()?.volume_store()?))
+}
+
+fn status(error: io::Error) -> Status {
+    match error.kind() {
+        io::ErrorKind::NotFound => Status::not_found("the volume is not on this worker"),
+        io::ErrorKind::WouldBlock => Status::failed_precondition("the volume is in use; stop or suspend its VM"),
+        _ => Status::unavailable(format!("cannot read the volume: {error}")),
+    }
+}
+
+pub(crate) async fn describe(store: &VolumeStore, name: String) -> Result<VolumeContents, Status> {
+    store.ask(move |volumes| volumes.contents(&name)).await.map_err(status)
+}
+
+fn checksum(offset: u64, data: &[u8]) -> Bytes {
+    let mut digest = Context::new(&SHA256);
+    digest.update(&offset.to_be_bytes());
+    digest.update(data);
+    Bytes::copy_from_slice(digest.finish().as_ref())
+}
+
+/// Streams a file. Every change of a volume raises its generation first, so one check at the end covers all pieces.
+pub(crate) fn pieces(store: VolumeStore, request: ReadVolume) -> BoxStream<'static, Result<VolumePiece, Status>> {
+    let piece = |offset, data: Bytes, is_last| VolumePiece { sha256: checksum(offset, &data), offset, data, is_last };
+    Box::pin(stream::try_unfold(Some(request.offset), move |from| {
+        let (store, ReadVolume { name, file, generation, .. }) = (store.clone(), request.clone());
+        async move {
+            let Some(from) = from else { return Ok(None) };
+            let read = store.ask(move |volumes| match volumes.read(&name, &file, from, FILE_PIECE_BYTES)? {
+                Some((offset, data)) => {
+                    let end = offset + data.len() as u64;
+                    Ok(Ok(match data.iter().all(|byte| *byte == 0) {
+                        true => (piece(end, Bytes::new(), false), Some(end)),
+                        false => (piece(offset, data, false), Some(end)),
+                    }))
+                }
+                None => Ok(match volumes.manifest(&name)? {
+                    Some(manifest) if manifest.generation == generation => Ok((piece(from, Bytes::new(), true), None)),
+                    _ => Err(Status::failed_precondition("the volume was used while it was being read")),
+                }),
+            });
+            read.await.map_err(status)?.map(Some)
+        }
+    }))
+}
+
+/// The next piece of a file, verified; `None` at its end.
+pub(crate) async fn next_piece(
+    clock: &dyn Clock,
+    pieces: &mut Streaming<VolumePiece>,
+    file: &VolumeFile,
+) -> Result<Option<VolumePiece>, Status> {
+    let late = |_| Status::unavailable(format!("no data for {PIECE_TIMEOUT:?}"));
+    let piece = clock.timeout(PIECE_TIMEOUT, pieces.message()).await.map_err(late)??;
+    let piece = piece.ok_or_else(|| Status::unavailable("the stream was cut short"))?;
+    let is_inside = piece.offset.saturating_add(piece.data.len() as u64) <= file.bytes;
+    if !is_inside || piece.sha256 != checksum(piece.offset, &piece.data) {
+        return Err(Status::data_loss(format!("{} is corrupt at byte {}", file.name, piece.offset)));
+    }
+    Ok(Some(piece).filter(|piece| !piece.is_last))
+}
+
+/// The target's half of a move.
+pub(super) struct Pull {
+    pub(super) io: Io,
+    pub(super) store: VolumeStore,
+    pub(super) name: String,
+    /// The move's token.
+    pub(super) generation: u64,
+    pub(super) source: (u64, Address),
+    pub(super) progress: Arc<Mutex<Progress>>,
+}
+
+/// Why a pull has stopped.
+pub(super) enum PullError {
+    /// Another try may succeed, and starts at the last checkpoint.
+    Transient(String),
+    Fatal(String),
+}
+
+impl From<Status> for PullError {
+    fn from(status: Status) -> Self {
+        Self::Transient(format!("the source: {}", status.message()))
+    }
+}
+
+impl From<io::Error> for PullError {
+    fn from(error: io::Error) -> Self {
+        let why = format!("the target: {error}");
+        if error.kind() == io::ErrorKind::StorageFull { Self::Fatal(why) } else { Self::Transient(why) }
+    }
+}
+
+impl Pull {
+    /// Runs a call on the volume's thread, with the volume's name.
+    async fn local<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&dyn Volumes, &str) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let name = self.name.clone();
+        self.store.ask(move |volumes| call(volumes, &name)).await
+    }
+
+    /// Succeeds once this worker has a durable incoming copy.
+    pub(super) async fn run(&self) -> Result<(), PullError> {
+        if let Some(found) = self.local(|volumes, name| volumes.manifest(name)).await? {
+            let copy = VolumeCopy { name: self.name.clone(), generation: found.generation, role: found.role };
+            if found.role() == CopyRole::Incoming && found.generation == self.generation {
+                return Ok(());
+            }
+            if !copy.is_of_move() || found.generation > self.generation {
+                return Err(PullError::Fatal("the target has another copy; see: cairn volume list".into()));
+            }
+            self.local(move |volumes, _| volumes.remove(&copy)).await?;
+        }
+        let (worker, address) = &self.source;
+        let mut client =
+            VolumesClient::new(self.io.network.connect(address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let late = |_| Status::unavailable(format!("no answer within {PIECE_TIMEOUT:?}"));
+        let asked = client.describe(as_member(DescribeVolume { worker: *worker, name: self.name.clone() }));
+        let contents = self.io.clock.timeout(PIECE_TIMEOUT, asked).await.map_err(late)??.into_inner();
+        let manifest = contents.manifest.clone().filter(|manifest| manifest.generation == self.generation);
+        let manifest = manifest.ok_or_else(|| Status::failed_precondition("its copy has another generation"))?;
+        let files = contents.files.clone();
+        let (first, mut offset) = self.local(move |volumes, name| volumes.begin_receive(name, &contents)).await?;
+        sometimes!((first, offset) != (0, 0), "a move went on from its checkpoint");
+        for (index, file) in files.iter().enumerate().skip(first) {
+            let (name, generation) = (self.name.clone(), self.generation);
+            let asked = client.read(as_member(ReadVolume {
+                worker: *worker,
+                name,
+                generation,
+                file: file.name.clone(),
+                offset,
+            }));
+            let pieces = self.io.clock.timeout(PIECE_TIMEOUT, asked).await.map_err(late)??.into_inner();
+            self.receive(pieces, &files, index).await?;
+            offset = 0;
+        }
+        let manifest = Manifest { role: CopyRole::Incoming.into(), ..manifest };
+        Ok(self.local(move |volumes, name| volumes.commit(name, &manifest)).await?)
+    }
+
+    async fn receive(
+        &self,
+        mut pieces: Streaming<VolumePiece>,
+        files: &[VolumeFile],
+        index: usize,
+    ) -> Result<(), PullError> {
+        let bytes = |files: &[VolumeFile]| files.iter().map(|file| file.bytes).sum::<u64>();
+        let checkpoint = |position: Position| self.local(move |volumes, name| volumes.checkpoint(name, position));
+        let mut count = 0;
+        while let Some(VolumePiece { offset, data, .. }) =
+            next_piece(&*self.io.clock, &mut pieces, &files[index]).await?
+        {
+            let (file, end) = (files[index].clone(), offset + data.len() as u64);
+            self.local(move |volumes, name| volumes.receive(name, &file, offset, &data)).await?;
+            count += 1;
+            if count % CHECKPOINT_PIECES == 0 {
+                checkpoint((index, end)).await?;
+            }
+            *self.progress.lock().expect("no code panics while it holds the progress") = Progress {
+                done_bytes: bytes(&files[..index]) + end,
+                total_bytes: bytes(files),
+                trouble: String::new(),
+            };
+        }
+        Ok(checkpoint((index + 1, 0)).await?)
+    }
+}
