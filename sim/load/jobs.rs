@@ -1,4 +1,4 @@
-//! Load: in some runs, a client that has a job run every minute, and others once, in steps that depend on each other. `oracle/jobs` says
+//! Load: in some runs, a client that has jobs run every minute and every hour, and others once, in steps that depend on each other. `oracle/jobs` says
 //! what must be true of their runs.
 
 use std::sync::Arc;
@@ -8,7 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
+use crate::client::Client;
 use crate::io::RngStream;
+use crate::limits::CONTROL_PERIOD;
 use crate::proto::v1::{JobSpec, JobStep, Resources, TaskSpec};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::oracle::jobs;
@@ -29,7 +31,15 @@ impl Load for Jobs {
         let (mut rng, world) = (run.rng("what jobs do"), run.cluster.world.clone());
         run.background.start(&node, |goes_on| async move {
             while goes_on() {
-                let spec = if rng.chance(300) { every_minute(&mut rng) } else { in_steps(&mut rng) };
+                let spec = match rng.range(0, 10) {
+                    0..2 => scheduled(&mut rng, "minute", "* * * * *"),
+                    2 => {
+                        await_moment(&client, &mut rng).await;
+                        scheduled(&mut rng, "minute", "* * * * *")
+                    }
+                    3..5 => scheduled(&mut rng, "hour", "0 * * * *"),
+                    _ => in_steps(&mut rng),
+                };
                 // While members of an older version are there, it is refused, and while a run of it is under way.
                 let put = client.put_job(spec.clone(), None).await;
                 world.trace.event(format_args!("job {} is put: {put:?}", spec.name));
@@ -54,9 +64,19 @@ fn task(rng: &mut RngStream) -> Option<TaskSpec> {
     Some(TaskSpec { command: command.into(), resources: Some(resources), ..TaskSpec::default() })
 }
 
-fn every_minute(rng: &mut RngStream) -> JobSpec {
+fn scheduled(rng: &mut RngStream, name: &str, schedule: &str) -> JobSpec {
     let steps = vec![JobStep { task: task(rng), ..JobStep::default() }];
-    JobSpec { name: "minute".into(), schedule: "* * * * *".into(), overlap: true, steps, ..JobSpec::default() }
+    let skip_missed = rng.chance(300);
+    JobSpec { name: name.into(), schedule: schedule.into(), overlap: true, skip_missed, steps, ..JobSpec::default() }
+}
+
+/// Puts the job of every minute, and waits until the leader is about to start its next run.
+async fn await_moment(client: &Client, rng: &mut RngStream) {
+    let _ = client.put_job(scheduled(rng, "minute", "* * * * *"), None).await;
+    if let Ok(Some(job)) = client.get_job("minute").await.map(|reply| reply.job) {
+        let delay = rng.range(0, CONTROL_PERIOD.as_millis() as u64 / 2);
+        client.pause(Duration::from_millis(60_000 - job.updated_ms % 60_000 + delay)).await;
+    }
 }
 
 fn in_steps(rng: &mut RngStream) -> JobSpec {

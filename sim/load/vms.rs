@@ -68,7 +68,8 @@ pub(crate) struct Vms(AtomicBool);
 #[async_trait(?Send)]
 impl Load for Vms {
     fn start(self: Arc<Self>, run: &Run) {
-        if run.cluster.plan.submitters == 0 || !run.rng("vms").chance(300) {
+        let plan = &run.cluster.plan;
+        if plan.submitters == 0 || !(plan.has_vm || run.rng("vms").chance(300)) {
             return;
         }
         self.0.store(true, Ordering::Relaxed);

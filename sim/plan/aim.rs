@@ -535,6 +535,24 @@ const AIMS: &[(&str, Aim)] = &[
             add(rng, plan, 3_000, Fault::Join { node, birth, removed: None, expected: None });
         }
     }),
+    ("clocks-that-all-jump-ahead", |rng, plan| {
+        plan.submitters = plan.submitters.max(1);
+        let at = millis(rng, 15_000, 30_000);
+        plan.faults.extend((0..plan.nodes).map(|node| (at, Fault::WallStep { node, millis: 5_400_000 })));
+    }),
+    ("a-vm-whose-workers-fail", |rng, plan| {
+        run_elsewhere(plan);
+        (plan.has_vm, plan.workers, plan.submitters, plan.tasks) = (true, 2, 1, 2);
+        // The first fault may come while the volume is created.
+        let mut at = millis(rng, 500, 4_000);
+        for _ in 0..8 {
+            let (node, down) = (plan.nodes + rng.range(0, 2) as Place, millis(rng, 50, 2_500));
+            let fault =
+                if rng.chance(500) { Fault::Kill { node, down } } else { Fault::Power { node, cut: cut(rng), down } };
+            plan.faults.push((at, fault));
+            at += millis(rng, 3_000, 9_000);
+        }
+    }),
 ];
 
 /// In how many seeds something is aimed at, in thousandths, and in how many of those nothing else happens.

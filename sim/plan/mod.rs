@@ -107,6 +107,9 @@ pub struct Plan {
     /// Whether members that stop leave their tasks running for their next life.
     #[serde(default)]
     pub keeps_tasks: bool,
+    /// Whether clients use a VM. Otherwise they do in some runs.
+    #[serde(default)]
+    pub has_vm: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -283,6 +286,7 @@ impl Plan {
             entry_reads: READ_BYTES_MAX,
             stock: 5,
             keeps_tasks: false,
+            has_vm: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -361,6 +365,7 @@ impl Plan {
             lease_holders: *rng.stream("plan/holders").pick(&[0, 0, 0, 1, 2, 4]),
             users: 0,
             keeps_tasks: rng.stream("plan/kept tasks").chance(250),
+            has_vm: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),
