@@ -7,6 +7,7 @@
 #[allow(dead_code)] // shared with the other tests of processes
 mod running;
 mod small;
+mod volumes;
 
 use std::fs;
 use std::net::TcpListener;
@@ -45,24 +46,29 @@ impl Host {
         assert_eq!(output.status.code(), Some(1), "{args:?}: {}", text(&output.stdout));
         text(&output.stderr)
     }
+}
 
-    fn emulators(&self) -> Vec<String> {
-        let mark = format!("CAIRN_TASK_DIR={}", self.data.display());
-        let pids = fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        let is_one = |pid: &String| {
-            let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-            text(&read("environ")).contains(&mark) && text(&read("cmdline")).contains("-nodefaults")
-        };
-        pids.filter(is_one).collect()
+/// The QEMU processes of the nodes under a directory.
+fn emulators(dir: &Path) -> Vec<String> {
+    let mark = format!("CAIRN_TASK_DIR={}", dir.display());
+    let pids = fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let is_one = |pid: &String| {
+        let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        text(&read("environ")).contains(&mark) && text(&read("cmdline")).contains("-nodefaults")
+    };
+    pids.filter(is_one).collect()
+}
+
+fn signal_emulators(dir: &Path, signal: &str) {
+    for pid in emulators(dir) {
+        let _ = Command::new("kill").args([signal, &pid]).status();
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
         // They would outlive the node.
-        for pid in self.emulators() {
-            let _ = Command::new("kill").args(["-KILL", &pid]).status();
-        }
+        signal_emulators(&self.data, "-KILL");
     }
 }
 
@@ -99,7 +105,7 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     assert!(host.refused(&["restore", "tiny", "late"]).contains("there is no snapshot late"));
     host.done(&["restore", "tiny", "early"]);
     host.done(&["suspend", "tiny"]);
-    assert_eq!((boot(port), host.emulators().len()), (None, 0));
+    assert_eq!((boot(port), emulators(&host.data).len()), (None, 0));
     assert!(host.done(&["list"]).contains("suspended"));
     assert!(host.refused(&["stop", "tiny"]).contains("tiny is suspended"));
     host.done(&["start", "tiny"]);
@@ -113,15 +119,17 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     assert_ne!(second, first);
 
     // What kills it does not keep it from running.
-    let killed = host.emulators();
+    let killed = emulators(&host.data);
     assert!(Command::new("kill").args(["-KILL", &killed[0]]).status().unwrap().success());
     until("it runs again", || boot(port).is_some_and(|third| third != second));
-    let volumes = || fs::read_dir(host.data.join("volumes")).unwrap().flatten().count();
-    // The disk, and what is known of the machine.
-    assert_eq!(volumes(), 2);
+    let volumes = || {
+        let entries = fs::read_dir(host.data.join("volumes")).unwrap().flatten();
+        entries.filter(|entry| entry.path().is_dir()).count()
+    };
+    assert_eq!(volumes(), 1);
     host.done(&["delete", "tiny"]);
-    until("its disk is removed", || volumes() == 1);
-    assert_eq!(host.emulators().len(), 0);
+    until("its disk is removed", || volumes() == 0);
+    assert_eq!(emulators(&host.data).len(), 0);
 }
 
 /// Most machines that run tests have no cgroup v2 to give, and a guest has its own.
