@@ -25,10 +25,10 @@ function stateOf({ job, spec, run, healthy = 0 }) {
 
 /** @param {string} name */
 export async function getJob(name) {
-  const { job, versions = [], runs = [], instances = [] } = await query("get_job", { name });
+  const { job, versions = [], runs = [], instances = [], volume } = await query("get_job", { name });
   const newest = versions.at(-1);
   if (!job || !newest) throw new Error(`There is no job ${name}.`);
-  return { job, spec: newest.spec, reverted: newest.why, runs, instances };
+  return { job, spec: newest.spec, reverted: newest.why, runs, instances, volume };
 }
 
 /** @type {Page} */

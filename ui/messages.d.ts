@@ -70,6 +70,12 @@ interface Job {
   suspended?: boolean;
   home?: string;
 }
+interface Volume {
+  attempt?: string;
+  takes_orders?: boolean;
+  orders?: { verb: string }[];
+  manifest?: { suspended?: string; revert?: { disk_only?: boolean } };
+}
 interface JobRun {
   run: string;
   phase: string;
@@ -95,6 +101,7 @@ interface Instance {
   silent?: boolean;
   retired_ms?: string;
   trouble?: string;
+  vm?: { state?: string; cause?: string };
   ports?: { name: string; number: number }[];
 }
 interface Attempt {
@@ -171,7 +178,7 @@ interface Keys {
 /** The answer to each kind of query. */
 interface Answers {
   list_jobs: { jobs?: JobSummary[]; more?: boolean };
-  get_job: { job?: Job; versions?: JobVersion[]; runs?: JobRun[]; instances?: Task[] };
+  get_job: { job?: Job; versions?: JobVersion[]; runs?: JobRun[]; instances?: Task[]; volume?: Volume };
   get_task: { found?: Task; waiting_for?: string; workers?: { worker: string; lacks?: string; help?: string }[] };
   list_events: { events?: Decision[] };
   list_runs: { runs?: Run[]; next?: RunName };

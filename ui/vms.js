@@ -37,14 +37,32 @@ export async function vms(params, overview) {
 
 /** @param {string} name */
 async function getMachine(name) {
-  const { job, spec, instances } = await getJob(name);
+  const { job, spec, instances, volume } = await getJob(name);
   const guest = guestOf(spec);
   if (!guest) throw new Error(`${name} is not a virtual machine.`);
   const task = instances.at(-1);
   let now = job.stopped ? "off" : "starting";
-  if (task && isLive(task)) now = health(task).replace(/^healthy$/, "running");
-  else if (job.suspended && word(task?.attempts?.at(-1)?.exit?.reason) === "suspended") now = "suspended";
-  return { job, spec, guest, task, now };
+  const { suspended, revert } = volume?.manifest ?? {};
+  const isSuspended = volume?.manifest
+    ? Boolean(revert ? !revert.disk_only : suspended)
+    : job.suspended && word(task?.attempts?.at(-1)?.exit?.reason) === "suspended";
+  if (volume?.orders?.[0]?.verb === "VERB_MOVE" && !volume.attempt) now = "moving";
+  else if (task?.instance?.vm?.state === "STATE_PAUSED") now = "paused";
+  else if (task && isLive(task)) now = health(task).replace(/^healthy$/, "running");
+  else if (isSuspended) now = "suspended";
+  return { job, spec, guest, task, now, volume };
+}
+
+/**
+ * A failed order leaves the VM running. Older clusters and shims take none.
+ * @param {string} name
+ * @param {Volume | undefined} volume
+ */
+function suspend(name, volume) {
+  const id = String(crypto.getRandomValues(new BigUint64Array(1))[0] | 1n);
+  return volume?.takes_orders
+    ? { order_volume: { job: name, order: { id, verb: "VERB_SUSPEND" } } }
+    : { stop_job: { name, suspend: true } };
 }
 
 /**
@@ -53,7 +71,7 @@ async function getMachine(name) {
  * @returns {Promise<Shown>}
  */
 async function vmPage(name, overview) {
-  const { job, spec, guest, task, now } = await getMachine(name);
+  const { job, spec, guest, task, now, volume } = await getMachine(name);
   const tasks = task ? [task] : [];
   const body = [
     facts({
@@ -64,12 +82,13 @@ async function vmPage(name, overview) {
       Memory: size(guest.memory_bytes),
       Disk: guest.disk_bytes && size(guest.disk_bytes),
       "Boots from": (guest.kernel ?? guest.image)?.name,
+      "Paused because": task?.instance?.vm?.cause,
       History: link("Events", "events", { job: name }),
     }),
     row(
       button("Start", job.stopped && { put_job: { spec, replaces: job.version } }),
       button("Stop", !job.stopped && { stop_job: { name } }, `Power ${name} off?`),
-      button("Suspend", !job.stopped && { stop_job: { name, suspend: true } }, `Suspend ${name}?`),
+      button("Suspend", !job.stopped && suspend(name, volume), `Suspend ${name}?`),
     ),
     await why(tasks),
   ];

@@ -5,7 +5,19 @@ import { h } from "./dom.js";
 const TONES = {
   good: ["healthy", "running", "succeeded", "leader", "follower"],
   bad: ["failed", "lost", "stuck", "silent", "unhealthy", "no answer"],
-  warn: ["waiting", "pending", "starting", "restarting", "updating", "degraded", "stopping", "leaving", "candidate"],
+  warn: [
+    "waiting",
+    "pending",
+    "starting",
+    "restarting",
+    "updating",
+    "degraded",
+    "stopping",
+    "leaving",
+    "candidate",
+    "paused",
+    "moving",
+  ],
 };
 
 /**
