@@ -204,7 +204,12 @@ impl SimVm {
                 self.memory = saved.contents.memory;
             }
             Command::DeleteSnapshot(tag) => drop(snapshots.remove(&tag)),
-            Command::Store(manifest) => volume.manifest = *manifest,
+            Command::Store(manifest) => {
+                if !volume.manifest.suspended.is_empty() && manifest.suspended.is_empty() && !self.is_memory_garbage {
+                    guests.resumed(&self.volume, contents);
+                }
+                volume.manifest = *manifest;
+            }
         }
         Ok(Reply::Nothing)
     }

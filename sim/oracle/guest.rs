@@ -119,6 +119,14 @@ impl Guests<'_> {
         guest.is_suspended |= guest.has_run;
     }
 
+    /// The hypervisor has loaded `found`, and the volume gives the saved memory up. From here on a kill loses the memory
+    /// like that of any running VM, even before the guest's first instruction.
+    pub(crate) fn resumed(&self, volume: &str, found: Contents) {
+        let mut inner = self.notes.0.lock().unwrap();
+        let guest = inner.guests.entry(volume.into()).or_default();
+        guest.is_suspended &= found.memory != Some(guest.written);
+    }
+
     /// The user is about to order a restore of a snapshot, or else a power cut. Returns the order's number.
     pub(crate) fn order(&self, snapshot: Option<&str>) -> u64 {
         let inner = &mut *self.notes.0.lock().unwrap();
