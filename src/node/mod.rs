@@ -24,7 +24,7 @@ mod worker_only;
 
 pub use builder::{NodeBuilder, Origin, Role};
 pub(crate) use identity::found;
-pub(crate) use reset::{RETIRED, reset};
+pub(crate) use reset::reset;
 pub use restore::restore;
 
 #[doc(inline)]

@@ -8,10 +8,8 @@ use crate::ids::{Address, ClusterId, NodeId};
 use crate::io::{Io, Launcher};
 use crate::limits::{POWER_OFF_GRACE, WORKER_PERIOD};
 use crate::proto::v1::exit::Reason;
-use crate::raft::log::LOG_FILE;
+use crate::raft::log::{LOG_FILE, RETIRED};
 
-/// What the names of the log and the state begin with after a reset.
-pub(crate) const RETIRED: &str = "retired-";
 /// How long attempts may take to end after their deadline.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 

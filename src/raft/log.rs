@@ -22,6 +22,8 @@ use crate::proto::v1;
 pub const LOG_FILE: &str = "log";
 /// The file that held it in earlier versions, as a database.
 const OLD_LOG_FILE: &str = "log.redb";
+/// What the names of the log and the state begin with after `cairn reset`.
+pub(crate) const RETIRED: &str = "retired-";
 
 const IDENTITY: &str = "identity";
 const HARD_STATE: &str = "hard state";
@@ -372,7 +374,7 @@ pub fn open_journal(disk: &dyn Disk) -> Result<Journal, Fault> {
     }
     let journal = Journal::open(disk.open(LOG_FILE).context(what)?).context(what)?;
     // Every other file comes after the log: where there is one, the log was there, and what it promised must be.
-    if journal.is_empty() && names.iter().any(|name| name.ends_with(".redb")) {
+    if journal.is_empty() && names.iter().any(|name| name.ends_with(".redb") && !name.starts_with(RETIRED)) {
         return Err(Fault::new(format!("{}: corrupt: it is empty, and the state is not", what())));
     }
     Ok(journal)

@@ -20,6 +20,7 @@ use crate::limits::{
 };
 use crate::node::{self, Origin};
 use crate::os;
+use crate::raft::log::{LOG_FILE, RETIRED};
 use crate::raft::tail::Retention;
 use crate::state::format;
 use crate::state::worker::check_features;
@@ -106,7 +107,7 @@ pub struct Reset {
 impl Reset {
     pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
         let dir = self.data_dir.display();
-        if !self.data_dir.join(crate::raft::log::LOG_FILE).exists() {
+        if !self.data_dir.join(LOG_FILE).exists() {
             return Err(Failure::Refused(format!("{dir} holds no node of a cluster; nothing has changed")));
         }
         let mut io = os::io(&self.data_dir, None)?;
@@ -114,7 +115,7 @@ impl Reset {
         let volumes = crate::io::Launcher::volumes(&*launcher).len();
         io.launcher = Some(launcher);
         node::reset(&io).await?;
-        say!("{dir} belongs to no cluster, and keeps {volumes} volumes; its old data is in {}*", node::RETIRED);
+        say!("{dir} belongs to no cluster, and keeps {volumes} volumes; its old data is in {RETIRED}*");
         Ok(())
     }
 }
