@@ -277,14 +277,16 @@ impl Volumes for VolumeDir {
 
     fn update(&self, name: &str, change: &mut dyn FnMut(&mut Manifest) -> bool) -> io::Result<Manifest> {
         let dir = self.dir(name)?;
-        let _lock = try_lock(&dir)?;
+        let lock = try_lock(&dir)?;
         let mut manifest = read_manifest(&dir)?;
         if change(&mut manifest) {
             store_manifest(&dir, &manifest)?;
-            let disk = dir.join(DISK);
+            let disk = image::Disk { path: dir.join(DISK), lock: &lock };
             // The next attempt prunes what is left.
-            let prune =
-                || manifest.garbage(&image::snapshots(&disk)?).iter().try_for_each(|tag| image::delete(&disk, tag));
+            let prune = || {
+                manifest.garbage(&image::snapshots(&disk.path)?).iter().try_for_each(|tag| disk.delete(tag))?;
+                disk.reclaim()
+            };
             if let Err(error) = prune() {
                 tracing::warn!(volume = name, error, "cannot free the space of a snapshot");
             }

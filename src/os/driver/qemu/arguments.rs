@@ -19,6 +19,8 @@ const MACHINE: &str = "pc";
 pub(super) struct Run<'a> {
     pub(super) shape: &'a Shape,
     pub(super) accelerator: &'a str,
+    /// False if the volume only holds the snapshots of a VM without a disk.
+    pub(super) has_disk: bool,
     /// The directories of the volume and the seed, as QEMU reaches them.
     pub(super) volume: &'a Path,
     pub(super) seed: &'a Path,
@@ -30,14 +32,19 @@ pub(super) fn firmware() -> Option<PathBuf> {
     FIRMWARE.into_iter().map(PathBuf::from).find(|path| path.exists())
 }
 
-/// The versioned machine type that an emulator uses by default. A volume keeps it, so that its saved memory still loads
-/// after an upgrade of QEMU.
-pub(super) fn newest_machine(emulator: &str) -> String {
+/// The versioned machine type for a volume: the one that it has, so that its saved memory still loads after an upgrade
+/// of QEMU. A new volume, or one from a newer QEMU, gets the emulator's default.
+pub(super) fn machine(emulator: &str, pinned: &str) -> String {
     let listed = Command::new(emulator).args(["-machine", "help"]).stdin(Stdio::null()).output();
     let listed = listed.map(|listed| String::from_utf8_lossy(&listed.stdout).into_owned()).unwrap_or_default();
-    let line = listed.lines().find(|line| line.split(' ').next() == Some(MACHINE));
-    let version = line.and_then(|line| line.split_once("(alias of ")?.1.split_once(')'));
-    version.map_or(MACHINE, |(version, _)| version).into()
+    let line_of = |name| listed.lines().find(|line| line.split(' ').next() == Some(name));
+    let newest = line_of(MACHINE).and_then(|line| line.split_once("(alias of ")?.1.split_once(')'));
+    match newest {
+        Some((newest, _)) if line_of(pinned).is_none() => newest,
+        _ if pinned.is_empty() => MACHINE,
+        _ => pinned,
+    }
+    .into()
 }
 
 /// Whether a user's arguments add a network, which the firewall does not see.
@@ -86,7 +93,7 @@ pub(super) fn build(vm: &Settings, run: &Run<'_>) -> io::Result<Vec<String>> {
     }
     add("-blockdev", &format!("driver=file,node-name=file,discard=unmap,filename={}", escaped(&run.volume.join(DISK))));
     add("-blockdev", &format!("driver=qcow2,node-name={DISK_NODE},file=file,discard=unmap"));
-    if vm.image.is_some() {
+    if run.has_disk {
         // A kernel has the first boot index itself.
         let boots = if vm.kernel.is_some() { "" } else { ",bootindex=0" };
         add("-device", &format!("virtio-blk-pci,drive={DISK_NODE}{boots}"));

@@ -28,7 +28,7 @@ use super::{Attempt, Driver, Hypervisor};
 use crate::io::LaunchRequest;
 use crate::os::attempt::CONSOLE;
 use crate::os::storage::blobs::BlobDir;
-use crate::os::storage::volumes::{create_parent, read_manifest, store_manifest};
+use crate::os::storage::volumes::{DISK, create_parent, read_manifest, store_manifest};
 use crate::proto::v1::{self, Manifest, Placement, Shape, VmStatus};
 use crate::scheduler::{UEFI, VM};
 use crate::supervisor::vm;
@@ -158,7 +158,7 @@ impl Driver for Qemu {
             false => "tcg",
         };
         let shape = |machine: &str| Shape {
-            machine: if machine.is_empty() { arguments::newest_machine(emulator) } else { machine.into() },
+            machine: arguments::machine(emulator, machine),
             cpu: vm.cpu,
             memory_bytes: vm.memory_bytes,
             uefi: vm.uefi,
@@ -166,6 +166,8 @@ impl Driver for Qemu {
         };
         let (lock, shape) = volume::open(&vm, attempt.token().parse().unwrap_or(0), shape)?;
         let (mut volume, mut seed) = (vm.volume_dir(), attempt.dir.join("seed"));
+        // An adopted volume has a disk although its job names no image.
+        let has_disk = vm.image.is_some() || image::inspect(&volume.join(DISK))?.bytes != image::EMPTY_BYTES;
         arguments::write_seed(&vm, &seed).map_err(failed)?;
         let locked = inherit(lock).map_err(failed)?;
         if let Some(user) = &other_user {
@@ -174,7 +176,7 @@ impl Driver for Qemu {
             volume = locked;
             seed = File::open(&seed).and_then(inherit).map_err(failed)?;
         }
-        let run = arguments::Run { shape: &shape, accelerator, volume: &volume, seed: &seed, extra };
+        let run = arguments::Run { shape: &shape, accelerator, has_disk, volume: &volume, seed: &seed, extra };
         let mut qemu = Command::new(emulator);
         qemu.args(arguments::build(&vm, &run).map_err(failed)?);
         Ok(qemu)

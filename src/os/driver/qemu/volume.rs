@@ -34,13 +34,15 @@ pub(super) fn open(vm: &Settings, token: u64, shape: impl FnOnce(&str) -> Shape)
     manifest.open(token, placement, shape.clone())?;
     store_manifest(&dir, &manifest).map_err(at("write the volume's manifest"))?;
     link_boot_files(vm)?;
-    let disk = dir.join(DISK);
+    let disk = image::Disk { path: dir.join(DISK), lock: &lock };
     if let Some(Revert { snapshot: Some(snapshot), disk_only: true }) = &manifest.revert {
-        image::revert(&disk, if snapshot.tag.starts_with(INTERNAL_PREFIX) { &snapshot.tag } else { &snapshot.id })?;
+        disk.revert(if snapshot.tag.starts_with(INTERNAL_PREFIX) { &snapshot.tag } else { &snapshot.id })?;
     }
+    // A failure only costs space, and QEMU says what is wrong with the disk.
+    let _ = disk.reclaim();
     // Loading memory reverts the disk's size, too.
     if manifest.saved_memory().is_none() {
-        image::grow(&disk, vm.disk_bytes)?;
+        disk.grow(vm.disk_bytes)?;
     }
     Ok((lock, shape))
 }
@@ -52,13 +54,14 @@ fn create(vm: &Settings) -> Result<(), String> {
     // The node removes a new directory that is not locked.
     let lock = fs::create_dir(&new).and_then(|()| File::open(&new)).map_err(&failed)?;
     lock.lock().map_err(&failed)?;
-    let disk = new.join(DISK);
+    let disk = image::Disk { path: new.join(DISK), lock: &lock };
     let made = match vm.imported_disk.as_ref().or(vm.image.as_ref()).map(|hash| vm.files.join(hash)) {
-        Some(image) if vm.imported_disk.is_some() => {
-            image::inspect(&image).and_then(|_| copy_sparse(&image, &disk).map_err(&failed))
-        }
-        Some(image) => image::convert(&image, &disk),
-        None => image::create_empty(&disk),
+        Some(image) if vm.imported_disk.is_some() => image::verify(&image).and_then(|header| match header.format {
+            "qcow2" => copy_sparse(&image, &disk.path).map_err(&failed),
+            other => Err(format!("the imported disk is {other}, not qcow2")),
+        }),
+        Some(image) => disk.convert(&image),
+        None => disk.create_empty(),
     };
     let made = made.and_then(|()| publish(&new, &Manifest::first(vm.imported.as_ref())).map_err(&failed));
     made.inspect_err(|_| drop(fs::remove_dir_all(&new)))
