@@ -12,7 +12,7 @@ use redb::{Database, Durability, ReadableDatabase};
 
 use super::machine::{HEAD, StateReader, file_bytes, file_name, head_digest, open_database, read_head, remove_file};
 use super::table::{ALL, Read, Rows, TABLES, Table, View, full_digest, number_key};
-use super::{format, member};
+use super::{format, member, volume};
 use crate::error::{Context, Fault, ImportError};
 use crate::ids::Index;
 use crate::io::Disk;
@@ -203,6 +203,9 @@ pub fn refound(
             keys.iter().try_for_each(|key| rows.remove(table, key).map(|_| ()))?;
         }
         head.sessions_live = 0;
+        if head.format >= format::VOLUMES {
+            volume::on_restored(&mut rows)?;
+        }
         // What was assigned since the copy was made knows later tokens than it, and so do those whom attempts wrote to.
         head.attempts_assigned = head.attempts_assigned.saturating_add(TOKENS_BEYOND_A_COPY);
         // Tokens of steps are made of these.

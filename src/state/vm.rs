@@ -47,16 +47,17 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     for (field, file) in files.into_iter().filter_map(|(field, file)| Some((field, file.as_ref()?))) {
         check_file(field, file)?;
     }
-    if guest.image.is_none() && guest.kernel.is_none() {
+    let has_disk = guest.image.is_some() || guest.imported_disk.is_some() || !guest.volume.is_empty();
+    if !has_disk && guest.kernel.is_none() {
         return invalid("vm", "there is nothing to start; give it an image or a kernel".into());
     }
     if guest.kernel.is_none() && (guest.initrd.is_some() || !guest.append.is_empty()) {
         return invalid("vm.kernel", "missing; initrd and append are for a kernel".into());
     }
-    if guest.image.is_none() && (guest.disk_bytes > 0 || !guest.user.is_empty() || !guest.ssh_keys.is_empty()) {
+    if !has_disk && (guest.disk_bytes > 0 || !guest.user.is_empty() || !guest.ssh_keys.is_empty()) {
         return invalid("vm.image", "missing; disk, user and ssh_keys are for what boots from an image".into());
     }
-    if guest.image.is_none() && !guest.user_data.is_empty() {
+    if !has_disk && !guest.user_data.is_empty() {
         return invalid("vm.image", "missing; user_data is for what boots from an image".into());
     }
     if guest.user_data.len() > USER_DATA_BYTES_MAX {
@@ -110,7 +111,8 @@ pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
         return Ok(());
     }
     let text = format!(
-        "the disk of {0} is made from its first image, and would stay; remove {0} first, or give the other another name",
+        "the disk of {0} is made from its first image, and would stay; give the new VM another name, or remove {0} \
+         first, which deletes its disk",
         job.name
     );
     Err(Reject::Conflict(text))

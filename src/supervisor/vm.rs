@@ -28,6 +28,7 @@ use crate::time::Monotonic;
 const POWER_BUTTON_PERIOD: Duration = Duration::from_secs(3);
 /// How often the hypervisor is asked for its state, and a failed store is repeated.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
+const DIED_IN_LOAD: &str = "the VM ended while the snapshot was loaded; its disk is unchanged";
 
 /// How a VM was started. The hypervisor starts with the guest paused.
 #[derive(Clone, Debug)]
@@ -401,7 +402,10 @@ impl Sequencer {
                 steps.extend([
                     or_fail(Command::Pause),
                     or_fail(Command::SaveDisk(tag)),
-                    self.store(None, |manifest| manifest.revert = Some(Revert { snapshot: way_back, disk_only: true })),
+                    // This result stands if the hypervisor dies in the load. Otherwise the node would repeat the order.
+                    self.store(Some(DIED_IN_LOAD), |manifest| {
+                        manifest.revert = Some(Revert { snapshot: way_back, disk_only: true })
+                    }),
                     Step::Execute(Command::LoadSnapshot(snapshot.tag), OnError::TakeWayBack),
                     self.store(Some(""), |_| {}),
                     CONTINUE,

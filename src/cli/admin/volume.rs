@@ -50,6 +50,7 @@ impl Row<'_> {
             (None, _) => return "orphaned",
         };
         match copy.role() {
+            _ if Some(copy.generation) <= volume.deletes_up_to => "deleting",
             CopyRole::Outgoing => "outgoing",
             CopyRole::Incoming => "incoming",
             CopyRole::Partial => "partial",
@@ -70,10 +71,11 @@ impl Row<'_> {
 fn rows(all: &ListVolumesReply) -> Vec<Row<'_>> {
     let mut rows = Vec::new();
     for (worker, copy) in all.copies.iter().filter_map(|one| Some((one.worker, one.copy.as_ref()?))) {
-        let volume = all.volumes.iter().find(|volume| volume.name == copy.name);
+        let is_spared = |volume: &Volume| volume.is_deleted && Some(copy.generation) > volume.deletes_up_to;
+        let volume = all.volumes.iter().find(|volume| volume.name == copy.name && !is_spared(volume));
         rows.push(Row { name: &copy.name, worker, volume, copy: Some(copy) });
     }
-    for volume in &all.volumes {
+    for volume in all.volumes.iter().filter(|volume| !volume.is_deleted) {
         if !rows.iter().any(|row| row.name == volume.name && row.worker == volume.home) {
             rows.push(Row { name: &volume.name, worker: volume.home, volume: Some(volume), copy: None });
         }

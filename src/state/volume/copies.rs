@@ -16,7 +16,7 @@ use crate::limits::{COPIES_LISTED_MAX, EXIT_MESSAGE_BYTES_MAX, VOLUME_REPORTS_MA
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
     CopyRole, DecideCopy, DecideCopyReply, Head, Inventory, ListVolumesReply, Manifest, ReportVolumes,
-    ReportVolumesReply, Task, VmReport, Volume, VolumeCopy, VolumeWork, Worker, WorkerCopy, WorkerLease,
+    ReportVolumesReply, Task, VmReport, Volume, VolumeCopy, VolumeWork, Worker, WorkerCopy, WorkerLease, WorkerStatus,
 };
 use crate::state::machine::Apply;
 use crate::state::table::{self, Read, Table, key_number, number_key};
@@ -60,13 +60,15 @@ pub(super) fn of_volume(rows: &impl Read, name: &str) -> Result<Vec<(u64, Volume
     Ok(everywhere(rows)?.into_iter().filter(|(_, copy)| copy.name == name).collect())
 }
 
-/// All volumes and their copies.
+/// All volumes and their copies. A deleted volume is listed while it has a copy.
 pub(crate) fn list(rows: &impl Read) -> Result<ListVolumesReply, Fault> {
-    let volumes = all(rows)?.into_iter().filter(|volume| !volume.is_deleted).map(outline).collect();
-    let copies = everywhere(rows)?.into_iter().take(COPIES_LISTED_MAX);
+    let copies: Vec<_> = everywhere(rows)?.into_iter().take(COPIES_LISTED_MAX).collect();
+    let names: BTreeSet<&String> = copies.iter().map(|(_, copy)| &copy.name).collect();
+    let is_listed = |volume: &Volume| !volume.is_deleted || names.contains(&volume.name);
+    let volumes = all(rows)?.into_iter().filter(is_listed).map(outline).collect();
     Ok(ListVolumesReply {
         volumes,
-        copies: copies.map(|(worker, copy)| WorkerCopy { worker, copy: Some(copy) }).collect(),
+        copies: copies.into_iter().map(|(worker, copy)| WorkerCopy { worker, copy: Some(copy) }).collect(),
     })
 }
 
@@ -188,6 +190,14 @@ fn adopt(apply: &mut Apply<'_>, volume: &mut Volume, worker: u64, copy: &VolumeC
     job::note(apply, &volume.job, "adopted", text)
 }
 
+/// Whether a copy is as new as the volume, whose home cannot vouch for its own. A worker that was reset and has joined
+/// under a new id is listed twice.
+fn may_be_last(apply: &Apply<'_>, volume: &Volume, copy: &VolumeCopy) -> Result<bool, Fault> {
+    let status = worker::find(&apply.rows, NodeId(volume.home))?.map(|home| home.status());
+    let is_gone = status.is_none_or(|it| it == WorkerStatus::Offline) || is_stranded(&apply.rows, volume)?;
+    Ok(is_gone && copy.role() != CopyRole::Partial && copy.generation >= volume.generation)
+}
+
 /// Applies an operator's decision about a copy.
 pub(in crate::state) fn decide(
     apply: &mut Apply<'_>,
@@ -208,6 +218,13 @@ pub(in crate::state) fn decide(
         (Some(Volume { home, job, .. }), false) if home == worker => {
             return conflict(format!("{job} uses this copy; to delete both: cairn vm delete {job}"));
         }
+        (Some(volume), false) if may_be_last(apply, &volume, &copy)? => {
+            let home = volume.home;
+            return conflict(format!(
+                "this copy may be the only one, because worker {home} is not online; if that is gone, run \
+                 `cairn cluster remove {home}` and adopt a copy first"
+            ));
+        }
         (_, false) => discard(apply, worker, copy)?,
         (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
         (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
@@ -215,7 +232,10 @@ pub(in crate::state) fn decide(
         (Some(mut volume), true) => {
             let is_whole = |copy: &VolumeCopy| copy.generation >= volume.generation;
             if copies.iter().any(|(other, copy)| *other == volume.home && *other != worker && is_whole(copy)) {
-                return conflict(format!("worker {} has the current copy; use: cairn vm move", volume.home));
+                return conflict(format!(
+                    "worker {0} has the current copy; use `cairn vm move`, or if it is gone: cairn cluster remove {0}",
+                    volume.home
+                ));
             }
             adopt(apply, &mut volume, worker, &copy)?;
             settle(apply, volume)?;

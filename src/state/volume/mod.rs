@@ -29,7 +29,7 @@ pub(crate) use self::copies::{inventory_hash, list, work};
 pub(crate) use self::orders::check_snapshot_name;
 pub(super) use self::orders::{check_order, order};
 use super::machine::Apply;
-use super::table::{self, Read, Table};
+use super::table::{self, Read, Rows, Table};
 use super::{format, job, member, service, task, vm, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
@@ -164,6 +164,15 @@ pub(super) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
     Ok(())
 }
 
+/// Strands the volumes that had no home yet when a backup was made. Any worker may have created them since.
+pub(super) fn on_restored(rows: &mut Rows<'_>) -> Result<(), Fault> {
+    for volume in all(rows)?.into_iter().filter(|volume| volume.home == 0 && !volume.is_deleted) {
+        let volume = Volume { is_made: true, ..volume };
+        rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+    }
+    Ok(())
+}
+
 /// Refuses a specification that would lose data of the job's volume.
 pub(super) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
     let Some(guest) = vm::of(spec).filter(|_| apply.has(format::VOLUMES)) else { return Ok(Ok(())) };
@@ -182,8 +191,11 @@ pub(super) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) ->
         }
     }
     let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(&apply.rows, own)? else { return Ok(Ok(())) };
+    // After a rollback the specification in force may name a smaller size than the disk has.
+    let in_force = job.map(|job| job::spec(&apply.rows, job)).transpose()?;
+    let is_resized = in_force.as_ref().and_then(vm::of).is_none_or(|before| before.disk_bytes != guest.disk_bytes);
     // Sizes are rounded up to whole sectors.
-    if guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
+    if is_resized && guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
         let [wanted, has] = [guest.disk_bytes, manifest.disk_bytes].map(|bytes| bytes >> 20);
         return conflict(format!("its disk has {has} MiB, and cannot shrink to {wanted} MiB"));
     }

@@ -11,14 +11,14 @@
 use std::time::Duration;
 
 use super::manifest::INTERNAL_PREFIX;
-use super::{copies, draw_token, find, invalid, is_stranded, settle};
+use super::{all, copies, draw_token, find, invalid, is_stranded, settle};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{MOVE_PATIENCE, ORDERS_KEPT, ORDERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
-    CopyRole, JobSpec, OrderVolume, OrderVolumeReply, Shape, StopJob, Task, Volume, VolumeOrder, VolumeReport, Worker,
-    WorkerStatus,
+    CopyRole, JobSpec, OrderVolume, OrderVolumeReply, Progress, Resources, Shape, StopJob, Task, Volume, VolumeOrder,
+    VolumeReport, Worker, WorkerStatus,
 };
 use crate::state::machine::Apply;
 use crate::state::table::Read;
@@ -155,8 +155,7 @@ fn choose_target(
     spec: &JobSpec,
     wanted: u64,
 ) -> Result<Result<u64, String>, Fault> {
-    let step = spec.steps.first().cloned().unwrap_or_default();
-    let task = Task { spec: step.task, options: step.options, ..Task::default() };
+    let task = task_of(spec);
     let now = ClusterTime(apply.head.cluster_time_ms);
     let copies = copies::of_volume(&apply.rows, &volume.name)?;
     let used = volume.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes);
@@ -182,6 +181,7 @@ fn choose_target(
     };
     let mut workers = worker::of_members(&apply.rows)?;
     workers.retain(|worker| worker.id != volume.home && [0, worker.id].contains(&wanted));
+    reserve_for_others(&apply.rows, volume, &mut workers)?;
     let fitting = workers.iter().filter(|worker| lacks(worker).is_none());
     Ok(match (fitting.max_by_key(|worker| worker::remaining(worker).memory_bytes), workers.first()) {
         (Some(best), _) => Ok(best.id),
@@ -189,6 +189,26 @@ fn choose_target(
         (None, None) if wanted == 0 => Err("there is no other worker".into()),
         (None, None) => Err(format!("there is no worker {wanted}; see: cairn worker list")),
     })
+}
+
+fn task_of(spec: &JobSpec) -> Task {
+    let step = spec.steps.first().cloned().unwrap_or_default();
+    Task { spec: step.task, options: step.options, ..Task::default() }
+}
+
+/// Counts as used what other VMs will need of these workers: those that are moving there, or are about to start there.
+fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker]) -> Result<(), Fault> {
+    for other in all(rows)?.into_iter().filter(|other| !other.is_deleted && other.name != volume.name) {
+        let target = other.orders.iter().rfind(|order| order.verb() == Verb::Move).map(|order| order.to);
+        let starts_on = target.or((other.attempt == 0).then_some(other.home));
+        let Some(worker) = workers.iter_mut().find(|worker| Some(worker.id) == starts_on) else { continue };
+        let Some(job) = job::find(rows, &other.job)?.filter(|job| !job.stopped) else { continue };
+        let Resources { cpu_milli, memory_bytes, .. } = task::wanted(&task_of(&job::spec(rows, &job)?));
+        let used = worker.used.get_or_insert_default();
+        used.cpu_milli = used.cpu_milli.saturating_add(cpu_milli);
+        used.memory_bytes = used.memory_bytes.saturating_add(memory_bytes);
+    }
+    Ok(())
 }
 
 /// The task whose attempt uses the volume.
@@ -301,10 +321,12 @@ pub(super) fn on_report(
         return Ok(());
     };
     if let Some(progress) = &report.progress {
-        if progress.done_bytes > order.progress.as_ref().map_or(0, |before| before.done_bytes) {
+        // A copy that keeps falling back to its checkpoint makes no progress.
+        let before = order.progress.as_ref().map_or(0, |before| before.done_bytes);
+        if progress.done_bytes > before {
             order.progress_ms = apply.head.cluster_time_ms;
         }
-        order.progress = Some(progress.clone());
+        order.progress = Some(Progress { done_bytes: progress.done_bytes.max(before), ..progress.clone() });
     }
     match &report.result {
         // The source's success is only the first half of a move.
@@ -323,7 +345,8 @@ pub(super) fn check_stalled(apply: &mut Apply<'_>, mut volume: Volume) -> Result
     }
     sometimes!("a move was abandoned");
     let trouble = order.progress.as_ref().map(|progress| &*progress.trouble).filter(|trouble| !trouble.is_empty());
-    let why = trouble.unwrap_or("a worker does not answer");
+    let silent = format!("worker {} does not answer", if volume.is_outgoing() { order.to } else { volume.home });
+    let why = trouble.unwrap_or(&silent);
     let error = format!("no progress for {} s: {why}", MOVE_PATIENCE.as_secs());
     finish(apply, &mut volume, error)?;
     settle(apply, volume)
