@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
+use std::time::Duration;
 
 use prost::Message;
 use prost_reflect::{DynamicMessage, SerializeOptions};
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::spec::{Source, Sources};
-use super::status::Seen;
+use super::status::find;
 use crate::cli::Failure;
 use crate::client::{Client, ClientError};
 use crate::error::{Context, Fault};
@@ -40,6 +41,9 @@ const BLOCK_BYTES: u64 = 512;
 const TEXT_BYTES_MAX: u64 = 8 * JOB_SPEC_BYTES_MAX as u64;
 /// How often the stream of a file may break without any progress.
 const RETRIES_MAX: u32 = 5;
+/// How an export waits for pending orders, such as the activation that ends a move.
+const ORDER_POLL_PERIOD: Duration = Duration::from_millis(100);
+const ORDER_POLLS_MAX: u32 = 100;
 
 #[derive(Serialize, Deserialize)]
 struct Description {
@@ -111,9 +115,18 @@ fn job_descriptor() -> prost_reflect::MessageDescriptor {
 }
 
 /// Writes a VM that is off or suspended to a new file. Returns the bytes of its disk.
-pub(super) async fn export(client: &Client, seen: &Seen, path: &Path) -> Result<u64, Failure> {
-    let vm = &seen.spec.name;
+pub(super) async fn export(client: &Client, vm: &str, path: &Path) -> Result<u64, Failure> {
     let refuse = |why: &str| Failure::Refused(format!("{vm} cannot be exported: {why}"));
+    let mut polls = 0;
+    let seen = loop {
+        let seen = find(client, vm).await?;
+        match seen.reply.volume.as_ref().and_then(|volume| volume.orders.first()) {
+            None => break seen,
+            Some(_) if polls < ORDER_POLLS_MAX => polls += 1,
+            Some(order) => return Err(refuse(&format!("its worker has yet to {}", order.describe()))),
+        }
+        client.pause(ORDER_POLL_PERIOD).await;
+    };
     if seen.task().is_some() {
         return Err(refuse("stop or suspend it first"));
     }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use super::archive;
 use super::spec::{DEFAULT_MEMORY, VmSpec};
@@ -14,6 +14,7 @@ use crate::proto::v1::{GuestPort, JobSpec, JobStep, Port, Resources, Service, Ta
 
 /// Options of `cairn vm create`.
 #[derive(Args)]
+#[command(group = ArgGroup::new("contents").args(["image", "volume"]).multiple(true))]
 pub struct Create {
     /// Name: at most 63 lower-case letters, digits or -
     name: String,
@@ -36,19 +37,19 @@ pub struct Create {
     #[arg(long, value_parser = memory)]
     memory: Option<u64>,
     /// Size of the disk [default: that of the image]
-    #[arg(long, value_parser = bytes, requires = "image")]
+    #[arg(long, value_parser = bytes, requires = "contents")]
     disk: Option<u64>,
     /// Forward a port of the worker to a port of the VM, such as 2222:22; 0 picks a free worker port; repeatable
     #[arg(long = "port", value_name = "PORT:GUEST PORT", value_parser = port)]
     ports: Vec<(u32, u32)>,
     /// User that cloud-init creates in the VM, with root access [default: the image's own]
-    #[arg(long, value_name = "NAME", requires = "image")]
+    #[arg(long, value_name = "NAME", requires = "contents")]
     guest_user: Option<String>,
     /// File with an authorized SSH public key; repeatable
-    #[arg(long = "ssh-key", value_name = "FILE", requires = "image")]
+    #[arg(long = "ssh-key", value_name = "FILE", requires = "contents")]
     ssh_keys: Vec<String>,
     /// File with user data for cloud-init: a #cloud-config document or a script
-    #[arg(long, value_name = "FILE", requires = "image")]
+    #[arg(long, value_name = "FILE", requires = "contents")]
     user_data: Option<PathBuf>,
     /// Boot with UEFI firmware instead of a BIOS
     #[arg(long)]

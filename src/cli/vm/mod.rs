@@ -23,7 +23,7 @@ use crate::client::{Client, ClientError};
 use crate::ids::{NodeId, TaskId};
 use crate::os::terminal::console::Keys;
 use crate::proto::v1::volume_order::Verb;
-use crate::proto::v1::{Snapshot, Task, TypeRequest, VolumeOrder};
+use crate::proto::v1::{Snapshot, Task, TypeRequest, VolumeOrder, Worker, WorkerStatus};
 use crate::state::task::{current, is_ended};
 use crate::state::vm;
 
@@ -231,7 +231,7 @@ impl VmCommand {
                 output::told(connection.output, &json!({ "name": vm, "home": home }), &[vm, &home.to_string()], words);
             }
             Self::Export { vm, file } => {
-                let bytes = archive::export(&client, &find(&client, vm).await?, file).await?;
+                let bytes = archive::export(&client, vm, file).await?;
                 let file = file.display().to_string();
                 let document = json!({ "name": vm, "file": file, "bytes": bytes });
                 let words = format_args!("{vm} is exported to {file} ({})", bytes_text(bytes));
@@ -239,10 +239,13 @@ impl VmCommand {
             }
             Self::Import { vm, file, ports } => return create::import(connection, vm, file, ports).await,
             Self::Delete { vm } => {
-                find(&client, vm).await?;
+                let home = find(&client, vm).await?.reply.job.map_or(0, |job| job.home);
+                let is_offline = |worker: &Worker| worker.id == home && worker.status() == WorkerStatus::Offline;
+                let is_offline = client.list_workers().await?.iter().any(is_offline);
                 client.stop_job(vm, true).await?;
                 let words = match wait_until_off(&client, vm).await? {
-                    true => format!("{vm} is removed, with its disk"),
+                    true if is_offline => format!("{vm} is removed; worker {home} deletes its disk when it is back"),
+                    true => format!("{vm} is removed; its worker deletes its disk"),
                     false => format!("{vm} will be removed, with its disk, when its worker is back"),
                 };
                 let document = json!({ "name": vm, "removed": true });

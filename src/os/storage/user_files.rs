@@ -43,11 +43,14 @@ pub(crate) fn tar_members(path: &Path) -> io::Result<BTreeMap<String, Range<u64>
     let member = |entry: io::Result<tar::Entry<'_, File>>| {
         let entry = entry?;
         let start = entry.raw_file_position();
-        Ok((String::from_utf8_lossy(&entry.path_bytes()).into_owned(), start..start.saturating_add(entry.size())))
+        let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
+        Ok((name, start..start.saturating_add(entry.size())))
     };
     // Raw entries keep the library from reading long names into memory. Its errors quote the file's bytes.
     let members = archive.entries_with_seek().and_then(|all| all.raw(true).take(MEMBERS_MAX).map(member).collect());
-    members.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not a tar archive"))
+    members.map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidData, "it is not a tar archive; if it is compressed, unpack it")
+    })
 }
 
 /// The SHA-256 of a file, in hexadecimal, and its length.
