@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -43,6 +44,18 @@ impl Site {
         Running::member(self.dir.path(), name, "127.0.0.1:0", &["--role", "worker", "--join", &self.server.address])
     }
 
+    /// Kills all nodes, and starts a server from a backup.
+    fn restore(&mut self, backup: &str) {
+        self.workers.clear();
+        self.server.signal("-KILL");
+        self.server.child.wait().unwrap();
+        for args in [vec!["reset"], vec!["snapshot", "restore", &self.path(backup)]] {
+            let output = run(&[&args[..], &["--data-dir", &self.path("n1")]].concat());
+            assert!(output.status.success(), "{}", text(&output.stderr));
+        }
+        self.server = Running::member(self.dir.path(), "n1", "127.0.0.1:0", &["--role", "server"]);
+    }
+
     fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
@@ -76,6 +89,16 @@ impl Site {
         );
         fs::write(self.path("a.toml"), spec).unwrap();
         self.path("a.toml")
+    }
+
+    /// Puts the job of the VM `a`, without waiting for it to run.
+    fn submit(&self, file: &str) {
+        let mut client = node();
+        client.args(["job", "--endpoints", &self.server.address, "run", file]);
+        let mut client = client.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        until("the job exists", || self.cairn(&["vm", "status", "a"]).status.success());
+        client.kill().unwrap();
+        client.wait().unwrap();
     }
 
     /// Types a command at a guest's console until it answers, and returns its output.
@@ -180,6 +203,20 @@ fn a_disk_survives_snapshots_failed_commands_moves_and_an_export() {
     site.done(&["vm", "restore", "b", "1"]);
     site.done(&["vm", "start", "b"]);
     assert_eq!(site.read("b"), "one one");
+
+    // Forgotten snapshots return their space, also the one that was loaded.
+    site.done(&["vm", "stop", "b"]);
+    for snapshot in ["1", "base"] {
+        site.done(&["vm", "forget", "b", snapshot]);
+    }
+    let status = site.json(&["vm", "status", "b"]);
+    let disk = format!("w{}/volumes/{}/disk.qcow2", status["home"], status["volume"].as_str().unwrap());
+    let used = fs::metadata(site.path(&disk)).unwrap().blocks() * 512;
+    assert!(used < 4 << 20, "{used} bytes");
+    site.done(&["vm", "move", "b"]);
+    site.done(&["vm", "export", "b", &site.path("b.tar")]);
+    site.done(&["vm", "start", "b"]);
+    assert_eq!(site.read("b"), "one");
     site.done(&["vm", "delete", "b"]);
     until("all copies are gone", || site.copies().is_empty());
 }
@@ -198,16 +235,9 @@ fn a_restored_cluster_finds_the_newest_copy_and_boots_no_other() {
     until("the old copy is gone", || !left.exists());
 
     // The backup says that the volume is on the first worker, which gets an old copy by hand and comes back first.
-    site.workers.clear();
-    site.server.signal("-KILL");
-    site.server.child.wait().unwrap();
+    site.restore("backup");
     fs::remove_file(left.with_file_name(".directory")).unwrap();
     fs::rename(&kept, &left).unwrap();
-    for args in [vec!["reset"], vec!["snapshot", "restore", &site.path("backup")]] {
-        let output = run(&[&args[..], &["--data-dir", &site.path("n1")]].concat());
-        assert!(output.status.success(), "{}", text(&output.stderr));
-    }
-    site.server = Running::member(site.dir.path(), "n1", "127.0.0.1:0", &["--role", "server"]);
     site.workers.push(site.worker(&format!("w{from}")));
     until("it waits", || site.done(&["vm", "status", "a"]).contains("is on no worker of this cluster"));
     site.workers.push(site.worker(&format!("w{to}")));
@@ -220,6 +250,50 @@ fn a_restored_cluster_finds_the_newest_copy_and_boots_no_other() {
     until("the stale copy is gone", || !left.exists());
     let removed = site.cairn(&["cluster", "remove", "6"]);
     assert!(text(&removed.stderr).contains(&format!("the volume {name} is on worker 6")), "{}", text(&removed.stderr));
+}
+
+#[test]
+fn volumes_that_were_created_after_a_backup_are_kept() {
+    let mut site = Site::start();
+    let (kernel, initrd) = (small_guest().join("vmlinuz"), small_guest().join("initrd.img"));
+    let mut guest = vec!["--kernel", kernel.to_str().unwrap(), "--initrd", initrd.to_str().unwrap()];
+    guest.extend(["--memory", "128Mi", "--append", "console=ttyS0 quiet no_timer_check cryptomgr.notests"]);
+    site.done(&["snapshot", "save", &site.path("without")]);
+    for worker in ["2", "3"] {
+        site.done(&["worker", "drain", worker]);
+    }
+    site.submit(&site.file("memory = '128Mi'", ""));
+    site.done(&["snapshot", "save", &site.path("waiting")]);
+    site.done(&["worker", "resume", "2"]);
+    site.write("data");
+    let volume = site.json(&["vm", "status", "a"])["volume"].as_str().unwrap().to_owned();
+
+    // The backup has the VM, but no home. The worker that comes back first must not create the volume again.
+    site.restore("waiting");
+    site.workers.push(site.worker("w3"));
+    until("it waits", || site.done(&["vm", "status", "a"]).contains("is on no worker of this cluster"));
+    site.workers.push(site.worker("w2"));
+    assert_eq!(site.read("a"), "data");
+
+    // The backup lacks the VM. A new one needs no image to use the volume.
+    site.restore("without");
+    assert!(run(&["reset", "--data-dir", &site.path("w2")]).status.success());
+    site.workers.push(site.worker("w2"));
+    until("the volume is orphaned", || site.copies().iter().any(|copy| copy.ends_with("orphaned")));
+    site.done(&[&["vm", "create", "b", "--volume", &volume], &guest[..]].concat());
+    assert_eq!(site.read("b"), "data");
+}
+
+#[test]
+fn a_truncated_image_does_not_boot() {
+    let site = Site::start();
+    let file = site.file("memory = '128Mi'", "");
+    fs::write(site.path("full.raw"), vec![1; 2 << 20]).unwrap();
+    let convert = ["convert", "-O", "qcow2", &site.path("full.raw"), &site.path("disk.raw")];
+    assert!(Command::new("qemu-img").args(convert).status().unwrap().success());
+    fs::File::options().write(true).open(site.path("disk.raw")).unwrap().set_len(1 << 20).unwrap();
+    site.submit(&file);
+    until("the cause shows", || site.done(&["vm", "status", "a"]).contains("the image is truncated or damaged"));
 }
 
 #[test]
