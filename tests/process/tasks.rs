@@ -416,7 +416,9 @@ fn who_ends_all_that_is_called_like_the_node_ends_no_task() {
     node.until_phase("ended", "running");
     let attempt = dir.path().join("dev/tasks/3");
     // A task runs from when its worker has started it: its program may still be on its way.
-    let program = || processes_with("sleep\0982\0");
+    // The process that becomes it has the same last arguments, and none during the exec.
+    let is_program = |pid: &u32| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(b"sleep"));
+    let program = || processes_with("sleep\0982\0").into_iter().filter(is_program).collect::<Vec<_>>();
     until("its program runs", || program().len() == 1);
     [shim_of(&attempt), program()[0]].into_iter().for_each(|process| send("-TERM", process));
     node.until_attempts("ended", 2);
