@@ -174,7 +174,7 @@ enum OnError {
     Retry,
     /// Nothing has changed: the guest continues, and the order fails.
     FailOrder,
-    /// The same for a suspend that ends the attempt: the guest powers off instead.
+    /// A suspend that ends the attempt has failed: the guest continues, and powers off instead.
     PowerOff,
     /// The disk may be reverted, and the memory is lost: the order fails, and the next attempt takes the way back.
     TakeWayBack,
