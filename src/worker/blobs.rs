@@ -26,6 +26,17 @@ const PATIENCE: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct BlobStore(Offload<dyn Blobs>);
 
+/// Removes a partial blob whose transfer is cancelled. The node's next start removes any that this misses.
+struct Partial<'a>(&'a BlobStore, Option<u64>);
+
+impl Drop for Partial<'_> {
+    fn drop(&mut self) {
+        if let Self(store, Some(part)) = *self {
+            store.0.try_tell(move |files| drop(files.keep(part, None)));
+        }
+    }
+}
+
 impl BlobStore {
     /// Starts the blob thread. Returns `None` if the node has no blob storage.
     pub fn open(io: &Io) -> Option<Self> {
@@ -64,6 +75,7 @@ impl BlobStore {
         };
         let File { hash, bytes, name } = file;
         let part = self.ask(move |files| files.begin(bytes)).await.map_err(failed)?;
+        let mut partial = Partial(self, Some(part));
         let taken = async {
             let (mut offset, mut digest) = (0_u64, Context::new(&SHA256));
             loop {
@@ -87,6 +99,9 @@ impl BlobStore {
         let taken = taken.await;
         let hash = taken.as_ref().ok().cloned();
         let kept = self.ask(move |files| files.keep(part, hash.as_deref())).await.map_err(failed);
+        if kept.is_ok() {
+            partial.1 = None;
+        }
         taken.and(kept)
     }
 }

@@ -47,4 +47,9 @@ impl<T: ?Sized + Send + Sync + 'static> Offload<T> {
         self.0.send(job).await.map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }
+
+    /// Queues `call` without waiting, unless the queue is full.
+    pub(crate) fn try_tell(&self, call: impl FnOnce(&T) + Send + 'static) {
+        let _ = self.0.try_send(Box::new(call));
+    }
 }

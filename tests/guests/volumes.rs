@@ -285,6 +285,24 @@ fn volumes_that_were_created_after_a_backup_are_kept() {
 }
 
 #[test]
+fn blobs_are_on_a_majority_of_servers_and_leave_no_parts() {
+    let mut site = Site::start();
+    site.workers.clear();
+    let join = ["--role", "server", "--join", &site.server.address];
+    let _others = ["n4", "n5"].map(|name| Running::member(site.dir.path(), name, "127.0.0.1:0", &join));
+    until("three servers vote", || site.done(&["cluster", "status"]).matches("voter").count() == 3);
+    site.submit(&site.file("memory = '128Mi'", ""));
+    let files = || -> Vec<String> {
+        let dirs = ["n1", "n4", "n5"].into_iter().flat_map(|node| fs::read_dir(site.path(&format!("{node}/files"))));
+        dirs.flatten().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    };
+    until("the slowest server has no partial blob", || files().iter().all(|name| !name.ends_with(".part")));
+    let copies = files();
+    let is_on_two = |blob: &String| copies.iter().filter(|name| *name == blob).count() >= 2;
+    assert!(copies.len() >= 6 && copies.iter().all(is_on_two), "{copies:?}");
+}
+
+#[test]
 fn a_truncated_image_does_not_boot() {
     let site = Site::start();
     let file = site.file("memory = '128Mi'", "");
