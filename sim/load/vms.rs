@@ -73,17 +73,20 @@ impl Load for Vms {
             return;
         }
         self.0.store(true, Ordering::Relaxed);
+        // In most runs one client has the VM almost to itself. Otherwise it seldom runs long enough for a restore.
+        let busiest = *run.rng("busiest vm client").pick(&[None, None, Some(0), Some(1), Some(1), Some(2)]);
         for (id, verbs) in VERBS.into_iter().enumerate() {
             let (client, node) = run.client(CLIENT_TIMEOUT);
             let world = run.cluster.world.clone();
             let rng = run.rng(&format!("vm client {id}"));
-            let mut user = User { client, rng, ledger: world.ledger.clone(), snapshots: 0 };
+            let mut user = User { client, rng, ledger: world.ledger.clone(), snapshots: 0, taken: Vec::new() };
+            let pause_max = busiest.map_or(5_000, |busiest| if busiest == id { 2_500 } else { 25_000 });
             run.background.start(&node, move |goes_on| async move {
                 while goes_on() {
                     let verb = *user.rng.pick(verbs);
                     let result = timeout(COMMAND_MAX, user.perform(verb)).await;
                     world.trace.event(format_args!("vm {verb:?}: {result:?}"));
-                    user.client.pause(Duration::from_millis(user.rng.range(1, 5_000))).await;
+                    user.client.pause(Duration::from_millis(user.rng.range(1, pause_max))).await;
                 }
             });
         }
@@ -140,14 +143,22 @@ struct User {
     ledger: Arc<Ledger>,
     /// How many snapshots it has ordered. Each has a name of its own.
     snapshots: u64,
+    /// The names of those that it has got, and not forgotten.
+    taken: Vec<String>,
 }
 
 impl User {
     async fn perform(&mut self, verb: Verb) -> Result<(), ClientError> {
         let client = self.client.clone();
-        let recent = format!("s{}.", self.snapshots.saturating_sub(self.rng.range(0, 3)));
+        let recent = match !self.taken.is_empty() && self.rng.chance(750) {
+            true => self.rng.pick(&self.taken).clone(),
+            false => format!("s{}.", self.snapshots.saturating_sub(self.rng.range(0, 3))),
+        };
+        if matches!(verb, Verb::Forget) {
+            self.taken.retain(|name| *name != recent);
+        }
         // As released clients do.
-        let is_direct = self.rng.chance(200);
+        let is_direct = self.rng.chance(if matches!(verb, Verb::Suspend) { 500 } else { 200 });
         match verb {
             Verb::Start => client.put_job(spec("1000000000", GUEST_MEMORY_MIN), None).await.map(drop),
             Verb::Update => client.put_job(draw(&mut self.rng), None).await.map(drop),
@@ -164,10 +175,11 @@ impl User {
             Verb::Snapshot => {
                 self.snapshots += 1;
                 let name = format!("s{}.", self.snapshots);
-                match is_direct {
-                    true => self.call(Some(Order::Save(name))).await,
-                    false => self.change_snapshot(OrderVerb::Snapshot, name).await,
-                }
+                let result = match is_direct {
+                    true => self.call(Some(Order::Save(name.clone()))).await,
+                    false => self.change_snapshot(OrderVerb::Snapshot, name.clone()).await,
+                };
+                result.inspect(|()| self.taken.push(name))
             }
             Verb::Forget if is_direct => self.call(Some(Order::Delete(recent))).await,
             Verb::Forget => self.change_snapshot(OrderVerb::Forget, recent).await,
