@@ -155,8 +155,13 @@ impl Volumes for SimVolumes {
     }
 
     fn read(&self, name: &str, _file: &str, offset: u64, _bytes: usize) -> io::Result<Option<(u64, Bytes)>> {
-        let file = self.lock().get(name).ok_or_else(not_found)?.image.to_file();
-        let offset = offset.max(HOLE_BYTES as u64);
+        let volumes = self.lock();
+        let Volume { image, manifest } = volumes.get(name).ok_or_else(not_found)?;
+        let (file, offset) = (image.to_file(), offset.max(HOLE_BYTES as u64));
+        // Some moves meet a bad sector at every try, and must be abandoned.
+        if manifest.role() == CopyRole::Outgoing && manifest.generation % 17 == 0 && offset == file.len() as u64 - 1 {
+            return Err(io::Error::other("input/output error"));
+        }
         Ok(file.get(offset as usize).map(|byte| (offset, Bytes::copy_from_slice(&[*byte]))))
     }
 
