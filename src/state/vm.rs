@@ -1,4 +1,4 @@
-//! Virtual machines: services with one instance and a [volume](super::volume).
+//! Virtual machines: services with one instance and a volume.
 //!
 //! Before format 7 a volume has no row. The job and the workers' rows then say where it is:
 //!
