@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 
 use super::Load;
 use crate::client::Client;
@@ -34,7 +35,7 @@ impl Load for Jobs {
                 let spec = match rng.range(0, 10) {
                     0..2 => scheduled(&mut rng, "minute", "* * * * *"),
                     2 => {
-                        await_moment(&client, &mut rng).await;
+                        change_while_due(&client, &mut rng).await;
                         scheduled(&mut rng, "minute", "* * * * *")
                     }
                     3..5 => scheduled(&mut rng, "hour", "0 * * * *"),
@@ -70,12 +71,20 @@ fn scheduled(rng: &mut RngStream, name: &str, schedule: &str) -> JobSpec {
     JobSpec { name: name.into(), schedule: schedule.into(), overlap: true, skip_missed, steps, ..JobSpec::default() }
 }
 
-/// Puts the job of every minute, and waits until the leader is about to start its next run.
-async fn await_moment(client: &Client, rng: &mut RngStream) {
+/// Waits for the next scheduled time of the job of every minute, and puts new versions for as long as the leader may take to notice it.
+async fn change_while_due(client: &Client, rng: &mut RngStream) {
+    const PUTS: u32 = 20;
     let _ = client.put_job(scheduled(rng, "minute", "* * * * *"), None).await;
     if let Ok(Some(job)) = client.get_job("minute").await.map(|reply| reply.job) {
-        let delay = rng.range(0, CONTROL_PERIOD.as_millis() as u64 / 2);
-        client.pause(Duration::from_millis(60_000 - job.updated_ms % 60_000 + delay)).await;
+        client.pause(Duration::from_millis(60_000 - job.updated_ms % 60_000)).await;
+        let puts = (0..PUTS).map(|at| {
+            let spec = scheduled(rng, "minute", "* * * * *");
+            async move {
+                client.pause(CONTROL_PERIOD * at / PUTS).await;
+                client.put_job(spec, None).await
+            }
+        });
+        join_all(puts).await;
     }
 }
 
