@@ -339,7 +339,35 @@ pub const SERVICE_LASTS: Duration = Duration::from_secs(24 * 3_600);
 pub const WORKER_AWAY: Duration = Duration::from_secs(300);
 /// Between taking an instance's address away and asking it to end.
 pub const RETIRE_PAUSE: Duration = Duration::from_secs(10);
-/// How long an instance of a new version may run without getting healthy before the job goes back.
+/// How long the watchdog of a stopped node may not report before the node's instances count as silent.
+pub(crate) const WATCHDOG_SILENCE: Duration = Duration::from_secs(10);
+/// How long an instance of a new version must stay healthy by default.
+pub(crate) const MIN_HEALTHY: Duration = Duration::from_secs(10);
+/// How long a process that has been healthy may be unhealthy by default before it is restarted.
+pub(crate) const RESTART_AFTER: Duration = Duration::from_secs(20);
+/// The shortest interval and timeout of a health check.
+pub(crate) const CHECK_TIME_MIN: Duration = Duration::from_millis(100);
+/// The longest of all times in a health check or an update.
+pub(crate) const SERVICE_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// Named volumes of a service.
+pub(crate) const VOLUME_NAMES_MAX: usize = 8;
+/// Volumes of all services' instances. They outlive their jobs.
+pub(crate) const SERVICE_VOLUMES_MAX: usize = 10_000;
+/// Templates of a task.
+pub(crate) const TEMPLATES_MAX: usize = 16;
+/// Bytes of all of them.
+pub(crate) const TEMPLATES_BYTES_MAX: usize = 64 * 1024;
+/// Keys and services that they read.
+pub(crate) const TEMPLATE_INPUTS_MAX: usize = 64;
+/// Bytes of those keys' values, and of one rendered file.
+pub(crate) const RENDERED_BYTES_MAX: usize = 1024 * 1024;
+/// Commands that `cairn task exec` runs in one attempt at once.
+pub(crate) const EXECS_MAX: usize = 16;
+/// Bytes in one message of their input or output.
+pub(crate) const EXEC_PIECE_BYTES: usize = 32 * 1024;
+/// Spans in which a job remembers its past scheduled times.
+pub(crate) const PAST_SPANS_MAX: usize = 16;
+/// How long an update may make no progress by default before the job rolls back.
 pub const UPDATE_PATIENCE: Duration = Duration::from_secs(300);
 /// How often it may fail before that.
 pub const UPDATE_FAILURES: u32 = 3;
@@ -363,7 +391,7 @@ pub const FILES_BYTES_KEPT: u64 = 20 << 30;
 pub const FILE_PIECE_BYTES: usize = 512 * 1024;
 /// Length of a public key, and of a kernel's command line, in bytes.
 pub const SSH_KEY_BYTES_MAX: usize = 8 * 1024;
-/// Disks of virtual machines on one worker.
+/// Volumes on one worker.
 pub const VOLUMES_MAX: usize = 1_000;
 /// Length of a volume's name, in bytes.
 pub(crate) const VOLUME_NAME_BYTES_MAX: usize = 128;

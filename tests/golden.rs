@@ -209,7 +209,12 @@ impl Runner for StateRunner {
                 volumes: args.take_key("volume").map(str::to_owned).into_iter().collect(),
                 worker: word(&mut args, "id")?.parse()?,
                 capacity: Some(resources(&mut args)?),
-                understands: if args.next_pos() == Some("services") { 2 } else { 0 },
+                features: args.take_key("label").map(str::to_owned).into_iter().collect(),
+                understands: match args.next_pos() {
+                    Some("services") => 2,
+                    Some("volumes") => 3,
+                    _ => 0,
+                },
                 ..v1::RegisterWorker::default()
             }),
             "renew" => Kind::RenewWorker(v1::RenewWorker {
@@ -240,7 +245,7 @@ impl Runner for StateRunner {
                 let healthy = word(&mut args, "good or bad")? == "good";
                 let change = v1::HealthChange { task, token, healthy, trouble: String::new() };
                 let (worker, epoch) = (word(&mut args, "worker")?.parse()?, number(&mut args, "epoch")?.unwrap_or(1));
-                Kind::ReportHealth(v1::ReportHealth { worker, epoch, changes: vec![change] })
+                Kind::ReportHealth(v1::ReportHealth { worker, epoch, changes: vec![change], templates: Vec::new() })
             }
             "drain" => Kind::SetWorkerStatus(v1::SetWorkerStatus {
                 worker: word(&mut args, "id")?.parse()?,
@@ -264,6 +269,12 @@ impl Runner for StateRunner {
                 let name = word(&mut args, "name")?;
                 let how = args.next_pos();
                 Kind::StopJob(v1::StopJob { name, remove: how == Some("remove"), suspend: how == Some("suspend") })
+            }
+            "control" => {
+                let name = word(&mut args, "name")?;
+                let verb = format!("VERB_{}", word(&mut args, "verb")?.to_uppercase());
+                let verb = v1::control_job::Verb::from_str_name(&verb).ok_or("no such verb")?.into();
+                Kind::ControlJob(v1::ControlJob { name, verb })
             }
             "jobs" => {
                 let (_, rows) = self.state.reader().view()?;
@@ -466,6 +477,7 @@ fn job_spec(args: &mut ArgumentConsumer<'_>) -> Result<v1::JobSpec, Box<dyn Erro
         rule: if publish.is_empty() { String::new() } else { "Host(`a`)".into() },
         publish,
         exclusive: args.take_key("exclusive").is_some(),
+        spread: args.take_key("spread").unwrap_or_default().into(),
         ..v1::Service::default()
     });
     let ports = args.take_key("port").map(|port| v1::Port { name: "http".into(), number: port.parse().unwrap_or(0) });
@@ -476,7 +488,8 @@ fn job_spec(args: &mut ArgumentConsumer<'_>) -> Result<v1::JobSpec, Box<dyn Erro
         ..v1::Guest::default()
     });
     let memory_bytes = guest.as_ref().map_or(0, |guest| guest.memory_bytes);
-    let resources = (memory_bytes > 0).then_some(v1::Resources { memory_bytes, ..v1::Resources::default() });
+    let resources = v1::Resources { cpu_milli: number(args, "cpu")?.unwrap_or(0), memory_bytes, disk_bytes: 0 };
+    let resources = (resources != v1::Resources::default()).then_some(resources);
     let options = v1::TaskOptions { ports: ports.into_iter().collect(), guest, ..v1::TaskOptions::default() };
     let options = (options != v1::TaskOptions::default()).then_some(options);
     let command = vec![args.take_key("command").unwrap_or("true").to_owned()];
@@ -503,6 +516,7 @@ fn show_instance(task: &v1::Task) -> String {
         (instance.healthy, "healthy"),
         (instance.silent, "silent"),
         (instance.retired_ms > 0, "retired"),
+        (instance.reserved_on > 0, "reserved"),
         (task.stop_wanted, "stopping"),
         (task.suspend_wanted, "by being suspended"),
     ];

@@ -512,7 +512,7 @@ fn what_was_said_in_another_life_does_not_last() {
         other => panic!("{other:?}"),
     };
     let status = |driver: &mut Driver, life, status: WorkerStatus| {
-        let set = v1::SetWorkerStatus { worker: 1, status: status.into(), wish: false, life, away_ms: 0 };
+        let set = v1::SetWorkerStatus { worker: 1, status: status.into(), wish: false, life, ..Default::default() };
         !matches!(driver.apply(Kind::SetWorkerStatus(set)).kind, Some(reply::Kind::Rejection(_)))
     };
     let now = |driver: &Driver| {
@@ -550,7 +550,7 @@ fn what_was_said_in_another_life_does_not_last() {
     assert!(status(&mut driver, 2, WorkerStatus::Draining));
     assert_eq!(now(&driver).0, WorkerStatus::Draining);
     // What an operator wishes is of no life.
-    let wish = v1::SetWorkerStatus { worker: 1, status: WorkerStatus::Online.into(), wish: true, life: 0, away_ms: 0 };
+    let wish = v1::SetWorkerStatus { worker: 1, status: WorkerStatus::Online.into(), wish: true, ..Default::default() };
     driver.apply(Kind::SetWorkerStatus(wish));
     assert_eq!(now(&driver).0, WorkerStatus::Online);
 }

@@ -15,12 +15,20 @@ export const guestOf = (spec) => spec.steps[0].options?.guest;
 /** @param {JobSpec} spec */
 const kindOf = (spec) => (guestOf(spec) ? "virtual machine" : spec.service ? "service" : (spec.schedule ?? "once"));
 
+/**
+ * @param {Job} job
+ * @param {JobSpec} spec
+ */
+const wantedOf = (job, spec) => (spec.service?.on_all_workers ? job.status?.wanted : spec.service?.count) ?? 0;
+
 /** @param {JobSummary} summary */
 function stateOf({ job, spec, run, healthy = 0 }) {
   if (job.stopped) return "stopped";
+  if (job.paused) return "paused";
   if (!spec.service) return run ? word(run.phase) : "scheduled";
+  if (!spec.service.on_all_workers && !spec.service.count) return "stopped";
   if (job.good_version !== job.version) return job.good_version ? "updating" : "starting";
-  return healthy < spec.service.count ? "degraded" : "healthy";
+  return healthy < Math.max(wantedOf(job, spec), 1) ? "degraded" : "healthy";
 }
 
 /** @param {string} name */
@@ -43,7 +51,7 @@ export async function jobs(params, overview) {
       name,
       kindOf(spec),
       state(stateOf(summary)),
-      spec.service && `${healthy} of ${spec.service.count}`,
+      spec.service && `${healthy} of ${wantedOf(job, spec)}`,
       job.version,
     ];
   });
@@ -92,7 +100,7 @@ async function jobPage(name, params, overview) {
     Math.max((task.attempts?.length ?? 1) - 1, (task.failures ?? 0) + (task.losses ?? 0)),
     ports(task, overview),
   ]);
-  const { count } = spec.service;
+  const count = wantedOf(job, spec);
   // A version that only changes the count keeps the instances of the one before.
   const done = healthy.filter((task) => [task.instance?.version, job.good_version].includes(job.version)).length;
   const body = [

@@ -58,7 +58,7 @@ interface JobSpec {
   name: string;
   schedule?: string;
   timezone?: string;
-  service?: { count: number };
+  service?: { count?: number; on_all_workers?: boolean };
   steps: { options?: { guest?: Guest } }[];
 }
 interface Job {
@@ -67,6 +67,8 @@ interface Job {
   good_version?: string;
   gone_back_from?: string;
   stopped?: boolean;
+  paused?: boolean;
+  status?: { wanted?: number };
   suspended?: boolean;
   home?: string;
 }

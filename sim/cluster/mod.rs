@@ -191,6 +191,7 @@ impl Cluster {
             .voters_max(self.plan.voters_max);
         // There a few keys make a large answer, which is weighed, read after other entries were applied, and sent in pieces.
         let builder = if place.is_multiple_of(2) { builder.answer_budget(1 << 20) } else { builder };
+        let cluster = Arc::downgrade(self);
         let life = async move {
             match builder.start().await {
                 Ok(_) if misled => {
@@ -210,6 +211,12 @@ impl Cluster {
                     };
                     let removed =
                         matches!(select(std::pin::pin!(told), std::pin::pin!(node.removed())).await, Either::Right(_));
+                    if let Some(cluster) = cluster.upgrade().filter(|_| !removed) {
+                        node.leave_watchdog(|watchdog| {
+                            member.host.start_watchdog(cluster.world.host(), |io| cluster.plan.admit(io), watchdog);
+                            Ok(())
+                        });
+                    }
                     node.stop().await;
                     // What is held of a node keeps its files open.
                     drop(member.inside.lock().unwrap().take());

@@ -15,7 +15,10 @@ use super::shim::{AttemptDir, Shim};
 pub use super::shim::{Program, program};
 use super::volumes::SimVolumes;
 use crate::ids::Token;
-use crate::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, Rng, RngStream, SnapshotOrder, Volumes};
+use crate::io::{
+    Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Rendered, Rng, RngStream, SnapshotOrder,
+    Volumes,
+};
 use crate::limits::WORKER_LEASE;
 use crate::proto::v1::{Exit, OrderResult, Resources, VmStatus, VolumeOrder, exit::Reason};
 use crate::scheduler::VM;
@@ -27,6 +30,7 @@ use crate::supervisor::Orders;
 use crate::supervisor::health::Status;
 use crate::supervisor::vm::Answer;
 use crate::time::Monotonic;
+use crate::worker::resolve::{Directories, resolve};
 
 /// What every simulated host has; what it says that it has may be less, but enough for any task, or twice as much.
 pub const RESOURCES: Resources = Resources { cpu_milli: 1_000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
@@ -133,12 +137,16 @@ impl SimLauncher {
         let number = |at: usize| port_of(token, at);
         let wanted = launch.ports.iter().enumerate();
         let ports = wanted.map(|(at, (name, fixed))| (name.clone(), if *fixed > 0 { *fixed } else { number(at) }));
-        let launch = &launch.clone().on_ports(ports.collect());
-        let orders = Orders { is_listed: true, deadline: Some(deadline), stop: None };
+        let directories = Directories { volumes: "/volumes".into(), templates: "/work".into() };
+        let (request, files) = resolve(request, ports.collect(), &directories)?;
+        let launch = &request.launch;
+        let orders =
+            Orders { is_listed: true, deadline: Some(deadline), stop: None, files: Some(files.signalled_hash) };
         let attempt = AttemptDir {
             launch: launch.clone(),
             orders,
             health: Status::starting(),
+            files,
             snapshot_orders: Vec::new(),
             answers: Vec::new(),
             order: None,
@@ -152,6 +160,10 @@ impl SimLauncher {
         if launch.health.is_some() && !launch.lasts {
             self.ledger.enter(&launch.name, task);
         }
+        self.ledger.served().began(self.host, launch);
+        if !request.options.volumes.is_empty() {
+            self.ledger.enter(&launch.volume, task);
+        }
         if launch.guest.is_some() {
             self.ledger.enter(&launch.volume, task);
             // Formats before 7 take the volume of a started attempt for made.
@@ -160,7 +172,7 @@ impl SimLauncher {
             }
         }
         self.trace.event(format_args!("launch {} task {task} attempt {token}", self.host));
-        self.spawn_shim(LaunchRequest { launch: launch.clone(), ..request.clone() });
+        self.spawn_shim(request);
         Ok(())
     }
 
@@ -178,7 +190,7 @@ impl SimLauncher {
             let mut attempts = attempts.lock().unwrap();
             // The worker kills an attempt that it cannot list, and a later boot may forget it.
             let dir = attempts.get_mut(&token).filter(|dir| dir.exit.is_none())?;
-            let Some(exit) = shim.step(now, dir, &mut volumes.lock(), &ledger.guests()) else {
+            let Some(exit) = shim.step(now, dir, &mut volumes.lock(), &ledger) else {
                 return Some(shim.wake_at(now));
             };
             trace.event(format_args!("exit attempt {token} {:?} {:?} {}", exit.reason(), exit.code, exit.message));
@@ -202,7 +214,7 @@ impl SimLauncher {
 }
 
 /// The port that an attempt gets, if it asks for more than one of this number: each attempt has others.
-pub fn port_of(token: Token, at: usize) -> u16 {
+fn port_of(token: Token, at: usize) -> u16 {
     (20_000 + (token.0 * 4 + at as u64) % 10_000) as u16
 }
 
@@ -276,6 +288,20 @@ impl Launcher for SimLauncher {
             Found { token: *token, exit: attempt.exit.clone(), ports: attempt.launch.ports.clone(), health }
         };
         Ok(attempts.iter().filter(|(_, attempt)| attempt.orders.is_listed).map(found).collect())
+    }
+
+    fn first_rendering(&self, token: Token) -> io::Result<FirstRendering> {
+        self.with(token, |attempt| FirstRendering {
+            env: attempt.launch.env.clone(),
+            fixed_hash: attempt.files.fixed_hash,
+        })
+    }
+
+    fn replace_files(&self, token: Token, files: &Rendered) -> io::Result<()> {
+        self.with(token, |attempt| {
+            attempt.files.replaceable.clone_from(&files.replaceable);
+            attempt.orders.files = Some(files.signalled_hash);
+        })
     }
 
     fn end_unlisted(&self, token: Token) {

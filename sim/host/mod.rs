@@ -5,7 +5,7 @@ pub mod clock;
 pub mod disk;
 pub mod launcher;
 pub mod network;
-mod shim;
+pub(crate) mod shim;
 pub mod spawn;
 pub mod timer;
 mod vm;

@@ -1,21 +1,33 @@
 //! The simulated shim: drives the product's [`Supervisor`] with a simulated program.
 //!
 //! A program's behaviour is in its command. `sim MS CODE` runs for that long and exits with that code. A fourth word
-//! `stubborn` makes it ignore SIGTERM and the power button; `sick` makes it fail every health probe.
+//! changes that:
+//!
+//! | word | the program |
+//! |---|---|
+//! | `stubborn` | ignores its kill signal and the power button |
+//! | `sick` | fails every health probe and every request |
+//! | `slow` | answers only after [`SLOW_START`] |
+//! | `hangs` | stops answering after `MS`, instead of exiting |
+//! | `wrapped` | is started by a shell, which exits at the kill signal; the rest needs [`WRAPPED_EXIT`] |
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::vm::SimVm;
 use super::volumes::Volume;
-use crate::io::{Launch, LaunchRequest, RngStream, SnapshotOrder};
-use crate::proto::v1::{Exit, OrderResult, VmStatus, VolumeOrder, exit::Reason};
-use crate::sim::oracle::guest::Guests;
+use crate::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
+use crate::proto::v1::{Exit, OrderResult, Shape, VmStatus, VolumeOrder, exit::Reason};
+use crate::sim::oracle::attempts::Ledger;
+use crate::sim::oracle::served::Served;
+use crate::state::volume::manifest::check_create;
 use crate::supervisor::{Config, Effect, Event, Orders, Supervisor, Termination, health, vm};
 use crate::time::Monotonic;
 
 /// When a program starts to pass its health probes.
 const READY_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const SLOW_START: Duration = Duration::from_secs(8);
+const WRAPPED_EXIT: Duration = Duration::from_millis(200);
 /// How many of 1,000 starts fail, as at the limit of processes.
 const START_FAILS_PERMILLE: u64 = 20;
 /// How many of 1,000 reads of the deadline see half a write.
@@ -31,6 +43,9 @@ pub struct Program {
     code: i32,
     is_stubborn: bool,
     is_sick: bool,
+    is_slow: bool,
+    hangs: bool,
+    is_wrapped: bool,
 }
 
 /// What this command does; `None` if there is no such program.
@@ -41,6 +56,9 @@ pub fn program(command: &[String]) -> Option<Program> {
             code: code.parse().ok()?,
             is_stubborn: rest == ["stubborn"],
             is_sick: rest == ["sick"],
+            is_slow: rest == ["slow"],
+            hangs: rest == ["hangs"],
+            is_wrapped: rest == ["wrapped"],
         }),
         _ => None,
     }
@@ -51,6 +69,7 @@ pub(super) struct AttemptDir {
     pub(super) launch: Launch,
     pub(super) orders: Orders,
     pub(super) health: health::Status,
+    pub(super) files: Rendered,
     /// An order and its answer have the same index.
     pub(super) snapshot_orders: Vec<SnapshotOrder>,
     pub(super) answers: Vec<vm::Answer>,
@@ -66,6 +85,10 @@ pub(super) struct Shim {
     supervisor: Supervisor,
     program: Option<Program>,
     started: Option<Monotonic>,
+    /// When the processes that have outlived the first one exit.
+    rest_exits: Option<Monotonic>,
+    /// The files as the program has last read them.
+    loaded: Rendered,
     vm: Option<SimVm>,
     /// The token of the order that is being executed; 0 for a direct call.
     order: Option<u64>,
@@ -78,10 +101,11 @@ impl Shim {
         let config = Config {
             timeout: launch.timeout,
             kill_grace: launch.kill_grace,
-            has_health_check: launch.health.is_some(),
+            probes: launch.health.as_ref().map(|check| health::Timing::new(check.interval_ms, check.way.is_some())),
         };
         let supervisor = Supervisor::new(config, now);
-        Self { supervisor, program: program(&launch.command), started: None, vm: None, order: None, rng, request }
+        let (started, rest_exits, loaded, vm, order) = Default::default();
+        Self { supervisor, program: program(&launch.command), started, rest_exits, loaded, vm, order, rng, request }
     }
 
     /// Does all that is due at `now`. Returns the exit once the attempt has ended.
@@ -90,11 +114,15 @@ impl Shim {
         now: Monotonic,
         dir: &mut AttemptDir,
         volumes: &mut BTreeMap<String, Volume>,
-        guests: &Guests<'_>,
+        ledger: &Ledger,
     ) -> Option<Exit> {
+        let (guests, served) = (&ledger.guests(), ledger.served());
         let mut events = VecDeque::new();
         if let Some(program) = self.program.filter(|_| self.ends_at().is_some_and(|at| now >= at)) {
             events.push_back(Event::Exited(Termination { code: Some(program.code), ..Termination::default() }));
+        }
+        if self.rest_exits.is_some_and(|at| now >= at) {
+            events.push_back(Event::Exited(Termination { signal: Some(SIGTERM), ..Termination::default() }));
         }
         let is_torn = self.started.is_some() && self.rng.chance(TORN_READS_PERMILLE);
         events.push_back(Event::Orders(Orders { deadline: dir.orders.deadline.filter(|_| !is_torn), ..dir.orders }));
@@ -112,11 +140,22 @@ impl Shim {
         while let Some(event) = events.pop_front() {
             for effect in self.supervisor.handle(now, event) {
                 match effect {
-                    Effect::Start => events.extend(self.start(now, guests)),
+                    Effect::Start => {
+                        self.loaded = dir.files.clone();
+                        events.extend(self.start(now, volumes, ledger));
+                    }
+                    Effect::Terminate if self.program.is_some_and(|program| program.is_wrapped) => {
+                        self.rest_exits = Some(now + WRAPPED_EXIT);
+                        events.push_back(Event::MainExited { was_shim_signalled: false });
+                    }
+                    Effect::TerminateRest => {}
+                    Effect::Reload => self.loaded = dir.files.clone(),
                     Effect::Terminate if self.program.is_some_and(|program| program.is_stubborn) => {}
                     Effect::Terminate => events.push_back(killed(SIGTERM)),
                     Effect::Kill => events.push_back(killed(SIGKILL)),
-                    Effect::Probe => events.push_back(Event::Probed(self.probe(now))),
+                    Effect::Probe => {
+                        events.push_back(Event::Probed(self.answers(now, &served).then_some(()).ok_or("sick".into())))
+                    }
                     Effect::PublishHealth(status) => dir.health = status,
                     Effect::Vm(vm::Effect::Execute(command)) => {
                         self.vm.as_mut().expect("the attempt is a VM").submit(now, command, &mut self.rng);
@@ -137,6 +176,10 @@ impl Shim {
                 }
             }
         }
+        if !dir.launch.ports.is_empty() {
+            let file = self.loaded.replaceable.iter().chain(&self.loaded.fixed).next().map(|(_, text)| &**text);
+            served.update(dir.launch.token, self.answers(now, &served), file.unwrap_or_default());
+        }
         None
     }
 
@@ -146,12 +189,17 @@ impl Shim {
     }
 
     fn ends_at(&self) -> Option<Monotonic> {
-        Some(self.started? + self.program?.runs)
+        Some(self.started? + self.program.filter(|program| !program.hangs)?.runs)
     }
 
-    fn start(&mut self, now: Monotonic, guests: &Guests<'_>) -> Vec<Event> {
+    fn start(&mut self, now: Monotonic, volumes: &mut BTreeMap<String, Volume>, ledger: &Ledger) -> Vec<Event> {
         if self.rng.chance(START_FAILS_PERMILLE) {
             return vec![Event::StartFailed { error: "too many processes".into(), is_permanent: false }];
+        }
+        if !self.request.options.volumes.is_empty()
+            && let Err(error) = self.use_volume(volumes, &ledger.served())
+        {
+            return vec![Event::StartFailed { error, is_permanent: true }];
         }
         self.started = Some(now);
         let Some(program) = self.program else {
@@ -160,15 +208,30 @@ impl Shim {
         };
         let launch = &self.request.launch;
         let boot = launch.guest.as_ref().map(|_| {
-            guests.started(&launch.volume);
+            ledger.guests().started(&launch.volume);
             self.vm = Some(SimVm::start(now, &self.request, program.is_stubborn, &mut self.rng));
             vm::Boot { attempt: launch.token.to_string() }
         });
         vec![Event::Started(boot)]
     }
 
-    fn probe(&self, now: Monotonic) -> Result<(), String> {
-        let is_ready = self.started.is_some_and(|at| now >= at + READY_AFTER);
-        if is_ready && self.program.is_some_and(|program| !program.is_sick) { Ok(()) } else { Err("sick".into()) }
+    /// Opens the volume, reads what the attempt before has left there, and writes this attempt's token.
+    fn use_volume(&self, volumes: &mut BTreeMap<String, Volume>, served: &Served<'_>) -> Result<(), String> {
+        let LaunchRequest { launch, placement, .. } = &self.request;
+        if !volumes.contains_key(&launch.volume) {
+            check_create(placement.as_ref())?;
+        }
+        let volume =
+            volumes.entry(launch.volume.clone()).or_insert_with(|| Volume { is_directory: true, ..Volume::default() });
+        volume.manifest.open(launch.token.0, placement.as_ref(), Shape::default())?;
+        served.rewrote(launch, std::mem::replace(&mut volume.image.disk, launch.token.0));
+        Ok(())
+    }
+
+    fn answers(&self, now: Monotonic, served: &Served<'_>) -> bool {
+        let (Some(program), Some(started)) = (self.program, self.started) else { return false };
+        let is_ready = now >= started + if program.is_slow { SLOW_START } else { READY_AFTER };
+        let hangs = program.hangs && now >= started + program.runs || served.is_hung(self.request.launch.token);
+        is_ready && !program.is_sick && !hangs
     }
 }

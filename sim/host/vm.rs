@@ -92,7 +92,7 @@ impl SimVm {
         if !volumes.contains_key(&self.volume) {
             check_create(self.placement.as_ref())?;
         }
-        let Volume { image, manifest } = volumes.entry(self.volume.clone()).or_default();
+        let Volume { image, manifest, .. } = volumes.entry(self.volume.clone()).or_default();
         manifest.open(self.token, self.placement.as_ref(), self.shape.clone())?;
         if let Some(Revert { snapshot: Some(snapshot), disk_only: true }) = &manifest.revert {
             image.disk = image.snapshots.get(&snapshot.tag).ok_or("no such snapshot")?.contents.disk;

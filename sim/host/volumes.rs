@@ -59,6 +59,8 @@ impl Image {
 pub(super) struct Volume {
     pub(super) image: Image,
     pub(super) manifest: Manifest,
+    /// It is a service's, whose data is [`Image::disk`].
+    pub(super) is_directory: bool,
 }
 
 struct Partial {
@@ -114,9 +116,13 @@ impl SimVolumes {
 
 impl Volumes for SimVolumes {
     fn copies(&self) -> io::Result<Vec<(VolumeCopy, u64)>> {
-        let copy = |name: &String, generation, role| VolumeCopy { name: name.clone(), generation, role };
-        let complete = |(name, Volume { manifest, .. }): (&String, &Volume)| {
-            (copy(name, manifest.generation, manifest.role), manifest.revision)
+        let copy =
+            |name: &String, generation, role| VolumeCopy { name: name.clone(), generation, role, is_directory: false };
+        let complete = |(name, Volume { manifest, is_directory, .. }): (&String, &Volume)| {
+            (
+                VolumeCopy { is_directory: *is_directory, ..copy(name, manifest.generation, manifest.role) },
+                manifest.revision,
+            )
         };
         let partial =
             |(name, partial): (&String, &Partial)| (copy(name, partial.generation, CopyRole::Partial.into()), 0);
@@ -156,7 +162,7 @@ impl Volumes for SimVolumes {
 
     fn read(&self, name: &str, _file: &str, offset: u64, _bytes: usize) -> io::Result<Option<(u64, Bytes)>> {
         let volumes = self.lock();
-        let Volume { image, manifest } = volumes.get(name).ok_or_else(not_found)?;
+        let Volume { image, manifest, .. } = volumes.get(name).ok_or_else(not_found)?;
         let (file, offset) = (image.to_file(), offset.max(HOLE_BYTES as u64));
         // Some moves meet a bad sector at every try, and must be abandoned.
         if manifest.role() == CopyRole::Outgoing && manifest.generation % 17 == 0 && offset == file.len() as u64 - 1 {
@@ -200,7 +206,7 @@ impl Volumes for SimVolumes {
         let partial = self.partial.lock().unwrap().remove(name).ok_or_else(not_found)?;
         // The guest notices a disk that is not whole.
         let image = Image::from_file(&partial.file).unwrap_or_default();
-        volumes.insert(name.into(), Volume { image, manifest: manifest.clone() });
+        volumes.insert(name.into(), Volume { image, manifest: manifest.clone(), is_directory: false });
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use crate::error::Fault;
 use crate::ids::Address;
 use crate::io::{Io, Rng};
+use crate::node::watchdog::Watchdog;
 use crate::sim::host::clock::SimClock;
 use crate::sim::host::disk::{Contents, Damage, Files, PowerCut, SimDisk, Suffered};
 use crate::sim::host::launcher::SimLauncher;
@@ -146,6 +147,7 @@ impl World {
             executor: self.executor.clone(),
             fail_stops: self.fail_stops.clone(),
             boot: Mutex::default(),
+            watchdogs: Mutex::default(),
         });
         hosts.push(host.clone());
         host
@@ -178,6 +180,8 @@ pub struct Host {
     executor: Handle,
     fail_stops: Arc<Mutex<Vec<FailStop>>>,
     boot: Mutex<Boot>,
+    /// The hosts that stand for the processes of its watchdogs. They lose their power with it.
+    watchdogs: Mutex<Vec<Arc<Host>>>,
 }
 
 #[derive(Default)]
@@ -284,11 +288,20 @@ impl Host {
             self.executor.kill(self.node);
         }
         if let Down::Power(fate) = how {
+            std::mem::take(&mut *self.watchdogs.lock().unwrap()).iter().for_each(|watchdog| watchdog.down(how));
             self.disk.power_cut(fate, &mut rng);
             self.executor.kill(self.shims);
             self.executor.restart(self.shims);
             self.launcher.power_cut(self.executor.get_node(self.shims).expect("created with the host"));
         }
+    }
+
+    /// Runs a watchdog for this host on `process`, a new host, so that it outlives the node.
+    pub(crate) fn start_watchdog(&self, process: Arc<Self>, admit: impl FnOnce(Io) -> Io, watchdog: Watchdog) {
+        let ((io, node), launcher) = (process.boot(), self.launcher.clone());
+        let io = admit(io);
+        node.spawn(async move { watchdog.run(io, &*launcher).await });
+        self.watchdogs.lock().unwrap().push(process);
     }
 
     /// Cuts its disk at the next of some marked places that it comes by, and says which: its power is to go then.

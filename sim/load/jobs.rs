@@ -12,9 +12,11 @@ use super::Load;
 use crate::client::Client;
 use crate::io::RngStream;
 use crate::limits::CONTROL_PERIOD;
-use crate::proto::v1::{JobSpec, JobStep, Resources, TaskSpec};
+use crate::proto::v1::{EnvVar, JobSpec, JobStep, Resources, TaskSpec, control_job::Verb};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::oracle::jobs;
+use crate::sim::oracle::served::UNTRIGGERED;
+use crate::sim::plan::fault::Class;
 use crate::sim::run::{Run, Verdict};
 
 /// The client, and whether there is one.
@@ -24,21 +26,28 @@ pub struct Jobs(AtomicBool);
 #[async_trait(?Send)]
 impl Load for Jobs {
     fn start(self: Arc<Self>, run: &Run) {
-        if run.cluster.plan.submitters == 0 || !run.rng("jobs").chance(250) {
+        let plan = &run.cluster.plan;
+        if plan.submitters == 0 || !(plan.has_schedule || run.rng("jobs").chance(250)) {
             return;
         }
         self.0.store(true, Ordering::Relaxed);
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let (mut rng, world) = (run.rng("what jobs do"), run.cluster.world.clone());
         run.background.start(&node, |goes_on| async move {
+            let mut has_sparse = false;
             while goes_on() {
-                let spec = match rng.range(0, 10) {
+                if !has_sparse {
+                    let spec = JobSpec { skip_missed: false, ..scheduled(&mut rng, jobs::SPARSE, "*/3 * * * *") };
+                    has_sparse = client.put_job(spec, Some(0)).await.is_ok();
+                }
+                let spec = match rng.range(0, 13) {
                     0..2 => scheduled(&mut rng, "minute", "* * * * *"),
                     2 => {
                         change_while_due(&client, &mut rng).await;
                         scheduled(&mut rng, "minute", "* * * * *")
                     }
                     3..5 => scheduled(&mut rng, "hour", "0 * * * *"),
+                    5..8 => often(&client, &mut rng).await,
                     _ => in_steps(&mut rng),
                 };
                 // While members of an older version are there, it is refused, and while a run of it is under way.
@@ -55,7 +64,10 @@ impl Load for Jobs {
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let watch = run.cluster.watch.clone();
-        run.ask(node.spawn(async move { jobs::check(&client, &watch.violations).await })).await
+        let plan = &run.cluster.plan;
+        // A clock that jumps passes times over, as does an outage that is longer than the schedule's period.
+        let misses_none = plan.has_schedule && plan.faults.iter().all(|(_, fault)| fault.class() != Class::Clock);
+        run.ask(node.spawn(async move { jobs::check(&client, misses_none, &watch.violations).await })).await
     }
 }
 
@@ -66,7 +78,8 @@ fn task(rng: &mut RngStream) -> Option<TaskSpec> {
 }
 
 fn scheduled(rng: &mut RngStream, name: &str, schedule: &str) -> JobSpec {
-    let steps = vec![JobStep { task: task(rng), ..JobStep::default() }];
+    let env = Vec::from_iter((name != "hour").then(|| EnvVar { name: UNTRIGGERED.into(), value: name.into() }));
+    let steps = vec![JobStep { task: task(rng).map(|task| TaskSpec { env, ..task }), ..JobStep::default() }];
     let skip_missed = rng.chance(300);
     JobSpec { name: name.into(), schedule: schedule.into(), overlap: true, skip_missed, steps, ..JobSpec::default() }
 }
@@ -86,6 +99,16 @@ async fn change_while_due(client: &Client, rng: &mut RngStream) {
         });
         join_all(puts).await;
     }
+}
+
+/// Uses a verb on a schedule, and returns a version of one that comes every few seconds. Some fit on no worker.
+async fn often(client: &Client, rng: &mut RngStream) -> JobSpec {
+    let (name, verb) =
+        *rng.pick(&[("hour", Verb::Trigger), ("often", Verb::Pause), ("often", Verb::Resume), ("often", Verb::Resume)]);
+    let _ = client.control_job(name, verb).await;
+    let mut spec = JobSpec { overlap: false, ..scheduled(rng, "often", "@every 4s") };
+    spec.steps[0].task.get_or_insert_default().features.extend(rng.chance(400).then(|| "mistyped".into()));
+    spec
 }
 
 fn in_steps(rng: &mut RngStream) -> JobSpec {

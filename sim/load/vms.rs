@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
-use super::services::service;
+use super::services::specs::service;
 use crate::client::{Client, ClientError};
 use crate::error::Reject;
 use crate::io::RngStream;
@@ -127,6 +127,7 @@ async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option
         return Ok(Some("it has no task".into()));
     };
     let mut copies = client.list_volumes().await?.copies;
+    copies.retain(|one| one.copy.as_ref().is_some_and(|copy| copy.name.starts_with(&format!("{NAME}-"))));
     copies.retain(|one| !may_have_orphans || one.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
     let is_active = |one: &WorkerCopy| one.copy.as_ref().is_some_and(|copy| copy.role() == CopyRole::Active);
     let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
@@ -284,7 +285,7 @@ fn draw(rng: &mut RngStream) -> JobSpec {
 }
 
 fn spec(millis: &str, memory_bytes: u64) -> JobSpec {
-    let mut spec = service(NAME, millis, "0", 1);
+    let mut spec = service(NAME, &format!("sim {millis} 0"), 1);
     let kernel = Some(File { hash: "a".repeat(64), bytes: 1, name: "kernel".into() });
     let guest = Some(Guest { cpu: 1, memory_bytes, kernel, ..Guest::default() });
     spec.steps[0].options = Some(TaskOptions { guest, ..TaskOptions::default() });

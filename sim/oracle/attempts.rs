@@ -10,6 +10,7 @@ use madsim::time::TimeHandle;
 
 use super::Violations;
 use super::guest::{Guests, Notes};
+use super::served::{self, Served};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::Resources;
 use crate::sim::host::network::HostId;
@@ -27,6 +28,7 @@ pub const BY_LEASE: [&str; 4] = [ONE_LIVE, TOKENS, CAPACITY, EXCLUSIVE];
 pub struct Ledger {
     inner: Mutex<Inner>,
     guests: Notes,
+    served: served::Notes,
     /// What it found.
     pub violations: Violations,
 }
@@ -50,6 +52,11 @@ impl Ledger {
     /// The guests of all VMs.
     pub(crate) fn guests(&self) -> Guests<'_> {
         Guests { notes: &self.guests, violations: &self.violations }
+    }
+
+    /// What the programs of jobs have done.
+    pub(crate) fn served(&self) -> Served<'_> {
+        Served { notes: &self.served, violations: &self.violations }
     }
 
     /// An attempt begins to have effects on a host that says that it has so much.
@@ -106,6 +113,7 @@ impl Ledger {
 
     /// It has no effects any more; `code` is its exit status if it ended by itself.
     pub fn end(&self, task: TaskId, token: Token, code: Option<i32>) {
+        self.served().ended(token, code);
         let inner = &mut *self.inner.lock().unwrap();
         if inner.live.get(&task).is_some_and(|(live, ..)| *live == token) {
             inner.live.remove(&task);

@@ -164,6 +164,11 @@ fn over_reserved(worker: &Worker, tasks: &[Task]) -> Option<String> {
         memory_bytes: sum.memory_bytes + wanted.memory_bytes,
         disk_bytes: sum.disk_bytes + wanted.disk_bytes,
     });
+    let is_held_for =
+        |task: &&Task| !task::is_ended(task) && task.instance.as_ref().is_some_and(|it| it.reserved_on == worker.id);
+    if !worker.holds.iter().map(|hold| hold.task).eq(tasks.iter().filter(is_held_for).map(|task| task.id)) {
+        return Some(format!("worker {} holds {:?}, which is not what waits for it", worker.id, worker.holds));
+    }
     let reserved = worker.used.unwrap_or_default();
     (reserved != has).then(|| format!("of worker {} {reserved:?} is reserved, its tasks have {has:?}", worker.id))
 }

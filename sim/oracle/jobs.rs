@@ -8,7 +8,7 @@ use madsim::time::{Instant, TimeHandle};
 
 use super::{Violations, outcomes};
 use crate::client::{Client, ClientError};
-use crate::proto::v1::{GetJobReply, Job, JobRun, JobSpec, RunPhase, Task, TaskPhase};
+use crate::proto::v1::{GetJobReply, Job, JobRun, JobSpec, ListEvents, RunPhase, Task, TaskPhase};
 use crate::sim::host::timer::sleep;
 use crate::sim::oracle::recovery::TASKS_MAX;
 use crate::sim::record::mark;
@@ -16,11 +16,16 @@ use crate::sim::record::mark;
 /// Between two moments of a schedule that runs every minute: calendar time may run at half speed.
 const MINUTE_MAX: Duration = Duration::from_secs(150);
 
-/// Waits for the next run of what is scheduled, stops all jobs, waits until their runs have ended, and looks at those.
+/// The job that is put once, and runs every three minutes.
+pub const SPARSE: &str = "sparse";
+const SPARSE_MS: u64 = 180_000;
+
+/// Waits for the next run of what is scheduled, stops all jobs, waits until their runs have ended, and looks at those. With
+/// `misses_none`, [`SPARSE`] must have run at each of its times.
 ///
 /// # Errors
 /// That takes too long.
-pub async fn check(client: &Client, violations: &Violations) -> Result<(), String> {
+pub async fn check(client: &Client, misses_none: bool, violations: &Violations) -> Result<(), String> {
     let told = |error: ClientError| format!("no member told of its jobs: {error}");
     let jobs = all(client).await.map_err(told)?.into_iter().filter_map(|reply| reply.job);
     // What goes when nothing of it runs may be gone by then.
@@ -30,6 +35,9 @@ pub async fn check(client: &Client, violations: &Violations) -> Result<(), Strin
         while client.get_job(&before.name).await.is_ok_and(|reply| reply.job.as_ref() == Some(before)) {
             patience.pause("no run of a schedule begins").await?;
         }
+    }
+    if misses_none {
+        check_sparse(client, violations).await.map_err(told)?;
     }
     let patience = Patience::begin(TASKS_MAX);
     for job in &jobs {
@@ -48,6 +56,21 @@ pub async fn check(client: &Client, violations: &Violations) -> Result<(), Strin
     let tasks = outcomes::all(client).await.map_err(told)?;
     let tasks: BTreeMap<u64, Task> = tasks.into_iter().map(|task| (task.id, task)).collect();
     ended.iter().for_each(|reply| look(reply, &tasks, violations));
+    Ok(())
+}
+
+/// Each time between the put of [`SPARSE`] and the newest event has exactly one run.
+async fn check_sparse(client: &Client, violations: &Violations) -> Result<(), ClientError> {
+    let newest = client.list_events(ListEvents { limit: 1, ..ListEvents::default() }).await?;
+    sleep(Duration::from_secs(5)).await;
+    let reply = client.get_job(SPARSE).await?;
+    let (Some(version), Some(newest)) = (reply.versions.first(), newest.last()) else { return Ok(()) };
+    let wanted: Vec<u64> =
+        (version.put_ms / SPARSE_MS + 1..=newest.at_ms / SPARSE_MS).map(|at| at * SPARSE_MS).collect();
+    let ran: Vec<u64> = reply.runs.iter().map(|run| run.moment_ms).filter(|at| *at <= newest.at_ms).collect();
+    if ran != wanted {
+        violations.add("a scheduled time runs once", format!("{SPARSE} ran for {ran:?} instead of {wanted:?}"));
+    }
     Ok(())
 }
 
@@ -86,9 +109,10 @@ async fn all(client: &Client) -> Result<Vec<GetJobReply>, ClientError> {
 
 fn look(reply: &GetJobReply, tasks: &BTreeMap<u64, Task>, violations: &Violations) {
     let moments: Vec<u64> = reply.runs.iter().map(|run| run.moment_ms).filter(|moment| *moment > 0).collect();
-    // After the correction of a wrong date, the times since the right one come again.
+    // After the correction of a wrong date, earlier times follow. `served` checks that none comes twice.
+    let period = if reply.job.as_ref().is_some_and(|job| job.name == "often") { 4_000 } else { 60_000 };
     let repeats = moments.windows(2).filter(|pair| pair[0] >= pair[1]).count() as u64;
-    if repeats > mark::count("calendar time went back") || moments.iter().any(|moment| moment % 60_000 != 0) {
+    if repeats > mark::count("calendar time went back") || moments.iter().any(|moment| moment % period != 0) {
         violations.add("at most one run for each moment", format!("{moments:?}"));
     }
     for run in &reply.runs {

@@ -34,6 +34,7 @@ pub mod promise;
 pub mod quota;
 pub mod recovery;
 pub mod revisions;
+pub(crate) mod served;
 pub mod services;
 pub mod sessions;
 pub mod watch;

@@ -12,6 +12,7 @@ use super::attempts::Ledger;
 use crate::client::{Client, ClientError};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE};
+use crate::proto::v1::get_task::By;
 use crate::proto::v1::{Attempt, OutputRequest, Task, TaskPhase, exit::Reason};
 use crate::sim::host::launcher::program;
 use crate::sim::host::timer::{sleep, timeout};
@@ -139,7 +140,7 @@ fn was_stopped_as_lost(attempt: &Attempt) -> bool {
 fn has_failed(attempt: &Attempt) -> bool {
     attempt.exit.as_ref().is_some_and(|exit| match exit.reason() {
         Reason::Exited => exit.code != Some(0),
-        Reason::TimedOut | Reason::NotStarted => true,
+        Reason::TimedOut | Reason::NotStarted | Reason::Unhealthy => true,
         Reason::Stopped
         | Reason::Suspended
         | Reason::LeaseEnded
@@ -212,7 +213,9 @@ pub(crate) async fn check_output(client: &Client, tasks: &[Task], gone: &[NodeId
                 _ => break,
             }
         }
-        if last.as_ref() != Ok(&expected) {
+        // A job forgets its hook when the next one begins, and its tasks when it is removed.
+        let is_forgotten = async || client.get_task(By::Id(task.id)).await.is_ok_and(|reply| reply.found.is_none());
+        if last.as_ref() != Ok(&expected) && (task.job.is_empty() || !is_forgotten().await) {
             violations.add("output can be had", format!("{last:?} instead of {expected:?}: {task:?}"));
         }
     }

@@ -37,6 +37,8 @@ pub struct WorkerLeases {
 struct Known {
     renewed: ClusterTime,
     epoch: u64,
+    /// How long it has asked its lease to be for a restart. Such a lease may outlast what `status` says.
+    lease_ms: u64,
     status: WorkerStatus,
     drain_wanted: bool,
     /// What it is called since it began last; 0: nobody has said.
@@ -74,12 +76,20 @@ impl WorkerLeases {
         match (&command.kind, &reply.kind) {
             (Some(command::Kind::RegisterWorker(register)), Some(reply::Kind::WorkerLease(lease))) => {
                 let worker = self.workers.entry(NodeId(register.worker)).or_default();
-                (worker.renewed, worker.epoch) = (now, lease.epoch);
+                // What a worker knew under an old lease must not count under a new one.
+                let is_new = !worker.is_there() && worker.lease_ms == 0
+                    || self.format >= BOUNDED && worker.life != register.life;
+                if is_new && lease.epoch <= worker.epoch {
+                    let what = format!("worker {} got the epoch {} again", register.worker, lease.epoch);
+                    violations.add("a new lease has a new epoch", what);
+                }
+                (worker.renewed, worker.epoch, worker.lease_ms) = (now, lease.epoch, 0);
                 worker.life = if self.format >= BOUNDED { register.life } else { worker.life };
                 worker.status = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
             }
             (Some(command::Kind::RenewWorker(renew)), Some(reply::Kind::WorkerLease(_))) => {
                 let worker = self.workers.entry(NodeId(renew.worker)).or_default();
+                worker.lease_ms = worker.lease_ms.max(renew.keep_ms);
                 worker.renewed = now;
                 if let Some(registered) = renew.registered.as_ref().filter(|_| self.format >= BOUNDED) {
                     worker.life = registered.life;

@@ -553,6 +553,28 @@ const AIMS: &[(&str, Aim)] = &[
             at += millis(rng, 3_000, 9_000);
         }
     }),
+    ("services-whose-workers-fail", |rng, plan| {
+        run_elsewhere(plan);
+        (plan.has_services, plan.workers, plan.submitters, plan.tasks) = (true, 2, 1, 2);
+        let mut at = millis(rng, 4_000, 12_000);
+        for _ in 0..4 {
+            let (node, down) = (plan.nodes + rng.range(0, 2) as Place, millis(rng, 50, 20_000));
+            let fault = match rng.range(0, 4) {
+                0 => Fault::Kill { node, down },
+                1 => Fault::Stop { node, exits: false, down },
+                2 => Fault::Strand { node, span: down },
+                _ => Fault::Power { node, cut: cut(rng), down },
+            };
+            plan.faults.push((at, fault));
+            at += millis(rng, 3_000, 12_000);
+        }
+    }),
+    ("a-schedule-through-a-long-outage", |rng, plan| {
+        (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
+        let fault =
+            Fault::Blackout { cut: cut(rng), down: millis(rng, 100_000, 150_000), gone: None, after_joint: None };
+        plan.faults.push((millis(rng, 5_000, 20_000), fault));
+    }),
 ];
 
 /// In how many seeds something is aimed at, in thousandths, and in how many of those nothing else happens.

@@ -110,6 +110,12 @@ pub struct Plan {
     /// Whether clients use a VM. Otherwise they do in some runs.
     #[serde(default)]
     pub has_vm: bool,
+    /// The same for services, which are then exercised more.
+    #[serde(default)]
+    pub has_services: bool,
+    /// The same for schedules, of which a sparse one must then not miss a time.
+    #[serde(default)]
+    pub has_schedule: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -287,6 +293,8 @@ impl Plan {
             stock: 5,
             keeps_tasks: false,
             has_vm: false,
+            has_services: false,
+            has_schedule: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -366,6 +374,8 @@ impl Plan {
             users: 0,
             keeps_tasks: rng.stream("plan/kept tasks").chance(250),
             has_vm: false,
+            has_services: false,
+            has_schedule: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),

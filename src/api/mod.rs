@@ -26,6 +26,7 @@ mod cluster;
 pub(crate) mod dashboard;
 mod dispatch;
 mod etcd;
+mod exec;
 mod health;
 mod metrics;
 mod observe;
@@ -55,6 +56,7 @@ use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::health::health_server::HealthServer;
 use crate::proto::v1::cluster_server::ClusterServer;
+use crate::proto::v1::exec_server::ExecServer;
 use crate::proto::v1::files_server::FilesServer;
 use crate::proto::v1::operator_server::OperatorServer;
 use crate::proto::v1::peer_server::PeerServer;
@@ -129,6 +131,10 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
             store: node.outputs.as_ref().and_then(|_| open_store(&node.io)),
             server: Some(node.clone()),
         }))
+        .add_service(ExecServer::new(exec::ExecService {
+            launcher: node.io.launcher.clone(),
+            server: Some(node.clone()),
+        }))
         .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
@@ -162,6 +168,10 @@ pub(crate) fn worker_routes_on(
         .add_service(store)
         .add_service(ClusterServer::new(worker.clone()))
         .add_service(TasksServer::new(worker.clone()))
+        .add_service(ExecServer::new(exec::ExecService {
+            launcher: io.as_ref().and_then(|io| io.launcher.clone()),
+            server: None,
+        }))
         .add_service(VolumesServer::new(volumes::VolumesService {
             id: worker.remote.identity.id,
             store: io.as_ref().and_then(open_store),

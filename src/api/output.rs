@@ -34,7 +34,7 @@ impl tasks_server::Tasks for TasksService {
         let deadline = server.deadline(&request);
         let forwarded = request.metadata().contains_key(FORWARDED);
         let request = request.into_inner();
-        let worker = self.worker_of((request.task, request.token), deadline).await?;
+        let worker = worker_of(server, (request.task, request.token), deadline).await?;
         if worker == server.identity.id {
             let (state, clock) = (server.clone(), server.io.clock.clone());
             let is_under_way = move |id, token| ready(is_under_way(&state, id, token)).boxed();
@@ -51,7 +51,7 @@ impl tasks_server::Tasks for TasksService {
         let server = &self.0;
         let (deadline, forwarded) = (server.deadline(&request), request.metadata().contains_key(FORWARDED));
         let request = request.into_inner();
-        let worker = self.worker_of((request.task, request.token), deadline).await?;
+        let worker = worker_of(server, (request.task, request.token), deadline).await?;
         if worker == server.identity.id {
             return type_keys(server.outputs.as_ref(), request).await;
         }
@@ -65,7 +65,7 @@ impl tasks_server::Tasks for TasksService {
         let server = &self.0;
         let (deadline, forwarded) = (server.deadline(&request), request.metadata().contains_key(FORWARDED));
         let request = request.into_inner();
-        let worker = self.worker_of((request.task, request.token), deadline).await?;
+        let worker = worker_of(server, (request.task, request.token), deadline).await?;
         if worker == server.identity.id {
             return snapshots((server.outputs.as_ref(), &*server.io.clock), request).await;
         }
@@ -182,16 +182,20 @@ where
     }
 }
 
-impl TasksService {
-    /// Where an attempt is, or was.
-    async fn worker_of(&self, (task, token): (u64, u64), deadline: Monotonic) -> Result<NodeId, Status> {
-        let (_, view) = self.0.view(ReadOptions::linearizable(deadline)).await?;
-        let found = task::find(&view, TaskId(task)).map_err(internal)?;
-        let attempt = found.and_then(|task| task.attempts.into_iter().find(|attempt| attempt.token == token));
-        let missing = || Status::not_found(format!("task {task} has no attempt {token}, or none any more"));
-        Ok(NodeId(attempt.ok_or_else(missing)?.worker))
-    }
+/// Where an attempt is, or was.
+pub(super) async fn worker_of(
+    server: &Server,
+    (task, token): (u64, u64),
+    deadline: Monotonic,
+) -> Result<NodeId, Status> {
+    let (_, view) = server.view(ReadOptions::linearizable(deadline)).await?;
+    let found = task::find(&view, TaskId(task)).map_err(internal)?;
+    let attempt = found.and_then(|task| task.attempts.into_iter().find(|attempt| attempt.token == token));
+    let missing = || Status::not_found(format!("task {task} has no attempt {token}, or none any more"));
+    Ok(NodeId(attempt.ok_or_else(missing)?.worker))
+}
 
+impl TasksService {
     /// What another member's worker has.
     async fn fetch(&self, worker: NodeId, request: OutputRequest) -> Result<Response<Pieces>, Status> {
         let token = request.token;

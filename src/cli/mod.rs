@@ -48,7 +48,7 @@ use self::admin::{alarm, auth, cluster, debug, snapshot, volume, worker};
 use self::connection::Connection;
 use self::failure::Failure;
 use self::job::events;
-use self::node::{credentials, start};
+use self::node::{credentials, start, stopped};
 use self::output::Output;
 use self::store::{bench, kv, lease, lock};
 use self::task::run;
@@ -96,6 +96,11 @@ enum Command {
         cairn start --data-dir w1 --listen 127.0.0.1:7410 --join 127.0.0.1:7400 --role worker\n  \
         cairn start --config cairn.toml")]
     Start(start::Start),
+    /// Stop the services and VMs that a stopped node has left running, as before a shutdown of the machine
+    ///
+    /// Each gets its kill signal, or its power button, and its whole grace. The package's unit cairn-tasks.service runs this at shutdown.
+    #[command(after_help = "Example:\n  cairn stop-tasks --data-dir n2")]
+    StopTasks(stopped::StopTasks),
     /// Run a command as a task, print its output and exit with its status
     #[command(after_help = "Examples:\n  \
         cairn run -- sh -c 'echo hello; sleep 1; echo bye'\n  \
@@ -115,7 +120,7 @@ enum Command {
     /// Submit, inspect and stop tasks
     #[command(
         after_help = "Examples:\n  cairn task submit --name nightly -- ./job.sh\n  cairn task status nightly\n  \
-        cairn task logs -f nightly\n  cairn task stop nightly"
+        cairn task logs -f nightly\n  cairn task exec nightly -- sh\n  cairn task stop nightly"
     )]
     Task {
         #[command(flatten)]
@@ -123,7 +128,7 @@ enum Command {
         #[command(subcommand)]
         command: task::TaskCommand,
     },
-    /// Run commands by a schedule or in steps, and show their runs
+    /// Keep services running, and run commands by a schedule or in steps
     #[command(
         after_help = "Examples:\n  cairn job run backup.toml\n  cairn job status backup\n  cairn job logs backup\n  \
         cairn job stop backup\n\nA schedule in backup.toml:\n  name = \"backup\"\n  run = \"0 3 * * *\"\n  timezone = \"Europe/Paris\"\n  \
@@ -145,8 +150,10 @@ enum Command {
         #[command(subcommand)]
         command: vm::VmCommand,
     },
-    /// List the volumes of virtual machines, and decide about copies that no VM uses
-    #[command(after_help = "Examples:\n  cairn volume list\n  cairn volume discard web-1767225600000 --worker 2")]
+    /// List and delete the volumes of services and VMs, and decide about copies that nothing uses
+    #[command(
+        after_help = "Examples:\n  cairn volume list\n  cairn volume delete db/2\n  cairn volume discard web-1767225600000 --worker 2"
+    )]
     Volume {
         #[command(flatten)]
         connection: Connection,
@@ -308,6 +315,9 @@ enum Command {
         /// Directory of the attempt
         dir: PathBuf,
     },
+    /// Report the instances of a stopped node until it is back; started by the node
+    #[command(hide = true)]
+    Watchdog(stopped::RunWatchdog),
     /// Become a command that dies with its parent process; started by `lock`
     #[command(hide = true)]
     Beside {
@@ -366,6 +376,8 @@ pub fn main() -> i32 {
         Command::Shim { dir } => return os::shim::run(dir),
         Command::ShimExec { dir, shim, command } => return os::shim::become_program(dir, *shim, command),
         Command::Beside { parent, command } => return os::process::child::become_program(*parent, command),
+        // At a shutdown it must outlive the instances, to report their end.
+        Command::Watchdog(_) => os::block_stop_signals(),
         _ => {}
     }
     let runtime = match os::runtime() {
@@ -390,6 +402,8 @@ pub fn main() -> i32 {
             Command::Dev(dev) => dev.run().await.map(|()| 0),
             Command::Init(init) => init.run().await.map(|()| 0),
             Command::Reset(reset) => reset.run().await.map(|()| 0),
+            Command::StopTasks(stop) => stop.run().await.map(|()| 0),
+            Command::Watchdog(watchdog) => watchdog.run().await.map(|()| 0),
             Command::Volume { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),

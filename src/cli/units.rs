@@ -11,6 +11,7 @@ use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::NodeId;
 use crate::limits::LEASE_TTL_MAX;
+use crate::state::task::SIGNALS;
 
 /// An amount in a file: a text as on the command line, or a bare number.
 #[derive(Debug, Deserialize, PartialEq)]
@@ -71,6 +72,32 @@ pub fn memory(text: &str) -> Result<u64, String> {
     match text.parse::<u64>() {
         Ok(count @ 1..1_048_576) => Err(format!("{count} bytes of memory: write {count}Mi for mebibytes")),
         _ => bytes(text),
+    }
+}
+
+/// A signal: `INT`, `SIGINT` or `int`. Returns the first form.
+pub fn signal(text: &str) -> Result<String, String> {
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    match SIGNALS.contains(&name) {
+        true => Ok(name.into()),
+        false => Err(format!("{text:?} is not a signal: write one of {}", SIGNALS.join(", "))),
+    }
+}
+
+/// A range of ports: `20000-29999`.
+pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let ends =
+        text.split_once('-').and_then(|(first, last)| Some(first.trim().parse().ok()?..=last.trim().parse().ok()?));
+    ends.filter(|range| *range.start() > 0 && !range.is_empty())
+        .ok_or_else(|| format!("{text:?} is not a range of ports from 1 to 65535: write 20000-29999"))
+}
+
+/// A span that may be zero, which is also written `off`.
+pub fn span_or_off(text: &str) -> Result<Duration, String> {
+    match text {
+        "off" | "0" | "0s" => Ok(Duration::ZERO),
+        _ => span(text).map_err(|why| format!("{why}, or \"off\"")),
     }
 }
 

@@ -1,10 +1,14 @@
 //! Client calls for jobs and events.
 
 use super::{Client, ClientError, unexpected};
+use crate::limits::CONTROL_PERIOD;
 use crate::proto::v1::{
-    Event, GetJob, GetJobReply, JobSpec, ListEvents, ListJobs, ListJobsReply, PutJob, PutJobReply, StopJob,
-    StopJobReply, command::Kind, query_reply, query_request, reply,
+    ControlJob, ControlJobReply, Event, GetJob, GetJobReply, JobSpec, ListEvents, ListJobs, ListJobsReply, PlanJob,
+    PlanJobReply, PutJob, PutJobReply, StopJob, StopJobReply, command::Kind, control_job::Verb, query_reply,
+    query_request, reply,
 };
+use crate::state::format;
+use crate::state::kind::traits;
 
 impl Client {
     /// Creates or updates a job. A job without a schedule runs immediately. `replaces` is the expected current version;
@@ -13,9 +17,35 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. A conflict if the version differs, or a run of the job has not ended.
     pub async fn put_job(&self, spec: JobSpec, replaces: Option<u64>) -> Result<PutJobReply, ClientError> {
-        match self.execute(Kind::PutJob(PutJob { spec: Some(spec), replaces })).await? {
+        let put = Kind::PutJob(PutJob { spec: Some(spec), replaces });
+        self.check_understood(&put).await?;
+        match self.execute(put).await? {
             reply::Kind::PutJob(reply) => Ok(reply),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Refuses a command with settings of format 7 if the server is older: it would drop them without a word.
+    pub(super) async fn check_understood(&self, kind: &Kind) -> Result<(), ClientError> {
+        let needed = traits(kind).format;
+        if needed < format::ROLLOUTS {
+            return Ok(());
+        }
+        let deadline = self.io.clock.now() + self.timeout;
+        loop {
+            let status = self.status().await?;
+            // A worker-only node knows no format, and a new cluster takes a moment to reach its newest.
+            if status.format == 0 && status.role == "worker" || status.format >= needed {
+                return Ok(());
+            }
+            if status.newest_format < needed || self.io.clock.now() >= deadline {
+                return Err(ClientError::Invalid(format!(
+                    "this needs format {needed} of the state, and the cluster is in {}: upgrade all members, or start \
+                     them without --format-max",
+                    status.format
+                )));
+            }
+            self.pause(CONTROL_PERIOD).await;
         }
     }
 
@@ -38,6 +68,28 @@ impl Client {
     async fn stop(&self, stop: StopJob) -> Result<StopJobReply, ClientError> {
         match self.execute(Kind::StopJob(stop)).await? {
             reply::Kind::StopJob(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Restarts, triggers, pauses, resumes or promotes a job.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A conflict if the verb means nothing for the job in its present state.
+    pub async fn control_job(&self, name: &str, verb: Verb) -> Result<ControlJobReply, ClientError> {
+        match self.execute(Kind::ControlJob(ControlJob { name: name.into(), verb: verb.into() })).await? {
+            reply::Kind::ControlJob(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Finds out which instances of a service could not be placed if this specification were put. Changes nothing.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` from a server of a version before 0.3.
+    pub async fn plan_job(&self, spec: JobSpec) -> Result<PlanJobReply, ClientError> {
+        match self.query(query_request::Kind::PlanJob(PlanJob { spec: Some(spec) })).await? {
+            query_reply::Kind::PlanJob(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
     }

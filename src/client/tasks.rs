@@ -5,18 +5,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::mpsc;
 use tonic::{Request, Status, Streaming};
 
 use super::{Client, ClientError, Failure, failure, unexpected};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::MESSAGE_BYTES_MAX;
+use crate::proto::v1::exec_client::ExecClient;
 use crate::proto::v1::files_client::FilesClient;
 use crate::proto::v1::tasks_client::TasksClient;
 use crate::proto::v1::{
-    File, FilePiece, FindFile, GetTask, GetTaskReply, ListTasks, ListTasksReply, ListWorkers, OutputPiece,
-    OutputRequest, SetWorkerStatus, Snapshot, SnapshotsRequest, StopTask, SubmitTask, SubmitTaskReply, SubmitWith,
-    Task, TaskPhase, TaskSpec, TypeRequest, Worker, WorkerStatus, command::Kind, get_task::By, query_reply,
-    query_request, reply,
+    ExecInput, ExecOutput, ExecStart, File, FilePiece, FindFile, GetTask, GetTaskReply, ListTasks, ListTasksReply,
+    ListWorkers, OutputPiece, OutputRequest, SetWorkerStatus, Snapshot, SnapshotsRequest, StopTask, SubmitTask,
+    SubmitTaskReply, SubmitWith, Task, TaskPhase, TaskSpec, TypeRequest, Worker, WorkerStatus, command::Kind,
+    get_task::By, query_reply, query_request, reply,
 };
 use crate::state::task::is_ended;
 
@@ -61,7 +64,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. `Invalid` while any member runs a version that does not support these.
     pub async fn submit_with(&self, submission: SubmitWith) -> Result<SubmitTaskReply, ClientError> {
-        match self.execute(Kind::SubmitWith(submission)).await? {
+        let submit = Kind::SubmitWith(submission);
+        self.check_understood(&submit).await?;
+        match self.execute(submit).await? {
             reply::Kind::SubmitTask(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
@@ -158,7 +163,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn set_worker_status(&self, id: NodeId, status: WorkerStatus) -> Result<(), ClientError> {
-        let set = SetWorkerStatus { worker: id.0, status: status.into(), wish: true, life: 0, away_ms: 0 };
+        let set = SetWorkerStatus { worker: id.0, status: status.into(), wish: true, ..Default::default() };
         match self.execute(Kind::SetWorkerStatus(set)).await? {
             reply::Kind::SetWorkerStatus(_) => Ok(()),
             other => Err(unexpected(&other)),
@@ -235,7 +240,7 @@ impl Client {
                     None
                 }
             });
-            let request = Request::new(futures_util::stream::iter(first.chain(rest)));
+            let request = Request::new(stream::iter(first.chain(rest)));
             Box::pin(async move { FilesClient::new(channel).send(request).await })
         });
         let sent = sent.await.map(|_| ()).map_err(ClientError::of_read);
@@ -243,6 +248,27 @@ impl Client {
             Some(why) => Err(ClientError::Invalid(why)),
             None => sent,
         }
+    }
+
+    /// Runs a command as part of a running attempt. Returns the way to its input, and its output, whose last message has
+    /// the exit. Dropping both kills the command.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` if the task has no such attempt. Errors of the worker arrive in the stream.
+    pub async fn exec(
+        &self,
+        start: ExecStart,
+    ) -> Result<(mpsc::Sender<ExecInput>, Streaming<ExecOutput>), ClientError> {
+        let opened = self.attempts(|channel, _| {
+            let first = ExecInput { start: Some(start.clone()), ..ExecInput::default() };
+            let (input, mut queued) = mpsc::channel(1);
+            let messages = stream::iter([first]).chain(stream::poll_fn(move |context| queued.poll_recv(context)));
+            Box::pin(async move { Ok(ExecClient::new(channel).run(messages).await?.map(|output| (input, output))) })
+        });
+        let (input, output) = opened.await.map_err(ClientError::of_read)?;
+        // The command starts with the second message, so a call that was repeated above has not run it twice.
+        let _ = input.send(ExecInput::default()).await;
+        Ok((input, output))
     }
 
     /// Streams an attempt's output. The output is complete only if the last piece says so.

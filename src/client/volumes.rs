@@ -1,4 +1,4 @@
-//! Client calls for the volumes of VMs.
+//! Client calls for the volumes of VMs and services.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::error::Reject;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1::volumes_client::VolumesClient;
 use crate::proto::v1::{
-    DecideCopy, DescribeVolume, ListVolumes, ListVolumesReply, OrderVolume, ReadVolume, Volume, VolumeContents,
-    VolumeFile, VolumeOrder, VolumePiece, command::Kind, query_reply, query_request, reply,
+    DecideCopy, DeleteVolume, DescribeVolume, ListVolumes, ListVolumesReply, OrderVolume, ReadVolume, Volume,
+    VolumeContents, VolumeFile, VolumeOrder, VolumePiece, command::Kind, query_reply, query_request, reply,
 };
 use crate::worker::transfer::next_piece;
 
@@ -104,5 +104,17 @@ impl Client {
             tonic::Code::FailedPrecondition => ClientError::Invalid(status.message().into()),
             _ => ClientError::Unavailable(status.message().into()),
         })
+    }
+
+    /// Deletes the volume of a service's instance, with its data. With `force`, an instance that waits to start on it gets
+    /// an empty one.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A conflict while an instance runs on it.
+    pub async fn delete_volume(&self, name: &str, force: bool) -> Result<(), ClientError> {
+        match self.execute(Kind::DeleteVolume(DeleteVolume { name: name.into(), force })).await? {
+            reply::Kind::DeleteVolume(_) => Ok(()),
+            other => Err(unexpected(&other)),
+        }
     }
 }

@@ -9,6 +9,7 @@ mod services;
 pub use history::{Historian, History};
 pub use schedules::Schedules;
 pub use services::Services;
+pub(crate) use services::plan;
 
 use std::time::Duration;
 
@@ -78,9 +79,9 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
     let mut crowds = scheduler::Crowds::new();
     for task in tasks.iter().filter(|task| task.instance.is_some()) {
         if !crowds.contains_key(&task.job) {
-            let there = service::instances(rows, &task.job)?;
-            crowds
-                .insert(task.job.clone(), there.iter().filter_map(|task| Some(task::current(task)?.worker)).collect());
+            let pending = tasks.iter().filter(|other| other.job == task.job);
+            let places: Vec<u32> = pending.filter_map(|other| Some(other.instance.as_ref()?.place)).collect();
+            crowds.insert(task.job.clone(), scheduler::occupied(&service::instances(rows, &task.job)?, &places));
         }
     }
     let assignments = scheduler::place_among(&tasks, &worker::of_members(rows)?, now, crowds);

@@ -11,14 +11,13 @@ use crate::state::table::Read;
 use crate::state::{calendar, command, job};
 use crate::time::{ClusterTime, WallTime};
 
-/// The schedules of all jobs, read once for each version.
+/// The schedules of all jobs, read once for each change of a job, and how far the calendar had gone back by then.
 #[derive(Default)]
-pub struct Schedules(BTreeMap<String, Known>);
+pub struct Schedules(BTreeMap<String, Known>, u64);
 
 struct Known {
-    version: u64,
-    /// The latest moment that was begun or left out when this was looked at.
-    last_ms: u64,
+    /// The job's row when it was read; `None` if it is to be read again.
+    job: Option<v1::Job>,
     /// Nothing for a job without one.
     schedule: Option<Schedule>,
     skips_missed: bool,
@@ -36,11 +35,15 @@ impl Schedules {
             self.0.clear();
             return Ok(Vec::new());
         };
+        // What was worked out for a wrong date would be waited for until that date.
+        if std::mem::replace(&mut self.1, head.calendar_back_ms) != head.calendar_back_ms {
+            self.0.clear();
+        }
         let jobs = job::all(rows)?;
         self.0.retain(|name, _| jobs.iter().any(|job| job.name == *name));
         let mut due = Vec::new();
-        for job in jobs.into_iter().filter(|job| !job.stopped) {
-            let is_known = |known: &Known| (known.version, known.last_ms) == (job.version, job.last_ms);
+        for job in jobs.into_iter().filter(|job| !job.stopped && !job.paused) {
+            let is_known = |known: &Known| known.job.as_ref() == Some(&job);
             if !self.0.get(&job.name).is_some_and(is_known) {
                 self.0.insert(job.name.clone(), Known::of(rows, &job)?);
             }
@@ -49,15 +52,17 @@ impl Schedules {
                 continue;
             };
             let Some(schedule) = &known.schedule else { continue };
-            let moment = schedule.latest(now).filter(|moment| moment.0 > job.last_ms);
-            known.next = schedule.next(now);
+            let is_new =
+                |moment: &WallTime| moment.0 > job.last_ms && job::past::covering(&job.past, moment.0).is_none();
+            let moment = schedule.latest(now).filter(is_new);
+            known.next = schedule.next_new(now, &job.past);
             let Some(moment) = moment else { continue };
             let age = u128::from(now.0 - moment.0);
             let patience = if known.skips_missed { MISSED_MOMENT_MIN } else { MISSED_MOMENT_MAX };
             sometimes!(age > MISSED_MOMENT_MIN.as_millis(), "a moment of a schedule had been missed");
             if age <= patience.as_millis() {
                 // If it is not carried out, the job is looked at anew.
-                known.version = 0;
+                known.job = None;
                 let start = v1::StartJobRun { name: job.name, version: job.version, moment_ms: moment.0 };
                 due.push(command::plain(ROOT, Kind::StartJobRun(start)));
             }
@@ -80,7 +85,7 @@ impl Known {
                 }
             },
         };
-        let next = schedule.as_ref().and_then(|schedule| schedule.next(WallTime(job.last_ms)));
-        Ok(Self { version: job.version, last_ms: job.last_ms, schedule, skips_missed: spec.skip_missed, next })
+        let next = schedule.as_ref().and_then(|schedule| schedule.next_new(WallTime(job.last_ms), &job.past));
+        Ok(Self { job: Some(job.clone()), schedule, skips_missed: spec.skip_missed, next })
     }
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
 
 use super::{Blobs, Volumes};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{
-    Exit, Guest, HealthCheck, Limits, OrderResult, Placement, Resources, Snapshot, TaskOptions, VmStatus, VolumeOrder,
-    exit::Reason,
+    ExecInput, ExecOutput, Exit, Guest, HealthCheck, Limits, OrderResult, Placement, Resources, Snapshot, TaskOptions,
+    TemplateInputs, VmStatus, VolumeOrder, exit::Reason,
 };
 use crate::time::Monotonic;
 
@@ -70,25 +71,59 @@ pub struct LaunchRequest {
     pub options: TaskOptions,
     /// What the cluster knows of the attempt's volume, from format 7 on.
     pub placement: Option<Placement>,
+    /// What the task's templates read; `None` if it has none, or while that is not known.
+    pub inputs: Option<TemplateInputs>,
+}
+
+/// The rendered templates of an attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rendered {
+    /// The names and texts of the files that are replaced while the program runs.
+    pub replaceable: Vec<(String, String)>,
+    /// Those of the files whose change needs a new attempt.
+    pub fixed: Vec<(String, String)>,
+    /// A hash of the files whose change the program is told of by a signal.
+    pub signalled_hash: u64,
+    /// A hash of the fixed files.
+    pub fixed_hash: u64,
+}
+
+/// What the templates of a running attempt were first rendered with, and to.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct FirstRendering {
+    /// The attempt's variables, without secrets.
+    pub env: Vec<(String, String)>,
+    /// Its [`Rendered::fixed_hash`].
+    pub fixed_hash: u64,
 }
 
 impl From<Launch> for LaunchRequest {
     fn from(launch: Launch) -> Self {
         let options = TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() };
-        Self { options, launch, placement: None }
+        Self { options, launch, placement: None, inputs: None }
     }
 }
 
 /// A port with its name.
 pub type NamedPort = (String, u16);
 
-/// The variable that tells a program of a port.
-fn port_variable(name: &str) -> String {
-    format!("PORT_{}", name.to_ascii_uppercase().replace('-', "_"))
+/// The variable that tells a program of a port or a volume, such as `PORT_HTTP`.
+pub(crate) fn variable(kind: &str, name: &str) -> String {
+    format!("{kind}_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Puts the numbers of ports where a text has their variables, `$PORT_HTTP` or `${PORT_HTTP}`. Every other `$` stays what it is.
-pub fn with_ports(text: &str, ports: &[NamedPort]) -> String {
+pub(crate) fn port_variables(ports: &[NamedPort]) -> Vec<(String, String)> {
+    ports.iter().map(|(name, number)| (variable("PORT", name), number.to_string())).collect()
+}
+
+pub(crate) fn lookup(variables: &[(String, String)], name: &str) -> Option<String> {
+    variables.iter().find(|(other, _)| other == name).map(|(_, value)| value.clone())
+}
+
+/// Replaces each `$NAME` and `${NAME}` that has a value.
+pub(crate) fn substitute(text: &str, mut value: impl FnMut(&str) -> Option<String>) -> String {
     let mut result = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -102,28 +137,32 @@ pub fn with_ports(text: &str, ports: &[NamedPort]) -> String {
                 (&after[..len], len)
             }
         };
-        match ports.iter().find(|(port, _)| port_variable(port) == name) {
-            Some((_, number)) => result.push_str(&number.to_string()),
-            None => result.push_str(&rest[at..=at + len]),
-        }
+        // What is not replaced may hold another variable, as `${X:-$PORT_HTTP}` does.
+        let (text, len) = value(name).map_or(("$".into(), 0), |value| (value, len));
+        result.push_str(&text);
         rest = &after[len..];
     }
     result + rest
 }
 
 impl Launch {
-    /// Substitutes the allocated ports into the command and the health check, and adds them to the environment.
+    /// Substitutes the allocated ports into the command, the environment and the health check, and adds them to the
+    /// environment.
     #[must_use]
-    pub fn on_ports(mut self, ports: Vec<NamedPort>) -> Self {
+    pub fn on_ports(self, ports: Vec<NamedPort>) -> Self {
+        Self { ports: ports.clone(), ..self.with_variables(&port_variables(&ports)) }
+    }
+
+    /// Does the same for any variables.
+    pub(crate) fn with_variables(mut self, variables: &[(String, String)]) -> Self {
         let check = match self.health.as_mut().and_then(|health| health.way.as_mut()) {
             Some(Way::Exec(program)) => &mut program.command[..],
             _ => &mut [],
         };
-        for word in self.command.iter_mut().chain(check) {
-            *word = with_ports(word, &ports);
+        for word in self.command.iter_mut().chain(check).chain(self.env.iter_mut().map(|(_, value)| value)) {
+            *word = substitute(word, |name| lookup(variables, name));
         }
-        self.env.extend(ports.iter().map(|(name, number)| (port_variable(name), number.to_string())));
-        self.ports = ports;
+        self.env.extend_from_slice(variables);
         self
     }
 }
@@ -247,7 +286,7 @@ pub trait Launcher: Send + Sync + 'static {
     ///
     /// # Errors
     /// This machine could not start it, and nothing of it runs. Timed out: the deadline has passed. Address in use: another process has a
-    /// port that it must have. What is wrong with the program itself is no error: then it has ended as soon as it began.
+    /// port that it must have. Invalid data: a template cannot be rendered. What is wrong with the program itself is no error: then it has ended as soon as it began.
     fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()>;
 
     /// Starts several attempts, possibly in parallel, and returns their results in order.
@@ -266,6 +305,38 @@ pub trait Launcher: Send + Sync + 'static {
     /// # Errors
     /// An I/O error.
     fn list(&self) -> io::Result<Vec<Found>>;
+
+    /// One attempt, whose launch has returned; `None` if it was removed. It touches no other, so another process may be
+    /// launching meanwhile.
+    ///
+    /// # Errors
+    /// An I/O error.
+    fn find(&self, token: Token) -> io::Result<Option<Found>> {
+        Ok(self.list()?.into_iter().find(|found| found.token == token))
+    }
+
+    /// What a running attempt's templates were first rendered with.
+    ///
+    /// # Errors
+    /// An I/O error.
+    fn first_rendering(&self, _token: Token) -> io::Result<FirstRendering> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces a running attempt's [replaceable](Rendered::replaceable) files, each atomically. Afterwards the program
+    /// gets its signal if [`Rendered::signalled_hash`] has changed.
+    ///
+    /// # Errors
+    /// An I/O error; then the call is repeated.
+    fn replace_files(&self, _token: Token, _files: &Rendered) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Runs a command as part of an attempt, and kills it when the result is dropped. This call does not block. The
+    /// stream fails with `NotFound` if the attempt does not run, and with `Unsupported` if it cannot run commands.
+    fn exec(&self, _token: Token, _input: BoxStream<'static, ExecInput>) -> BoxStream<'static, io::Result<ExecOutput>> {
+        Box::pin(stream::iter([Err(io::ErrorKind::Unsupported.into())]))
+    }
 
     /// Kills the remaining processes of an attempt whose directory was removed.
     fn end_unlisted(&self, token: Token);
@@ -330,8 +401,9 @@ mod tests {
             ("${PORT_HTTP}0 $PORT_HTTP_2.", "800 81."),
             ("$PORT_HTTPS $HOME $$ ${x", "$PORT_HTTPS $HOME $$ ${x"),
             ("${PORT_X} 100$", "${PORT_X} 100$"),
+            ("${X:-$PORT_HTTP}", "${X:-80}"),
         ] {
-            assert_eq!(with_ports(text, &ports), wanted);
+            assert_eq!(substitute(text, |name| lookup(&port_variables(&ports), name)), wanted);
         }
     }
 }

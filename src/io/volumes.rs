@@ -1,4 +1,4 @@
-//! Storage for volumes: the data of VMs on one worker.
+//! Storage for volumes: the data of VMs and services on one worker.
 
 use std::io;
 

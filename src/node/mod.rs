@@ -20,6 +20,7 @@ mod restore;
 mod space;
 mod start;
 pub(crate) mod state_machine;
+pub(crate) mod watchdog;
 mod worker_only;
 
 pub use builder::{NodeBuilder, Origin, Role};

@@ -30,7 +30,7 @@ pub(crate) use net::tls::Flaw;
 pub use net::tls::Tls;
 pub(crate) use process::host_name;
 pub use process::signals::stop_signal;
-pub(crate) use process::signals::{interrupted, reload_signal};
+pub(crate) use process::signals::{block_stop_signals, interrupted, reload_signal};
 pub use process::spawn::Tasks;
 pub use process::{cores, end_on_panic, exit, raise_file_limit, runtime};
 pub use storage::data_dir::DataDir;

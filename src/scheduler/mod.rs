@@ -13,9 +13,9 @@ use crate::proto::v1::assign_tasks::Assignment;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{Attempt, Exit, Resources, Task, Worker, WorkerStatus};
 use crate::state::service::silent_from;
-use crate::state::task::{fixed_ports, understanding, wanted};
+use crate::state::task::{current, is_ended, understanding, wanted};
 use crate::state::vm::is_at_home;
-use crate::state::worker::{is_available, remaining};
+use crate::state::worker::{self, is_available, remaining_for, taken_port};
 use crate::time::ClusterTime;
 
 /// The feature of workers that can run virtual machines; they find out by themselves.
@@ -47,7 +47,7 @@ pub enum Unfit {
     Old,
     /// It does not have these features.
     Features(Vec<String>),
-    /// The virtual machine's disk is on this other one.
+    /// The instance's volume is on this other one, or it belongs to that worker.
     Disk(u64),
     /// Another task has this port there.
     Port(u32),
@@ -67,7 +67,7 @@ impl fmt::Display for Unfit {
             Self::Draining => write!(f, "draining"),
             Self::Old => write!(f, "of an older version, which must be upgraded for this task"),
             Self::Features(missing) => write!(f, "without {}", missing.join(", ")),
-            Self::Disk(home) => write!(f, "without its disk, which is on worker {home}"),
+            Self::Disk(home) => write!(f, "not worker {home}, where it must run"),
             Self::Port(port) => write!(f, "port {port} is taken by another task"),
             Self::Short { dimension: Dimension::Cpu, by } => write!(f, "cpu short by {by}m"),
             Self::Short { dimension: Dimension::Memory, by } => write!(f, "memory short by {}", mebibytes(*by)),
@@ -144,12 +144,12 @@ pub fn unfit(task: &Task, worker: &Worker, now: ClusterTime) -> Option<Unfit> {
         return Some(Unfit::Features(missing));
     }
     if !is_at_home(task, worker) {
-        return Some(Unfit::Disk(task.instance.as_ref().map_or(0, |instance| instance.home)));
+        return Some(Unfit::Disk(task.instance.as_ref().map_or(0, |instance| instance.home.max(instance.pinned_to))));
     }
-    if let Some(port) = fixed_ports(task).find(|port| worker.ports.contains(port)) {
+    if let Some(port) = taken_port(worker, task) {
         return Some(Unfit::Port(port));
     }
-    let pairs = dimensions(&wanted(task)).into_iter().zip(dimensions(&remaining(worker)));
+    let pairs = dimensions(&wanted(task)).into_iter().zip(dimensions(&remaining_for(worker, task)));
     let short = pairs.filter(|((_, wanted), (_, left))| wanted > left);
     short.map(|((dimension, wanted), (_, left))| Unfit::Short { dimension, by: wanted - left }).next()
 }
@@ -178,8 +178,22 @@ fn compare(a: &(u64, u64), b: &(u64, u64)) -> Ordering {
 /// Where the instances of each service are: the workers, each as often as it has one.
 pub type Crowds = BTreeMap<String, Vec<u64>>;
 
+/// The workers of a service's instances once the `replaced` places are empty. Each place counts once, with its newest
+/// instance, so that those which are about to end do not repel their successors.
+pub(crate) fn occupied<'a>(instances: impl IntoIterator<Item = &'a Task>, replaced: &[u32]) -> Vec<u64> {
+    let mut newest = BTreeMap::new();
+    for task in instances.into_iter().filter(|task| !is_ended(task) && !task.stop_wanted) {
+        let stays = task.instance.as_ref().filter(|it| it.retired_ms == 0 && !replaced.contains(&it.place));
+        if let Some(instance) = stays {
+            let worker = current(task).map_or(instance.reserved_on, |attempt| attempt.worker);
+            newest.extend((worker > 0).then_some((instance.place, worker)));
+        }
+    }
+    newest.into_values().collect()
+}
+
 /// How many of the same service are in a worker's zone, and on the worker itself.
-fn crowd(task: &Task, worker: &Worker, workers: &[Worker], crowds: &Crowds) -> (usize, usize) {
+pub(crate) fn crowd(task: &Task, worker: &Worker, workers: &[Worker], crowds: &Crowds) -> (usize, usize) {
     let Some((instance, there)) = task.instance.as_ref().zip(crowds.get(&task.job)) else { return (0, 0) };
     let on_it = there.iter().filter(|id| **id == worker.id).count();
     if instance.spread.is_empty() {
@@ -201,26 +215,33 @@ pub fn place(tasks: &[Task], workers: &[Worker], now: ClusterTime) -> Vec<Assign
     place_among(tasks, workers, now, Crowds::new())
 }
 
+/// The best worker for a task, if any can take it.
+pub(crate) fn choose<'a>(task: &Task, workers: &'a [Worker], now: ClusterTime, crowds: &Crowds) -> Option<&'a Worker> {
+    let reserved_on = task.instance.as_ref().map_or(0, |instance| instance.reserved_on);
+    let rank = |worker: &Worker| {
+        let ends = ended_on(task, worker);
+        // One end on a worker is no reason to give up a reservation or the spread.
+        (ends / 2, worker.id != reserved_on, crowd(task, worker, workers, crowds), ends)
+    };
+    let able = workers.iter().filter(|worker| unfit(task, worker, now).is_none()).map(|worker| (rank(worker), worker));
+    let best = able.min_by(|(rank_a, a), (rank_b, b)| {
+        rank_a.cmp(rank_b).then_with(|| compare(&fullness(task, a), &fullness(task, b))).then(a.id.cmp(&b.id))
+    });
+    best.map(|(_, worker)| worker)
+}
+
 /// The same beside the instances that are there.
 pub fn place_among(tasks: &[Task], workers: &[Worker], now: ClusterTime, mut crowds: Crowds) -> Vec<Assignment> {
-    let (mut workers, all) = (workers.to_vec(), workers);
+    let mut workers = workers.to_vec();
     let mut assignments = Vec::new();
     for task in tasks {
-        let able = workers.iter_mut().filter(|worker| unfit(task, worker, now).is_none());
-        let able = able.map(|worker| (crowd(task, worker, all, &crowds), worker));
-        let best = able.min_by(|(near_a, a), (near_b, b)| {
-            let by_ends = ended_on(task, a).cmp(&ended_on(task, b)).then(near_a.cmp(near_b));
-            by_ends.then_with(|| compare(&fullness(task, a), &fullness(task, b))).then(a.id.cmp(&b.id))
-        });
-        let Some((_, worker)) = best else { continue };
+        let best = choose(task, &workers, now, &crowds).map(|worker| worker.id);
+        let Some(worker) = workers.iter_mut().find(|worker| Some(worker.id) == best) else { continue };
         if task.instance.is_some() {
             crowds.entry(task.job.clone()).or_default().push(worker.id);
         }
-        worker.ports.extend(fixed_ports(task));
-        let (wanted, used) = (wanted(task), worker.used.get_or_insert_default());
-        used.cpu_milli += wanted.cpu_milli;
-        used.memory_bytes += wanted.memory_bytes;
-        used.disk_bytes += wanted.disk_bytes;
+        worker.holds.retain(|hold| hold.task != task.id);
+        worker::add(worker, task);
         assignments.push(Assignment {
             task: task.id,
             worker: worker.id,

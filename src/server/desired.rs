@@ -13,7 +13,7 @@ use crate::state::auth::ROOT;
 use crate::state::command::{self, Checked};
 use crate::state::kv::Store;
 use crate::state::table::View;
-use crate::state::{member, secret, task, volume, worker};
+use crate::state::{member, secret, task, template, volume, worker};
 use crate::worker::{self as workers, Desired, Look, Refusal};
 
 impl Desired for Server {
@@ -60,6 +60,9 @@ pub fn look(head: &v1::Head, rows: &View, worker: NodeId) -> Result<Look, Fault>
     let mut tasks = task::of_worker(rows, worker)?;
     for task in tasks.iter_mut().filter(|task| task.phase() == TaskPhase::Assigned) {
         secret::reveal(&Store::of(head, rows), task)?;
+    }
+    for task in &mut tasks {
+        template::supply(&Store::of(head, rows), task)?;
     }
     let tasks = Arc::new(tasks);
     let epoch = worker::find(rows, worker)?.map(|worker| worker.epoch);

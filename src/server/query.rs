@@ -15,12 +15,12 @@ use crate::proto::etcdserverpb::{
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use crate::proto::v1::{self, TaskPhase, get_task::By};
-use crate::scheduler;
 use crate::state::auth::Rights;
 use crate::state::kv::{NoAnswer, Store, check_txn_within};
 use crate::state::table::View;
-use crate::state::{command, event, job, lease, secret, task, volume, worker, workflow};
+use crate::state::{command, event, job, lease, secret, service, task, volume, worker, workflow};
 use crate::time::{ClusterTime, Monotonic};
+use crate::{controller, scheduler};
 
 /// A read-only transaction with at most so many comparisons and operations, each of one key, is answered at once.
 const BRIEF_OPERATIONS: usize = 16;
@@ -93,6 +93,7 @@ impl Server {
             Kind::ListTasks(list) => told(self.read(options, caller, list).await?, Answer::ListTasks),
             Kind::ListWorkers(list) => told(self.read(options, caller, list).await?, Answer::ListWorkers),
             Kind::GetJob(get) => told(self.read(options, caller, get).await?, Answer::GetJob),
+            Kind::PlanJob(plan) => told(self.read(options, caller, plan).await?, Answer::PlanJob),
             Kind::ListJobs(list) => told(self.read(options, caller, list).await?, Answer::ListJobs),
             Kind::ListEvents(list) => told(self.read(options, caller, list).await?, Answer::ListEvents),
             Kind::ListVolumes(list) => told(self.read(options, caller, list).await?, Answer::ListVolumes),
@@ -240,7 +241,9 @@ impl Query for v1::GetTask {
         let now = ClusterTime(head.cluster_time_ms);
         let pending = found.as_ref().filter(|task| task.phase() == TaskPhase::Pending);
         let missing = pending.map(|task| secret::missing(&Store::of(head, rows), task)).transpose()?.flatten();
+        let predecessor = pending.map(|task| service::predecessor(rows, task)).transpose()?.flatten();
         let waiting_for = match pending {
+            _ if let Some(other) = predecessor => format!("its predecessor, task {}, has not ended", other.id),
             _ if missing.is_some() => format!("the key {} does not exist", missing.unwrap_or_default()),
             Some(task) if let Some(cause) = volume::waits_for(task) => cause.into(),
             Some(task) if task.not_before_ms > now.0 => {
@@ -284,6 +287,17 @@ impl Query for v1::GetJob {
     fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetJobReply, NoAnswer> {
         rights.all()?;
         Ok(job::get(rows, &self.name)?)
+    }
+}
+
+impl Query for v1::PlanJob {
+    type Answer = v1::PlanJobReply;
+
+    fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::PlanJobReply, NoAnswer> {
+        rights.all()?;
+        let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
+        job::check_put(&put).map_err(NoAnswer::Rejected)?;
+        Ok(controller::plan(head, rows, &put.spec.unwrap_or_default())?)
     }
 }
 

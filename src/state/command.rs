@@ -121,7 +121,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::KeepHost(keep) => workflow::check_host(keep),
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
-        command::Kind::DecideCopy(_) => Ok(()),
+        command::Kind::ReportAway(report) => service::check_away(report),
+        command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) | command::Kind::ControlJob(_) => Ok(()),
     }
 }
 
@@ -245,6 +246,9 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
         command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => volume::decide(apply, decide)?.map(reply::Kind::DecideCopy),
+        command::Kind::DeleteVolume(delete) => volume::delete(apply, delete)?.map(reply::Kind::DeleteVolume),
+        command::Kind::ControlJob(control) => job::control(apply, control)?.map(reply::Kind::ControlJob),
+        command::Kind::ReportAway(report) => service::report_away(apply, report)?.map(reply::Kind::ReportAway),
         command::Kind::OpenSession(open) => session::open(apply, open, user)?.map(reply::Kind::OpenSession),
         command::Kind::KeepSession(_) => Ok(reply::Kind::KeepSession(v1::KeepSessionReply {})),
         command::Kind::CloseSession(close) => session::close(apply, SessionId(close.session), user)?

@@ -13,7 +13,7 @@
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
-//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs |
+//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
@@ -47,6 +47,8 @@ pub(crate) const UNIQUE_DISKS: u32 = 6;
 pub(crate) const TRACED: u32 = 6;
 /// The first in which volumes have rows.
 pub(crate) const VOLUMES: u32 = 7;
+/// The first with rollouts, and the rest of what stateful services need.
+pub(crate) const ROLLOUTS: u32 = 7;
 /// All of them.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

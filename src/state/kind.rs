@@ -13,11 +13,11 @@
 //! There is no default: a new kind does not compile until it has its row. What the columns `growth`, `corrupt` and `sender` say of a
 //! kind decides what apply does with it, so a change there belongs to a [new format](super::format).
 
-use super::{format, kv, service, task, vm};
+use super::{format, kv, schedule, service, task};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
-use crate::proto::v1::{ChangeRun, PutJob, SubmitWith, change_run};
+use crate::proto::v1::{ChangeRun, ControlJob, HealthCheck, PutJob, SubmitWith, change_run, control_job};
 
 /// Who may have a command carried out.
 #[derive(Clone, Copy, Debug)]
@@ -159,6 +159,9 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::OrderVolume(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::DecideCopy(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::DeleteVolume(_)    => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::ControlJob(it)     => row(Root,                                      of_verb(it),   Applied, Single,  SHORT,           Visible, 7),
+        Kind::ReportAway(_)      => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ReportVolumes(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
@@ -177,16 +180,30 @@ impl Sender<'_> {
 
 /// Services and secrets came later than jobs.
 fn of_job(put: &PutJob) -> u32 {
-    match &put.spec {
-        Some(spec) if vm::of(spec).is_some_and(vm::needs_volumes) => format::VOLUMES,
-        Some(spec) if service::is_needed(spec) => format::SERVICES,
-        _ => format::CALENDAR,
+    let Some(spec) = &put.spec else { return format::CALENDAR };
+    let options = || spec.steps.iter().filter_map(|step| step.options.as_ref());
+    let is_for_leader = |check: &HealthCheck| check.start_period_ms > 0 || check.restart_after_ms.is_some();
+    let is_newest = options().any(|it| task::understanding(Some(it)) >= task::VOLUMES)
+        || options().filter_map(|it| it.health.as_ref()).any(is_for_leader)
+        || spec.service.as_ref().is_some_and(service::needs_rollouts)
+        || schedule::is_extended(&spec.schedule);
+    match () {
+        () if is_newest => format::ROLLOUTS,
+        () if service::is_needed(spec) => format::SERVICES,
+        () => format::CALENDAR,
     }
 }
 
 fn of_options(submit: &SubmitWith) -> u32 {
-    let is_new = task::understanding(submit.options.as_ref()) > task::OPTIONS;
-    if is_new { format::SERVICES } else { format::CALENDAR }
+    match task::understanding(submit.options.as_ref()) {
+        task::VOLUMES.. => format::ROLLOUTS,
+        task::SERVICES => format::SERVICES,
+        _ => format::CALENDAR,
+    }
+}
+
+fn of_verb(control: &ControlJob) -> Growth {
+    if control.verb() == control_job::Verb::Trigger { Growth::Tasks } else { Growth::None }
 }
 
 /// What is started and signalled takes space.

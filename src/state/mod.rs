@@ -28,6 +28,7 @@ mod shared_view;
 pub mod snapshot;
 pub mod table;
 pub mod task;
+pub(crate) mod template;
 pub mod vm;
 pub(crate) mod volume;
 pub mod worker;

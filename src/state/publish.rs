@@ -3,11 +3,13 @@
 
 use bytes::Bytes;
 
+use super::kv::{NoAnswer, Store};
 use super::machine::Apply;
+use super::table::{Read, View};
 use super::{kv, member, task};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
-use crate::proto::v1::{Instance, JobSpec, Service, Task, TaskPhase};
+use crate::proto::v1::{Head, Instance, JobSpec, Service, Task, TaskPhase};
 
 /// For CoreDNS.
 pub const DNS: &str = "dns";
@@ -28,8 +30,13 @@ fn prefixes(job: &str, kind: &str) -> Vec<String> {
         DNS => vec![format!("/skydns/local/cairn/{job}/")],
         // No slash at the beginning: so Traefik looks for them.
         TRAEFIK => vec![format!("traefik/http/services/{job}/"), format!("traefik/http/routers/{job}/")],
-        _ => vec![format!("/services/{job}/")],
+        _ => vec![prefix(job)],
     }
+}
+
+/// The prefix of the keys that scripts and templates read.
+pub(crate) fn prefix(job: &str) -> String {
+    format!("/services/{job}/")
 }
 
 /// The kinds for which a job is published, scripts first.
@@ -102,10 +109,10 @@ fn router(job: &str, service: &Service, is_there: bool) -> [(Bytes, Option<Bytes
     ]
 }
 
-fn address(apply: &Apply<'_>, task: &Task) -> Result<Option<Address>, Fault> {
+fn address(rows: &impl Read, task: &Task) -> Result<Option<Address>, Fault> {
     let (Some(attempt), Some(instance)) = (task::current(task), &task.instance) else { return Ok(None) };
     let Some(first) = instance.ports.first() else { return Ok(None) };
-    let Some(member) = member::find(&apply.rows, NodeId(attempt.worker))? else { return Ok(None) };
+    let Some(member) = member::find(rows, NodeId(attempt.worker))? else { return Ok(None) };
     let host = member.address.rsplit_once(':').map_or(&*member.address, |(host, _)| host);
     let ports = match &instance.ports[..] {
         [_] => String::new(),
@@ -120,8 +127,40 @@ fn address(apply: &Apply<'_>, task: &Task) -> Result<Option<Address>, Fault> {
 
 /// Whether an instance may be published.
 pub(crate) fn is_fit(task: &Task) -> bool {
-    let fit = |instance: &Instance| instance.healthy && instance.retired_ms == 0 && !instance.silent;
+    let fit = |instance: &Instance| {
+        instance.healthy && instance.retired_ms == 0 && !instance.silent && !instance.restart_wanted
+    };
     task.phase() == TaskPhase::Running && !task.stop_wanted && task.instance.as_ref().is_some_and(fit)
+}
+
+/// How many places have an instance that may be published. During an update a place may have two.
+pub(crate) fn healthy_places(instances: &[Task]) -> u32 {
+    let places = instances.iter().filter(|task| is_fit(task)).filter_map(|task| Some(task.instance.as_ref()?.place));
+    places.collect::<std::collections::BTreeSet<_>>().len() as u32
+}
+
+/// Whether the keys of all published instances exist.
+pub(crate) fn is_intact<'a>(
+    head: &Head,
+    rows: &View,
+    spec: &JobSpec,
+    instances: impl Iterator<Item = &'a Task>,
+) -> Result<bool, Fault> {
+    let (store, kinds) = (Store::of(head, rows), kinds(spec));
+    let mut places = Vec::new();
+    for task in instances.filter(|task| is_fit(task)) {
+        places.extend(address(rows, task)?.and(task.instance.as_ref()).map(|instance| instance.place));
+    }
+    let own = places.iter().flat_map(|place| kinds.iter().map(|kind| of_place(&spec.name, *place, kind, None)));
+    let routed = spec.service.iter().filter(|_| kinds.contains(&TRAEFIK) && !places.is_empty());
+    for (key, _) in own.chain(routed.flat_map(|service| router(&spec.name, service, false))) {
+        match store.created(&key) {
+            Ok(None) => return Ok(false),
+            Err(NoAnswer::Fault(fault)) => return Err(fault),
+            Ok(Some(_)) | Err(_) => {}
+        }
+    }
+    Ok(true)
 }
 
 /// Sees to it that the keys of a place tell of the instance that is there: of several the one of the newest version, and then the oldest.
@@ -135,7 +174,7 @@ pub(super) fn sync(
 ) -> Result<bool, Fault> {
     let version = |task: &Task| task.instance.as_ref().map_or(0, |instance| instance.version);
     let best = tasks.iter().filter(|task| is_fit(task)).max_by_key(|task| (version(task), std::cmp::Reverse(task.id)));
-    let address = best.map(|task| address(apply, task)).transpose()?.flatten();
+    let address = best.map(|task| address(&apply.rows, task)).transpose()?.flatten();
     let kinds = kinds(spec);
     let mut keys: Vec<_> = kinds.iter().map(|kind| of_place(&spec.name, place, kind, address.as_ref())).collect();
     if let Some(service) = spec.service.as_ref().filter(|_| kinds.contains(&TRAEFIK)) {

@@ -5,54 +5,145 @@
 //!
 //! Summer time is handled as by Debian's cron: a fixed hour runs once, also when it comes twice or not at all; `*` follows real time.
 
+use std::time::Duration;
+
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ZonedDateTime};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
+use super::job::past;
+use crate::proto::v1::TimeSpan;
 use crate::time::WallTime;
+
+/// The bounds of `@every`.
+const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(366 * 24 * 3_600);
+/// The names that are longer than the three letters which the parser knows.
+const FULL_NAMES: [&str; 18] = [
+    "SUNDAY",
+    "MONDAY",
+    "TUESDAY",
+    "WEDNESDAY",
+    "THURSDAY",
+    "FRIDAY",
+    "SATURDAY",
+    "JANUARY",
+    "FEBRUARY",
+    "MARCH",
+    "APRIL",
+    "JUNE",
+    "JULY",
+    "AUGUST",
+    "SEPTEMBER",
+    "OCTOBER",
+    "NOVEMBER",
+    "DECEMBER",
+];
 
 /// When a job runs.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    cron: Cron,
+    times: Times,
     zone: TimeZone,
 }
 
+#[derive(Clone, Debug)]
+enum Times {
+    Cron(Box<Cron>),
+    /// The multiples of so many milliseconds since the Unix epoch.
+    Every(u64),
+}
+
+/// Whether a line has syntax that members before format 7 cannot read. Apply calls this, so it does not use the parser.
+pub(super) fn is_extended(line: &str) -> bool {
+    let line = line.trim_start().to_uppercase();
+    let has_bare_step = |item: &str| item.split_once('/').is_some_and(|(range, _)| !range.contains(['*', '-']));
+    ["@EVERY", "CRON_TZ=", "TZ="].iter().any(|prefix| line.starts_with(prefix))
+        || FULL_NAMES.iter().any(|name| line.contains(name))
+        || line.split([' ', '\t', ',']).any(has_bare_step)
+}
+
+fn read_cron(line: &str) -> Result<Times, String> {
+    let line = FULL_NAMES.iter().fold(line.to_uppercase(), |line, name| line.replace(name, &name[..3]));
+    // As in Vixie cron: if either day field begins with a star, both must match. Otherwise one suffices.
+    let is_starred = line.split_whitespace().skip(2).step_by(2).any(|days| days.starts_with('*'));
+    let five_fields = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+    let cron = five_fields
+        .fixed_time_rule(FixedTimeRule::NoWildcard)
+        .sloppy_ranges(true)
+        .dom_and_dow(is_starred)
+        .build()
+        .parse(&line);
+    cron.map(|cron| Times::Cron(Box::new(cron)))
+        .map_err(|error| format!("{error}; write minute, hour, day, month and day of the week, such as \"0 3 * * *\""))
+}
+
+fn read_every(text: &str) -> Result<Times, String> {
+    let period = text.trim().parse::<SignedDuration>().ok().and_then(|period| Duration::try_from(period).ok());
+    match period.filter(|period| EVERY.contains(period) && period.subsec_nanos() == 0) {
+        Some(period) => Ok(Times::Every(period.as_millis() as u64)),
+        None => Err("write whole seconds from 1s to 8784h, such as \"@every 5m\" or \"@every 1h30m\"".into()),
+    }
+}
+
 impl Schedule {
-    /// Reads a cron line of five fields, or a name such as `@daily`, in a time zone of the IANA database; without a name, in UTC.
+    /// Reads a cron line of five fields, a name such as `@daily`, or `@every 5m`. The time zone is one of the IANA
+    /// database, given here or as `CRON_TZ=` before the line; without one it is UTC.
     ///
     /// # Errors
     /// What is wrong with either.
     pub fn read(line: &str, zone: &str) -> Result<Self, String> {
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(line);
-        let cron = cron.map_err(|error| {
-            format!("{line:?} is no schedule: {error}; write minute, hour, day, month and day of the week, such as \"0 3 * * *\"")
-        })?;
+        let prefixed = ["CRON_TZ=", "TZ="].iter().find_map(|prefix| line.trim_start().strip_prefix(prefix));
+        let (zone, rest) = match prefixed.map(|rest| rest.split_once(char::is_whitespace).unwrap_or((rest, ""))) {
+            Some((own, _)) if !["", own].contains(&zone) => {
+                return Err(format!("{line:?} names another time zone than timezone = {zone:?}; keep one"));
+            }
+            own => own.unwrap_or((zone, line)),
+        };
+        let times = rest.trim_start().strip_prefix("@every").map_or_else(|| read_cron(rest), read_every);
+        let times = times.map_err(|why| format!("{line:?} is no schedule: {why}"))?;
         let zone = match zone {
             "" => TimeZone::UTC,
             name => TimeZone::get(name)
                 .map_err(|_| format!("{name:?} is no time zone; write one such as \"Europe/Paris\""))?,
         };
-        Ok(Self { cron, zone })
+        Ok(Self { times, zone })
     }
 
     /// The next moment after a time; `None` if there is none, as with the 31st of February.
     pub fn next(&self, after: WallTime) -> Option<WallTime> {
-        let from = self.local(after)?;
-        self.cron.find_next_occurrence(&from, false).ok().and_then(|moment| of_local(&moment))
+        match &self.times {
+            Times::Cron(cron) => of_local(&cron.find_next_occurrence(&self.local(after)?, false).ok()?),
+            Times::Every(period) => (after.0 / period * period).checked_add(*period).map(WallTime),
+        }
+    }
+
+    /// The next scheduled time after a time that has not come before.
+    pub(crate) fn next_new(&self, after: WallTime, spans: &[TimeSpan]) -> Option<WallTime> {
+        let mut next = self.next(after)?;
+        while let Some(span) = past::covering(spans, next.0) {
+            next = self.next(WallTime(span.last_ms))?;
+        }
+        Some(next)
     }
 
     /// The latest moment that is not after a time.
     pub fn latest(&self, upto: WallTime) -> Option<WallTime> {
-        let from = self.local(upto)?;
-        self.cron.find_previous_occurrence(&from, true).ok().and_then(|moment| of_local(&moment))
+        match &self.times {
+            Times::Cron(cron) => of_local(&cron.find_previous_occurrence(&self.local(upto)?, true).ok()?),
+            Times::Every(period) => Some(WallTime(upto.0 / period * period)),
+        }
+    }
+
+    /// The name of the time zone.
+    pub(crate) fn zone(&self) -> &str {
+        self.zone.iana_name().unwrap_or("UTC")
     }
 
     /// A moment as people in the schedule's time zone write it.
     pub fn text(&self, moment: WallTime) -> String {
-        self.local(moment).map_or_else(|| moment.0.to_string(), |local| local.strftime("%Y-%m-%d %H:%M %Z").to_string())
+        let format = if moment.0.is_multiple_of(60_000) { "%Y-%m-%d %H:%M %Z" } else { "%Y-%m-%d %H:%M:%S %Z" };
+        self.local(moment).map_or_else(|| moment.0.to_string(), |local| local.strftime(format).to_string())
     }
 
     fn local(&self, time: WallTime) -> Option<ZonedDateTime> {
@@ -96,6 +187,22 @@ mod tests {
     }
 
     #[test]
+    fn the_usual_dialects_mean_what_they_mean_elsewhere() {
+        for (line, wanted) in [
+            ("0 0 1-7 * */7", ["2026-05-03 00:00 UTC", "2026-06-07 00:00 UTC"]),
+            ("0 0 */10 * 1", ["2026-05-11 00:00 UTC", "2026-06-01 00:00 UTC"]),
+            ("0 0 2 * 1", ["2026-05-02 00:00 UTC", "2026-05-04 00:00 UTC"]),
+            ("5/25 * * * *", ["2026-05-01 10:30 UTC", "2026-05-01 10:55 UTC"]),
+            ("0 9 * June Monday-tuesday", ["2026-06-01 09:00 UTC", "2026-06-02 09:00 UTC"]),
+            ("CRON_TZ=Asia/Tokyo 0 9 * * *", ["2026-05-02 09:00 JST", "2026-05-03 09:00 JST"]),
+            ("@every 1m30s", ["2026-05-01 10:16:30 UTC", "2026-05-01 10:18 UTC"]),
+            ("@weekly", ["2026-05-03 00:00 UTC", "2026-05-10 00:00 UTC"]),
+        ] {
+            assert_eq!(after(&Schedule::read(line, "").unwrap(), "2026-05-01T10:15:00Z", 2), wanted, "{line}");
+        }
+    }
+
+    #[test]
     fn the_latest_moment_may_be_now() {
         let schedule = Schedule::read("*/15 * * * *", "").unwrap();
         assert_eq!(schedule.latest(at("2026-05-01T10:15:00Z")), Some(at("2026-05-01T10:15:00Z")));
@@ -110,6 +217,9 @@ mod tests {
             ("0 0 3 * * *", "", "no schedule"),
             ("61 3 * * *", "", "no schedule"),
             ("0 3 * * *", "Europe/Pari", "no time zone"),
+            ("CRON_TZ=UTC 0 3 * * *", "Europe/Paris", "another time zone"),
+            ("@every 0s", "", "from 1s"),
+            ("@every soon", "", "from 1s"),
         ] {
             let error = Schedule::read(line, zone).unwrap_err();
             assert!(error.contains(why), "{line:?} {zone:?}: {error}");

@@ -7,15 +7,47 @@ use crate::error::Fault;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::v1::{EnvVar, Task};
 
+/// A part of a variable's value.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Part<'a> {
+    Text(&'a str),
+    /// `{key:NAME}`
+    Key(&'a str),
+}
+
+/// Splits a value into text and placeholders. A name there has no space, quote, comma or brace, so that JSON and code
+/// stay text; a backslash before `{key:` makes any text.
+pub(crate) fn parts(mut value: &str) -> Vec<Part<'_>> {
+    const OPEN: &str = "{key:";
+    let mut parts = Vec::new();
+    while let Some((before, after)) = value.split_once(OPEN) {
+        let is_plain =
+            |key: &str| !key.is_empty() && !key.contains(|it: char| it.is_whitespace() || "\"',{".contains(it));
+        value = match (before.strip_suffix('\\'), after.split_once('}').filter(|(key, _)| is_plain(key))) {
+            (None, Some((key, rest))) => {
+                parts.extend([Part::Text(before), Part::Key(key)]);
+                rest
+            }
+            (escaped, _) => {
+                parts.extend([Part::Text(escaped.unwrap_or(before)), Part::Text(OPEN)]);
+                after
+            }
+        };
+    }
+    parts.push(Part::Text(value));
+    parts
+}
+
 /// A key that a task needs, and that does not exist.
 ///
 /// # Errors
 /// The database failed.
 pub fn missing(store: &Store<'_, View>, task: &Task) -> Result<Option<String>, Fault> {
-    for secret in task.options.iter().flat_map(|options| &options.secrets) {
-        match store.created(secret.key.as_bytes()) {
+    let secrets = task.options.iter().flat_map(|options| &options.secrets).map(|secret| &secret.key);
+    for key in secrets.chain(super::template::of(task).iter().flat_map(|template| &template.keys)) {
+        match store.created(key.as_bytes()) {
             Ok(Some(_)) => {}
-            Ok(None) => return Ok(Some(secret.key.clone())),
+            Ok(None) => return Ok(Some(key.clone())),
             Err(NoAnswer::Fault(fault)) => return Err(fault),
             // Who starts it looks again.
             Err(_) => return Ok(None),

@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, format, job, service, vm, volume, worker};
+use super::{calendar, format, job, service, template, vm, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{
@@ -60,20 +60,41 @@ pub const OUT_OF_MEMORY: &str = "out of memory";
 pub const OPTIONS: u32 = 1;
 /// What it must understand to run services, and tasks with secrets.
 pub const SERVICES: u32 = 2;
-/// What it must understand to keep manifests and execute orders.
+/// What it must understand to keep volumes and execute their orders, and for the other options of format 7.
 pub(crate) const VOLUMES: u32 = 3;
 
 /// What a worker must understand to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
+        Some(options) if is_of_format_7(options) => VOLUMES,
         Some(v1::TaskOptions { secrets, ports, health: None, lasts: false, guest: None, limits: None, .. })
             if secrets.is_empty() && ports.is_empty() =>
         {
             OPTIONS
         }
-        Some(options) if options.guest.as_ref().is_some_and(vm::needs_volumes) => VOLUMES,
         Some(_) => SERVICES,
+    }
+}
+
+fn is_of_format_7(options: &v1::TaskOptions) -> bool {
+    options.guest.as_ref().is_some_and(vm::needs_volumes)
+        || options.health.as_ref().is_some_and(|check| check.interval_ms > 0 || check.timeout_ms > 0)
+        || options.secrets.iter().any(|secret| !secret.text.is_empty())
+        || !options.kill_signal.is_empty()
+        || !options.volumes.is_empty()
+        || !options.templates.is_empty()
+}
+
+/// The signals that a specification may name.
+pub(crate) const SIGNALS: [&str; 9] = ["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH", "ABRT", "KILL"];
+
+pub(super) fn check_signal(field: &str, name: &str) -> Result<(), Reject> {
+    match SIGNALS.contains(&name) {
+        true => Ok(()),
+        false => {
+            Err(Reject::Invalid { field: field.into(), why: format!("{name:?}; write one of {}", SIGNALS.join(", ")) })
+        }
     }
 }
 
@@ -163,6 +184,9 @@ pub fn check_with(submit: &v1::SubmitWith) -> Result<(), Reject> {
     if submit.options.as_ref().is_some_and(|options| options.guest.is_some()) {
         return invalid("vm", "a virtual machine is a job: cairn vm create".into());
     }
+    if submit.options.as_ref().is_some_and(|options| !options.volumes.is_empty()) {
+        return invalid("volumes", "only a service has volumes".into());
+    }
     match submit.once.len() {
         0..=ONCE_KEY_BYTES_MAX => Ok(()),
         len => invalid("once", format!("{len} bytes; at most {ONCE_KEY_BYTES_MAX}")),
@@ -195,6 +219,10 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     if options.secrets.len() > PORTS_MAX {
         return invalid("env", format!("{} secrets; at most {PORTS_MAX}", options.secrets.len()));
     }
+    if !options.kill_signal.is_empty() {
+        check_signal("kill_signal", &options.kill_signal)?;
+    }
+    template::check(&options.templates)?;
     service::check_ports(&options.ports)
 }
 
@@ -215,6 +243,12 @@ pub fn fixed_ports(task: &Task) -> impl Iterator<Item = u32> + '_ {
 /// # Errors
 /// It is out of bounds.
 pub fn check_exit(exit: Option<&Exit>) -> Result<(), Reject> {
+    if exit.is_some_and(|exit| exit.reason() == Reason::Unhealthy) {
+        return Err(Reject::Invalid {
+            field: "exit.reason".into(),
+            why: "unhealthy; only the cluster decides that".into(),
+        });
+    }
     match exit.map_or(0, |exit| exit.message.len()) {
         len if len > EXIT_MESSAGE_BYTES_MAX => Err(Reject::Invalid {
             field: "exit.message".into(),
@@ -285,7 +319,12 @@ pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault>
             (spec.command, spec.env) = (Vec::new(), Vec::new());
         }
         task.as_mut().map(|task| volume::attach(rows, task)).transpose()?;
-        tasks.extend(task);
+        if let Some(task) = task
+            && task.instance.as_ref().is_none_or(|instance| instance.retired_ms == 0)
+            && service::predecessor(rows, &task)?.is_none()
+        {
+            tasks.push(task);
+        }
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(tasks)
@@ -300,6 +339,8 @@ pub fn of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<Task>, Fault> {
         // Once it runs, the worker has it.
         let wants =
             task.phase() == TaskPhase::Assigned && task.options.as_ref().is_some_and(|options| options.has_input);
+        // To its worker, the restart of an instance is a stop like any other.
+        task.stop_wanted |= task.instance.as_ref().is_some_and(|instance| instance.restart_wanted);
         if wants {
             task.input = rows.get(Table::Inputs, &number_key(task.id))?.unwrap_or_default().into();
         }
@@ -414,7 +455,7 @@ pub(super) fn submit(
         return Ok(Err(Reject::LimitReached { what: "tasks that have not ended".into(), limit: TASKS_LIVE_MAX }));
     }
     if spec.name.is_empty() {
-        spec.name = given_name(TaskId(apply.head.tasks_submitted + 1));
+        spec.name = given_name(next_id(apply));
     }
     let name = spec.name.clone();
     let id = create(apply, Task { spec: Some(spec), ..Task::default() })?;
@@ -482,6 +523,11 @@ fn note_once(apply: &mut Apply<'_>, key: &str, reply: &v1::SubmitTaskReply, now:
     Ok(())
 }
 
+/// The id that [`create`] gives next.
+pub(super) fn next_id(apply: &Apply<'_>) -> TaskId {
+    TaskId(apply.head.tasks_submitted + 1)
+}
+
 /// Adds a task that has a name and is within its bounds: somebody's own, or a job's.
 pub(super) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault> {
     apply.head.tasks_submitted += 1;
@@ -522,7 +568,8 @@ pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result
         volume::attach(&apply.rows, &mut task)?;
         let as_assumed = task.phase() == TaskPhase::Pending
             && (task.failures, task.losses) == (assignment.failures, assignment.losses)
-            && ClusterTime(task.not_before_ms) <= now;
+            && ClusterTime(task.not_before_ms) <= now
+            && (!apply.has(format::ROLLOUTS) || service::predecessor(&apply.rows, &task)?.is_none());
         let id = NodeId(assignment.worker);
         let usable = worker::find(&apply.rows, id)?.is_some_and(|worker| {
             let spec = task.spec.as_ref();
@@ -540,6 +587,7 @@ pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result
             sometimes!(!usable, "a worker was gone before it was given a task");
             continue;
         }
+        worker::drop_hold(apply, &task)?;
         apply.head.attempts_assigned += 1;
         let token = apply.head.attempts_assigned;
         task.attempts.push(Attempt { token, worker: id.0, assigned_ms: now.0, ..Attempt::default() });
@@ -614,7 +662,8 @@ pub(super) fn lose(apply: &mut Apply<'_>, id: TaskId, why: &str) -> Result<(), F
     end_attempt(apply, &mut task, Exit { reason: Reason::Lost.into(), message: why.into(), ..Exit::default() })
 }
 
-fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) -> Result<(), Fault> {
+pub(super) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) -> Result<(), Fault> {
+    let exit = service::explain_exit(task, exit);
     let (from, now) = (task.phase(), apply.head.cluster_time_ms);
     let attempt = task.attempts.last_mut().ok_or_else(|| Fault::new("a task without an attempt has ended one"))?;
     let id = NodeId(attempt.worker);
@@ -624,10 +673,17 @@ fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) -> Result<(),
     worker::release(apply, id, task)?;
     apply.rows.remove(Table::Assigned, &assigned_key(id, TaskId(task.id)))?;
     service::on_attempt_ended(apply, task, &exit)?;
-    let to = match task.instance {
+    let mut to = match task.instance {
         Some(_) => next_phase_of_instance(task, &exit, ClusterTime(now)),
         None => next_phase(task, &exit, ClusterTime(now), apply.has(format::BOUNDED)),
     };
+    if to == TaskPhase::Pending && service::is_obsolete_hook(&apply.rows, task)? {
+        task.stop_wanted = true;
+        to = TaskPhase::Stopped;
+    }
+    if task.instance.is_some() && to == TaskPhase::Pending {
+        service::keep_room(apply, task, &exit)?;
+    }
     go(apply, task, Some(from), to)?;
     volume::on_attempt_ended(apply, task)
 }
@@ -641,7 +697,7 @@ fn pause_after(times: u32) -> Duration {
 fn next_phase_of_instance(task: &mut Task, exit: &Exit, now: ClusterTime) -> TaskPhase {
     match exit.reason() {
         _ if task.stop_wanted => TaskPhase::Stopped,
-        Reason::Exited | Reason::TimedOut | Reason::NotStarted => {
+        Reason::Exited | Reason::TimedOut | Reason::NotStarted | Reason::Unhealthy => {
             task.failures += 1;
             task.not_before_ms = (now + pause_after(task.failures)).0;
             TaskPhase::Pending
@@ -667,7 +723,12 @@ fn next_phase(task: &mut Task, exit: &Exit, now: ClusterTime, is_spaced: bool) -
             sometimes!("a task was given back by a worker that left");
             TaskPhase::Pending
         }
-        Reason::Stopped | Reason::Suspended | Reason::LeaseEnded | Reason::Lost | Reason::Unspecified => {
+        Reason::Stopped
+        | Reason::Suspended
+        | Reason::LeaseEnded
+        | Reason::Lost
+        | Reason::Unhealthy
+        | Reason::Unspecified => {
             let started = task.attempts.last().map(|attempt| ClusterTime(attempt.started_ms));
             if is_spaced && started.is_some_and(|at| at.0 > 0 && now.since(at) >= TASK_LOSSES_APART) {
                 task.losses = 0;

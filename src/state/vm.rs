@@ -121,6 +121,9 @@ pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
 /// Whether a worker has the disk that a task needs, or may create it.
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
     let Some(instance) = &task.instance else { return true };
+    if ![0, worker.id].contains(&instance.pinned_to) {
+        return false;
+    }
     let has_it = || worker.volumes.contains(&instance.volume);
     match &instance.placement {
         None => instance.home == 0 || has_it(),

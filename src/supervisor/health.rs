@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use crate::time::Monotonic;
 
-/// The time from the end of one probe to the start of the next.
+/// The default time from the end of one probe to the start of the next.
 pub const PERIOD: Duration = Duration::from_secs(2);
-/// How long a probe may take.
+/// How long a probe may take by default.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time between probes while an attempt starts.
+const START_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Consecutive successes that make an attempt healthy.
 const GOOD: u32 = 2;
 /// Consecutive failures that make it unhealthy.
@@ -34,16 +36,35 @@ impl Status {
     }
 }
 
+/// The times between an attempt's probes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    interval: Duration,
+    /// Until the attempt is healthy for the first time.
+    at_start: Duration,
+}
+
+impl Timing {
+    /// `interval_ms` is 0 for the default. A check that `asks` the program is repeated sooner while that starts. One that
+    /// does not only lets time pass.
+    pub(crate) fn new(interval_ms: u64, asks: bool) -> Self {
+        let interval = if interval_ms == 0 { PERIOD } else { Duration::from_millis(interval_ms) };
+        Self { interval, at_start: if asks { (interval / 2).min(START_INTERVAL_MAX) } else { interval } }
+    }
+}
+
 /// The probes of one attempt, one at a time.
 pub(super) struct Schedule {
+    timing: Timing,
     /// `None` while a probe is in flight.
     next: Option<Monotonic>,
     verdict: Verdict,
+    has_been_healthy: bool,
 }
 
 impl Schedule {
-    pub(super) fn new(now: Monotonic) -> Self {
-        Self { next: Some(now + PERIOD), verdict: Verdict::default() }
+    pub(super) fn new(timing: Timing, now: Monotonic) -> Self {
+        Self { timing, next: Some(now + timing.at_start), verdict: Verdict::default(), has_been_healthy: false }
     }
 
     /// Whether a probe starts now.
@@ -52,8 +73,10 @@ impl Schedule {
     }
 
     pub(super) fn record(&mut self, now: Monotonic, result: Result<(), String>) -> Status {
-        self.next = Some(now + PERIOD);
-        Status { is_healthy: self.verdict.note(now, result.is_ok()), error: result.err().unwrap_or_default() }
+        let is_healthy = self.verdict.note(now, result.is_ok());
+        self.has_been_healthy |= is_healthy;
+        self.next = Some(now + if self.has_been_healthy { self.timing.interval } else { self.timing.at_start });
+        Status { is_healthy, error: result.err().unwrap_or_default() }
     }
 }
 

@@ -32,6 +32,10 @@ use crate::time::Monotonic;
 pub(crate) const POLL: Duration = Duration::from_millis(50);
 /// How long a VM may take to write its memory when it is suspended.
 const SUSPEND_GRACE: Duration = Duration::from_secs(600);
+/// A program gets this long to install its handler. Most signals would kill it before that.
+const FIRST_RELOAD: Duration = Duration::from_secs(2);
+/// The shortest time between two signals for changed files.
+const RELOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// The settings of an attempt.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +44,8 @@ pub(crate) struct Config {
     pub(crate) timeout: Option<Duration>,
     /// The time between the request to stop and the kill.
     pub(crate) kill_grace: Duration,
-    pub(crate) has_health_check: bool,
+    /// When it is probed; `None` without a health check.
+    pub(crate) probes: Option<health::Timing>,
 }
 
 /// What the worker wants of an attempt.
@@ -51,6 +56,8 @@ pub(crate) struct Orders {
     /// When every process must be dead. `None` if that could not be read: the previous deadline holds.
     pub(crate) deadline: Option<Monotonic>,
     pub(crate) stop: Option<Reason>,
+    /// Changes with the files that the program is to read again. `None` if it has none, or that could not be read.
+    pub(crate) files: Option<u64>,
 }
 
 /// An observation of the caller.
@@ -69,7 +76,12 @@ pub(crate) enum Event {
     /// The result of [`Effect::Probe`].
     Probed(Result<(), String>),
     Vm(vm::Event),
-    /// The program has exited, and its remaining processes were killed.
+    /// The program's first process has exited. Others may remain.
+    MainExited {
+        /// See [`Termination::was_shim_signalled`].
+        was_shim_signalled: bool,
+    },
+    /// The program has exited, and its remaining processes have exited or were killed.
     Exited(Termination),
 }
 
@@ -94,11 +106,15 @@ pub(crate) struct Termination {
 pub(crate) enum Effect {
     /// Start the program, and deliver the result as the next event.
     Start,
-    /// Send SIGTERM to the program's process group.
+    /// Send the task's kill signal to the program's process group.
     Terminate,
-    /// Send SIGKILL to the program's process group.
+    /// Send it to the processes that have left the group.
+    TerminateRest,
+    /// Kill all of the attempt's processes. After [`Event::MainExited`], the next event is [`Event::Exited`].
     Kill,
-    /// Run the health check once, within [`health::TIMEOUT`].
+    /// Send the signal of its templates to the program's first process.
+    Reload,
+    /// Run the health check once, within its timeout.
     Probe,
     PublishHealth(health::Status),
     Vm(vm::Effect),
@@ -116,6 +132,10 @@ pub(crate) struct Supervisor {
     health: Option<health::Schedule>,
     vm: Option<vm::Sequencer>,
     has_killed: bool,
+    has_main_exited: bool,
+    /// The files that the program has read, and those that there are.
+    files: [Option<u64>; 2],
+    next_reload: Monotonic,
 }
 
 #[derive(Clone, Copy)]
@@ -137,6 +157,9 @@ impl Supervisor {
             health: None,
             vm: None,
             has_killed: false,
+            has_main_exited: false,
+            files: [None; 2],
+            next_reload: now,
         }
     }
 
@@ -150,10 +173,13 @@ impl Supervisor {
                 self.is_listed = orders.is_listed;
                 self.deadline = orders.deadline.unwrap_or(self.deadline);
                 self.requested_stop = orders.stop;
+                self.files[1] = orders.files.or(self.files[1]);
             }
             Event::Started(boot) => {
                 self.phase = Phase::Running { timeout_at: self.config.timeout.map(|timeout| now + timeout) };
-                self.health = self.config.has_health_check.then(|| health::Schedule::new(now));
+                self.health = self.config.probes.map(|timing| health::Schedule::new(timing, now));
+                self.files[0] = self.files[1];
+                self.next_reload = now + FIRST_RELOAD;
                 self.vm = boot.map(vm::Sequencer::new);
                 // The orders are from before the start, which may have been slow. Only the deadline itself is urgent.
                 if now + POLL < self.deadline {
@@ -175,14 +201,27 @@ impl Supervisor {
             // The kill fails the command in flight, which must not count against a snapshot that was being loaded.
             Event::Vm(_) if self.has_killed => {}
             Event::Vm(event) => self.vm.as_mut().expect("the attempt is a VM").handle(now, event),
+            Event::MainExited { was_shim_signalled } => {
+                self.has_main_exited = true;
+                if was_shim_signalled && matches!(self.phase, Phase::Running { .. }) {
+                    self.phase = Phase::Stopping { reason: Reason::Drained, kill_at: now + self.config.kill_grace };
+                }
+                // The grace belongs to all processes: the first is often a shell that only started the server.
+                if !matches!(self.phase, Phase::Stopping { .. }) || self.vm.is_some() {
+                    return vec![Effect::Kill];
+                }
+                effects.push(Effect::TerminateRest);
+            }
             Event::Exited(termination) => return self.finish(self.exit(termination)),
         }
         if let Phase::Starting { next_try, .. } = self.phase {
             return self.start(now, next_try);
         }
         effects.extend(self.begin_stop(now));
+        effects.extend(self.withdraw());
         effects.extend(self.kill_if_due(now));
-        if !self.has_killed {
+        if !self.has_killed && !self.has_main_exited {
+            effects.extend(self.reload_if_due(now));
             effects.extend(self.vm.iter_mut().flat_map(|vm| vm.poll(now)).map(Effect::Vm));
             effects.extend(self.probe_if_due(now));
         }
@@ -215,6 +254,21 @@ impl Supervisor {
         health.poll(now).then(|| match self.vm.as_ref().and_then(vm::Sequencer::not_running) {
             Some(why) => Effect::PublishHealth(health.record(now, Err(why))),
             None => Effect::Probe,
+        })
+    }
+
+    /// The cluster does not know that a machine shuts down. The program may stop listening long before it exits.
+    fn withdraw(&mut self) -> Option<Effect> {
+        self.health.take_if(|_| matches!(self.phase, Phase::Stopping { reason: Reason::Drained, .. }))?;
+        Some(Effect::PublishHealth(health::Status { is_healthy: false, error: "it is shutting down".into() }))
+    }
+
+    fn reload_if_due(&mut self, now: Monotonic) -> Option<Effect> {
+        let is_due = self.files[0] != self.files[1] && now >= self.next_reload;
+        (is_due && matches!(self.phase, Phase::Running { .. })).then(|| {
+            self.files[0] = self.files[1];
+            self.next_reload = now + RELOAD_PAUSE;
+            Effect::Reload
         })
     }
 

@@ -5,7 +5,7 @@ use super::*;
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{Manifest, VolumeOrder, VolumeSnapshot, vm_status::State};
 
-const CONFIG: Config = Config { timeout: None, kill_grace: Duration::from_secs(5), has_health_check: false };
+const CONFIG: Config = Config { timeout: None, kill_grace: Duration::from_secs(5), probes: None };
 const NEVER: u64 = 1 << 40;
 
 fn at(millis: u64) -> Monotonic {
@@ -13,7 +13,7 @@ fn at(millis: u64) -> Monotonic {
 }
 
 fn orders(deadline: u64, stop: Option<Reason>) -> Event {
-    Event::Orders(Orders { is_listed: true, deadline: Some(at(deadline)), stop })
+    Event::Orders(Orders { is_listed: true, deadline: Some(at(deadline)), stop, files: None })
 }
 
 fn started(config: Config, deadline: u64, boot: Option<vm::Boot>) -> Supervisor {
@@ -91,7 +91,7 @@ fn commands(supervisor: &mut Supervisor, event: Event, failing: &str) -> String 
 #[test]
 fn the_deadline_cuts_the_grace_short_and_holds_while_unreadable() {
     let mut supervisor = started(CONFIG, 10_000, None);
-    let unreadable = Event::Orders(Orders { is_listed: true, deadline: None, stop: None });
+    let unreadable = Event::Orders(Orders { is_listed: true, deadline: None, stop: None, files: None });
     assert_eq!(supervisor.handle(at(8_999), unreadable), []);
     assert_eq!(supervisor.handle(at(9_000), Event::Tick), [Effect::Terminate]);
     assert_eq!(supervisor.handle(at(9_999), Event::Tick), []);
@@ -123,7 +123,7 @@ fn a_start_is_retried_only_within_its_time_limit_and_the_lease() {
 
 #[test]
 fn probes_do_not_overlap() {
-    let mut supervisor = started(Config { has_health_check: true, ..CONFIG }, NEVER, None);
+    let mut supervisor = started(Config { probes: Some(health::Timing::new(0, false)), ..CONFIG }, NEVER, None);
     assert_eq!(supervisor.handle(at(2_000), Event::Tick), [Effect::Probe]);
     assert_eq!(supervisor.handle(at(6_000), Event::Tick), []);
     let status = health::Status { is_healthy: false, error: "refused".into() };
@@ -223,4 +223,27 @@ fn a_kill_during_a_resume_keeps_the_memory() {
     supervisor.handle(at(0), ready("cairn-1"));
     assert_eq!(supervisor.handle(at(1), orders(1, None)), [Effect::Kill]);
     assert_eq!(supervisor.handle(at(2), Event::Vm(vm::Event::Done(Err("it has exited".into())))), [Effect::Kill]);
+}
+
+#[test]
+fn the_grace_belongs_to_all_processes() {
+    let main_exited = || Event::MainExited { was_shim_signalled: false };
+    assert_eq!(started(CONFIG, NEVER, None).handle(at(10), main_exited()), [Effect::Kill], "nobody asked it to stop");
+    let mut supervisor = started(CONFIG, NEVER, None);
+    assert_eq!(supervisor.handle(at(10), orders(NEVER, Some(Reason::Stopped))), [Effect::Terminate]);
+    assert_eq!(supervisor.handle(at(20), main_exited()), [Effect::TerminateRest]);
+    assert_eq!(supervisor.handle(at(5_009), Event::Tick), []);
+    assert_eq!(supervisor.handle(at(5_010), Event::Tick), [Effect::Kill]);
+}
+
+#[test]
+fn changed_files_are_signalled_once_the_program_can_handle_that() {
+    let files = |files| Event::Orders(Orders { is_listed: true, deadline: Some(at(NEVER)), stop: None, files });
+    let mut supervisor = Supervisor::new(CONFIG, at(0));
+    supervisor.handle(at(0), files(Some(1)));
+    supervisor.handle(at(0), Event::Started(None));
+    let mut reloads = |millis, event| supervisor.handle(at(millis), event) == [Effect::Reload];
+    assert!(!reloads(100, files(Some(2))) && !reloads(1_999, Event::Tick) && reloads(2_000, Event::Tick));
+    assert!(!reloads(2_100, files(Some(3))) && reloads(3_000, Event::Tick));
+    assert!(!reloads(9_000, files(None)) && !reloads(9_100, files(Some(3))), "a torn read is no change");
 }

@@ -8,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::template::Follower;
 use crate::ids::Token;
 use crate::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, SnapshotOrder, Worker};
 use crate::limits::{
     EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_PIECE_BYTES, OUTPUTS_BYTES_KEPT, OUTPUTS_KEPT,
     SERVICE_LASTS,
 };
-use crate::proto::v1::{Exit, Snapshot, exit::Reason};
+use crate::proto::v1::{Exit, Snapshot, TemplateStatus, exit::Reason};
 use crate::state::task;
 use crate::time::Monotonic;
 
@@ -38,12 +39,19 @@ pub(super) struct Wanted {
     pub(super) kills: bool,
 }
 
+/// What a round has found.
+#[derive(Default)]
+pub(super) struct Observed {
+    pub(super) attempts: Vec<Found>,
+    pub(super) templates: BTreeMap<Token, TemplateStatus>,
+}
+
 /// What came of an order, if anything has.
 type Answer = Option<Result<Vec<Snapshot>, String>>;
 
 pub(super) enum Job {
     /// What should be; the reply is what is. Without a deadline nothing is started or extended.
-    Round { wanted: Vec<Wanted>, deadline: Option<Monotonic>, may_begin: bool, reply: oneshot::Sender<Vec<Found>> },
+    Round { wanted: Vec<Wanted>, deadline: Option<Monotonic>, may_begin: bool, reply: oneshot::Sender<Observed> },
     /// Has everything that runs dead at a time, unless it is to be dead sooner; the reply is whether that is so.
     Hasten { deadline: Monotonic, reply: oneshot::Sender<bool> },
     /// A piece of output; `None` if there is no such attempt here. The program waits for one that `holds` it.
@@ -68,12 +76,14 @@ pub(super) struct Executor {
     failing: BTreeMap<Token, Monotonic>,
     /// Attempts that could not be started: how they ended, until the state knows.
     not_started: BTreeMap<Token, Found>,
+    /// Running instances that have templates.
+    followers: BTreeMap<Token, Follower>,
 }
 
 impl Executor {
     pub(super) fn new(launcher: Arc<dyn Launcher>, clock: Arc<dyn Clock>) -> Self {
-        let (started, failing, not_started) = Default::default();
-        Self { launcher, clock, started, failing, not_started }
+        let (started, failing, not_started, followers) = Default::default();
+        Self { launcher, clock, started, failing, not_started, followers }
     }
 
     fn round(&mut self, wanted: &[Wanted], deadline: Option<Monotonic>, may_begin: bool) -> io::Result<Vec<Found>> {
@@ -81,6 +91,7 @@ impl Executor {
         self.not_started.retain(|token, _| tokens.contains(token));
         self.failing.retain(|token, _| tokens.contains(token));
         self.started.retain(|token| tokens.contains(token));
+        self.followers.retain(|token, _| tokens.contains(token));
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
         // What runs comes first: to start something takes its time.
@@ -130,6 +141,13 @@ impl Executor {
                 break;
             }
             self.launch(some);
+        }
+        for Wanted { request, .. } in wanted.iter().filter(|it| it.request.inputs.is_some() && it.stop.is_none()) {
+            // Only instances have a health. Other tasks keep the files that they started with.
+            let is_instance = found.get(&request.launch.token).is_some_and(|found| found.health.is_some());
+            if is_instance && self.clock.now().since(began) < 2 * LAUNCHING_MAX {
+                self.followers.entry(request.launch.token).or_default().refresh(&*self.launcher, request);
+            }
         }
         for found in found.values().filter(|found| !tokens.contains(&found.token) && found.exit.is_none()) {
             // It runs under a token that is over.
@@ -194,7 +212,7 @@ impl Executor {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 sometimes!("the lease had ended before a task was started");
             }
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+            Err(error) if matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::InvalidData) => {
                 self.note_not_started(token, Reason::NotStarted, &error.to_string());
             }
             Err(error) if now.since(*self.failing.entry(token).or_insert(now)) < LAUNCH_PATIENCE => {
@@ -246,7 +264,11 @@ impl Worker for Executor {
             // Who asks hears of a failure by getting no answer.
             match job {
                 Job::Round { wanted, deadline, may_begin, reply } => match self.round(&wanted, deadline, may_begin) {
-                    Ok(found) => drop(reply.send(found)),
+                    Ok(attempts) => {
+                        let statuses =
+                            self.followers.iter().filter_map(|(token, it)| Some((*token, it.status.clone()?)));
+                        let _ = reply.send(Observed { attempts, templates: statuses.collect() });
+                    }
                     Err(error) => tracing::error!(%error, "this worker's attempts cannot be listed"),
                 },
                 Job::Hasten { deadline, reply } => {

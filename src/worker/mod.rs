@@ -16,6 +16,8 @@
 pub(crate) mod blobs;
 mod executor;
 mod offload;
+pub(crate) mod resolve;
+pub(crate) mod template;
 mod trace;
 pub(crate) mod transfer;
 mod volumes;
@@ -33,7 +35,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
 
 use self::blobs::{BlobStore, Fetches};
-use self::executor::{Executor, Job, Wanted};
+use self::executor::{Executor, Job, Observed, Wanted};
 use self::transfer::VolumeStore;
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, TaskId, Token};
@@ -45,9 +47,10 @@ use crate::limits::{
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
     HealthChange, HealthCheck, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
-    SetWorkerStatus, Snapshot, Task, TaskPhase, VolumeWork, WorkerStatus, command::Kind, exit::Reason, reply,
+    SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
+    command::Kind, exit::Reason, reply,
 };
-use crate::state::{command, service, task};
+use crate::state::{self, command, service, task};
 use crate::time::Monotonic;
 
 /// What workers of this version can do, if their launcher has a volume store.
@@ -208,6 +211,14 @@ struct Lease {
     ends: Monotonic,
 }
 
+/// The attempts that one round has found, with their tasks, in an epoch of this worker.
+#[derive(Default)]
+struct Round {
+    epoch: u64,
+    found: Vec<(Task, Found)>,
+    templates: BTreeMap<Token, TemplateStatus>,
+}
+
 struct Shared {
     io: Io,
     id: NodeId,
@@ -222,6 +233,8 @@ struct Shared {
     removed: AtomicBool,
     /// What an earlier life has left has no more time than a lease gives.
     hastened: AtomicBool,
+    /// A watchdog reports its instances while it is stopped.
+    is_watched: AtomicBool,
     /// What it is called in this life.
     life: u64,
     /// What virtual machines are made from, and what of that is on its way.
@@ -259,7 +272,7 @@ impl Worker {
         hands: Outputs,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
-        let (lease, looked, draining, removed, hastened, fetches) = Default::default();
+        let (lease, looked, draining, removed, hastened, is_watched, fetches) = Default::default();
         let files = BlobStore::open(&io);
         let volumes = transfer::open_store(&io);
         let shared = Shared {
@@ -273,6 +286,7 @@ impl Worker {
             draining,
             removed,
             hastened,
+            is_watched,
             life,
             files,
             fetches,
@@ -285,6 +299,22 @@ impl Worker {
         let rounds = spawn.spawn("worker rounds", Box::pin(run_rounds(shared.clone())));
         let volumes = spawn.spawn("worker volumes", Box::pin(volumes::keep(shared.clone())));
         Self { shared, lease, _rounds: [rounds, volumes] }
+    }
+
+    /// What a watchdog needs to know if this worker stops now: its life, the other servers, and the attempts of the
+    /// instances that keep running. `None` if there is nothing to watch, no server to tell, or no format for it.
+    pub(crate) fn left_behind(&self, keeps_tasks: bool) -> Option<(u64, Vec<Address>, Vec<Token>)> {
+        let shared = &self.shared;
+        let tasks = shared.desired.volumes().ok()?.and(shared.desired.look().ok()?)?.tasks;
+        let stays = |task: &&Task| task.instance.is_some() && (keeps_tasks || shared.is_left(task, false));
+        let tokens: Vec<_> = tasks.iter().filter(stays).filter_map(task::current).map(|it| Token(it.token)).collect();
+        let servers = shared.desired.servers();
+        (!tokens.is_empty() && !servers.is_empty()).then_some((shared.life, servers, tokens))
+    }
+
+    /// Has the worker tell the cluster, when it stops, to expect a watchdog's reports.
+    pub(crate) fn note_watched(&self) {
+        self.shared.is_watched.store(true, Ordering::Relaxed);
     }
 
     /// Takes nothing new, and leaves what runs to the next life of this worker, which must come within [`KEPT_LEASE`]: what it has not taken
@@ -345,7 +375,15 @@ impl Worker {
 impl Shared {
     async fn set_status(&self, status: WorkerStatus) -> Result<(), Refusal> {
         let away_ms = if self.config.ends_services { 0 } else { WORKER_AWAY.as_millis() as u64 };
-        let set = SetWorkerStatus { worker: self.id.0, status: status.into(), wish: false, life: self.life, away_ms };
+        let is_watched = self.is_watched.load(Ordering::Relaxed);
+        let set = SetWorkerStatus {
+            worker: self.id.0,
+            status: status.into(),
+            wish: false,
+            life: self.life,
+            away_ms,
+            is_watched,
+        };
         let done = self.desired.execute(Kind::SetWorkerStatus(set), REQUEST_TIMEOUT).await;
         if let Err(refusal) = &done {
             tracing::info!(?refusal, ?status, "the worker's status was not set");
@@ -477,10 +515,10 @@ impl Shared {
         service::lasts(task) && !is_removed && !self.config.ends_services
     }
 
-    /// Compares what should be with what is, once. Says what is, and in which epoch of this worker.
-    async fn look(self: &Arc<Self>) -> Result<(u64, Vec<(Task, Found)>), Fault> {
+    /// Compares what should be with what is, once. Says what is.
+    async fn look(self: &Arc<Self>) -> Result<Round, Fault> {
         // What nobody looks after ends with its deadline.
-        let Some(look) = self.desired.look()? else { return Ok((0, Vec::new())) };
+        let Some(look) = self.desired.look()? else { return Ok(Round::default()) };
         let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
         let mut files = BTreeMap::new();
         for task in tasks.iter() {
@@ -492,28 +530,30 @@ impl Shared {
             launch.env.extend(span.map(|span| (spans::VARIABLE.into(), span.to_string())));
             let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len());
             let lacks = match &*task.missing_key {
+                "" if task.inputs.is_none() && !state::template::of(task).is_empty() => Some(String::new()),
                 "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| files.remove(&task.id)),
                 key => Some(format!("the key {key} is missing, which it needs as a secret")),
             };
             let placement = task.instance.as_ref().and_then(|instance| instance.placement.clone());
-            let request = LaunchRequest { launch, options: task.options.clone().unwrap_or_default(), placement };
+            let options = task.options.clone().unwrap_or_default();
+            let request = LaunchRequest { launch, options, placement, inputs: task.inputs.clone() };
             let begun = task.phase() == TaskPhase::Running;
             Some(Wanted { request, lacks, begun, stop: self.stop_reason(task), kills: task.kill_wanted })
         });
         let (reply, found) = oneshot::channel();
         let job = Job::Round { wanted: wanted.collect(), deadline, may_begin: look.live, reply };
         if self.hands.0.send(job).await.is_err() {
-            return Ok((epoch, Vec::new()));
+            return Ok(Round::default());
         }
-        let Ok(found) = found.await else { return Ok((epoch, Vec::new())) };
+        let Ok(Observed { attempts, templates }) = found.await else { return Ok(Round::default()) };
         *self.looked.lock().expect("no code panics while it holds the time") = Some(self.io.clock.now());
         let has = |task: &&Task, token: Token| task::current(task).is_some_and(|attempt| attempt.token == token.0);
         let of_task = |found: Found| Some((tasks.iter().find(|task| has(task, found.token))?.clone(), found));
-        Ok((epoch, found.into_iter().filter_map(of_task).collect()))
+        Ok(Round { epoch, found: attempts.into_iter().filter_map(of_task).collect(), templates })
     }
 
     /// Tells the cluster whose health is not what the state has, in one command. True if there was something to tell.
-    async fn report_health(&self, epoch: u64, found: &[(Task, Found)]) -> bool {
+    async fn report_health(&self, Round { epoch, found, templates }: &Round) -> bool {
         let changed = found.iter().filter_map(|(task, found)| {
             let (healthy, trouble) = found.health.clone()?;
             let is_news = task.phase() == TaskPhase::Running && task.instance.as_ref()?.healthy != healthy;
@@ -521,11 +561,17 @@ impl Shared {
             (is_news && runs).then_some(HealthChange { task: task.id, token: found.token.0, healthy, trouble })
         });
         let changes: Vec<_> = changed.take(HEALTH_CHANGES_MAX).collect();
-        if changes.is_empty() {
+        let outdated = found.iter().filter_map(|(task, found)| {
+            let status = templates.get(&found.token).filter(|_| task.phase() == TaskPhase::Running)?;
+            let is_news = *status != task.instance.as_ref()?.templates.clone().unwrap_or_default();
+            is_news.then(|| TemplateChange { task: task.id, token: found.token.0, status: Some(status.clone()) })
+        });
+        let templates: Vec<_> = outdated.take(HEALTH_CHANGES_MAX).collect();
+        if changes.is_empty() && templates.is_empty() {
             return false;
         }
         // What does not get through is told again.
-        let report = ReportHealth { worker: self.id.0, epoch, changes };
+        let report = ReportHealth { worker: self.id.0, epoch: *epoch, changes, templates };
         if let Err(refusal) = self.desired.execute(Kind::ReportHealth(report), WORKER_RENEWAL).await {
             tracing::info!(?refusal, "a change of health did not get through");
         }
@@ -623,13 +669,14 @@ async fn run_rounds(shared: Arc<Shared>) {
     let mut told: BTreeMap<Token, bool> = BTreeMap::new();
     let mut health_told = clock.now();
     loop {
-        let (epoch, found) = match shared.look().await {
-            Ok(found) => found,
+        let round = match shared.look().await {
+            Ok(round) => round,
             Err(fault) => return shared.io.spawn.fail_stop(fault),
         };
-        if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(epoch, &found).await {
+        if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round).await {
             health_told = clock.now();
         }
+        let Round { epoch, found, .. } = round;
         told.retain(|token, _| found.iter().any(|(_, found)| found.token == *token));
         let period = if found.is_empty() { WORKER_PERIOD * 10 } else { WORKER_PERIOD };
         let news = found.into_iter().filter(|(task, found)| match (&found.exit, told.get(&found.token)) {

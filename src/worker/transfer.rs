@@ -135,7 +135,12 @@ impl Pull {
     /// Succeeds once this worker has a durable incoming copy.
     pub(super) async fn run(&self) -> Result<(), PullError> {
         if let Some(found) = self.local(|volumes, name| volumes.manifest(name)).await? {
-            let copy = VolumeCopy { name: self.name.clone(), generation: found.generation, role: found.role };
+            let copy = VolumeCopy {
+                name: self.name.clone(),
+                generation: found.generation,
+                role: found.role,
+                is_directory: false,
+            };
             if found.role() == CopyRole::Incoming && found.generation == self.generation {
                 return Ok(());
             }

@@ -132,6 +132,65 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     assert_eq!(emulators(&host.data).len(), 0);
 }
 
+#[test]
+fn an_update_and_a_shutdown_power_a_guest_off() {
+    let (dir, guest) = (tempfile::tempdir().unwrap(), small_guest());
+    let mut host = Host::start(dir.path());
+    let (port, file, address) = (free_port(), dir.path().join("tiny.toml"), host.node.address.clone());
+    let put = |memory: &str| {
+        let spec = format!(
+            "name = 'tiny'\nmemory = '{memory}'\nports = [{{ http = {port}, guest = 80 }}]\n\
+             health = {{ http = '/boot' }}\nupdate = {{ min_healthy = '1s' }}\n\
+             vm = {{ kernel = '{0}/vmlinuz', initrd = '{0}/initrd.img', append = 'console=ttyS0 quiet' }}\n",
+            guest.display()
+        );
+        fs::write(&file, spec).unwrap();
+        run(&["job", "--endpoints", &address, "run", file.to_str().unwrap()])
+    };
+    let data = host.data.clone();
+    let power_offs = || {
+        let logs = fs::read_dir(data.join("tasks")).unwrap().flatten().map(|attempt| attempt.path());
+        let files = logs.flat_map(|attempt| fs::read_dir(attempt).into_iter().flatten().flatten());
+        let logs = files.filter(|file| file.file_name().to_string_lossy().starts_with("log-"));
+        logs.filter(|log| console(&fs::read(log.path()).unwrap()).contains("Power down")).count()
+    };
+    assert!(put("128Mi").status.success());
+    let first = boot(port).unwrap();
+
+    // A version that fits nowhere leaves the guest running.
+    assert_eq!(put("900Gi").status.code(), Some(1));
+    assert_eq!((boot(port), power_offs()), (Some(first.clone()), 0));
+    let updated = put("160Mi");
+    assert!(updated.status.success(), "{}", text(&updated.stderr));
+    let second = boot(port).unwrap();
+    assert_ne!(second, first);
+    assert_eq!(power_offs(), 1);
+
+    // An init system without the package's units sends SIGTERM to every process.
+    let pattern = format!("shim {}", data.display());
+    assert!(Command::new("pkill").args(["-TERM", "-f", &pattern]).status().unwrap().success());
+    signal_emulators(&data, "-TERM");
+    until("it runs again", || boot(port).is_some_and(|third| third != second));
+    assert_eq!(power_offs(), 2);
+
+    host.node.signal("-TERM");
+    assert!(host.node.child.wait().unwrap().success());
+    assert!(run(&["stop-tasks", "--data-dir", data.to_str().unwrap()]).status.success());
+    assert_eq!((power_offs(), emulators(&data).len()), (3, 0));
+}
+
+/// The text in a segment of an attempt's output: records of a stream, a length and bytes.
+fn console(mut segment: &[u8]) -> String {
+    let mut bytes = Vec::new();
+    while let Some((head, rest)) = segment.split_first_chunk::<5>() {
+        let length = u32::from_le_bytes(head[1..].try_into().unwrap()) as usize;
+        let (record, rest) = rest.split_at(length.min(rest.len()));
+        bytes.extend(record);
+        segment = rest;
+    }
+    text(&bytes)
+}
+
 /// Most machines that run tests have no cgroup v2 to give, and a guest has its own.
 #[test]
 fn limits_are_enforced_where_there_is_cgroup_v2() {

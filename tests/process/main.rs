@@ -4,6 +4,7 @@
 #![cfg(not(feature = "sim"))]
 
 mod embedded;
+mod instances;
 mod jobs;
 mod keeping;
 mod kept;

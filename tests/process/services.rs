@@ -140,7 +140,7 @@ fn what_makes_no_sense_is_refused_and_changes_nothing() {
     let node = Running::start(&["dev", "--listen", "127.0.0.1:0", "--data-dir", data.to_str().unwrap()]);
     let file = dir.path().join("job.toml");
     for (text, word) in [
-        ("count = 0", "from 1 to 500"),
+        ("count = 501", "from 0 to 500"),
         ("health = { http = '/' }", "no port to ask"),
         ("ports = ['a', 'b']\nhealth = { http = '/' }", "say which port"),
         ("ports = ['a']\npublish = ['consul']", "there are \"dns\" and \"traefik\""),

@@ -9,11 +9,13 @@ use prometheus_client::registry::Registry;
 
 use crate::error::Fault;
 use crate::io::Io;
+use crate::limits::{FAILURES_APART, UPDATE_FAILURES};
 use crate::metrics::{Labelled, Streams};
-use crate::proto::v1::{JobSummary, ListJobs, RunPhase, Task, TaskPhase};
+use crate::proto::v1::{Head, JobSummary, ListJobs, RunPhase, Task, TaskPhase};
 use crate::server::Server;
 use crate::state::table::{self, Table, View};
-use crate::state::{job, machine, task};
+use crate::state::{job, machine, service, task};
+use crate::time::ClusterTime;
 
 /// Metrics for one answer.
 pub(super) struct Census(Registry);
@@ -68,7 +70,7 @@ impl Census {
         );
         let lags = status.matched.iter().map(|(id, matched)| (id, status.last.0.saturating_sub(matched.0)));
         census.add("peer_lag_entries", "At the leader: entries that each member lacks", "peer", lags);
-        census.count_tasks(&rows)?;
+        census.count_tasks(&head, &rows)?;
         census.count_jobs(&rows)?;
         Ok(census)
     }
@@ -95,18 +97,27 @@ impl Census {
         self.0.register(name, help, family);
     }
 
-    fn count_tasks(&mut self, rows: &View) -> Result<(), Fault> {
+    fn count_tasks(&mut self, head: &Head, rows: &View) -> Result<(), Fault> {
         let mut phases: BTreeMap<_, _> =
             (1..).map_while(|number| Some((TaskPhase::try_from(number).ok()?, 0))).collect();
-        let mut failures = 0;
+        let (mut failures, mut failing) = (0, BTreeMap::<String, u64>::new());
         table::each(rows, Table::Tasks, table::ALL, |task: Task| {
             *phases.entry(task.phase()).or_default() += 1;
             failures += if task::is_ended(&task) { 0 } else { i64::from(task.failures) };
+            if keeps_failing(&task, ClusterTime(head.cluster_time_ms)) {
+                *failing.entry(task.job).or_default() += 1;
+            }
             Ok(ControlFlow::Continue(()))
         })?;
         let phases = phases.into_iter().map(|(phase, count)| (format!("{phase:?}").to_lowercase(), count));
         self.add("tasks", "Tasks that the cluster remembers", "phase", phases);
         self.0.register("task_failures", "Failed attempts of tasks that have not ended", ConstGauge::new(failures));
+        self.add(
+            "job_instances_failing",
+            "Instances of each service that keep failing, even if healthy now",
+            "name",
+            failing,
+        );
         Ok(())
     }
 
@@ -114,24 +125,33 @@ impl Census {
         let mut phases = BTreeMap::from(
             ["stopped", "healthy", "degraded", "scheduled", "running", "succeeded", "failed"].map(|phase| (phase, 0)),
         );
-        let (mut failed, mut missing) = (Vec::new(), Vec::new());
+        let (mut failed, mut missing, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
         let mut asked = ListJobs::default();
         while let page = job::list(rows, &asked)?.jobs
             && !page.is_empty()
         {
-            for JobSummary { job, spec, run, healthy } in page {
-                let (job, service) = (job.unwrap_or_default(), spec.and_then(|spec| spec.service));
-                let phase = match (service, run.unwrap_or_default().phase()) {
+            for summary in page {
+                let has_failed = summary.last_result() == RunPhase::Failed;
+                let JobSummary { job, spec, run, healthy, .. } = summary;
+                let (job, spec) = (job.unwrap_or_default(), spec.unwrap_or_default());
+                // A service on all workers that matches none lacks an instance, too.
+                let least = spec.service.as_ref().is_some_and(|service| service.on_all_workers).into();
+                let wanted = service::wanted(&job, &spec).max(least);
+                if has_failed && !job.stopped && spec.service.is_none() {
+                    failed.push((job.name.clone(), 1));
+                }
+                if job.status.as_ref().is_some_and(|status| !status.blocked.is_empty()) {
+                    blocked.push((job.name.clone(), 1));
+                }
+                let phase = match (spec.service, run.unwrap_or_default().phase()) {
                     _ if job.stopped => "stopped",
-                    (Some(service), _) if healthy < service.count => {
-                        missing.push((job.name.clone(), u64::from(service.count - healthy)));
+                    (Some(_), _) if wanted == 0 => "stopped",
+                    (Some(_), _) if healthy < wanted => {
+                        missing.push((job.name.clone(), u64::from(wanted - healthy)));
                         "degraded"
                     }
                     (Some(_), _) => "healthy",
-                    (None, RunPhase::Failed) => {
-                        failed.push((job.name.clone(), 1));
-                        "failed"
-                    }
+                    (None, RunPhase::Failed) => "failed",
                     (None, RunPhase::Running) => "running",
                     (None, RunPhase::Succeeded) => "succeeded",
                     (None, RunPhase::Unspecified | RunPhase::Stopped) => "scheduled",
@@ -142,8 +162,25 @@ impl Census {
         }
         self.add("jobs", "Jobs", "phase", phases);
         // Names of jobs are labels of DNS: they need no escaping.
-        self.add("job_failed", "1 for each job whose newest run has failed", "name", failed);
+        self.add("job_failed", "1 for each job with a failed run and no successful one after it", "name", failed);
+        self.add(
+            "job_blocked",
+            "1 for each service with an instance that cannot be replaced or moved",
+            "name",
+            blocked,
+        );
         self.add("job_instances_missing", "Healthy instances that each degraded service lacks", "name", missing);
         Ok(())
     }
+}
+
+/// Whether an instance has failed again and again, and has not stayed healthy since.
+fn keeps_failing(task: &Task, now: ClusterTime) -> bool {
+    let Some(instance) = task.instance.as_ref().filter(|it| it.retired_ms == 0 && !task::is_ended(task)) else {
+        return false;
+    };
+    let started = task::current(task).map_or(0, |attempt| attempt.started_ms);
+    let has_recovered =
+        instance.healthy && now.since(ClusterTime(instance.health_since_ms.max(started))) >= FAILURES_APART;
+    task.failures >= UPDATE_FAILURES && !has_recovered
 }

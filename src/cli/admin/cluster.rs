@@ -94,7 +94,8 @@ impl Cluster {
             }
             (Self::Remove { id }, output) => {
                 // Without a majority this fails, and the removal says why.
-                let stranded = super::volume::on_worker(&client, *id).await.unwrap_or_default();
+                let mut stranded = super::volume::on_worker(&client, *id).await.unwrap_or_default();
+                stranded.extend(super::volume::of_services_on(&client, *id).await.unwrap_or_default());
                 client.remove_member(*id).await?;
                 for (vm, volume) in &stranded {
                     tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");

@@ -1,4 +1,4 @@
-//! `cairn volume`: the copies of VMs' volumes on the workers.
+//! `cairn volume`: the volumes of VMs and services, and their copies on the workers.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -12,11 +12,19 @@ use crate::proto::v1::{CopyRole, DecideCopy, ListVolumesReply, Volume, VolumeCop
 /// The commands for volumes.
 #[derive(Subcommand)]
 pub enum VolumeCommand {
-    /// List every copy of a volume, with its worker and its VM
+    /// List every copy of a volume, with its worker and the VM or instance that it belongs to
     List,
-    /// Let a VM go on with a copy that the cluster does not trust, because the current one is lost
+    /// Delete the volume of a service's instance, with all its data
+    Delete {
+        /// Name of the volume or of its instance, such as db/0, as `list` shows them
+        name: String,
+        /// Delete it although its instance waits to start, which then gets an empty volume
+        #[arg(long)]
+        force: bool,
+    },
+    /// Let a VM or an instance go on with a copy that the cluster does not trust, because the current one is lost
     ///
-    /// Whatever the guest wrote after this copy was made is lost.
+    /// Whatever was written after this copy was made is lost.
     Adopt {
         /// Name of the volume, as `list` shows it
         name: String,
@@ -24,7 +32,7 @@ pub enum VolumeCommand {
         #[arg(long, value_parser = units::member)]
         worker: NodeId,
     },
-    /// Delete a copy that no VM uses
+    /// Delete a copy that nothing uses
     Discard {
         /// Name of the volume, as `list` shows it
         name: String,
@@ -64,7 +72,14 @@ impl Row<'_> {
     }
 
     fn used_bytes(&self) -> Option<u64> {
-        Some(self.volume.filter(|volume| volume.home == self.worker)?.manifest.as_ref()?.used_bytes)
+        // The files of a service are not counted: there may be millions.
+        Some(
+            self.volume
+                .filter(|volume| volume.home == self.worker && volume.place.is_none())?
+                .manifest
+                .as_ref()?
+                .used_bytes,
+        )
     }
 }
 
@@ -88,6 +103,9 @@ impl VolumeCommand {
     pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let all = client.list_volumes().await?;
+        if let Self::Delete { name, force } = self {
+            return delete(connection, &client, &all, name, *force).await;
+        }
         let (Self::Adopt { name, worker } | Self::Discard { name, worker }) = self else {
             list(connection.output, &rows(&all));
             return Ok(());
@@ -109,8 +127,38 @@ impl VolumeCommand {
     }
 }
 
+/// The instance that a service's volume belongs to.
+fn instance(volume: &Volume) -> Option<String> {
+    volume.place.map(|place| format!("{}/{place}", volume.job))
+}
+
+async fn delete(
+    connection: &Connection,
+    client: &Client,
+    all: &ListVolumesReply,
+    name: &str,
+    force: bool,
+) -> Result<(), Failure> {
+    let is_meant =
+        |volume: &&Volume| !volume.is_deleted && (volume.name == name || instance(volume).as_deref() == Some(name));
+    let Some(Volume { name, .. }) = all.volumes.iter().find(is_meant) else {
+        let copy = all.copies.iter().find(|one| one.copy.as_ref().is_some_and(|copy| copy.name == name));
+        return Err(Failure::Refused(match copy {
+            Some(copy) => {
+                format!("{name} belongs to nothing; use: cairn volume discard {name} --worker {}", copy.worker)
+            }
+            None => format!("there is no volume {name}; see: cairn volume list"),
+        }));
+    };
+    client.delete_volume(name, force).await?;
+    let document = json!({ "name": name, "deleted": true });
+    output::told(connection.output, &document, &[name], format_args!("volume {name} is deleted"));
+    Ok(())
+}
+
 fn list(output: Output, rows: &[Row<'_>]) {
-    let vm = |row: &Row<'_>| row.volume.map(|volume| volume.job.clone());
+    let vm = |row: &Row<'_>| row.volume.filter(|volume| volume.place.is_none()).map(|volume| volume.job.clone());
+    let instance = |row: &Row<'_>| row.volume.and_then(instance);
     let generation =
         |row: &Row<'_>| row.copy.map(|copy| copy.generation).or(row.volume.map(|volume| volume.generation));
     if output == Output::Json {
@@ -118,6 +166,7 @@ fn list(output: Output, rows: &[Row<'_>]) {
             json!({
                 "name": row.name,
                 "vm": vm(row),
+                "instance": instance(row),
                 "worker": row.worker,
                 "generation": generation(row),
                 "state": row.state(),
@@ -129,7 +178,7 @@ fn list(output: Output, rows: &[Row<'_>]) {
     let one = |row: &Row<'_>| {
         let cells = [
             Some(row.name.to_owned()),
-            vm(row),
+            vm(row).or(instance(row)),
             (row.worker > 0).then(|| row.worker.to_string()),
             generation(row).map(|generation| generation.to_string()),
             Some(row.state().into()),
@@ -137,7 +186,7 @@ fn list(output: Output, rows: &[Row<'_>]) {
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".into())).to_vec()
     };
-    let head = ["VOLUME", "VM", "WORKER", "GENERATION", "STATE", "USED"];
+    let head = ["VOLUME", "OWNER", "WORKER", "GENERATION", "STATE", "USED"];
     output::table(output, &head, &rows.iter().map(one).collect::<Vec<_>>());
 }
 
@@ -154,4 +203,10 @@ pub(in crate::cli) async fn on_worker(client: &Client, worker: NodeId) -> Result
             return Ok(found);
         }
     }
+}
+
+/// The instances of services whose volumes are on a worker, each with the volume's name.
+pub(super) async fn of_services_on(client: &Client, worker: NodeId) -> Result<Vec<(String, String)>, ClientError> {
+    let volumes = client.list_volumes().await?.volumes.into_iter().filter(|it| it.home == worker.0 && !it.is_deleted);
+    Ok(volumes.filter_map(|volume| Some((format!("{}/{}", volume.job, volume.place?), volume.name))).collect())
 }

@@ -10,12 +10,15 @@ use crate::cli::{Connection, Failure, Output};
 use crate::cli::{job, output, task, vm};
 use crate::client::Client;
 use crate::ids::NodeId;
-use crate::proto::v1::{Member, MemberRole, Worker, WorkerStatus};
+use crate::limits::{KILL_GRACE_MAX, UPDATE_PATIENCE};
+use crate::proto::v1::{JobSummary, Member, MemberRole, Unplaceable, Worker, WorkerStatus};
 use crate::state::member::is_server;
 use crate::state::task::current;
 
 /// Interval between polls of the instances left on a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long all of them must have nowhere to go before `drain --wait` gives up.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
 
 /// The commands for workers.
 #[derive(Subcommand)]
@@ -27,7 +30,7 @@ pub enum WorkerCommand {
         /// Id of the worker, as `list` shows it
         #[arg(value_parser = units::member)]
         id: NodeId,
-        /// Wait until no service runs on it any more
+        /// Wait until no service runs on it any more; the exit status is 1 if one cannot be moved
         #[arg(long)]
         wait: bool,
         /// Move the volumes of its VMs to other workers, one after the other; the VMs start again there
@@ -87,8 +90,12 @@ impl WorkerCommand {
         if let Self::Drain { id, move_volumes: true, .. } = self {
             move_volumes(&client, *id).await?;
         }
-        if let Self::Drain { id, wait: true, .. } = self {
-            wait_moved(&client, *id).await?;
+        match self {
+            Self::Drain { id, wait: true, .. } => wait_moved(&client, *id).await?,
+            Self::Drain { id, .. } => {
+                remaining(&client, *id).await?.stuck.iter().for_each(|line| tell!("warning: {line}"))
+            }
+            Self::List | Self::Resume { .. } => {}
         }
         let (id, status) = (set.0, status_name(set.1));
         let document = json!({ "id": id.0, "status": status });
@@ -117,22 +124,64 @@ async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
     }
 }
 
+/// The instances that are still on a draining worker.
+#[derive(Default)]
+struct Remaining {
+    names: Vec<String>,
+    /// For each of them that cannot leave, why not.
+    stuck: Vec<String>,
+    /// How many belong to services on all workers, and leave after the others.
+    last: usize,
+}
+
+async fn remaining(client: &Client, id: NodeId) -> Result<Remaining, Failure> {
+    let mut remaining = Remaining::default();
+    for JobSummary { job, spec, .. } in job::all(client).await? {
+        let Some((job, spec)) = job.zip(spec).filter(|(_, spec)| spec.service.is_some()) else { continue };
+        let mut there = client.get_job(&job.name).await?.instances;
+        there.retain(|task| current(task).is_some_and(|attempt| attempt.worker == id.0));
+        remaining.names.extend(there.iter().map(|task| task::name(task).to_owned()));
+        if spec.service.as_ref().is_some_and(|service| service.on_all_workers) {
+            remaining.last += there.len();
+            continue;
+        }
+        // A VM is powered off instead.
+        if there.is_empty() || job.stopped || crate::state::vm::of(&spec).is_some() {
+            continue;
+        }
+        let unplaceable = job::plan::placement(client, &spec).await?.unwrap_or_default().unplaceable;
+        let line =
+            |it: &Unplaceable| format!("{}/{} cannot be moved, and keeps running: {}", job.name, it.place, it.why);
+        remaining.stuck.extend(unplaceable.iter().filter(|it| it.stays_on == id.0).map(line));
+    }
+    Ok(remaining)
+}
+
 /// Waits until no service has an instance on a worker, and reports those that remain.
 async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
-    let mut told = Vec::new();
+    let (mut told, mut unchanged) = (Vec::new(), Duration::ZERO);
+    // Other instances may be about to free the room that seems to be missing.
+    let mut stuck_for = Duration::ZERO;
     loop {
-        let mut left = Vec::new();
-        for job in job::all(client).await?.into_iter().filter_map(|summary| summary.job) {
-            let instances = client.get_job(&job.name).await?.instances.into_iter();
-            let there = instances.filter(|task| current(task).is_some_and(|attempt| attempt.worker == id.0));
-            left.extend(there.map(|task| task::name(&task).to_owned()));
-        }
-        if left.is_empty() {
+        let Remaining { names, stuck, last } = remaining(client, id).await?;
+        if names.is_empty() {
             return Ok(());
         }
-        if left != told {
-            tell!("still on worker {id}: {}", left.join(", "));
-            told = left;
+        let is_draining = |worker: &Worker| worker.id == id.0 && worker.drain_wanted;
+        if !client.list_workers().await?.iter().any(is_draining) {
+            return Err(Failure::Refused(format!("worker {id} was resumed, and keeps {}", names.join(", "))));
+        }
+        let is_stuck = !stuck.is_empty() && stuck.len() + last >= names.len();
+        stuck_for = if is_stuck { stuck_for + POLL_INTERVAL } else { Duration::ZERO };
+        unchanged = if names == told { unchanged + POLL_INTERVAL } else { Duration::ZERO };
+        if stuck_for >= STUCK_AFTER || unchanged >= UPDATE_PATIENCE + KILL_GRACE_MAX {
+            stuck.iter().for_each(|line| tell!("{line}"));
+            let text = format!("worker {id} is draining, and still runs {}; see: cairn job status", names.join(", "));
+            return Err(Failure::Refused(text));
+        }
+        if names != told {
+            tell!("still on worker {id}: {}", names.join(", "));
+            told = names;
         }
         client.pause(POLL_INTERVAL).await;
     }

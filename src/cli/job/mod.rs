@@ -1,27 +1,34 @@
 //! `cairn job`.
 
 pub(super) mod events;
+mod file;
+mod logs;
+pub(super) mod plan;
+mod rollout;
 mod runs;
 pub(super) mod service;
-mod spec;
+mod verbs;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use self::file::JobFile;
+use self::rollout::Goal;
 use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
-use self::spec::read_file;
 use super::output;
 use super::units::{time_text, whole};
 use super::vm::spec::Sources;
 use super::{Connection, Failure, Output};
 use crate::client::Client;
 use crate::limits::INSTANCES_MAX;
-use crate::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobSummary, ListEvents, PutJob, PutJobReply, RunPhase};
+use crate::proto::v1::{
+    GetJobReply, Job, JobRun, JobSpec, JobSummary, PutJob, PutJobReply, RunPhase, control_job::Verb,
+};
 use crate::state::job::check_put;
 use crate::state::schedule::Schedule;
+use crate::state::service::{volume_names, wanted};
 use crate::time::WallTime;
 
 /// Pause between two looks at a run, or at events.
@@ -37,13 +44,13 @@ pub enum JobCommand {
     /// A job with a schedule begins with its next moment. Without one it runs each time this is typed. A service is waited for until all
     /// its instances are healthy; the exit status is 1 if it went back to its last good version. Ctrl-C leaves the job to itself.
     Run {
-        /// Specification of the job, a TOML file
-        file: PathBuf,
+        #[command(flatten)]
+        file: JobFile,
     },
-    /// Show what `run` would change
+    /// Show what `run` would change, and which instances could not be placed
     Plan {
-        /// Specification of the job, a TOML file
-        file: PathBuf,
+        #[command(flatten)]
+        file: JobFile,
     },
     /// List jobs, with their newest run or their instances
     List,
@@ -76,31 +83,63 @@ pub enum JobCommand {
         /// Name of the job
         job: String,
         /// Number of instances
-        #[arg(value_parser = whole::<u32>("number of instances", 1..=INSTANCES_MAX.into()))]
+        #[arg(value_parser = whole::<u32>("number of instances", 0..=INSTANCES_MAX.into()))]
         count: u32,
     },
     /// Put an earlier version of a job again
     Revert {
         /// Name of the job
         job: String,
-        /// Number of the version, as `history` shows it [default: the one before]
+        /// Number of the version, as `history` shows it [default: the last good version before the current one]
         #[arg(long, value_parser = whole::<u64>("version number", 1..=u64::MAX))]
         version: Option<u64>,
+    },
+    /// Replace all instances of a service, as an update does
+    Restart {
+        /// Name of the job
+        job: String,
+    },
+    /// Start a stopped job again
+    Start {
+        /// Name of the job
+        job: String,
+    },
+    /// Run a job now, whatever its schedule, and wait for the result
+    Trigger {
+        /// Name of the job
+        job: String,
+    },
+    /// Skip the times of a schedule, or hold the update of a service; what runs goes on
+    Pause {
+        /// Name of the job
+        job: String,
+    },
+    /// End a pause
+    Resume {
+        /// Name of the job
+        job: String,
+    },
+    /// Let an update go on beyond its canaries
+    Promote {
+        /// Name of the job
+        job: String,
     },
     /// Stop a job and what runs of it; nothing begins until it is run again
     Stop {
         /// Name of the job
         job: String,
-        /// Forget the job and its runs, too, once nothing runs
+        /// Forget the job and its runs, too, once nothing runs; the volumes of a service stay
         #[arg(long)]
         remove: bool,
     },
 }
 
-/// The next moments of a schedule after a time.
-fn moments(spec: &JobSpec, after: u64) -> Vec<String> {
-    let Ok(schedule) = Schedule::read(&spec.schedule, &spec.timezone) else { return Vec::new() };
-    let next = std::iter::successors(schedule.next(WallTime(after)), |moment| schedule.next(*moment));
+/// The next scheduled times of a job; none while it is stopped or paused.
+fn moments(spec: &JobSpec, job: &Job) -> Vec<String> {
+    let schedule = Schedule::read(&spec.schedule, &spec.timezone).ok().filter(|_| !job.stopped && !job.paused);
+    let Some(schedule) = schedule else { return Vec::new() };
+    let after = |time: &WallTime| schedule.next_new(*time, &job.past);
+    let next = std::iter::successors(after(&WallTime(job.last_ms)), after);
     next.take(MOMENTS).map(|moment| schedule.text(moment)).collect()
 }
 
@@ -115,31 +154,33 @@ impl JobCommand {
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         match self {
             Self::Run { file } => {
-                let (spec, sources) = read_file(file)?;
+                let (spec, sources) = file.read()?;
                 return run(connection, spec, None, &sources).await;
             }
-            Self::Plan { file } => service::plan(connection, &read_file(file)?.0).await?,
+            Self::Plan { file } => plan::plan(connection, &file.read()?.0).await?,
             Self::Scale { job, count } => {
                 let (found, reply) = find(&connection.client()?, job).await?;
                 let mut spec = newest(&reply);
                 let Some(service) = spec.service.as_mut() else {
                     return Err(Failure::Refused(format!("job {job} is not a service: it has no instances")));
                 };
+                if service.on_all_workers {
+                    let text = format!("job {job} has count = \"all\"; change its features, or stop it");
+                    return Err(Failure::Refused(text));
+                }
                 service.count = *count;
                 return run(connection, spec, Some(found.version), &Vec::new()).await;
             }
-            Self::Revert { job, version } => {
+            Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
+            Self::Start { job } => {
                 let (found, reply) = find(&connection.client()?, job).await?;
-                let wanted = version.unwrap_or(found.version.saturating_sub(1));
-                let spec =
-                    reply.versions.into_iter().find(|version| version.version == wanted).and_then(|one| one.spec);
-                let missing = || {
-                    Failure::Refused(format!(
-                        "version {wanted} of job {job} is not in its history; see: cairn job history {job}"
-                    ))
-                };
-                return run(connection, spec.ok_or_else(missing)?, Some(found.version), &Vec::new()).await;
+                return run(connection, newest(&reply), Some(found.version), &Vec::new()).await;
             }
+            Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,
+            Self::Trigger { job } => return verbs::control(connection, job, Verb::Trigger).await,
+            Self::Pause { job } => return verbs::control(connection, job, Verb::Pause).await,
+            Self::Resume { job } => return verbs::control(connection, job, Verb::Resume).await,
+            Self::Promote { job } => return verbs::control(connection, job, Verb::Promote).await,
             Self::List => list(connection).await?,
             Self::Status { job } => status(connection, job).await?,
             Self::History { job } => {
@@ -159,7 +200,7 @@ impl JobCommand {
                 let client = connection.client()?;
                 let (_, reply) = find(&client, job).await?;
                 if newest(&reply).service.is_some() && run.is_none() {
-                    service::logs(&client, job, reply, *follow).await?;
+                    logs::logs(&client, job, reply, *follow).await?;
                 } else {
                     runs::logs(&client, job, *run, step.as_deref(), *follow).await?;
                 }
@@ -169,8 +210,11 @@ impl JobCommand {
                 let before = client.get_job(job).await?;
                 let what = if newest(&before).service.is_some() { "instance" } else { "run" };
                 let reply = client.stop_job(job, *remove).await?;
-                if let Some(job) = before.job.filter(|job| *remove && job.home > 0) {
+                if let Some(job) = before.job.as_ref().filter(|job| *remove && job.home > 0) {
                     tell!("the volume {} on worker {} is deleted with it", job.volume, job.home);
+                }
+                if *remove && !volume_names(&newest(&before)).is_empty() {
+                    tell!("its volumes stay, and a job of this name finds them again; see: cairn volume list");
                 }
                 service::tell_silent(&client, job).await?;
                 let document = json!({ "name": job, "stopping": reply.stopping, "removed": remove });
@@ -180,6 +224,14 @@ impl JobCommand {
                     (1, _) => format!("job {job} is stopped; 1 {what} is stopping"),
                     (many, _) => format!("job {job} is stopped; {many} {what}s are stopping"),
                 };
+                let words = if *remove && reply.stopping > 0 { words + ", and then the job is removed" } else { words };
+                let is_unproven = |row: &&Job| row.good_version > 0 && row.good_version != row.version && !*remove;
+                if let Some(Job { version, good_version, .. }) = before.job.as_ref().filter(is_unproven) {
+                    tell!(
+                        "warning: `cairn job start {job}` starts version {version} everywhere, without canaries; \
+                         `cairn job revert {job}` starts the last good one, {good_version}"
+                    );
+                }
                 let row = [job.clone(), reply.stopping.to_string()];
                 output::told(connection.output, &document, &row, format_args!("{words}"));
             }
@@ -204,11 +256,17 @@ pub(super) async fn run(
     // Before anything is sent.
     check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
     crate::cli::vm::spec::send(&client, sources).await?;
-    let known = client.list_events(ListEvents { job: spec.name.clone(), limit: 1, ..ListEvents::default() }).await?;
+    plan::warn(&client, &spec).await?;
+    let after = rollout::newest_event(&client, &spec.name).await?;
+    let was_stopped = client.get_job(&spec.name).await?.job.is_some_and(|job| job.stopped);
     let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
     if spec.service.is_some() {
-        let after = known.last().map_or(0, |event| event.number);
-        let status = service::wait(connection, &client, &spec.name, (version, changed), after).await?;
+        let goal = match (changed, was_stopped) {
+            (true, _) => Goal::Update,
+            (false, true) => Goal::Start,
+            (false, false) => Goal::Unchanged,
+        };
+        let status = rollout::wait(connection, &client, &spec.name, (version, goal), after).await?;
         if status == 0 && crate::state::vm::of(&spec).is_some() {
             crate::cli::vm::status::warn_if_exposed(&client, &spec.name).await?;
         }
@@ -216,26 +274,31 @@ pub(super) async fn run(
     }
     if run == 0 {
         let (job, _) = find(&client, &spec.name).await?;
-        let next = moments(&spec, job.last_ms);
+        let next = moments(&spec, &job);
         let document = json!({ "name": spec.name, "version": version, "changed": changed, "next": next });
         let row = [spec.name.clone(), version.to_string(), changed.to_string()];
-        let how = if changed { "is in force" } else { "is in force already" };
+        let how = if changed || was_stopped { "is in force" } else { "is in force already" };
+        let then = match job.paused {
+            true => format!("it is paused until: cairn job resume {}", spec.name),
+            false => format!("it runs at\n  {}", next.join("\n  ")),
+        };
         output::told(
             connection.output,
             &document,
             &row,
-            format_args!("version {version} of job {} {how}; it runs at\n  {}", spec.name, next.join("\n  ")),
+            format_args!("version {version} of job {} {how}; {then}", spec.name),
         );
         return Ok(0);
     }
-    let run = runs::wait(&client, &spec.name, run).await?;
+    await_run(connection, &client, &spec.name, run).await
+}
+
+/// Waits for a run, prints its result, and returns the exit status.
+async fn await_run(connection: &Connection, client: &Client, job: &str, number: u64) -> Result<i32, Failure> {
+    let run = runs::wait(client, job, number).await?;
     let row = run_row(&run);
-    output::told(
-        connection.output,
-        &run_json(&run),
-        &row,
-        format_args!("run {} of job {} {}; see: cairn job logs {}", run.run, spec.name, row[1], spec.name),
-    );
+    let words = format_args!("run {number} of job {job} {}; see: cairn job logs {job}", row[1]);
+    output::told(connection.output, &run_json(&run), &row, words);
     Ok(i32::from(run.phase() != RunPhase::Succeeded))
 }
 
@@ -255,7 +318,7 @@ pub(super) async fn all(client: &Client) -> Result<Vec<JobSummary>, Failure> {
 async fn list(connection: &Connection) -> Result<(), Failure> {
     let jobs = all(&connection.client()?).await?;
     let parts = |summary: &JobSummary| {
-        let JobSummary { job, spec, run, healthy } = summary.clone();
+        let JobSummary { job, spec, run, healthy, .. } = summary.clone();
         (job.unwrap_or_default(), spec.unwrap_or_default(), run, healthy)
     };
     if connection.output == Output::Json {
@@ -272,23 +335,34 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
     }
     let row = |summary: &JobSummary| {
         let (job, spec, run, healthy) = parts(summary);
-        if let Some(service) = &spec.service {
-            let state = if job.stopped { "stopped" } else { "-" };
-            let healthy = format!("{healthy} of {} healthy", service.count);
-            return vec![job.name, job.version.to_string(), "always".into(), state.into(), healthy];
+        let halt = halt(&job).map(str::to_owned);
+        if spec.service.is_some() {
+            let healthy = format!("{healthy} of {} healthy", wanted(&job, &spec));
+            return vec![
+                job.name,
+                job.version.to_string(),
+                "always".into(),
+                halt.unwrap_or_else(|| "-".into()),
+                healthy,
+            ];
         }
-        let next = if job.stopped { None } else { moments(&spec, job.last_ms).into_iter().next() };
+        let next = moments(&spec, &job).into_iter().next();
         vec![
             job.name.clone(),
             job.version.to_string(),
             if spec.schedule.is_empty() { "once".into() } else { spec.schedule.clone() },
-            if job.stopped { "stopped".into() } else { next.unwrap_or_else(|| "-".into()) },
+            halt.or(next).unwrap_or_else(|| "-".into()),
             run.as_ref().map_or("-".into(), |run| format!("{} {}", run.run, phase_name(run.phase()))),
         ]
     };
     let rows: Vec<_> = jobs.iter().map(row).collect();
     output::table(connection.output, &["NAME", "VERSION", "RUNS", "NEXT", "NEWEST RUN"], &rows);
     Ok(())
+}
+
+/// Why nothing new begins, if that is so.
+fn halt(job: &Job) -> Option<&'static str> {
+    job.stopped.then_some("stopped").or(job.paused.then_some("paused"))
 }
 
 fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
@@ -303,7 +377,8 @@ fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
         "stopped": job.stopped,
         "schedule": spec.schedule,
         "timezone": spec.timezone,
-        "next": if job.stopped { Vec::new() } else { moments(spec, job.last_ms) },
+        "paused": job.paused,
+        "next": moments(spec, job),
         "steps": steps.collect::<Vec<_>>(),
         "run": run.map(run_json),
         "service": spec.service.as_ref().map(service::json),
@@ -325,14 +400,14 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     }
     let runs: Vec<_> = reply.runs.iter().skip(reply.runs.len().saturating_sub(RUNS)).map(run_row).collect();
     if connection.output == Output::Table {
-        let state = if job.stopped { "stopped" } else { "in force" };
+        let state = halt(&job).unwrap_or("in force");
         say!("job {}  version {} of {}  {state}", job.name, job.version, time_text(job.updated_ms));
         if !spec.schedule.is_empty() {
-            let zone = if spec.timezone.is_empty() { "UTC" } else { &spec.timezone };
-            say!("schedule: {}  {zone}", spec.schedule);
+            let schedule = Schedule::read(&spec.schedule, &spec.timezone);
+            say!("schedule: {}  {}", spec.schedule, schedule.as_ref().map_or(&*spec.timezone, Schedule::zone));
         }
-        if !job.stopped && !spec.schedule.is_empty() {
-            say!("next: {}", moments(&spec, job.last_ms).join(", "));
+        if halt(&job).is_none() && !spec.schedule.is_empty() {
+            say!("next: {}", moments(&spec, &job).join(", "));
         }
         for step in &spec.steps {
             let task = step.task.clone().unwrap_or_default();

@@ -74,6 +74,8 @@ pub struct Config {
     pub features: Option<Vec<String>>,
     /// Labels, such as `zone=a`.
     pub labels: Option<Vec<String>>,
+    /// Range of dynamic ports, such as `20000-29999`.
+    pub service_ports: Option<String>,
 }
 
 impl Config {

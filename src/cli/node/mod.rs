@@ -3,5 +3,7 @@
 mod config;
 pub(super) mod credentials;
 mod reload;
+mod remembered;
 mod serve;
 pub(super) mod start;
+pub(super) mod stopped;

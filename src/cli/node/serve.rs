@@ -1,10 +1,13 @@
 //! Runs a node in this process, from its options to its shutdown.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::reload::Reloader;
+use super::remembered::Remembered;
+use super::stopped::{check_no_tasks, leave_watchdog};
 use crate::api::Program;
 use crate::api::dashboard::Pages;
 use crate::cli::Failure;
@@ -14,7 +17,7 @@ use crate::error::{Context, Fault};
 use crate::ids::Address;
 use crate::io::{Channel, Io, Network as _};
 use crate::node::{self, Node, NodeBuilder, Origin};
-use crate::os::{self, Sockets, Tls};
+use crate::os::{self, Shims, Sockets, Tls};
 use crate::proto::v1::DebugFile;
 use crate::raft::tail::Retention;
 use crate::worker::WorkerConfig;
@@ -37,6 +40,9 @@ pub struct Options {
     pub role: node::Role,
     pub worker: WorkerConfig,
     pub keep_tasks: bool,
+    /// What the data directory remembers for the next start.
+    pub remembered: Option<Remembered>,
+    pub service_ports: Option<RangeInclusive<u16>>,
     pub floor: u64,
     pub keys_quota: u64,
     pub txn_operations: usize,
@@ -78,7 +84,11 @@ pub(in crate::cli) async fn serve(
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
     // A server runs no tasks, but keeps blobs.
-    io.launcher = Some(Arc::new(os::shims(data_dir)?));
+    let shims = options.service_ports.into_iter().fold(os::shims(data_dir)?, Shims::with_port_range);
+    if options.role == node::Role::Server {
+        check_no_tasks(&shims, data_dir).map_err(Failure::usage)?;
+    }
+    io.launcher = Some(Arc::new(shims));
     let clock = io.clock.clone();
     let is_worker = options.role == node::Role::Worker;
     let mut builder = NodeBuilder::new(io, options.listen)
@@ -111,6 +121,7 @@ pub(in crate::cli) async fn serve(
         result = signal() => return result.map_err(Failure::from),
         node = builder.start() => node?,
     };
+    options.remembered.iter().try_for_each(|remembered| remembered.store(data_dir))?;
     let _checking = advertises.then(|| node.check_advertised());
     let id = node.identity().id;
     let mut removed = false;
@@ -134,6 +145,9 @@ pub(in crate::cli) async fn serve(
     match removed {
         true => tell!("removed from the cluster; stopping"),
         false => tell!("stopping; a second Ctrl-C ends it at once"),
+    }
+    if !removed {
+        leave_watchdog(&node, data_dir, &options.access);
     }
     tokio::select! {
         biased;

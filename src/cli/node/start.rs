@@ -1,5 +1,6 @@
 //! The options of `cairn dev`, `cairn init` and `cairn start`.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,10 +8,11 @@ use clap::{Args, ValueEnum};
 use serde::Deserialize;
 
 use super::config::Config;
+use super::remembered::Remembered;
 use super::serve::{Options, serve};
 use crate::cli::Failure;
 use crate::cli::access::{Access, ServerTls};
-use crate::cli::units::{Amount, bytes, cpu, history, quota, span, whole};
+use crate::cli::units::{Amount, bytes, cpu, history, port_range, quota, span, whole};
 use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
@@ -23,7 +25,6 @@ use crate::os;
 use crate::raft::log::{LOG_FILE, RETIRED};
 use crate::raft::tail::Retention;
 use crate::state::format;
-use crate::state::worker::check_features;
 use crate::worker::WorkerConfig;
 
 /// Headings of the options of `cairn start`.
@@ -72,6 +73,9 @@ pub struct Dev {
     /// Send traces to the gRPC port of an OpenTelemetry collector, such as http://127.0.0.1:4317
     #[arg(long, value_name = "ENDPOINT")]
     otlp: Option<String>,
+    /// Range from which services get their dynamic ports [default: 20000-29999]
+    #[arg(long, value_parser = port_range, value_name = "FIRST-LAST")]
+    service_ports: Option<RangeInclusive<u16>>,
 }
 
 /// Options of `cairn init`.
@@ -233,6 +237,14 @@ pub struct Start {
     /// Label that tasks may require and services are spread over, such as zone=a; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", help_heading = TASKS)]
     labels: Vec<String>,
+    /// Forget the role server, and the resources, features, labels and service ports, of earlier starts
+    ///
+    /// Without it, the node keeps each of them unless this command or the configuration sets it.
+    #[arg(long, help_heading = TASKS)]
+    forget_options: bool,
+    /// Range from which services get their dynamic ports [default: 20000-29999]
+    #[arg(long, help_heading = TASKS, value_parser = port_range, value_name = "FIRST-LAST")]
+    service_ports: Option<RangeInclusive<u16>>,
 }
 
 impl Dev {
@@ -261,6 +273,8 @@ impl Dev {
             role: node::Role::Both,
             worker: WorkerConfig { ends_services: true, ..WorkerConfig::default() },
             keep_tasks: false,
+            remembered: None,
+            service_ports: self.service_ports,
             floor: FREE_SPACE_FLOOR,
             keys_quota: KEYS_QUOTA,
             txn_operations: TXN_OPERATIONS_MAX,
@@ -337,11 +351,6 @@ impl Start {
             .or(config.data_dir)
             .ok_or_else(|| Fault::new("no data directory; set --data-dir, or data_dir in the configuration"))?;
         let timeout = self.election_timeout_ms.or(config.election_timeout_ms).map(Duration::from_millis);
-        let capacity = [
-            self.cpu.or(Amount::read("cpu", config.cpu.as_ref(), cpu)?),
-            self.memory.or(Amount::read("memory", config.memory.as_ref(), bytes)?),
-            self.disk.or(Amount::read("disk", config.disk.as_ref(), bytes)?),
-        ];
         let floor =
             self.free_space_floor.or(Amount::read("free_space_floor", config.free_space_floor.as_ref(), bytes)?);
         let keys_quota = self.keys_quota.or(Amount::read("keys_quota", config.keys_quota.as_ref(), quota)?);
@@ -354,14 +363,31 @@ impl Start {
             span,
         )?);
         let client_ca = self.client_ca.or(config.client_ca);
-        let mut features = if self.features.is_empty() { config.features.unwrap_or_default() } else { self.features };
-        let labels = if self.labels.is_empty() { config.labels.unwrap_or_default() } else { self.labels };
-        if let Some(label) = labels.iter().find(|label| label.split_once('=').is_none_or(|(name, _)| name.is_empty())) {
-            return Err(Fault::new(format!("{label:?} is not a label: write NAME=VALUE, such as zone=a")));
-        }
-        features.extend(labels);
-        check_features(&features).map_err(|reject| Fault::new(reject.to_string()))?;
-        let role = self.role.or(config.role).unwrap_or(Role::Both);
+        let given = Remembered {
+            is_server: self.role.map(|role| role == Role::Server),
+            cpu: self.cpu,
+            memory: self.memory,
+            disk: self.disk,
+            features: Some(self.features).filter(|features| !features.is_empty()),
+            labels: Some(self.labels).filter(|labels| !labels.is_empty()),
+            service_ports: self.service_ports,
+        };
+        let ports = config.service_ports.as_deref().map(port_range).transpose();
+        let configured = Remembered {
+            is_server: config.role.map(|role| role == Role::Server),
+            cpu: Amount::read("cpu", config.cpu.as_ref(), cpu)?,
+            memory: Amount::read("memory", config.memory.as_ref(), bytes)?,
+            disk: Amount::read("disk", config.disk.as_ref(), bytes)?,
+            features: config.features,
+            labels: config.labels,
+            service_ports: ports.context(|| "read service_ports".into())?,
+        };
+        let earlier = if self.forget_options { Remembered::default() } else { Remembered::load(&data_dir)? };
+        let (offered, remembered) = given.resolve(configured, earlier);
+        let usual = if offered.is_server == Some(true) { Role::Server } else { Role::Both };
+        let role = self.role.or(config.role).unwrap_or(usual);
+        let capacity = [offered.cpu, offered.memory, offered.disk];
+        let features = offered.announced()?;
         let log_entries = self.log_entries.or(config.log_entries);
         let format_max = self.format_max.or(config.format_max);
         match role {
@@ -433,6 +459,8 @@ impl Start {
             role: role.into(),
             worker: WorkerConfig { capacity, features, ..WorkerConfig::default() },
             keep_tasks: self.keep_tasks || config.keep_tasks == Some(true),
+            remembered: Some(remembered),
+            service_ports: offered.service_ports,
             floor: floor.unwrap_or(FREE_SPACE_FLOOR),
             keys_quota: keys_quota.unwrap_or(KEYS_QUOTA),
             txn_operations: self.max_txn_ops.or(config.max_txn_ops).unwrap_or(TXN_OPERATIONS_MAX),

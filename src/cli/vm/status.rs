@@ -26,7 +26,8 @@ pub(super) struct Seen {
 
 impl Seen {
     pub(super) fn task(&self) -> Option<&Task> {
-        self.reply.instances.iter().rev().find(|task| !is_ended(task))
+        // A successor may be waiting for the end of the guest that still runs.
+        self.reply.instances.iter().filter(|task| !is_ended(task)).max_by_key(|task| current(task).is_some())
     }
 
     pub(super) fn manifest(&self) -> Option<&Manifest> {

@@ -1,6 +1,7 @@
 //! An attempt's health check in `launch.json`, and its latest result.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use crate::io::Launch;
 use crate::limits::TROUBLE_BYTES_MAX;
 use crate::proto::v1::health_check::Way;
 use crate::state::task;
-use crate::supervisor::health::Status;
+use crate::supervisor::health::{Status, TIMEOUT, Timing};
 
 /// `+` or `-`, then the last probe's error.
 const HEALTH: &str = "health";
@@ -22,6 +23,11 @@ pub(in crate::os) struct Check {
     pub(in crate::os) port: u16,
     #[serde(rename = "way")]
     pub(in crate::os) kind: Kind,
+    /// 0 stands for the default.
+    #[serde(default)]
+    interval_ms: u64,
+    #[serde(default)]
+    timeout_ms: u64,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -46,7 +52,22 @@ impl Check {
             Some(Way::Exec(program)) => Kind::Exec(program.command),
             Some(Way::Banner(text)) => Kind::Banner(text),
         };
-        Some(Self { host: launch.host.clone(), port: port.map_or(0, |(_, number)| *number), kind })
+        Some(Self {
+            host: launch.host.clone(),
+            port: port.map_or(0, |(_, number)| *number),
+            kind,
+            interval_ms: health.interval_ms,
+            timeout_ms: health.timeout_ms,
+        })
+    }
+
+    pub(in crate::os) fn timing(&self) -> Timing {
+        Timing::new(self.interval_ms, !matches!(self.kind, Kind::Runs))
+    }
+
+    /// How long one probe may take.
+    pub(in crate::os) fn timeout(&self) -> Duration {
+        if self.timeout_ms == 0 { TIMEOUT } else { Duration::from_millis(self.timeout_ms) }
     }
 }
 

@@ -5,22 +5,25 @@
 //!
 //! Files that change while the program runs have a fixed length and are overwritten in place, which needs no free space.
 
+pub(super) mod exec;
+pub(super) mod files;
 pub(super) mod health;
 pub(super) mod output;
+pub(super) mod processes;
 pub(super) mod snapshots;
 pub(super) mod vm;
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::shim::cgroup::Bounds;
 use super::storage::atomic::replace;
 use crate::io::{Launch, NamedPort};
-use crate::proto::v1::{Exit, exit::Reason};
+use crate::proto::v1::{Exit, Placement, exit::Reason};
 use crate::time::Monotonic;
 
 /// Locked while the shim lives. The node takes the lock, and the shim inherits it.
@@ -33,6 +36,10 @@ pub(super) const CONSOLE: &str = "keys";
 pub(super) const NOT_STARTED: &str = "not-started";
 /// The default working directory.
 pub(super) const WORK: &str = "work";
+/// Other users cannot enter the data directory. In an attempt's mount namespace, this directory has [`WORK`] and
+/// [`MOUNTED_VOLUMES`].
+pub(super) const MOUNT_POINT: &str = "/run/cairn-task";
+pub(super) const MOUNTED_VOLUMES: &str = "volumes";
 const LAUNCH: &str = "launch.json";
 const DEADLINE: &str = "deadline";
 const STOP: &str = "stop";
@@ -69,6 +76,30 @@ pub(super) struct LaunchFile {
     /// The driver's own settings. Released shims read QEMU's under this key, and so reject those of a newer driver.
     #[serde(default, rename = "guest")]
     pub(super) settings: serde_json::Value,
+    /// Names without SIG. The first is TERM if empty.
+    #[serde(default)]
+    pub(super) kill_signal: String,
+    #[serde(default)]
+    pub(super) reload_signal: String,
+    /// The [`fixed_hash`](crate::io::Rendered::fixed_hash) of its templates.
+    #[serde(default)]
+    pub(super) fixed_hash: u64,
+    #[serde(default)]
+    pub(super) volume: Option<DirectoryVolume>,
+    /// It runs as another user, who finds its directories under [`MOUNT_POINT`].
+    #[serde(default)]
+    pub(super) has_mounts: bool,
+    /// The names of the variables that the shim inherits for the program.
+    #[serde(default)]
+    pub(super) secrets: Vec<String>,
+}
+
+/// The volume of a service's instance.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct DirectoryVolume {
+    pub(super) dir: PathBuf,
+    pub(super) names: Vec<String>,
+    pub(super) placement: Option<Placement>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -35,14 +35,14 @@ pub(super) trait Driver: Sync {
     fn configure(&self, request: &LaunchRequest, blobs: &BlobDir) -> Option<serde_json::Result<Value>>;
 
     /// In the shim: connects standard input and any control channel to the child that is about to start. It must be
-    /// quick, and is called again if the start fails. An attempt without a hypervisor is stopped by SIGTERM.
+    /// quick, and is called again if the start fails. An attempt without a hypervisor is stopped by its kill signal.
     fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>>;
 
     /// In the child: prepares what the task's `command` needs, and returns what to execute. It may take long, and may
     /// be killed at any point. An error fails the attempt as not started.
     fn prepare(&self, attempt: &Attempt, command: &[String]) -> Result<Command, String>;
 
-    /// In the child: what to execute for the `command` of a health check. By default it runs on the worker itself.
+    /// In the child: what to execute for the `command` of a health check or of `task exec`. By default it runs on the worker itself.
     fn probe(&self, _attempt: &Attempt, command: &[String]) -> Command {
         process::command(command)
     }

@@ -8,25 +8,39 @@ mod resources;
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
+use futures_util::stream::BoxStream;
+use nix::unistd::{Uid, User};
+
 use self::orphans::MARK;
 use self::ports::Ports;
 use super::attempt::health::{self, Check};
-use super::attempt::{self, ALIVE, CONSOLE, LaunchFile, output, read_exit, read_launch, snapshots, write_exit};
+use super::attempt::{
+    self, ALIVE, CONSOLE, DirectoryVolume, LaunchFile, MOUNT_POINT, MOUNTED_VOLUMES, WORK, files, output, read_exit,
+    read_launch, snapshots, write_exit,
+};
 use super::shim::cgroup::{self, Bounds};
 use super::storage::blobs::BlobDir;
-use super::storage::volumes::VolumeDir;
+use super::storage::volumes::{DATA, VolumeDir};
 use super::{SystemClock, driver};
 use crate::ids::Token;
-use crate::io::{Blobs, Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, SnapshotOrder, Volumes};
-use crate::proto::v1::{Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, exit::Reason};
+use crate::io::{
+    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Rendered, SnapshotOrder,
+    Volumes,
+};
+use crate::proto::v1::{
+    ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, exit::Reason,
+};
 use crate::scheduler::LIMITS;
+use crate::state::template;
 use crate::time::Monotonic;
+use crate::worker::resolve::{Directories, resolve};
 
 /// The extension of a directory that is being removed.
 const REMOVED: &str = "removed";
@@ -82,6 +96,13 @@ impl Shims {
         Ok(shims)
     }
 
+    /// Sets the range from which tasks get their dynamic ports.
+    #[must_use]
+    pub fn with_port_range(self, range: RangeInclusive<u16>) -> Self {
+        self.lock().ports.range = range;
+        self
+    }
+
     /// Sets the binary that runs as the shim.
     #[must_use]
     pub fn with_binary(self, binary: PathBuf) -> Self {
@@ -102,11 +123,23 @@ impl Shims {
         }
         let launch = &request.launch;
         let ports = self.lock().ports.choose(launch.token, &launch.ports, SystemClock.now())?;
-        let request = &LaunchRequest { launch: launch.clone().on_ports(ports), ..request.clone() };
+        self.launch_with(request, ports, deadline).inspect_err(|_| self.lock().ports.take_back(launch.token))
+    }
+
+    fn launch_with(&self, request: &LaunchRequest, ports: Vec<NamedPort>, deadline: Monotonic) -> io::Result<()> {
+        let launch = &request.launch;
         let dir = self.dir_of(launch.token);
+        let owner = other_owner(request);
+        let (volumes, templates) = match owner {
+            Some(_) => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
+            None => (self.volumes.0.join(&launch.volume).join(DATA), dir.join(WORK)),
+        };
+        let directories =
+            Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
+        let (request, rendered) = &resolve(request, ports, &directories)?;
         let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
         fs::create_dir(&dir).map_err(at)?;
-        match self.start_shim(&dir, request, deadline) {
+        match self.start_shim(&dir, request, rendered, owner, deadline) {
             Ok(child) => {
                 self.lock().children.push(child);
                 Ok(())
@@ -118,8 +151,15 @@ impl Shims {
         }
     }
 
-    fn start_shim(&self, dir: &Path, request: &LaunchRequest, deadline: Monotonic) -> io::Result<Child> {
-        let launch = &request.launch;
+    fn start_shim(
+        &self,
+        dir: &Path,
+        request: &LaunchRequest,
+        rendered: &Rendered,
+        owner: Option<User>,
+        deadline: Monotonic,
+    ) -> io::Result<Child> {
+        let LaunchRequest { launch, options, .. } = request;
         let (driver, settings) = driver::select(request, &self.blobs)?;
         let file = LaunchFile {
             command: launch.command.clone(),
@@ -134,11 +174,27 @@ impl Shims {
             bounds: launch.limits.as_ref().map(Bounds::of).filter(|_| cgroup::top().is_some()),
             driver: Some(driver.name().into()),
             settings,
+            kill_signal: options.kill_signal.clone(),
+            reload_signal: template::reload_signal(&options.templates).unwrap_or_default().into(),
+            fixed_hash: rendered.fixed_hash,
+            volume: (!options.volumes.is_empty()).then(|| DirectoryVolume {
+                dir: self.volumes.0.join(&launch.volume),
+                names: options.volumes.clone(),
+                placement: request.placement.clone(),
+            }),
+            has_mounts: owner.is_some(),
+            secrets: launch.secrets.iter().map(|(name, _)| name.clone()).collect(),
         };
         if launch.limits.is_some() && file.bounds.is_none() {
             tracing::warn!(task = launch.name, "its limits are not enforced: this needs root and cgroup v2");
         }
         attempt::create(dir, launch, &file, deadline)?;
+        if let Some(owner) = owner {
+            chown(dir.join(WORK), Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
+        }
+        if !options.templates.is_empty() {
+            files::create(dir, rendered)?;
+        }
         // An attempt that a power cut erased would start again under the same token.
         File::open(&self.dir)?.sync_all()?;
         let alive = File::create(dir.join(ALIVE))?;
@@ -164,6 +220,27 @@ impl Shims {
         launched
     }
 
+    fn observe(&self, inner: &mut Inner, token: Token) -> Found {
+        if let Some(found) = inner.ended.get(&token) {
+            return found.clone();
+        }
+        // An unreadable attempt counts as running, so that it is not started again.
+        let exit = Self::poll_exit(&self.dir_of(token)).unwrap_or_else(|error| {
+            tracing::error!(%token, %error, "cannot read the state of an attempt");
+            None
+        });
+        let Launched { ports, has_check } = self.launched(inner, token);
+        inner.ports.note(token, &ports, exit.is_some().then(|| SystemClock.now()));
+        let health = if has_check && exit.is_none() { health::read(&self.dir_of(token)) } else { None };
+        let found = Found { token, exit, ports, health };
+        if found.exit.is_some() {
+            inner.launched.remove(&token);
+            inner.ended.insert(token, found.clone());
+            inner.deadlines.remove(&token);
+        }
+        found
+    }
+
     /// How an attempt has ended; `None` while it runs. One whose shim is gone without a record is lost.
     fn poll_exit(dir: &Path) -> io::Result<Option<Exit>> {
         if let Some(exit) = read_exit(dir)? {
@@ -180,7 +257,12 @@ impl Shims {
         if let Some(exit) = read_exit(dir)? {
             return Ok(Some(exit));
         }
-        orphans::kill_all(dir);
+        // No other attempt may use a volume while a process, stuck in the kernel perhaps, can still write to it.
+        if !orphans::kill_all(dir) && read_launch(dir).is_ok_and(|file| file.volume.is_some()) {
+            return Ok(None);
+        }
+        // Its templates may hold secrets.
+        remove_in_background(dir.join(WORK));
         let message = "its shim has died".to_string();
         let exit = Exit { reason: Reason::Lost.into(), message, ..Exit::default() };
         // If this fails, the next poll has the same result.
@@ -277,28 +359,29 @@ impl Launcher for Shims {
             let Some(token) = entry?.file_name().to_str().and_then(|name| name.parse().ok()).map(Token) else {
                 continue;
             };
-            if let Some(found) = inner.ended.get(&token) {
-                all.push(found.clone());
-                continue;
-            }
-            // An unreadable attempt counts as running, so that it is not started again.
-            let exit = Self::poll_exit(&self.dir_of(token)).unwrap_or_else(|error| {
-                tracing::error!(%token, %error, "cannot read the state of an attempt");
-                None
-            });
-            let Launched { ports, has_check } = self.launched(inner, token);
-            inner.ports.note(token, &ports, exit.is_some().then(|| SystemClock.now()));
-            let health = if has_check && exit.is_none() { health::read(&self.dir_of(token)) } else { None };
-            let found = Found { token, exit, ports, health };
-            if found.exit.is_some() {
-                inner.launched.remove(&token);
-                inner.ended.insert(token, found.clone());
-                inner.deadlines.remove(&token);
-            }
-            all.push(found);
+            all.push(self.observe(inner, token));
         }
         all.sort_by_key(|found| found.token);
         Ok(all)
+    }
+
+    fn find(&self, token: Token) -> io::Result<Option<Found>> {
+        // Without its lock file it may be in the middle of its launch.
+        Ok(self.dir_of(token).join(ALIVE).try_exists()?.then(|| self.observe(&mut self.lock(), token)))
+    }
+
+    fn first_rendering(&self, token: Token) -> io::Result<FirstRendering> {
+        let LaunchFile { mut env, fixed_hash, .. } = read_launch(&self.dir_of(token))?;
+        env.retain(|(name, _)| name != MARK);
+        Ok(FirstRendering { env, fixed_hash })
+    }
+
+    fn replace_files(&self, token: Token, rendered: &Rendered) -> io::Result<()> {
+        files::replace(&self.dir_of(token), rendered)
+    }
+
+    fn exec(&self, token: Token, input: BoxStream<'static, ExecInput>) -> BoxStream<'static, io::Result<ExecOutput>> {
+        attempt::exec::relay(self.dir_of(token), input)
     }
 
     fn end_unlisted(&self, token: Token) {
@@ -352,6 +435,14 @@ impl Launcher for Shims {
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece> {
         output::read(&self.dir_of(token), offset, bytes)
     }
+}
+
+/// The user that a task runs as, if that is not the node's and needs directories that the node has made.
+fn other_owner(LaunchRequest { launch, options, .. }: &LaunchRequest) -> Option<User> {
+    let needs_directories = !options.volumes.is_empty() || !options.templates.is_empty();
+    let is_wanted = needs_directories && !launch.run_as.is_empty() && Uid::effective().is_root();
+    // The attempt itself reports a user that does not exist.
+    is_wanted.then(|| User::from_name(&launch.run_as).ok()?).flatten().filter(|user| !user.uid.is_root())
 }
 
 /// Removes a directory on another thread: it may be large, and deadlines must be extended meanwhile.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::ids::Token;
@@ -10,15 +11,23 @@ use crate::io::NamedPort;
 use crate::state::service::PORT_TAKEN;
 use crate::time::Monotonic;
 
-/// The range of dynamic ports, below the kernel's ephemeral range.
-const FIRST: u16 = 20_000;
-const COUNT: u16 = 10_000;
-/// A port is not reused for this long after its attempt has ended: clients may still have the old address.
+/// The default range of dynamic ports, below the kernel's ephemeral range.
+const RANGE: RangeInclusive<u16> = 20_000..=29_999;
+/// A port is not reused for this long after its attempt has ended, unless no other is free: clients may still have the old address.
 const REUSE_DELAY: Duration = Duration::from_secs(60);
 
 /// The ports that attempts have, or had.
-#[derive(Default)]
-pub(super) struct Ports(BTreeMap<Token, (Vec<NamedPort>, Option<Monotonic>)>);
+pub(super) struct Ports {
+    pub(super) range: RangeInclusive<u16>,
+    /// With the time at which each attempt was seen to have ended.
+    given: BTreeMap<Token, (Vec<NamedPort>, Option<Monotonic>)>,
+}
+
+impl Default for Ports {
+    fn default() -> Self {
+        Self { range: RANGE, given: BTreeMap::new() }
+    }
+}
 
 fn is_free(port: u16) -> io::Result<()> {
     // The machine may have no IPv6.
@@ -35,9 +44,9 @@ impl Ports {
     /// Address in use: a fixed port is taken, or no dynamic one is free.
     pub(super) fn choose(&mut self, token: Token, wanted: &[NamedPort], now: Monotonic) -> io::Result<Vec<NamedPort>> {
         let mut chosen: Vec<NamedPort> = Vec::new();
-        self.0.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REUSE_DELAY));
+        self.given.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REUSE_DELAY));
         // Each attempt starts its search at another port.
-        let mut next = (token.0.wrapping_mul(61) % u64::from(COUNT)) as u16;
+        let skipped = (token.0.wrapping_mul(61) % self.range.len().max(1) as u64) as usize;
         for (name, number) in wanted {
             if *number > 0 {
                 match is_free(*number) {
@@ -50,29 +59,36 @@ impl Ports {
                 }
                 continue;
             }
-            let is_taken = |port: u16| {
-                let ports = self.0.values().flat_map(|(ports, _)| ports).chain(&chosen).chain(wanted);
-                ports.into_iter().any(|(_, other)| *other == port) || is_free(port).is_err()
+            let is_taken = |port: u16, rests: bool| {
+                let given = self.given.values().filter(|(_, ended)| rests || ended.is_none());
+                let mut ports = given.flat_map(|(ports, _)| ports).chain(&chosen).chain(wanted);
+                ports.any(|(_, other)| *other == port) || is_free(port).is_err()
             };
-            let free = (0..COUNT).map(|at| FIRST + (next + at) % COUNT).find(|port| !is_taken(*port));
-            let Some(port) = free else {
-                let last = FIRST + COUNT - 1;
-                let text = format!("no port from {FIRST} to {last} is free on this worker for {name}");
+            let all = || self.range.clone().skip(skipped).chain(self.range.clone().take(skipped));
+            // In a small range, an instance that keeps crashing would use up all ports.
+            let Some(port) = [true, false].into_iter().find_map(|rests| all().find(|port| !is_taken(*port, rests)))
+            else {
+                let (first, last) = (self.range.start(), self.range.end());
+                let text = format!("no port from {first} to {last} is free on this worker for {name}");
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
             };
-            next = port - FIRST;
             chosen.push((name.clone(), port));
         }
         if !chosen.is_empty() {
-            self.note(token, &chosen, None);
+            self.given.insert(token, (chosen.clone(), None));
         }
         Ok(chosen)
+    }
+
+    /// Takes back the ports of an attempt that was not launched.
+    pub(super) fn take_back(&mut self, token: Token) {
+        self.given.remove(&token);
     }
 
     /// Records an attempt's ports, and when its end was first seen.
     pub(super) fn note(&mut self, token: Token, ports: &[NamedPort], ended: Option<Monotonic>) {
         if !ports.is_empty() {
-            let (_, before) = self.0.entry(token).or_insert_with(|| (ports.to_vec(), None));
+            let (_, before) = self.given.entry(token).or_insert_with(|| (ports.to_vec(), None));
             *before = before.or(ended);
         }
     }
@@ -89,7 +105,7 @@ mod tests {
         let first = ports.choose(Token(1), &wanted, now).unwrap();
         assert_ne!(first[0].1, first[1].1);
         // This token starts its search at the same port.
-        let again = Token(1 + u64::from(COUNT));
+        let again = Token(1 + RANGE.len() as u64);
         ports.note(Token(1), &first, Some(now));
         let second = ports.choose(again, &wanted, now + REUSE_DELAY / 2).unwrap();
         assert!(second.iter().all(|port| !first.contains(port)), "{first:?} {second:?}");

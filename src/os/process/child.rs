@@ -1,8 +1,9 @@
-//! A child process that inherits this process's standard streams and dies with it.
+//! Child processes: one that inherits this process's standard streams and dies with it, and one that outlives it.
 
-use std::io;
+use std::ffi::OsString;
+use std::io::{self, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitStatus};
+use std::process::{Command, ExitStatus, Stdio};
 
 use nix::errno::Errno;
 use nix::sys::prctl;
@@ -24,6 +25,13 @@ pub fn become_program(parent: i32, command: &[String]) -> i32 {
     let error = Command::new(&command[0]).args(&command[1..]).exec();
     stderr::tell(format_args!("error: start {}: {error}", command[0]));
     127
+}
+
+/// Starts this binary in a process group of its own, and gives it `input`.
+pub(crate) fn detach(arguments: Vec<OsString>, input: &[u8]) -> io::Result<()> {
+    let mut command = Command::new(own_binary());
+    command.args(arguments).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.spawn()?.stdin.take().expect("it is piped").write_all(input)
 }
 
 /// A running program.

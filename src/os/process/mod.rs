@@ -59,3 +59,15 @@ pub(super) fn own_binary() -> PathBuf {
 pub fn exit(code: i32) -> ! {
     std::process::exit(code)
 }
+
+/// If this process runs as root, gives that up for the user and group that own a file.
+pub(crate) fn become_owner_of(path: &std::path::Path) -> std::io::Result<()> {
+    use std::os::unix::fs::MetadataExt;
+
+    use nix::unistd::{Uid, setgid, setgroups, setuid};
+    let file = std::fs::metadata(path)?;
+    if Uid::effective().is_root() && file.uid() != 0 {
+        setgroups(&[]).and_then(|()| setgid(file.gid().into())).and_then(|()| setuid(file.uid().into()))?;
+    }
+    Ok(())
+}

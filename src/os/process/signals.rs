@@ -3,7 +3,8 @@
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{SigSet, Signal};
+use nix::unistd::Pid;
 
 /// Resolves when the user asks the process to stop (SIGINT or SIGTERM).
 ///
@@ -56,9 +57,24 @@ fn is_ignored(signal: Signal) -> bool {
     signal_mask("SigIgn:") >> (signal as i32 - 1) & 1 == 1
 }
 
+/// Whether a process has received a signal that it blocks.
+pub(in crate::os) fn is_pending(pid: Pid, signal: i32) -> bool {
+    read_mask(&pid.to_string(), "ShdPnd:") >> (signal - 1) & 1 == 1
+}
+
+/// Blocks the signals that ask a process to stop, in this thread and in those that it starts.
+pub(crate) fn block_stop_signals() {
+    let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT].into_iter().collect();
+    signals.thread_block().expect("signals can be blocked");
+}
+
 /// Reads a signal mask from `/proc/self/status`. Bit 0 is signal 1.
 pub(in crate::os) fn signal_mask(name: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    read_mask("self", name)
+}
+
+fn read_mask(process: &str, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
 }

@@ -1,6 +1,7 @@
-//! Enforces an attempt's limits with a cgroup (v2), which only root can create.
+//! The cgroup (v2) of an attempt, which holds all its processes and enforces its limits.
 //!
-//! The groups are in `cairn/` at the root of the hierarchy, beside systemd's, and are removed with their attempt.
+//! Only root can set limits. Such groups are in `cairn/` at the root of the hierarchy, beside systemd's. The others are
+//! below the node's own group, if the node may write there. All are removed with their attempt.
 
 use std::fs;
 use std::io;
@@ -8,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use crate::proto::v1::Limits;
@@ -21,7 +24,7 @@ const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 const PERIOD: u64 = 100_000;
 
 /// The limits in `launch.json`; 0 means none.
-#[derive(Clone, Copy, Deserialize, Serialize)]
+#[derive(Clone, Copy, Default, Deserialize, Serialize)]
 pub(in crate::os) struct Bounds {
     memory: u64,
     pids: u32,
@@ -34,14 +37,18 @@ impl Bounds {
     }
 }
 
+fn mount_point() -> Option<PathBuf> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    // The file system type follows the optional fields.
+    let is_v2 = |line: &&str| line.split(" - ").nth(1).is_some_and(|rest| rest.starts_with("cgroup2 "));
+    Some(mounts.lines().find(is_v2)?.split(' ').nth(4)?.into())
+}
+
 /// The mount point of cgroup v2; `None` if a controller is missing or this process cannot create groups.
 pub(in crate::os) fn top() -> Option<&'static Path> {
     static TOP: OnceLock<Option<PathBuf>> = OnceLock::new();
     let find = || {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        // The file system type follows the optional fields.
-        let is_v2 = |line: &&str| line.split(" - ").nth(1).is_some_and(|rest| rest.starts_with("cgroup2 "));
-        let path = PathBuf::from(mounts.lines().find(is_v2)?.split(' ').nth(4)?);
+        let path = mount_point()?;
         let has = fs::read_to_string(path.join("cgroup.controllers")).ok()?;
         let has_all = CONTROLLERS.iter().all(|name| has.split_whitespace().any(|other| other == *name));
         (has_all && nix::unistd::access(&path, nix::unistd::AccessFlags::W_OK).is_ok()).then_some(path)
@@ -49,13 +56,26 @@ pub(in crate::os) fn top() -> Option<&'static Path> {
     TOP.get_or_init(find).as_deref()
 }
 
-/// The group of one attempt. Dropping it kills its processes and removes it.
+/// A group of processes. Dropping it kills them and removes it.
 pub(in crate::os) struct Group {
     pub(in crate::os) path: PathBuf,
     bounds: Bounds,
 }
 
 impl Group {
+    /// Creates a group without limits below this process's own, if that is possible.
+    pub(in crate::os) fn below_own(name: &str) -> Option<Self> {
+        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+        Self::below(&mount_point()?.join(own), &format!("cairn-{name}"))
+    }
+
+    /// Creates a group without limits of its own below another, if that is possible.
+    pub(in crate::os) fn below(parent: &Path, name: &str) -> Option<Self> {
+        let path = parent.join(name);
+        fs::create_dir(&path).ok().map(|()| Self { path, bounds: Bounds::default() })
+    }
+
     /// Creates a group with these limits.
     pub(in crate::os) fn new(name: &str, bounds: Bounds) -> io::Result<Self> {
         let top = top().ok_or_else(|| io::Error::other("there is no cgroup v2 that this node may use"))?;
@@ -91,21 +111,37 @@ impl Group {
         let events = fs::read_to_string(self.path.join("memory.events")).ok()?;
         let kills = events.lines().find_map(|line| line.strip_prefix("oom_kill "))?;
         let max = self.bounds.memory >> 20;
-        (kills != "0").then(|| format!("{OUT_OF_MEMORY}: it may use {max} MiB (memory_max)"))
+        (kills != "0" && self.bounds.memory > 0).then(|| format!("{OUT_OF_MEMORY}: it may use {max} MiB (memory_max)"))
     }
 }
 
 impl Drop for Group {
     fn drop(&mut self) {
-        let _ = self.set("cgroup.kill", 1);
-        // Killed processes take a moment to exit.
-        for _ in 0..100 {
-            if fs::remove_dir(&self.path).is_ok() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        destroy(&self.path);
     }
+}
+
+/// Kills the processes in a group and in those below it, and removes them all.
+pub(in crate::os) fn destroy(group: &Path) {
+    let _ = fs::write(group.join("cgroup.kill"), "1");
+    let below = fs::read_dir(group).into_iter().flatten().flatten();
+    below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).for_each(|entry| destroy(&entry.path()));
+    // Killed processes take a moment to exit.
+    for _ in 0..200 {
+        if !fs::remove_dir(group).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
+            return;
+        }
+        // Kernels before 5.14 have no cgroup.kill. Processes of another PID namespace are listed as 0.
+        let members = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+        for pid in members.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0) {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+pub(in crate::os) fn is_populated(group: &Path) -> bool {
+    fs::read_to_string(group.join("cgroup.events")).is_ok_and(|events| events.contains("populated 1"))
 }
 
 /// Moves this process into the group that its environment names.

@@ -1,137 +1,187 @@
-//! `cairn shim-exec`: the child of a shim, which sets itself up and then executes the program or a probe.
-//!
-//! Slow preparation, such as creating a disk, happens here, where the shim can kill it at any time.
+//! Runs users' commands beside the program, each on threads of its own: `cairn task exec`.
 
-use std::ffi::CString;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::Command;
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::{Builder, sleep};
+use std::time::Duration;
 
-use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal};
-use nix::unistd::{Uid, User, getppid, initgroups, setgid, setuid};
+use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use rustix::termios::{Winsize, tcsetwinsize};
 
-use super::cgroup::{self, GROUP};
-use crate::os::attempt::{LaunchFile, NOT_STARTED, WORK};
+use super::cgroup::Group;
+use super::child;
+use crate::limits::{EXEC_PIECE_BYTES, EXECS_MAX};
+use crate::os::attempt::exec::{frame, listen, read_input};
 use crate::os::driver::Attempt;
-use crate::os::process::own_binary;
-use crate::os::process::signals::signal_mask;
+use crate::proto::v1::{ExecOutput, Exit, OutputRecord, TerminalSize, exit::Reason};
 
-/// The exit status of a child that could not execute its command.
-pub(super) const EXEC_FAILED: i32 = 127;
-/// The variable that marks a child as a probe.
-const PROBE: &str = "CAIRN_SHIM_PROBE";
-/// Variables that may hold the credentials of the node, or of the user who started it.
-const SECRETS: [&str; 3] = ["CAIRN_USER", "CAIRN_PASSWORD", "CAIRN_TOKEN_FILE"];
+/// How often a command's process is polled, in milliseconds.
+const EXIT_POLL: u8 = 20;
+/// How long a process that has escaped the command's kill may keep its output open.
+const LAST_OUTPUT: Duration = Duration::from_secs(1);
+/// The pause after a connection could not be accepted, for lack of descriptors perhaps.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Ctrl-D, which is the end of input on a terminal.
+const END_OF_INPUT: u8 = 4;
 
-/// The command that starts the attempt's program, or else `probe`, in a new process group.
-pub(super) fn command(attempt: &Attempt, cgroup: Option<&Path>, probe: Option<&[String]>) -> Command {
-    let Attempt { dir, launch, .. } = attempt;
-    let mut command = Command::new(own_binary());
-    command.arg("shim-exec").arg(dir).arg(std::process::id().to_string());
-    command.arg("--").args(probe.unwrap_or(&launch.command));
-    command.envs(launch.env.iter().map(|(name, value)| (name, value))).current_dir(dir.join(WORK)).process_group(0);
-    command.env_remove(PROBE).envs(probe.map(|_| (PROBE, "1"))).envs(cgroup.map(|path| (GROUP, path)));
-    command
+/// The way to the caller.
+type Caller = Arc<Mutex<UnixStream>>;
+
+/// Accepts commands until the shim exits. An attempt for which that cannot be arranged runs without.
+pub(super) fn serve(attempt: Attempt, cgroup: Option<PathBuf>) {
+    let Ok(listener) = listen(&attempt.dir) else { return };
+    let shared = Arc::new((attempt, cgroup));
+    let _ = Builder::new().spawn(move || {
+        let accepted = listener.incoming().filter_map(|socket| socket.inspect_err(|_| sleep(ACCEPT_PAUSE)).ok());
+        for (number, socket) in accepted.enumerate() {
+            let shared = shared.clone();
+            let is_full = Arc::strong_count(&shared) > EXECS_MAX + 1;
+            let _ = Builder::new().spawn(move || {
+                let Ok(caller) = socket.try_clone().map(|socket| Arc::new(Mutex::new(socket))) else { return };
+                let ended = match is_full {
+                    true => {
+                        Err(io::Error::other(format!("{EXECS_MAX} commands run in this attempt, which is the limit")))
+                    }
+                    false => run(&shared.0, shared.1.as_deref(), number, &socket, &caller),
+                };
+                let exit = match ended {
+                    Ok(status) => status.map(|status| Exit {
+                        reason: Reason::Exited.into(),
+                        code: status.code(),
+                        signal: status.signal(),
+                        ..Exit::default()
+                    }),
+                    Err(error) => {
+                        Some(Exit { reason: Reason::NotStarted.into(), message: error.to_string(), ..Exit::default() })
+                    }
+                };
+                let _ = exit.map(|exit| send(&caller, &ExecOutput { record: None, exit: Some(exit) }));
+                let _ = socket.shutdown(Shutdown::Both);
+            });
+        }
+    });
 }
 
-/// Executes `command` as part of the attempt in `dir`, so that it dies with the process `shim`.
-///
-/// Returns an exit status only on failure, whose cause it records in `dir`.
-pub fn become_program(dir: &Path, shim: i32, command: &[String]) -> i32 {
-    let _ = prctl::set_pdeathsig(Signal::SIGKILL);
-    // The shim may have died before that.
-    if getppid().as_raw() != shim {
-        return 1;
+fn send(caller: &Caller, message: &ExecOutput) -> io::Result<()> {
+    caller.lock().expect("no code panics while it writes").write_all(&frame(message))
+}
+
+/// Runs a command. An error means that it was not started, and `None` that its exit status is not known.
+fn run(
+    attempt: &Attempt,
+    cgroup: Option<&Path>,
+    number: usize,
+    socket: &UnixStream,
+    caller: &Caller,
+) -> io::Result<Option<ExitStatus>> {
+    let mut reader = socket.try_clone()?;
+    let start = read_input(&mut reader)?.start.filter(|start| !start.command.is_empty());
+    let start = start.ok_or(io::ErrorKind::InvalidInput)?;
+    // The caller confirms that it has this call's answer, and will not repeat it.
+    read_input(&mut reader)?;
+    let group = cgroup.and_then(|parent| Group::below(parent, &format!("exec-{number}")));
+    let cgroup = group.as_ref().map(|group| &*group.path).or(cgroup);
+    let mut command = child::beside(attempt, cgroup, &start.command, start.terminal.is_some());
+    let terminal = start.terminal.map(|size| attach_terminal(&mut command, size, &start.term)).transpose()?;
+    if terminal.is_none() {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     }
-    // The program must not inherit the shim's signal mask.
-    let _ = SigSet::all().thread_unblock();
-    restore_ignored_signals();
-    let is_probe = std::env::var_os(PROBE).is_some();
-    // Created before the user changes.
-    let report = (!is_probe).then(|| File::create(dir.join(NOT_STARTED)));
-    let error = match prepare(dir, command, is_probe) {
-        Ok(mut program) => format!("{}: {}", command[0], program.exec()),
-        Err(error) => error,
+    let mut child = command.spawn()?;
+    // It holds the other end of the terminal.
+    drop(command);
+    let ended =
+        relay(&mut child, terminal, reader, caller).and_then(|copying| Ok((wait(&mut child, socket)?, copying)));
+    let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL);
+    let _ = child.kill().and_then(|()| child.wait());
+    drop(group);
+    let Ok((status, copying)) = ended else { return Ok(None) };
+    // A slow reader holds the lock, and gets all the time that it needs.
+    while copying.recv_timeout(LAST_OUTPUT) != Err(mpsc::RecvTimeoutError::Disconnected) && caller.try_lock().is_err() {
+    }
+    Ok(Some(status))
+}
+
+fn attach_terminal(command: &mut Command, size: TerminalSize, term: &str) -> io::Result<File> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let master = File::from(openpt(flags)?);
+    unlockpt(&master)?;
+    resize(&master, size);
+    let slave = ioctl_tiocgptpeer(&master, flags)?;
+    command.stdin(slave.try_clone()?).stdout(slave.try_clone()?).stderr(slave);
+    command.envs((!term.is_empty()).then_some(("TERM", term)));
+    Ok(master)
+}
+
+fn resize(terminal: &File, TerminalSize { rows, columns }: TerminalSize) {
+    let _ = tcsetwinsize(terminal, Winsize { ws_row: rows as u16, ws_col: columns as u16, ws_xpixel: 0, ws_ypixel: 0 });
+}
+
+/// Starts to copy input and output. The result disconnects when all output is copied.
+fn relay(
+    child: &mut Child,
+    terminal: Option<File>,
+    mut reader: UnixStream,
+    caller: &Caller,
+) -> io::Result<mpsc::Receiver<()>> {
+    let has_terminal = terminal.is_some();
+    let file = |fd: Option<OwnedFd>| fd.map(File::from);
+    let (mut input, outputs) = match terminal {
+        Some(terminal) => (Some(terminal.try_clone()?), [Some(terminal), None]),
+        None => {
+            let outputs = [file(child.stdout.take().map(Into::into)), file(child.stderr.take().map(Into::into))];
+            (file(child.stdin.take().map(Into::into)), outputs)
+        }
     };
-    if let Some(Ok(file)) = report {
-        let _ = file.write_all_at(error.as_bytes(), 0);
+    let (is_copying, copying) = mpsc::channel::<()>();
+    for (mut output, stderr) in
+        outputs.into_iter().zip([false, true]).filter_map(|(output, stderr)| Some((output?, stderr)))
+    {
+        let (caller, is_copying) = (caller.clone(), is_copying.clone());
+        Builder::new().spawn(move || {
+            let mut buffer = vec![0; EXEC_PIECE_BYTES];
+            while let Ok(len @ 1..) = output.read(&mut buffer) {
+                let record = Some(OutputRecord { stderr, data: buffer[..len].to_vec().into() });
+                if send(&caller, &ExecOutput { record, exit: None }).is_err() {
+                    break;
+                }
+            }
+            drop(is_copying);
+        })?;
     }
-    EXEC_FAILED
-}
-
-fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, String> {
-    let attempt = Attempt::open(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    cgroup::enter()?;
-    let mut program = match is_probe {
-        true => attempt.driver.probe(&attempt, command),
-        false => attempt.driver.prepare(&attempt, command)?,
-    };
-    program.env_remove(GROUP).env_remove(PROBE);
-    set_user_and_directory(&mut program, dir, &attempt.launch)?;
-    Ok(program)
-}
-
-/// Restores the default action of signals that the node ignores, as under `nohup`: `exec` resets a handled signal, but
-/// keeps an ignored one.
-fn restore_ignored_signals() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let pipe = 1 << (Signal::SIGPIPE as i32 - 1);
-    // The standard library resets SIGPIPE itself.
-    let ignored = signal_mask("SigIgn:") & !pipe;
-    if ignored == 0 {
-        return;
-    }
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() else { return };
-    let _entered = runtime.enter();
-    for number in (1..=31).filter(|number| ignored >> (number - 1) & 1 == 1) {
-        // Some signals cannot be handled.
-        let _ = signal(SignalKind::from_raw(number));
-    }
-}
-
-/// Gives a program its user, directory and environment, as cron does.
-fn set_user_and_directory(program: &mut Command, dir: &Path, launch: &LaunchFile) -> Result<(), String> {
-    let user = match &*launch.run_as {
-        // A small container may have no user database.
-        "" => Ok(User::from_uid(Uid::effective()).unwrap_or_default()),
-        name => User::from_name(name),
-    };
-    let user = user.map_err(|error| format!("find user {:?}: {error}", launch.run_as))?;
-    let is_set = |name: &str| launch.env.iter().any(|(other, _)| other == name);
-    for name in SECRETS.iter().filter(|name| !is_set(name)) {
-        program.env_remove(name);
-    }
-    if user.is_none() && !launch.run_as.is_empty() {
-        return Err(format!("there is no user {:?} on this worker", launch.run_as));
-    }
-    let mut work = dir.join(WORK);
-    if let Some(user) = user {
-        let (home, shell) = (user.dir.display().to_string(), user.shell.display().to_string());
-        for (name, value) in [("HOME", &home), ("USER", &user.name), ("LOGNAME", &user.name), ("SHELL", &shell)] {
-            if !is_set(name) {
-                program.env(name, value);
+    Builder::new().spawn(move || {
+        while let Ok(message) = read_input(&mut reader) {
+            let Some(file) = &mut input else { continue };
+            message.size.iter().for_each(|size| resize(file, *size));
+            let _ = file.write_all(&message.data);
+            match (message.is_end, has_terminal) {
+                (true, true) => drop(file.write_all(&[END_OF_INPUT])),
+                (true, false) => input = None,
+                (false, _) => {}
             }
         }
-        if !launch.run_as.is_empty() && user.uid != Uid::effective() {
-            // Other users cannot enter the attempt's directory. System users often have no home.
-            work = if user.dir.is_dir() { user.dir.clone() } else { "/".into() };
-            let groups = CString::new(user.name.clone()).map_err(|error| error.to_string())?;
-            let become_user =
-                initgroups(&groups, user.gid).and_then(|()| setgid(user.gid)).and_then(|()| setuid(user.uid));
-            become_user.map_err(|error| format!("run as {}: {error}; the node must run as root", user.name))?;
-            // A change of user clears the parent-death signal.
-            let _ = prctl::set_pdeathsig(Signal::SIGKILL);
+    })?;
+    Ok(copying)
+}
+
+/// Waits for the command's exit, or until the caller has gone.
+fn wait(child: &mut Child, socket: &UnixStream) -> io::Result<ExitStatus> {
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        // Without any event of interest, only a hang-up is reported.
+        if poll(&mut [PollFd::new(socket.as_fd(), PollFlags::empty())], EXIT_POLL).is_ok_and(|ready| ready > 0) {
+            return Err(io::ErrorKind::ConnectionAborted.into());
         }
     }
-    if !launch.dir.is_empty() {
-        work = launch.dir.clone().into();
-    }
-    std::env::set_current_dir(&work).map_err(|error| format!("run in {}: {error}", work.display()))?;
-    if !is_set("PWD") {
-        program.env("PWD", work);
-    }
-    Ok(())
 }

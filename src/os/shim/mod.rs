@@ -6,6 +6,8 @@
 //! the deadline holds when any of them hangs.
 
 pub(super) mod cgroup;
+mod child;
+mod directories;
 mod exec;
 mod probe;
 mod program;
@@ -22,20 +24,21 @@ use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
 use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
-pub use self::exec::become_program;
-use self::program::Program;
+pub use self::child::become_program;
+use self::program::{Program, was_shim_signalled};
+pub(super) use self::reap::descendants;
 use super::SystemClock;
+use super::attempt::health::Check;
 use super::attempt::{self, ALIVE, WORK};
 use super::driver::Attempt;
+use super::process::signals::{block_stop_signals, is_pending};
 use super::terminal::stderr::tell;
 use crate::io::Clock;
 use crate::proto::v1::{Exit, exit::Reason};
 use crate::supervisor::{Config, Effect, Event, Orders, POLL, Supervisor};
-
-/// The signals that ask a process to stop.
-const STOP_SIGNALS: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
 
 /// What the other threads send to the main thread.
 enum Message {
@@ -46,7 +49,7 @@ enum Message {
 /// Supervises the attempt in `dir` until it has ended, and returns the shim's own exit status.
 pub fn run(dir: &Path) -> i32 {
     // A signal to every process of the node's name or unit is meant for the node. A task must not outlive its shim.
-    STOP_SIGNALS.into_iter().collect::<SigSet>().thread_block().expect("signals can be blocked");
+    block_stop_signals();
     // The program must not inherit the descriptors that the node was started with.
     close_fds::set_fds_cloexec(3, &[]);
     // Processes that leave the program's group become the shim's children when their parent exits.
@@ -74,24 +77,34 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
     let config = Config {
         timeout: attempt.launch.timeout_ms.map(Duration::from_millis),
         kill_grace: Duration::from_millis(attempt.launch.kill_grace_ms),
-        has_health_check: attempt.launch.check.is_some(),
+        probes: attempt.launch.check.as_ref().map(Check::timing),
     };
     let mut supervisor = Supervisor::new(config, SystemClock.now());
     let (inbox, messages) = mpsc::channel();
     let mut program: Option<Program> = None;
+    let signal = |name: &str| format!("SIG{name}").parse::<Signal>().ok();
+    let kill_signal = signal(&attempt.launch.kill_signal).unwrap_or(Signal::SIGTERM);
+    let mut main_status = None;
     let mut event = Event::Orders(locked.read_orders());
     loop {
-        let mut start_result = None;
+        let (mut start_result, mut kills) = (None, false);
         for effect in supervisor.handle(SystemClock.now(), event) {
             let running = || program.as_ref().expect("the program has started");
             match effect {
                 Effect::Start => start_result = Some(Program::start(attempt, &inbox)),
                 Effect::Terminate => {
-                    running().signal(Signal::SIGTERM);
+                    running().signal(kill_signal);
                     // A stopped process handles no signal until it continues.
                     running().signal(Signal::SIGCONT);
                 }
-                Effect::Kill => running().signal(Signal::SIGKILL),
+                Effect::TerminateRest => {
+                    [kill_signal, Signal::SIGCONT].into_iter().for_each(|it| running().signal_rest(it))
+                }
+                Effect::Kill => {
+                    kills = true;
+                    running().signal(Signal::SIGKILL);
+                }
+                Effect::Reload => drop(kill(running().pid, signal(&attempt.launch.reload_signal))),
                 Effect::Probe => running().send_to_prober(probe::Job::Probe),
                 Effect::PublishHealth(status) => running().send_to_prober(probe::Job::Publish(status)),
                 Effect::Vm(effect) => running().send_to_vm(effect),
@@ -102,8 +115,8 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
         let timeout = supervisor.wake_at(now).since(now);
         event = match (start_result, &program) {
             (Some(Ok((started, boot))), _) => {
+                locked.clone().watch_orders(inbox.clone(), started.is_vm().then_some(started.pid));
                 program = Some(started);
-                locked.clone().watch_orders(inbox.clone());
                 Event::Started(boot)
             }
             (Some(Err(error)), _) => Event::StartFailed {
@@ -115,9 +128,14 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
                 std::thread::sleep(timeout);
                 Event::Orders(locked.read_orders())
             }
+            (None, Some(program)) if let Some(status) = main_status.filter(|_| kills || is_alone(program.pid)) => {
+                Event::Exited(program.clean_up(attempt, status))
+            }
             (None, Some(program)) => match messages.recv_timeout(timeout) {
                 Ok(Message::Event(event)) => event,
-                Ok(Message::Exited(status)) => Event::Exited(program.clean_up(&attempt.dir, status?)),
+                Ok(Message::Exited(status)) => {
+                    Event::MainExited { was_shim_signalled: was_shim_signalled(*main_status.insert(status?)) }
+                }
                 Err(_) => {
                     reap::exited_orphans(program.pid);
                     Event::Tick
@@ -125,6 +143,12 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
             },
         };
     }
+}
+
+/// Whether all processes of a program have exited.
+fn is_alone(program: Pid) -> bool {
+    reap::exited_orphans(program);
+    reap::program_and_orphans().is_empty()
 }
 
 /// The attempt's directory, which an operator may remove or recreate while the shim runs.
@@ -152,15 +176,24 @@ impl LockedDir {
 
     fn read_orders(&self) -> Orders {
         let deadline = attempt::read_deadline(&self.dir).ok().flatten();
-        Orders { deadline, stop: attempt::read_stop(&self.dir), is_listed: self.exists() }
+        Orders {
+            deadline,
+            stop: attempt::read_stop(&self.dir),
+            is_listed: self.exists(),
+            files: attempt::files::read_hash(&self.dir),
+        }
     }
 
-    /// Polls the orders on a thread of its own, and delivers each change.
-    fn watch_orders(self, inbox: Sender<Message>) {
+    /// Polls the orders on a thread of its own, and delivers each change. A hypervisor blocks SIGTERM, which would
+    /// cut its guest's power; that signal counts as an order to shut the guest down.
+    fn watch_orders(self, inbox: Sender<Message>, hypervisor: Option<Pid>) {
         std::thread::spawn(move || {
             let mut delivered = None;
             loop {
-                let orders = self.read_orders();
+                let mut orders = self.read_orders();
+                if hypervisor.is_some_and(|pid| is_pending(pid, Signal::SIGTERM as i32)) {
+                    orders.stop.get_or_insert(Reason::Drained);
+                }
                 if delivered.replace(orders) != Some(orders) {
                     let _ = inbox.send(Message::Event(Event::Orders(orders)));
                 }

@@ -7,13 +7,17 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
-use super::{Message, exec, reap};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+
+use super::cgroup::Group;
+use super::{Message, child};
 use crate::io::Clock;
 use crate::os::SystemClock;
 use crate::os::attempt::health::{self, Check, Kind};
 use crate::os::driver::Attempt;
 use crate::supervisor::Event;
-use crate::supervisor::health::{Status, TIMEOUT};
+use crate::supervisor::health::Status;
 
 /// How often the process of a probe is polled.
 const EXIT_POLL: Duration = Duration::from_millis(20);
@@ -53,13 +57,22 @@ impl Check {
             Kind::Http(path) => self.get(path),
             Kind::Banner(text) => self.expect_banner(text),
             Kind::Exec(words) => {
-                let _waits = reap::PROBE_WAITS.lock().expect("no code panics while it waits for a probe");
-                let mut command = exec::command(attempt, cgroup, Some(words));
-                match wait(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)? {
+                let group = cgroup.and_then(|parent| Group::below(parent, "probe"));
+                let mut command = child::beside(attempt, group.as_ref().map(|it| &*it.path).or(cgroup), words, false);
+                let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+                match wait(child, self.timeout())? {
                     status if status.success() => Ok(()),
                     status => Err(io::Error::other(format!("{}: {status}", words[0]))),
                 }
             }
+        }
+    }
+
+    /// A read that times out fails with EAGAIN, whose text would mislead.
+    fn describe(&self, error: &io::Error) -> String {
+        match error.kind() {
+            io::ErrorKind::WouldBlock => format!("no answer within {:?}", self.timeout()),
+            _ => error.to_string(),
         }
     }
 
@@ -68,7 +81,7 @@ impl Check {
             |error: io::Error| io::Error::new(error.kind(), format!("connect to {}:{}: {error}", self.host, self.port));
         let mut last = io::Error::other("the host has no address");
         for address in (&*self.host, self.port).to_socket_addrs().map_err(at)? {
-            match TcpStream::connect_timeout(&address, TIMEOUT) {
+            match TcpStream::connect_timeout(&address, self.timeout()) {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last = error,
             }
@@ -78,9 +91,11 @@ impl Check {
 
     /// Checks the first bytes that the port sends.
     fn expect_banner(&self, text: &str) -> io::Result<()> {
-        let at = |error: io::Error| io::Error::new(error.kind(), format!("read from port {}: {error}", self.port));
+        let at = |error: io::Error| {
+            io::Error::new(error.kind(), format!("read from port {}: {}", self.port, self.describe(&error)))
+        };
         let mut stream = self.connect()?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(self.timeout()))?;
         let mut banner = vec![0; text.len()];
         stream.read_exact(&mut banner).map_err(at)?;
         if banner == text.as_bytes() {
@@ -90,10 +105,12 @@ impl Check {
     }
 
     fn get(&self, path: &str) -> io::Result<()> {
-        let at = |error: io::Error| io::Error::new(error.kind(), format!("GET {path} at port {}: {error}", self.port));
+        let at = |error: io::Error| {
+            io::Error::new(error.kind(), format!("GET {path} at port {}: {}", self.port, self.describe(&error)))
+        };
+        let until = SystemClock.now() + self.timeout();
         let mut stream = self.connect()?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(self.timeout()))?;
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let port = self.port;
         let request =
@@ -101,6 +118,9 @@ impl Check {
         stream.write_all(request.as_bytes()).map_err(at)?;
         let (mut answer, mut piece) = (Vec::new(), [0; 1024]);
         let code = loop {
+            // A server that trickles its answer gets no more time than one that is silent.
+            let left = until.since(SystemClock.now()).max(Duration::from_millis(1));
+            stream.set_read_timeout(Some(left))?;
             let len = stream.read(&mut piece).map_err(at)?;
             answer.extend_from_slice(&piece[..len]);
             let mut headers = [httparse::EMPTY_HEADER; 64];
@@ -118,18 +138,14 @@ impl Check {
     }
 }
 
-/// Waits for a probe's process, and kills it after [`TIMEOUT`].
-fn wait(mut child: Child) -> io::Result<ExitStatus> {
-    let until = SystemClock.now() + TIMEOUT;
-    loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status);
-        }
-        if SystemClock.now() >= until {
-            let _ = child.kill();
-            let _ = child.wait();
-            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("the check timed out after {TIMEOUT:?}")));
-        }
+/// Waits for a probe's process for at most `timeout`, and then kills whatever is left of its process group.
+fn wait(mut child: Child, timeout: Duration) -> io::Result<ExitStatus> {
+    let until = SystemClock.now() + timeout;
+    while child.try_wait()?.is_none() && SystemClock.now() < until {
         std::thread::sleep(EXIT_POLL);
     }
+    let status = child.try_wait()?;
+    let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL);
+    let _ = child.kill().and_then(|()| child.wait());
+    status.ok_or_else(|| io::Error::new(io::ErrorKind::TimedOut, format!("the check timed out after {timeout:?}")))
 }

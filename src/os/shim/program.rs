@@ -1,25 +1,28 @@
 //! The running program of an attempt: its process group, its output, and the threads that serve it.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::sys::stat::fstat;
+use nix::unistd::{Pid, getpgid};
 
 use super::cgroup::Group;
 use super::vm::VmThread;
-use super::{Message, exec, probe, reap};
+use super::{Message, child, directories, exec, probe, reap};
 use crate::limits::OUTPUT_PIECE_BYTES;
-use crate::os::attempt::NOT_STARTED;
 use crate::os::attempt::output::{STDERR, STDOUT, Writer};
+use crate::os::attempt::processes::{self, Marks};
+use crate::os::attempt::{NOT_STARTED, WORK};
 use crate::os::driver::Attempt;
-use crate::os::process::signals::signal_mask;
+use crate::os::process::signals::is_pending;
 use crate::supervisor::{Termination, vm};
 
 /// How long output may still arrive after the attempt's last process has ended.
@@ -33,33 +36,65 @@ pub(super) struct Program {
     copying: Receiver<()>,
     prober: Option<Sender<probe::Job>>,
     vm: Option<VmThread>,
+    _volume_lock: Option<File>,
 }
 
 impl Program {
     /// Starts the program. After an error, nothing of it runs.
     pub(super) fn start(attempt: &Attempt, inbox: &Sender<Message>) -> io::Result<(Self, Option<vm::Boot>)> {
         let name = format!("{}-{}", attempt.token(), std::process::id());
-        let cgroup = attempt.launch.bounds.map(|bounds| Group::new(&name, bounds)).transpose()?;
+        let volume = attempt.launch.volume.as_ref().map(|volume| directories::open(attempt, volume)).transpose()?;
+        let cgroup = match attempt.launch.bounds {
+            Some(bounds) => Some(Group::new(&name, bounds)?),
+            None => Group::below_own(&name),
+        };
         let cgroup_path = cgroup.as_ref().map(|group| group.path.clone());
         let output = Arc::new(Mutex::new(Writer::open(&attempt.dir)?));
-        let mut command = exec::command(attempt, cgroup_path.as_deref(), None);
+        let ((stdout, child_stdout), (stderr, child_stderr)) = (io::pipe()?, io::pipe()?);
+        let pipes = vec![fstat(stdout.as_fd())?.st_ino, fstat(stderr.as_fd())?.st_ino];
+        processes::write(&attempt.dir, &Marks { cgroup: cgroup_path.clone(), pipes });
+        if attempt.launch.has_mounts {
+            // nginx and others open /dev/stderr, which takes permission on the pipe.
+            let owner = fs::metadata(attempt.dir.join(WORK))?.uid();
+            [&child_stdout, &child_stderr].into_iter().try_for_each(|pipe| fchown(pipe, Some(owner), None))?;
+        }
+        let mut command = child::program(attempt, cgroup_path.as_deref());
         let hypervisor = attempt.driver.attach(attempt, &mut command)?;
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let mut child = command.stdout(child_stdout).stderr(child_stderr).spawn()?;
+        // It holds the pipes' other ends.
+        drop(command);
         let pid = Pid::from_raw(child.id().cast_signed());
 
         let (is_copying, copying) = mpsc::channel();
-        spawn_copy(STDOUT, child.stdout.take().expect("it is piped"), output.clone(), is_copying.clone());
-        spawn_copy(STDERR, child.stderr.take().expect("it is piped"), output.clone(), is_copying);
+        spawn_copy(STDOUT, stdout, output.clone(), is_copying.clone());
+        spawn_copy(STDERR, stderr, output.clone(), is_copying);
         let exits = inbox.clone();
         std::thread::spawn(move || drop(exits.send(Message::Exited(child.wait()))));
         let boot = hypervisor.as_ref().map(|_| vm::Boot { attempt: attempt.token() });
         let vm = hypervisor.map(|hypervisor| VmThread::spawn(attempt.dir.clone(), hypervisor, inbox.clone()));
-        let prober = probe::spawn(attempt.clone(), cgroup_path, inbox.clone());
-        Ok((Self { pid, cgroup, output, copying, prober, vm }, boot))
+        let prober = probe::spawn(attempt.clone(), cgroup_path.clone(), inbox.clone());
+        if vm.is_none() {
+            exec::serve(attempt.clone(), cgroup_path);
+        }
+        Ok((Self { pid, cgroup, output, copying, prober, vm, _volume_lock: volume }, boot))
     }
 
+    /// Signals the program's process group.
     pub(super) fn signal(&self, signal: Signal) {
         let _ = killpg(self.pid, signal);
+    }
+
+    /// Signals the processes that have left that group.
+    pub(super) fn signal_rest(&self, signal: Signal) {
+        let all =
+            reap::program_and_orphans().into_iter().flat_map(|pid| reap::descendants(pid).into_iter().chain([pid]));
+        for pid in all.filter(|pid| getpgid(Some(*pid)).is_ok_and(|group| group != self.pid)) {
+            let _ = kill(pid, signal);
+        }
+    }
+
+    pub(super) fn is_vm(&self) -> bool {
+        self.vm.is_some()
     }
 
     pub(super) fn send_to_prober(&self, job: probe::Job) {
@@ -71,9 +106,14 @@ impl Program {
     }
 
     /// Kills what the exited program has left, drains its output, and collects the facts of its end.
-    pub(super) fn clean_up(&self, dir: &Path, status: ExitStatus) -> Termination {
+    pub(super) fn clean_up(&self, attempt: &Attempt, status: ExitStatus) -> Termination {
         self.signal(Signal::SIGKILL);
-        let survivors = reap::kill_all();
+        let mut survivors = reap::kill_all();
+        // No other attempt may use a volume while a process, stuck in the kernel perhaps, can still write to it.
+        while survivors > 0 && attempt.launch.volume.is_some() {
+            survivors = reap::kill_all();
+        }
+        let dir = &attempt.dir;
         self.vm.iter().for_each(VmThread::close);
         let is_drained = loop {
             match self.copying.recv_timeout(LAST_OUTPUT) {
@@ -93,14 +133,18 @@ impl Program {
         Termination {
             code: status.code(),
             signal: status.signal(),
-            // The shim blocks the signals that stop a process, so they stay pending.
-            was_shim_signalled: status.signal().is_some_and(|signal| signal_mask("ShdPnd:") >> (signal - 1) & 1 == 1),
-            exec_error: exec_error.filter(|error| !error.is_empty() && status.code() == Some(exec::EXEC_FAILED)),
+            was_shim_signalled: was_shim_signalled(status),
+            exec_error: exec_error.filter(|error| !error.is_empty() && status.code() == Some(child::EXEC_FAILED)),
             exceeded_limit: self.cgroup.as_ref().and_then(Group::exceeded_limit),
             last_error_line: output.last_error_line(),
             warnings: warnings.into_iter().flatten().collect(),
         }
     }
+}
+
+/// Whether the shim has received the signal that ended a process. It blocks such signals, so they stay pending.
+pub(super) fn was_shim_signalled(status: ExitStatus) -> bool {
+    status.signal().is_some_and(|signal| is_pending(Pid::this(), signal))
 }
 
 fn spawn_copy(stream: u8, mut pipe: impl Read + Send + 'static, output: Arc<Mutex<Writer>>, is_copying: Sender<()>) {

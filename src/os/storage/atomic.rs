@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 /// Replaces a file, so that a reader sees the old content or the new. If `durable`, the change survives a power cut.
-pub(in crate::os) fn replace(dir: &Path, name: &str, bytes: &[u8], durable: bool) -> io::Result<()> {
+pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8], durable: bool) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     let mut file = File::create(&new)?;
     file.write_all(bytes)?;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   volumes/<name>/disk.qcow2      the disk of a VM, with its snapshots
+//!   volumes/<name>/data/           instead, the directories of a service's instance
 //!   volumes/<name>/manifest.json   missing if only a released version has used the volume
 //!   volumes/<name>/suspended       the tag of suspended memory; released versions read and write it, too
 //!   volumes/<name>/<sha-256>       its kernel or initial ramdisk, linked so that it restarts without a server
@@ -10,7 +11,7 @@
 //!   volumes/<name>.removed         being deleted
 //! ```
 //!
-//! A volume's directory is locked while QEMU runs on it, and while the node changes it.
+//! A volume's directory is locked while an attempt runs on it, and while the node changes it.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,11 +27,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::atomic::replace;
 use super::blobs::{check_space, plain};
 use crate::io::{Position, Volumes};
+use crate::os::attempt::remove_all;
 use crate::os::driver::qemu::image;
 use crate::proto::v1::{CopyRole, Manifest, VolumeContents, VolumeCopy, VolumeFile};
 
 /// The disk of a virtual machine, in its volume.
 pub(crate) const DISK: &str = "disk.qcow2";
+/// The directories of a service's instance, in its volume.
+pub(in crate::os) const DATA: &str = "data";
 const MANIFEST: &str = "manifest.json";
 const MARKER: &str = "suspended";
 /// Reserves space for the next manifest, so that a snapshot can be forgotten on a full disk.
@@ -92,6 +96,11 @@ fn read_stored(dir: &Path) -> io::Result<Option<Manifest>> {
     optional(fs::read(&path))?.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
 }
 
+/// Whether the volume in `dir` is a service's.
+fn is_directory(dir: &Path) -> bool {
+    dir.join(DATA).is_dir()
+}
+
 fn read_marker(dir: &Path) -> io::Result<String> {
     Ok(optional(fs::read_to_string(dir.join(MARKER)))?.unwrap_or_default())
 }
@@ -103,6 +112,9 @@ pub(in crate::os) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
     // The last writer may have died before its sync. A power cut must not undo what was read.
     sync_dir(dir)?;
     let mut manifest = stored.clone().unwrap_or_default();
+    if is_directory(dir) {
+        return Ok(manifest);
+    }
     if stored.is_none() {
         manifest.sync(&image::snapshots(&dir.join(DISK)).map_err(io::Error::other)?);
     }
@@ -175,7 +187,7 @@ fn remove_in_background(dir: &Path) -> io::Result<()> {
     let removed = dir.with_extension(format!("{:x}.{REMOVED}", getrandom::u32()?));
     fs::rename(dir, &removed)?;
     // If no thread starts, the next start of the node removes it.
-    let _ = std::thread::Builder::new().spawn(move || fs::remove_dir_all(removed));
+    let _ = std::thread::Builder::new().spawn(move || remove_all(&removed));
     Ok(())
 }
 
@@ -184,7 +196,7 @@ impl VolumeDir {
     pub(in crate::os) fn new(data_dir: &Path) -> Self {
         let volumes = Self(data_dir.join("volumes"));
         for interrupted in volumes.with_extension(REMOVED) {
-            let _ = std::thread::Builder::new().spawn(move || fs::remove_dir_all(interrupted));
+            let _ = std::thread::Builder::new().spawn(move || remove_all(&interrupted));
         }
         volumes
     }
@@ -238,7 +250,7 @@ impl VolumeDir {
             Err(_) => (0, 0, CopyRole::Foreign),
         };
         let stamp = xxh3_64(format!("{generation} {revision} {}", read_marker(&dir).unwrap_or_default()).as_bytes());
-        (VolumeCopy { name, generation, role: role.into() }, stamp)
+        (VolumeCopy { name, generation, role: role.into(), is_directory: is_directory(&dir) }, stamp)
     }
 }
 
@@ -258,12 +270,14 @@ impl Volumes for VolumeDir {
     fn copies(&self) -> io::Result<Vec<(VolumeCopy, u64)>> {
         optional(fs::read_dir(&self.0))?;
         let own_id = fs::read_to_string(self.0.join(DIRECTORY_ID)).unwrap_or_default();
-        let complete = self.names().into_iter().filter(|name| self.0.join(name).join(DISK).exists());
+        let complete =
+            self.names().into_iter().filter(|name| [DISK, DATA].iter().any(|it| self.0.join(name).join(it).exists()));
         let mut copies: Vec<_> = complete.map(|name| self.describe(name, &own_id)).collect();
         for dir in self.with_extension(PARTIAL) {
             let name = dir.file_stem().and_then(|name| name.to_str()).filter(|name| plain(name).is_ok());
             let (generation, role) = (read_checkpoint(&dir).generation, CopyRole::Partial.into());
-            copies.extend(name.map(|name| (VolumeCopy { name: name.into(), generation, role }, 0)));
+            copies
+                .extend(name.map(|name| (VolumeCopy { name: name.into(), generation, role, is_directory: false }, 0)));
         }
         Ok(copies)
     }
@@ -281,6 +295,9 @@ impl Volumes for VolumeDir {
         let mut manifest = read_manifest(&dir)?;
         if change(&mut manifest) {
             store_manifest(&dir, &manifest)?;
+            if is_directory(&dir) {
+                return Ok(manifest);
+            }
             let disk = image::Disk { path: dir.join(DISK), lock: &lock };
             // The next attempt prunes what is left.
             let prune = || {

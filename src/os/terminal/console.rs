@@ -1,10 +1,14 @@
-//! Reads the user's terminal as the keyboard of a VM's console.
+//! Reads the user's terminal as the keyboard of a VM's console, or of a command in a task.
 
-use std::io::{IsTerminal, Read, stdin};
+use std::io::{IsTerminal, Read, stdin, stdout};
 
 use bytes::Bytes;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+
+use crate::limits::EXEC_PIECE_BYTES;
+use crate::proto::v1::TerminalSize;
 
 /// The escape key, Ctrl-], which other programs rarely use.
 const ESCAPE_KEY: u8 = 0x1d;
@@ -23,16 +27,25 @@ impl Keys {
     /// # Errors
     /// An I/O error.
     pub fn take() -> std::io::Result<Self> {
-        let before = if stdin().is_terminal() { Some(tcgetattr(stdin())?) } else { None };
+        Self::start(stdin().is_terminal(), Some(ESCAPE_KEY))
+    }
+
+    /// Starts reading standard input without an escape key, in raw mode if `is_raw`.
+    pub(crate) fn take_all(is_raw: bool) -> std::io::Result<Self> {
+        Self::start(is_raw, None)
+    }
+
+    fn start(is_raw: bool, escape: Option<u8>) -> std::io::Result<Self> {
+        let before = if is_raw { Some(tcgetattr(stdin())?) } else { None };
         if let Some(mut raw) = before.clone() {
             cfmakeraw(&mut raw);
             tcsetattr(stdin(), SetArg::TCSANOW, &raw)?;
         }
         let (keys, typed) = mpsc::channel(WAITING_MAX);
         std::thread::spawn(move || {
-            let mut piece = [0; 256];
+            let mut piece = vec![0; if escape.is_some() { 256 } else { EXEC_PIECE_BYTES }];
             while let Ok(len) = stdin().lock().read(&mut piece) {
-                let end = piece[..len].iter().position(|byte| *byte == ESCAPE_KEY);
+                let end = piece[..len].iter().position(|byte| Some(*byte) == escape);
                 let text = Bytes::copy_from_slice(&piece[..end.unwrap_or(len)]);
                 if !text.is_empty() && keys.blocking_send(text).is_err() || end.is_some() || len == 0 {
                     return;
@@ -54,4 +67,15 @@ impl Drop for Keys {
             let _ = tcsetattr(stdin(), SetArg::TCSANOW, before);
         }
     }
+}
+
+/// The size of the user's terminal; `None` unless standard input and output both are one.
+pub(crate) fn size() -> Option<TerminalSize> {
+    let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|_| stdin().is_terminal())?;
+    Some(TerminalSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
+}
+
+/// Notifies of each change of that size.
+pub(crate) fn resizes() -> Option<Signal> {
+    signal(SignalKind::window_change()).ok()
 }

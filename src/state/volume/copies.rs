@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{all, check_manifest, check_name, find, find_any, invalid, is_stranded, orders, settle};
+use super::{all, check_manifest, check_name, find, find_any, invalid, is_stranded, orders, places, settle};
 use crate::error::{Context, Fault, Reject};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{COPIES_LISTED_MAX, EXIT_MESSAGE_BYTES_MAX, VOLUME_REPORTS_MAX, VOLUMES_MAX};
@@ -215,6 +215,9 @@ pub(in crate::state) fn decide(
     }
     match (find(&apply.rows, &name)?, request.adopts) {
         (Some(volume), _) if !volume.orders.is_empty() => return conflict("an order is being executed".into()),
+        (Some(Volume { home, place: Some(_), .. }), false) if home == worker => {
+            return conflict(format!("this is the current copy; to delete it: cairn volume delete {name}"));
+        }
         (Some(Volume { home, job, .. }), false) if home == worker => {
             return conflict(format!("{job} uses this copy; to delete both: cairn vm delete {job}"));
         }
@@ -226,6 +229,13 @@ pub(in crate::state) fn decide(
             ));
         }
         (_, false) => discard(apply, worker, copy)?,
+        (None, true) if copy.is_directory => match places::for_orphan(&apply.rows, &name)? {
+            Ok(mut volume) => {
+                adopt(apply, &mut volume, worker, &copy)?;
+                settle(apply, volume)?;
+            }
+            Err(why) => return conflict(why),
+        },
         (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
         (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
         (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(format!("{job} is running; stop it first")),

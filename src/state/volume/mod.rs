@@ -12,6 +12,7 @@
 //! | this one | the row, and how it follows its job and its attempts |
 //! | [`orders`] | the queue of orders, and moves |
 //! | [`copies`] | what workers report, which copies they discard, and which one a stranded volume adopts |
+//! | [`places`] | the volumes of services, which outlive their job |
 //! | [`manifest`] | what a copy says about itself |
 //!
 //! Generations and order tokens come from the counter of fencing tokens, which a restore raises.
@@ -19,6 +20,7 @@
 mod copies;
 pub(crate) mod manifest;
 mod orders;
+mod places;
 
 use std::ops::ControlFlow;
 
@@ -28,6 +30,8 @@ pub(super) use self::copies::{check_report, decide, on_heard, on_member_removed,
 pub(crate) use self::copies::{inventory_hash, list, work};
 pub(crate) use self::orders::check_snapshot_name;
 pub(super) use self::orders::{check_order, order};
+pub(super) use self::places::{delete, ensure};
+pub(crate) use self::places::{is_full, of_place};
 use super::machine::Apply;
 use super::table::{self, Read, Rows, Table};
 use super::{format, job, member, service, task, vm, worker};
@@ -78,8 +82,10 @@ fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
 }
 
 fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {
-    let is_vm = task.options.as_ref().is_some_and(|options| options.guest.is_some());
-    task.instance.as_ref().filter(|_| is_vm).map_or(Ok(None), |instance| find(rows, &instance.volume))
+    task.instance
+        .as_ref()
+        .filter(|_| service::has_volume(task))
+        .map_or(Ok(None), |instance| find(rows, &instance.volume))
 }
 
 /// Whether the volume exists, or may, and its home has left the cluster.
@@ -87,7 +93,7 @@ fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
     Ok((volume.home > 0 || volume.is_made) && !member::is_live(rows, NodeId(volume.home))?)
 }
 
-/// Gives a pending VM the present state of its volume, by which it is placed.
+/// Gives a pending instance the present state of its volume, by which it is placed.
 pub(crate) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     let (Some(volume), Some(instance)) = (of_task(rows, task)?, task.instance.as_mut()) else { return Ok(()) };
     let waits_for = match volume.orders.first() {
@@ -186,8 +192,8 @@ pub(super) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) ->
         if let Some(other) = find(&apply.rows, wanted)? {
             return conflict(format!("the volume {wanted} belongs to {}", other.job));
         }
-        if copies::of_volume(&apply.rows, wanted)?.is_empty() {
-            return conflict(format!("no worker has a volume {wanted}; see: cairn volume list"));
+        if copies::of_volume(&apply.rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
+            return conflict(format!("no worker has a volume {wanted} with a disk; see: cairn volume list"));
         }
     }
     let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(&apply.rows, own)? else { return Ok(Ok(())) };
@@ -232,10 +238,14 @@ pub(super) fn on_removing(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault>
     write(apply, &Volume { deletes_up_to, ..volume })
 }
 
-/// Replaces the row of a removed job's volume by one that says "deleted".
+/// Deletes the volume of a removed VM.
 pub(super) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
-    let Some(Volume { name, job, deletes_up_to, .. }) = find(&apply.rows, &job.volume)? else { return Ok(()) };
-    settle(apply, Volume { name, job, deletes_up_to, is_deleted: true, ..Volume::default() })?;
+    find(&apply.rows, &job.volume)?.map_or(Ok(()), |volume| bury(apply, volume))
+}
+
+/// Replaces a row by one that says "deleted".
+fn bury(apply: &mut Apply<'_>, Volume { name, job, place, deletes_up_to, .. }: Volume) -> Result<(), Fault> {
+    settle(apply, Volume { name, job, place, deletes_up_to, is_deleted: true, ..Volume::default() })?;
     let mut deleted = all(&apply.rows)?;
     deleted.retain(|volume| volume.is_deleted);
     deleted.sort_by_key(|volume| volume.deletes_up_to);

@@ -171,7 +171,7 @@ fn choose_target(
             Some(format!("lacks the feature {feature}"))
         } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
             Some("has too little CPU or memory left".into())
-        } else if let Some(port) = task::fixed_ports(&task).find(|port| worker.ports.contains(port)) {
+        } else if let Some(port) = worker::taken_port(worker, &task) {
             Some(format!("has another task on port {port}"))
         } else if free < used {
             Some(format!("has {} MiB of disk space, and the volume takes {} MiB", free >> 20, used >> 20))

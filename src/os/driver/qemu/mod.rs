@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
 use nix::unistd::{Uid, User, mkfifo};
 use serde::{Deserialize, Serialize};
@@ -177,6 +178,8 @@ impl Driver for Qemu {
             seed = File::open(&seed).and_then(inherit).map_err(failed)?;
         }
         let run = arguments::Run { shape: &shape, accelerator, has_disk, volume: &volume, seed: &seed, extra };
+        // QEMU would exit at once, as if its guest had lost power. The shim sees the pending signal.
+        SigSet::from(Signal::SIGTERM).thread_block().map_err(|error| failed(error.into()))?;
         let mut qemu = Command::new(emulator);
         qemu.args(arguments::build(&vm, &run).map_err(failed)?);
         Ok(qemu)

@@ -10,23 +10,28 @@
 //! A run names the moment that it is for, and apply takes it only if it is later than the last: there is at most one run for each. Steps
 //! begin in the entry in which those before them have ended.
 
+mod control;
+pub(crate) mod past;
+mod runs;
+
 use std::collections::BTreeSet;
 
 use prost::Message as _;
 
+pub(super) use self::control::control;
+use self::runs::{as_now, live, run_of};
+pub(super) use self::runs::{go_back, on_task_ended, start_run};
 use super::event::{self, job_key, job_prefix, numbers_of_job};
 use super::machine::Apply;
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
-use super::{calendar, format, publish, service, task, vm, volume};
+use super::{calendar, format, publish, service, task, template, vm, volume};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{
     JOB_NAME_BYTES_MAX, JOB_RUNS_KEPT, JOB_SPEC_BYTES_MAX, JOB_STEPS_MAX, JOB_VERSIONS_KEPT, JOBS_MAX, JOBS_PAGE_MAX,
 };
-use crate::proto::v1::{
-    self, Event, Job, JobRun, JobSpec, JobStep, JobVersion, RunPhase, RunStep, Task, TaskPhase, TaskSpec,
-};
+use crate::proto::v1::{self, Event, Job, JobRun, JobSpec, JobStep, JobVersion, TaskSpec};
 use crate::time::WallTime;
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
@@ -34,7 +39,7 @@ fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
 }
 
 /// Checks a name that becomes a label of DNS.
-fn check_name(field: &str, name: &str) -> Result<(), Reject> {
+pub(super) fn check_name(field: &str, name: &str) -> Result<(), Reject> {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_label = (1..=JOB_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(plain);
     if is_label && !name.starts_with('-') && !name.ends_with('-') && !name.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -148,20 +153,6 @@ fn all_of<M: prost::Message + Default>(rows: &impl Read, table: Table, job: &str
     Ok(all)
 }
 
-fn run_of(rows: &impl Read, job: &str, run: u64) -> Result<Option<JobRun>, Fault> {
-    table::find(rows, Table::JobRuns, &job_key(job, run))
-}
-
-/// A run with the phases that its tasks have now: its row has them as they began and ended.
-fn as_now(rows: &impl Read, mut run: JobRun) -> Result<JobRun, Fault> {
-    if run.phase() == RunPhase::Running {
-        for step in run.steps.iter_mut().filter(|step| step.task > 0 && outcome(step).is_none()) {
-            step.phase = task::find(rows, TaskId(step.task))?.map_or(step.phase, |task| task.phase);
-        }
-    }
-    Ok(run)
-}
-
 /// A job with its versions and runs.
 ///
 /// # Errors
@@ -172,7 +163,8 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let runs = all_of(rows, Table::JobRuns, name)?.into_iter().map(|run| as_now(rows, run));
     let instances = service::outline(rows, name)?;
     let volume = volume::find(rows, &job.volume)?;
-    Ok(v1::GetJobReply { job: Some(job), versions, runs: runs.collect::<Result<_, Fault>>()?, instances, volume })
+    let hook = service::hook(rows, &job)?;
+    Ok(v1::GetJobReply { job: Some(job), versions, runs: runs.collect::<Result<_, Fault>>()?, instances, volume, hook })
 }
 
 /// A page of jobs, in the order of their names.
@@ -193,10 +185,11 @@ pub fn list(rows: &impl Read, asked: &v1::ListJobs) -> Result<v1::ListJobsReply,
         let run = run_of(rows, &job.name, job.runs)?;
         let (spec, run) = (spec(rows, &job)?, run.map(|run| as_now(rows, run)).transpose()?);
         let healthy = match spec.service {
-            Some(_) => service::instances(rows, &job.name)?.iter().filter(|task| publish::is_fit(task)).count() as u32,
+            Some(_) => publish::healthy_places(&service::instances(rows, &job.name)?),
             None => 0,
         };
-        Ok(v1::JobSummary { job: Some(job), spec: Some(spec), run, healthy })
+        let last_result = runs::last_result(rows, &job)?.into();
+        Ok(v1::JobSummary { job: Some(job), spec: Some(spec), run, healthy, last_result })
     };
     Ok(v1::ListJobsReply { jobs: found.into_iter().map(summary).collect::<Result<_, Fault>>()?, more })
 }
@@ -218,19 +211,8 @@ pub(super) fn write(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     apply.rows.put(Table::Jobs, job.name.as_bytes(), &job.encode_to_vec())
 }
 
-fn write_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(), Fault> {
-    apply.rows.put(Table::JobRuns, &job_key(job, run.run), &run.encode_to_vec())
-}
-
 pub(super) fn note(apply: &mut Apply<'_>, job: &str, kind: &str, text: String) -> Result<(), Fault> {
     event::note(apply, Event { kind: kind.into(), job: job.into(), text, ..Event::default() })
-}
-
-/// The runs of a job that have not ended.
-fn live(rows: &impl Read, job: &str) -> Result<Vec<JobRun>, Fault> {
-    let mut runs: Vec<JobRun> = all_of(rows, Table::JobRuns, job)?;
-    runs.retain(|run| run.phase() == RunPhase::Running);
-    Ok(runs)
 }
 
 pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
@@ -263,18 +245,34 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     if let Err(reject) = volume::check_put(apply, found.as_ref(), spec)? {
         return Ok(Err(reject));
     }
+    if let Some(before) = before.as_ref().filter(|_| apply.has(format::ROLLOUTS))
+        && let Err(reject) = service::check_change(before, spec, service::is_live(&apply.rows, &spec.name)?)
+    {
+        return Ok(Err(reject));
+    }
+    if let Err(reject) = template::check_cycles(&apply.rows, spec)? {
+        return Ok(Err(reject));
+    }
     let runs_now = spec.schedule.is_empty() && spec.service.is_none();
+    // Ending the last run of a job that is being removed would delete the row that was read above.
+    if runs_now && found.as_ref().is_some_and(|job| !job.removed) {
+        runs::supersede(apply, &spec.name, version + u64::from(!is_same))?;
+    }
     if runs_now
         && !spec.overlap
         && let Some(run) = live(&apply.rows, &spec.name)?.first()
     {
-        let text = format!("run {} of job {} has not ended; wait for it, or stop the job", run.run, spec.name);
-        return Ok(Err(Reject::Conflict(text)));
+        return Ok(Err(not_ended(run.run, &spec.name)));
     }
     let is_new = found.is_none();
     let mut job = found.unwrap_or_else(|| Job { name: spec.name.clone(), ..Job::default() });
     let was_stopped = std::mem::take(&mut job.stopped);
     job.suspended = false;
+    if job.removed && apply.has(format::ROLLOUTS) {
+        disown_versions(apply, &mut job)?;
+    }
+    job.paused &= !was_stopped && !runs_now;
+    service::on_started(apply, &mut job, before.as_ref(), spec)?;
     if apply.has(format::SERVICES) {
         job.removed = false;
     }
@@ -298,12 +296,29 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     apply.head.jobs += u64::from(is_new);
     write(apply, &job)?;
     volume::on_put(apply, &mut job, spec)?;
-    let run = if runs_now { begin(apply, &mut job, spec, 0)? } else { Some(0) };
+    let run = if runs_now { runs::begin(apply, &mut job, spec, 0)? } else { Some(0) };
     let Some(run) = run else {
         let text = format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name);
         return Ok(Err(Reject::Conflict(text)));
     };
+    service::drop_obsolete_hook(apply, &job)?;
     Ok(Ok(v1::PutJobReply { version: job.version, changed: !is_same, run }))
+}
+
+/// A job that is put while its removal is under way is a new one, and never goes back to what was removed.
+fn disown_versions(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
+    job.good_version = 0;
+    job.gone_back_from = 0;
+    job.rollout = None;
+    for row in all_of::<JobVersion>(&apply.rows, Table::JobVersions, &job.name)? {
+        let key = job_key(&job.name, row.version);
+        apply.rows.put(Table::JobVersions, &key, &JobVersion { was_good: false, ..row }.encode_to_vec())?;
+    }
+    Ok(())
+}
+
+fn not_ended(run: u64, job: &str) -> Reject {
+    Reject::Conflict(format!("run {run} of job {job} has not ended; wait for it, or stop the job"))
 }
 
 /// Gives a job another specification; those that are too old are forgotten, unless something runs by them.
@@ -311,7 +326,7 @@ pub(super) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     let put_ms = calendar::now(&apply.head).unwrap_or_default().0;
     job.version += 1;
     job.updated_ms = put_ms;
-    let row = JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into() };
+    let row = JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), was_good: false };
     apply.rows.put(Table::JobVersions, &job_key(&job.name, job.version), &row.encode_to_vec())?;
     let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
     in_use.push(job.good_version);
@@ -326,132 +341,22 @@ pub(super) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     Ok(())
 }
 
-/// Begins a run; `None` if too many are under way.
-fn begin(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, moment_ms: u64) -> Result<Option<u64>, Fault> {
-    if live(&apply.rows, &job.name)?.len() as u64 >= JOB_RUNS_KEPT {
-        return Ok(None);
-    }
-    job.runs += 1;
-    write(apply, job)?;
-    let began_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    let steps = spec.steps.iter().map(|step| RunStep { name: step.name.clone(), ..RunStep::default() }).collect();
-    let mut run = JobRun { run: job.runs, version: job.version, moment_ms, began_ms, steps, ..JobRun::default() };
-    run.set_phase(RunPhase::Running);
-    note(apply, &job.name, "began", format!("run {}", run.run))?;
-    go_on(apply, &job.name, spec, &mut run)?;
-    write_run(apply, &job.name, &run)?;
-    let numbers = numbers_of_job(&apply.rows, Table::JobRuns, &job.name)?;
-    for old in &numbers[..numbers.len().saturating_sub(JOB_RUNS_KEPT as usize)] {
-        let ended = run_of(&apply.rows, &job.name, *old)?.filter(|run| run.phase() != RunPhase::Running);
-        if let Some(old) = ended {
-            forget_run(apply, &job.name, &old)?;
-        }
-    }
-    Ok(Some(job.runs))
-}
-
-fn forget_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(), Fault> {
-    for step in run.steps.iter().filter(|step| step.task > 0) {
-        task::forget(apply, TaskId(step.task))?;
-    }
-    apply.rows.remove(Table::JobRuns, &job_key(job, run.run)).map(|_| ())
-}
-
-/// Whether a step has come to an end, and how: whether it counts as failed.
-fn outcome(step: &RunStep) -> Option<bool> {
-    match step.phase() {
-        TaskPhase::Succeeded => Some(false),
-        TaskPhase::Failed | TaskPhase::Lost | TaskPhase::Stopped => Some(true),
-        _ if step.skipped => Some(false),
-        _ => None,
-    }
-}
-
-/// Begins the steps whose time has come, and ends the run if none is left.
-fn go_on(apply: &mut Apply<'_>, job: &str, spec: &JobSpec, run: &mut JobRun) -> Result<(), Fault> {
-    // A step that is skipped may decide over others.
-    while let Some(at) = run.steps.iter().position(|step| is_ready(step, spec, run)) {
-        let step = &spec.steps[at];
-        let before = run.steps.iter().filter(|other| step.after.contains(&other.name));
-        let (failed, skipped) = before.fold((false, false), |(failed, skipped), other| {
-            (failed || outcome(other) == Some(true), skipped || other.skipped)
-        });
-        let runs = if step.when_failed { failed } else { !failed && !skipped };
-        if !runs {
-            run.steps[at].skipped = true;
-            continue;
-        }
-        let name = match &*step.name {
-            "" => format!("{job}/{}", run.run),
-            step => format!("{job}/{}/{step}", run.run),
-        };
-        let task = TaskSpec { name, ..step.task.clone().unwrap_or_default() };
-        let options = step.options.clone();
-        let task = Task { spec: Some(task), options, job: job.into(), run: run.run, ..Task::default() };
-        let task = task::create(apply, task)?;
-        (run.steps[at].task, run.steps[at].phase) = (task.0, TaskPhase::Pending.into());
-    }
-    if run.steps.iter().all(|step| outcome(step).is_some()) {
-        let any = |phase: TaskPhase| run.steps.iter().any(|step| step.phase() == phase);
-        let has_failed = any(TaskPhase::Failed) || any(TaskPhase::Lost);
-        let is_cut = run.stop_wanted && run.steps.iter().any(|step| step.skipped);
-        let phase = match (any(TaskPhase::Stopped) || is_cut, has_failed) {
-            (true, _) => RunPhase::Stopped,
-            (false, true) => RunPhase::Failed,
-            (false, false) => RunPhase::Succeeded,
-        };
-        run.set_phase(phase);
-        run.ended_ms = calendar::now(&apply.head).unwrap_or_default().0;
-        let (kind, steps) = match phase {
-            RunPhase::Succeeded => ("succeeded", String::new()),
-            _ => {
-                let bad = run.steps.iter().filter(|step| outcome(step) == Some(true) && !step.name.is_empty());
-                let bad: Vec<&str> = bad.map(|step| &*step.name).collect();
-                let steps = if bad.is_empty() { String::new() } else { format!(": step {}", bad.join(", ")) };
-                (if phase == RunPhase::Stopped { "stopped" } else { "failed" }, steps)
-            }
-        };
-        note(apply, job, kind, format!("run {}{steps}", run.run))?;
-    }
-    Ok(())
-}
-
-fn is_ready(step: &RunStep, spec: &JobSpec, run: &JobRun) -> bool {
-    let after = spec.steps.iter().find(|other| other.name == step.name).map(|step| &step.after);
-    let is_over = |name: &String| run.steps.iter().any(|other| other.name == *name && outcome(other).is_some());
-    step.task == 0 && !step.skipped && after.is_some_and(|after| after.iter().all(is_over))
-}
-
-/// A task of a job has ended.
-pub(super) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
-    let Some(mut run) = run_of(&apply.rows, &task.job, task.run)? else { return Ok(()) };
-    let Some(at) = run.steps.iter().position(|step| step.task == task.id) else { return Ok(()) };
-    run.steps[at].phase = task.phase;
-    // A user may stop the task alone.
-    run.stop_wanted |= task.phase() == TaskPhase::Stopped;
-    if run.stop_wanted {
-        run.steps.iter_mut().filter(|step| step.task == 0).for_each(|step| step.skipped = true);
-    }
-    let spec = version(&apply.rows, &task.job, run.version)?
-        .ok_or_else(|| Fault::new(format!("run {} of job {} is of a version that is gone", run.run, task.job)))?;
-    go_on(apply, &task.job, &spec, &mut run)?;
-    write_run(apply, &task.job, &run)?;
-    let Some(job) = find(&apply.rows, &task.job)? else { return Ok(()) };
-    remove_if_over(apply, &job)
-}
-
 /// Removes a job that is to be forgotten, if nothing of it runs.
 pub(super) fn remove_if_over(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     let is_over = job.removed && live(&apply.rows, &job.name)?.is_empty() && !service::is_live(&apply.rows, &job.name)?;
+    let is_over = is_over && service::hook(&apply.rows, job)?.as_ref().is_none_or(task::is_ended);
     if is_over { remove(apply, job) } else { Ok(()) }
 }
 
 /// Removes a job of which nothing runs.
 fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     for run in all_of::<JobRun>(&apply.rows, Table::JobRuns, &job.name)? {
-        forget_run(apply, &job.name, &run)?;
+        runs::forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
+    if job.hook > 0 {
+        task::forget(apply, TaskId(job.hook))?;
+    }
     match apply.has(format::VOLUMES) {
         true => volume::on_removed(apply, job)?,
         false => vm::on_removed(apply, job)?,
@@ -479,14 +384,14 @@ pub(super) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
     if service::is_live(&apply.rows, &job.name)? {
         job.suspended = stop.suspend;
     }
-    job.changes += u64::from(service::is_live(&apply.rows, &job.name)?);
+    job.changes += u64::from(job.rollout.is_some() || service::is_live(&apply.rows, &job.name)?);
     write(apply, &job)?;
     let runs = live(&apply.rows, &job.name)?;
     for run in &runs {
-        write_run(apply, &job.name, &JobRun { stop_wanted: true, ..run.clone() })?;
-        for step in run.steps.iter().filter(|step| step.task > 0) {
-            let _ = task::stop(apply, TaskId(step.task))?;
-        }
+        runs::stop(apply, &job.name, run)?;
+    }
+    if job.hook > 0 {
+        let _ = task::stop(apply, TaskId(job.hook))?;
     }
     let mut instances = service::instances(&apply.rows, &job.name)?;
     instances.retain(|task| !task::is_ended(task));
@@ -499,40 +404,4 @@ pub(super) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         remove_if_over(apply, &job)?;
     }
     Ok(Ok(v1::StopJobReply { stopping: (runs.len() + instances.len()) as u64 }))
-}
-
-pub(super) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Result<u64, Fault> {
-    let found = find(&apply.rows, &start.name)?;
-    // The leader decided on what it saw.
-    let is_due = |job: &Job| !job.stopped && job.version == start.version && start.moment_ms > job.last_ms;
-    let Some(mut job) = found.filter(is_due) else {
-        sometimes!("a job had changed before its run began");
-        return Ok(0);
-    };
-    job.last_ms = start.moment_ms;
-    write(apply, &job)?;
-    let spec = spec(&apply.rows, &job)?;
-    if !spec.overlap
-        && let Some(run) = live(&apply.rows, &job.name)?.first()
-    {
-        let text = format!("run {} has not ended when the next was due", run.run);
-        note(apply, &job.name, "skipped", text)?;
-        return Ok(0);
-    }
-    match begin(apply, &mut job, &spec, start.moment_ms)? {
-        Some(run) => Ok(run),
-        None => {
-            note(apply, &job.name, "skipped", format!("{JOB_RUNS_KEPT} runs have not ended"))?;
-            Ok(0)
-        }
-    }
-}
-
-/// Calendar time has gone back: moments that seemed to be over come again.
-pub(super) fn go_back(apply: &mut Apply<'_>, by: std::time::Duration) -> Result<(), Fault> {
-    for mut job in all(&apply.rows)? {
-        job.last_ms = job.last_ms.saturating_sub(by.as_millis() as u64);
-        write(apply, &job)?;
-    }
-    Ok(())
 }

@@ -1,0 +1,449 @@
+//! What a healed cluster must do with services: bring them all up, and then keep the promise of each operation, while a
+//! client calls the published addresses (docs/services.md).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use madsim::time::TimeHandle;
+
+use super::specs::{
+    CRASHES, CRASHES_LATE, DB, GOOD, MANY, MISSING, NAMES, ONE, PROXY, SICK, SLOW, add_migration, parts, version,
+};
+use crate::client::{Client, ClientError};
+use crate::ids::{NodeId, Token};
+use crate::io::RngStream;
+use crate::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
+use crate::proto::mvccpb::KeyValue;
+use crate::proto::v1::control_job::Verb;
+use crate::proto::v1::{GetJobReply, JobSpec, Task, TaskPhase, WorkerStatus};
+use crate::sim::cluster::Cluster;
+use crate::sim::host::shim::SLOW_START;
+use crate::sim::host::timer::{sleep, sleep_until};
+use crate::sim::host::world::{CLEAN_CUT, Down};
+use crate::sim::oracle::attempts::Ledger;
+use crate::sim::oracle::jobs::Patience;
+use crate::sim::oracle::served::Answer;
+use crate::sim::oracle::services::{STALE_MAX, address, call};
+use crate::sim::plan::fault::{Fault, Place};
+use crate::state::task;
+
+/// Old instances end, new ones begin one by one, and a worker may be silent first.
+const HEALTHY_MAX: Duration = Duration::from_secs(300);
+/// Any one operation, on a cluster in which nothing else happens.
+const OPERATION_MAX: Duration = Duration::from_secs(90);
+/// The successor of an exclusive instance is published after this. It starts only after the lost worker's lease (11 s),
+/// and then needs two passed checks.
+const EXCLUSIVE_REPLACED_MAX: Duration = Duration::from_secs(18);
+/// Nothing is decided for so long when all is quiet.
+const QUIET: Duration = Duration::from_secs(12);
+/// How long the client uses addresses before it looks them up again.
+const CACHED: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Exercise {
+    Update,
+    BrokenUpdate,
+    UnplaceableExclusive,
+    Canary,
+    Restart,
+    Hang,
+    DeletedKey,
+    Drain,
+    NodeRestart,
+    Shutdown,
+    PowerLoss,
+}
+
+const EXERCISES: [Exercise; 13] = {
+    use Exercise::*;
+    [
+        Update,
+        BrokenUpdate,
+        BrokenUpdate,
+        BrokenUpdate,
+        UnplaceableExclusive,
+        Canary,
+        Restart,
+        Hang,
+        DeletedKey,
+        Drain,
+        NodeRestart,
+        Shutdown,
+        PowerLoss,
+    ]
+};
+
+pub(super) struct Exercises {
+    client: Client,
+    cluster: Arc<Cluster>,
+    rng: RngStream,
+    /// The exercise under way.
+    name: String,
+}
+
+fn failed(error: ClientError) -> String {
+    format!("a healed cluster has refused an operator: {error}")
+}
+
+fn tokens(answers: &[Answer]) -> BTreeSet<Token> {
+    answers.iter().map(|answer| answer.token).collect()
+}
+
+fn newest(reply: &GetJobReply) -> JobSpec {
+    reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
+}
+
+impl Exercises {
+    pub(super) fn new(client: Client, cluster: Arc<Cluster>, rng: RngStream) -> Self {
+        Self { client, cluster, rng, name: "coming up".into() }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), String> {
+        // The faults may have ended with an outage, after which no worker counts as silent for a while.
+        let outage_over = TimeHandle::current().now_instant() + OUTAGE_PATIENCE;
+        // A worker that comes back may bring an instance that was replaced.
+        self.bring_up(STALE_MAX).await?;
+        self.check_quiet().await?;
+        for _ in 0..if self.cluster.plan.has_services { 3 } else { 1 } {
+            let exercise = *self.rng.pick(&EXERCISES);
+            self.name = format!("{exercise:?}");
+            self.cluster.world.trace.event(format_args!("exercise {exercise:?}"));
+            match exercise {
+                Exercise::Update => self.update().await?,
+                Exercise::BrokenUpdate => self.broken_update().await?,
+                Exercise::UnplaceableExclusive => self.unplaceable_exclusive().await?,
+                Exercise::Canary => self.canary().await?,
+                Exercise::Restart => self.restart().await?,
+                Exercise::Hang => self.hang().await?,
+                Exercise::DeletedKey => {
+                    self.client.delete(format!("/services/{MANY}/0"), None).await.map_err(failed)?;
+                }
+                Exercise::Drain => self.drain().await?,
+                Exercise::NodeRestart | Exercise::Shutdown | Exercise::PowerLoss => {
+                    let Some(place) = self.spare_worker().await? else { continue };
+                    sleep_until(outage_over).await;
+                    self.stop_worker(place, exercise).await?;
+                }
+            }
+            self.bring_up(Duration::ZERO).await?;
+        }
+        for name in NAMES {
+            self.client.stop_job(name, true).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    fn ledger(&self) -> &Ledger {
+        &self.cluster.world.ledger
+    }
+
+    fn expect(&self, holds: bool, promise: &'static str, seen: impl FnOnce() -> String) {
+        if !holds {
+            self.cluster.watch.violations.add(promise, format!("{}: {}", self.name, seen()));
+        }
+    }
+
+    async fn published(&self, name: &str) -> Result<Vec<KeyValue>, String> {
+        self.client.list(format!("/services/{name}/")).await.map_err(failed)
+    }
+
+    /// The answers of a service's published addresses.
+    async fn answers(&self, name: &str) -> Result<Vec<Answer>, String> {
+        Ok(self.published(name).await?.iter().filter_map(|row| call(row, self.ledger())).collect())
+    }
+
+    async fn job(&self, name: &str) -> Result<GetJobReply, String> {
+        self.client.get_job(name).await.map_err(failed)
+    }
+
+    async fn put(&self, spec: JobSpec) -> Result<u64, String> {
+        Ok(self.client.put_job(spec, None).await.map_err(failed)?.version)
+    }
+
+    /// Puts a good version of each service, and waits, after `pause`, until each runs that and nothing else.
+    async fn bring_up(&self, pause: Duration) -> Result<(), String> {
+        // The instances of a worker that stopped with `--keep-tasks` and never returns stay listed until that lease ends.
+        let patience =
+            Patience::begin(HEALTHY_MAX + if self.cluster.plan.keeps_tasks { KEPT_LEASE } else { Duration::ZERO });
+        let until = TimeHandle::current().now_instant() + pause;
+        loop {
+            let mut unsettled = Vec::new();
+            for name in NAMES {
+                unsettled.extend(self.tend(name).await.unwrap_or_else(|error| Some(error.to_string())));
+            }
+            if unsettled.is_empty() && TimeHandle::current().now_instant() >= until {
+                return Ok(());
+            }
+            let paused = patience.pause("a service does not get healthy, or old instances of it stay").await;
+            paused.map_err(|what| format!("{}: {what}: {unsettled:?}", self.name))?;
+            sleep(CACHED).await;
+        }
+    }
+
+    /// Does what an operator would for one service. Returns what is still wrong with it.
+    async fn tend(&self, name: &str) -> Result<Option<String>, ClientError> {
+        let reply = self.client.get_job(name).await?;
+        let (job, spec) = (reply.job.clone().unwrap_or_default(), newest(&reply));
+        let is_mine = spec
+            .steps
+            .first()
+            .and_then(|it| it.task.as_ref()?.env.first())
+            .is_some_and(|it| it.value.starts_with("good"));
+        if !is_mine || job.stopped {
+            self.client.put_job(version(name, GOOD, "good"), None).await?;
+            return Ok(Some(format!("{name} is put")));
+        }
+        if job.paused {
+            self.client.control_job(name, Verb::Resume).await?;
+        }
+        // What is on a machine that is gone for good cannot be ended, and its volume cannot be used.
+        let workers = self.client.list_workers().await?;
+        let is_online = |id: u64| workers.iter().any(|one| one.id == id && one.status() == WorkerStatus::Online);
+        let is_lost = |task: &Task| task::current(task).is_some_and(|attempt| !is_online(attempt.worker));
+        if name == DB && self.tend_volumes(&reply, is_online).await? {
+            return Ok(None);
+        }
+        let live: Vec<_> = reply.instances.iter().filter(|task| !task::is_ended(task) && !is_lost(task)).collect();
+        let is_settled = |task: &&Task| {
+            let is_wanted = task.instance.as_ref().is_some_and(|one| one.retired_ms == 0 && one.healthy);
+            task.phase() == TaskPhase::Running && !task.stop_wanted && is_wanted
+        };
+        let online = workers.iter().filter(|worker| is_online(worker.id)).count();
+        let wanted = if name == PROXY { online } else { spec.service.map_or(0, |service| service.count as usize) };
+        let rows = self.client.list(format!("/services/{name}/")).await?;
+        let answers = rows.len() == wanted && rows.iter().all(|row| call(row, self.ledger()).is_some());
+        let is_over = job.good_version == job.version && live.len() == wanted && live.iter().all(is_settled) && answers;
+        Ok((!is_over).then(|| format!("{job:?} has {live:?} on {workers:?}")))
+    }
+
+    /// Gives up volumes that are gone. Returns true if the database is on a machine that is, and must stay down.
+    async fn tend_volumes(&self, reply: &GetJobReply, is_online: impl Fn(u64) -> bool) -> Result<bool, ClientError> {
+        let all = self.client.list_volumes().await?;
+        let is_used = |name: &String| {
+            reply.instances.iter().flat_map(|it| &it.instance).any(|it| it.volume == *name && it.place == 0)
+        };
+        for volume in all.volumes.iter().filter(|it| !it.is_deleted && is_used(&it.name) && (it.is_made || it.home > 0))
+        {
+            let is_here = all
+                .copies
+                .iter()
+                .any(|it| is_online(it.worker) && it.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
+            if !is_online(volume.home) && volume.attempt > 0 {
+                return Ok(true);
+            }
+            if !is_here && volume.attempt == 0 {
+                self.ledger().served().may_be_deleted(&volume.name);
+                self.client.delete_volume(&volume.name, true).await?;
+            }
+        }
+        Ok(false)
+    }
+
+    async fn check_quiet(&self) -> Result<(), String> {
+        let before = [self.job(MANY).await?.job, self.job(ONE).await?.job];
+        sleep(QUIET).await;
+        let after = [self.job(MANY).await?.job, self.job(ONE).await?.job];
+        self.expect(before == after, "nothing is decided when all is quiet", || format!("{before:?} became {after:?}"));
+        self.check_templates().await
+    }
+
+    async fn check_templates(&self) -> Result<(), String> {
+        let rows = self.published(MANY).await?;
+        let wanted: String =
+            rows.iter().filter_map(address).map(|(host, port)| format!("machine-{host}:{port} ")).collect();
+        for answer in self.answers(PROXY).await? {
+            self.expect(answer.file == wanted, "a program has read its template", || {
+                format!("{answer:?}, not {wanted:?}")
+            });
+        }
+        Ok(())
+    }
+
+    /// Calls [`MANY`] until `is_over` holds for its job and its answers. With `is_seamless`, no request may fail.
+    async fn under_load(
+        &self,
+        is_seamless: bool,
+        is_over: impl Fn(&GetJobReply, &[Answer]) -> bool,
+    ) -> Result<(), String> {
+        let until = TimeHandle::current().now_instant() + OPERATION_MAX;
+        loop {
+            let (reply, rows) = (self.job(MANY).await?, self.published(MANY).await?);
+            sleep(CACHED).await;
+            let answers: Vec<Answer> = rows.iter().filter_map(|row| call(row, self.ledger())).collect();
+            let is_whole = answers.len() == rows.len() && rows.len() >= 2;
+            self.expect(is_whole || !is_seamless, "no request fails", || {
+                format!("{answers:?} of {} addresses", rows.len())
+            });
+            if is_over(&reply, &answers) {
+                return Ok(());
+            }
+            if TimeHandle::current().now_instant() >= until {
+                return Err(format!("{} does not end within {OPERATION_MAX:?}: {reply:?}", self.name));
+            }
+        }
+    }
+
+    /// A version of [`MANY`] with a label that no other has.
+    fn next_version(&mut self, command: &str, kind: &str) -> (JobSpec, String) {
+        let label = format!("{kind} {}", self.rng.bits());
+        (version(MANY, command, &label), label)
+    }
+
+    async fn update(&mut self) -> Result<(), String> {
+        let command = *self.rng.pick(&[GOOD, SLOW]);
+        let (mut spec, label) = self.next_version(command, "good");
+        parts(&mut spec).0.update.get_or_insert_default().parallel = self.rng.range(1, 3) as u32;
+        add_migration(&mut spec, "sim 2000 0", self.rng.bits());
+        let number = self.put(spec).await?;
+        let is_good = |reply: &GetJobReply| reply.job.as_ref().is_some_and(|job| job.good_version == number);
+        self.under_load(true, |reply, answers| is_good(reply) && answers.iter().all(|it| it.label == label)).await?;
+        self.check_templates().await
+    }
+
+    async fn broken_update(&mut self) -> Result<(), String> {
+        let before = tokens(&self.answers(MANY).await?);
+        let command = *self.rng.pick(&[CRASHES, CRASHES_LATE, CRASHES_LATE, SICK, MISSING, GOOD, GOOD]);
+        let (mut spec, _) = self.next_version(command, "broken");
+        let count = newest(&self.job(MANY).await?).service.map_or(0, |service| service.count);
+        parts(&mut spec).0.count = if self.rng.chance(300) { 1 } else { count };
+        parts(&mut spec).0.update.get_or_insert_default().deadline_ms = if command == SICK { 10_000 } else { 0 };
+        match (command, self.rng.chance(500)) {
+            (GOOD, true) => parts(&mut spec).1.features.push("mistyped".into()),
+            (GOOD, false) => add_migration(&mut spec, "sim 1000 1", self.rng.bits()),
+            _ => {}
+        }
+        let number = self.put(spec.clone()).await?;
+        // The operator scales the job in the middle of the update, unless that is over.
+        sleep(Duration::from_millis(self.rng.range(0, 4_000))).await;
+        parts(&mut spec).0.count = 3;
+        let is_scaled = self.rng.chance(500) && self.client.put_job(spec, Some(number)).await.is_ok();
+        let has_gone_back = |reply: &GetJobReply| reply.job.as_ref().is_some_and(|job| job.gone_back_from >= number);
+        self.under_load(command != CRASHES_LATE, |reply, _| has_gone_back(reply)).await?;
+        let wanted = if is_scaled { 3 } else { count as usize };
+        let is_back =
+            |answers: &[Answer]| answers.len() == wanted && answers.iter().all(|it| it.label.starts_with("good"));
+        self.under_load(false, |_, answers| is_back(answers)).await?;
+        let after = tokens(&self.answers(MANY).await?);
+        self.expect(after.is_superset(&before), "a broken update stops nothing", || {
+            format!("{before:?} became {after:?}")
+        });
+        Ok(())
+    }
+
+    async fn unplaceable_exclusive(&mut self) -> Result<(), String> {
+        let before = self.answers(ONE).await?;
+        let mut spec = version(ONE, GOOD, "broken");
+        match self.rng.chance(500) {
+            true => parts(&mut spec).1.features.push("mistyped".into()),
+            false => parts(&mut spec).2.secrets.push(crate::proto::v1::Secret {
+                variable: "A".into(),
+                key: "/absent".into(),
+                text: String::new(),
+            }),
+        }
+        parts(&mut spec).0.update.get_or_insert_default().deadline_ms = 5_000;
+        let plan = self.client.plan_job(spec.clone()).await.map_err(failed)?;
+        self.expect(plan.unplaceable.len() == 1, "a plan says what cannot be placed", || format!("{plan:?}"));
+        let number = self.put(spec).await?;
+        sleep(Duration::from_secs(8)).await;
+        let (job, after) = (self.job(ONE).await?.job.unwrap_or_default(), self.answers(ONE).await?);
+        let is_unharmed = after == before && job.gone_back_from == number;
+        self.expect(is_unharmed, "a broken update stops nothing", || format!("{before:?} became {after:?} of {job:?}"));
+        Ok(())
+    }
+
+    async fn canary(&mut self) -> Result<(), String> {
+        let (mut spec, label) = self.next_version(GOOD, "good");
+        let update = parts(&mut spec).0.update.get_or_insert_default();
+        (update.canary, update.min_healthy_ms, update.deadline_ms) = (1, Some(1_000), 8_000);
+        self.put(spec).await?;
+        let new = |answers: &[Answer]| answers.iter().filter(|answer| answer.label == label).count();
+        self.under_load(true, |_, answers| new(answers) > 0).await?;
+        sleep(QUIET).await;
+        let answers = self.answers(MANY).await?;
+        self.expect(new(&answers) == 1, "an update waits for its promotion", || format!("{answers:?}"));
+        self.client.control_job(MANY, Verb::Promote).await.map_err(failed)?;
+        self.under_load(true, |_, answers| new(answers) == answers.len()).await
+    }
+
+    async fn restart(&self) -> Result<(), String> {
+        let before = tokens(&self.answers(MANY).await?);
+        for name in [MANY, DB] {
+            self.client.control_job(name, Verb::Restart).await.map_err(failed)?;
+        }
+        self.under_load(true, |_, answers| tokens(answers).is_disjoint(&before)).await
+    }
+
+    async fn hang(&self) -> Result<(), String> {
+        let before = self.answers(MANY).await?;
+        let hung = before.first().ok_or("no instance answers")?.token;
+        self.ledger().served().hang(hung);
+        self.under_load(false, |_, answers| answers.len() == before.len() && !tokens(answers).contains(&hung)).await
+    }
+
+    async fn drain(&mut self) -> Result<(), String> {
+        let workers = self.client.list_workers().await.map_err(failed)?;
+        let online: Vec<u64> =
+            workers.iter().filter(|it| it.status() == WorkerStatus::Online).map(|it| it.id).collect();
+        let (id, before) = (*self.rng.pick(&online), [self.answers(DB).await?, self.answers(MANY).await?]);
+        self.client.set_worker_status(NodeId(id), WorkerStatus::Draining).await.map_err(failed)?;
+        if online.len() > 1 {
+            let is_there = |task: &Task| task::current(task).is_some_and(|attempt| attempt.worker == id);
+            self.under_load(true, |reply, _| !reply.instances.iter().any(is_there)).await?;
+        }
+        sleep(QUIET).await;
+        let after = [self.answers(DB).await?, self.answers(MANY).await?];
+        let stays = before[0] == after[0] && (online.len() > 1 || before[1] == after[1]);
+        self.expect(stays, "a drain stops nothing that cannot move", || format!("{before:?} became {after:?}"));
+        self.client.set_worker_status(NodeId(id), WorkerStatus::Online).await.map_err(failed)
+    }
+
+    /// A worker that keeps no state, and is not the only one. A plan without faults promises more than a lost one allows.
+    async fn spare_worker(&self) -> Result<Option<Place>, String> {
+        let plan = &self.cluster.plan;
+        let workers = self.client.list_workers().await.map_err(failed)?;
+        let online: Vec<_> =
+            workers.iter().filter(|it| it.status() == WorkerStatus::Online).map(|it| NodeId(it.id)).collect();
+        let is_there =
+            self.cluster.members.get(plan.nodes).and_then(|it| it.id()).is_some_and(|id| online.contains(&id));
+        Ok((plan.workers > 0 && is_there && online.len() > 1 && !plan.is_undisturbed()).then_some(plan.nodes))
+    }
+
+    async fn stop_worker(&mut self, place: Place, exercise: Exercise) -> Result<(), String> {
+        let down = Duration::from_secs(35);
+        let before = [self.answers(MANY).await?, self.answers(DB).await?, self.answers(PROXY).await?];
+        let fault = match exercise {
+            Exercise::PowerLoss => Fault::Power { node: place, cut: CLEAN_CUT, down },
+            _ => Fault::Stop { node: place, exits: false, down },
+        };
+        let back = madsim::task::spawn(self.cluster.inflict(fault));
+        if exercise == Exercise::Shutdown {
+            let host = &self.cluster.members[place].host;
+            while host.is_up() {
+                sleep(CACHED / 10).await;
+            }
+            sleep(Duration::from_millis(self.rng.range(0, 5_000))).await;
+            host.down(Down::Power(CLEAN_CUT));
+        }
+        sleep(STALE_MAX).await;
+        let rows = self.client.list("/services/").await.map_err(failed)?;
+        let dead: Vec<_> = rows.iter().filter(|row| call(row, self.ledger()).is_none()).collect();
+        self.expect(dead.is_empty(), "what is published runs", || format!("{dead:?}"));
+        sleep(EXCLUSIVE_REPLACED_MAX - STALE_MAX).await;
+        if exercise == Exercise::PowerLoss {
+            let exclusive = self.answers(ONE).await?;
+            self.expect(exclusive.len() == 1, "what is published runs", || format!("{ONE} is not replaced"));
+        }
+        if parts(&mut newest(&self.job(MANY).await?)).1.command.join(" ") == SLOW {
+            sleep(SLOW_START).await;
+        }
+        let after = [self.answers(MANY).await?, self.answers(DB).await?, self.answers(PROXY).await?];
+        let is_well =
+            if exercise == Exercise::NodeRestart { before == after } else { before[0].len() == after[0].len() };
+        self.expect(is_well, "a stopped worker costs only what was on it", || format!("{before:?} became {after:?}"));
+        back.await.map_err(|_| "the fault has died".to_owned())?;
+        sleep(STALE_MAX).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! Oracle: what the programs of jobs see. They answer at their ports, find their data where they left it, start after
+//! their migration, and run once for each scheduled time. No node can see these notes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+
+use super::Violations;
+use crate::ids::{TaskId, Token};
+use crate::io::Launch;
+use crate::sim::host::network::HostId;
+
+/// The variable whose value a program answers with.
+pub(crate) const LABEL: &str = "LABEL";
+/// The variable that names the migration which a program needs, or is.
+pub(crate) const MIGRATION: &str = "MIGRATION";
+/// The variable of jobs that only their schedule starts.
+pub(crate) const UNTRIGGERED: &str = "UNTRIGGERED";
+
+/// What a program answers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Answer {
+    pub(crate) token: Token,
+    pub(crate) name: String,
+    pub(crate) label: String,
+    /// Its template, as it has last read it.
+    pub(crate) file: String,
+}
+
+struct Server {
+    at: (HostId, u16),
+    answers: bool,
+    is_hung: bool,
+    answer: Answer,
+}
+
+#[derive(Default)]
+struct Inner {
+    servers: BTreeMap<Token, Server>,
+    /// For each instance, the volume that it has last written, and what.
+    data: BTreeMap<String, (String, u64)>,
+    /// Volumes that an operator has tried to delete.
+    deleted: BTreeSet<String>,
+    migrating: BTreeMap<Token, String>,
+    migrated: BTreeSet<String>,
+    /// The task of each job and scheduled time.
+    scheduled: BTreeMap<(String, String), TaskId>,
+}
+
+#[derive(Default)]
+pub(crate) struct Notes(Mutex<Inner>);
+
+/// The notes, and where to report what contradicts them.
+pub(crate) struct Served<'a> {
+    pub(super) notes: &'a Notes,
+    pub(super) violations: &'a Violations,
+}
+
+impl Served<'_> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
+        self.notes.0.lock().unwrap()
+    }
+
+    pub(crate) fn began(&self, host: HostId, launch: &Launch) {
+        let inner = &mut *self.lock();
+        let variable = |name: &str| launch.env.iter().find(|(other, _)| other == name).map(|(_, value)| value.clone());
+        let Launch { token, name, task, .. } = launch;
+        if let Some((_, port)) = launch.ports.first() {
+            let label = variable(LABEL).unwrap_or_default();
+            let answer = Answer { token: *token, name: name.clone(), label, file: String::new() };
+            inner.servers.insert(*token, Server { at: (host, *port), answers: false, is_hung: false, answer });
+        }
+        match variable(MIGRATION) {
+            Some(migration) if name.ends_with("/before") => drop(inner.migrating.insert(*token, migration)),
+            Some(migration) if !inner.migrated.contains(&migration) => {
+                self.violations.add("a version starts after its migration", format!("{name} began before {migration}"));
+            }
+            Some(_) | None => {}
+        }
+        if let Some(key) = variable(UNTRIGGERED).zip(variable("CAIRN_SCHEDULED_TIME"))
+            && let Some(other) = inner.scheduled.insert(key.clone(), *task).filter(|other| other != task)
+        {
+            self.violations.add("a scheduled time runs once", format!("{key:?} ran as the tasks {other} and {task}"));
+        }
+    }
+
+    pub(crate) fn update(&self, token: Token, answers: bool, file: &str) {
+        if let Some(server) = self.lock().servers.get_mut(&token) {
+            server.answers = answers;
+            file.clone_into(&mut server.answer.file);
+        }
+    }
+
+    pub(super) fn ended(&self, token: Token, code: Option<i32>) {
+        let inner = &mut *self.lock();
+        inner.servers.remove(&token);
+        inner.migrated.extend(inner.migrating.remove(&token).filter(|_| code == Some(0)));
+    }
+
+    /// A program has found `found` on its volume, and has written its token there.
+    pub(crate) fn rewrote(&self, launch: &Launch, found: u64) {
+        let inner = &mut *self.lock();
+        let before = inner.data.insert(launch.name.clone(), (launch.volume.clone(), launch.token.0));
+        let is_gone = |volume: &String| *volume != launch.volume && inner.deleted.contains(volume);
+        let (volume, wanted) = before.filter(|(volume, _)| !is_gone(volume)).unwrap_or_default();
+        if found != wanted {
+            let what = format!("{} found {found} on {}, and had left {wanted} on {volume}", launch.name, launch.volume);
+            self.violations.add("an instance finds its data", what);
+        }
+    }
+
+    pub(crate) fn may_be_deleted(&self, volume: &str) {
+        self.lock().deleted.insert(volume.into());
+    }
+
+    /// Sends a request to an address.
+    pub(crate) fn call(&self, at: (HostId, u16)) -> Option<Answer> {
+        self.lock().servers.values().find(|server| server.at == at && server.answers).map(|it| it.answer.clone())
+    }
+
+    /// Whether any process has an address, whether it answers or not.
+    pub(crate) fn listens(&self, at: (HostId, u16)) -> bool {
+        self.lock().servers.values().any(|server| server.at == at)
+    }
+
+    /// The program stops answering for good.
+    pub(crate) fn hang(&self, token: Token) {
+        self.lock().servers.get_mut(&token).into_iter().for_each(|server| server.is_hung = true);
+    }
+
+    pub(crate) fn is_hung(&self, token: Token) -> bool {
+        self.lock().servers.get(&token).is_some_and(|server| server.is_hung)
+    }
+}

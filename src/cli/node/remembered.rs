@@ -1,0 +1,100 @@
+//! The options from a node's command line that stay for its next start: whether it runs tasks, and what it offers them.
+//!
+//! For each option the command line comes first, then the configuration, then an earlier command line.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context, Fault};
+use crate::os;
+use crate::state::worker::check_features;
+
+/// In the data directory.
+const FILE: &str = "options.json";
+
+/// `None` stands for an option that is not set.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Remembered {
+    /// Whether the role is `server`.
+    pub(super) is_server: Option<bool>,
+    pub(super) cpu: Option<u64>,
+    pub(super) memory: Option<u64>,
+    pub(super) disk: Option<u64>,
+    pub(super) features: Option<Vec<String>>,
+    pub(super) labels: Option<Vec<String>>,
+    pub(super) service_ports: Option<RangeInclusive<u16>>,
+}
+
+impl Remembered {
+    pub(super) fn load(data_dir: &Path) -> Result<Self, Fault> {
+        let path = data_dir.join(FILE);
+        let what = || format!("read {}, which --forget-options replaces", path.display());
+        // Opening the data directory reports what is wrong with it.
+        if !path.exists() {
+            return Ok(Self::default());
+        }
+        serde_json::from_str(&os::read_text(&path).context(what)?).context(what)
+    }
+
+    /// Merges this command line with the other sources. Returns what is in force, and what to remember.
+    pub(super) fn resolve(self, configured: Self, earlier: Self) -> (Self, Self) {
+        fn pick<T: Clone>(given: Option<T>, configured: Option<T>, earlier: Option<T>) -> (Option<T>, Option<T>) {
+            let kept = given.or(earlier.filter(|_| configured.is_none()));
+            (kept.clone().or(configured), kept)
+        }
+        let (mut now, mut kept) = (Self::default(), Self::default());
+        (now.is_server, kept.is_server) = pick(self.is_server, configured.is_server, earlier.is_server);
+        // A server offers nothing.
+        let earlier = if now.is_server == Some(true) { Self::default() } else { earlier };
+        (now.cpu, kept.cpu) = pick(self.cpu, configured.cpu, earlier.cpu);
+        (now.memory, kept.memory) = pick(self.memory, configured.memory, earlier.memory);
+        (now.disk, kept.disk) = pick(self.disk, configured.disk, earlier.disk);
+        (now.features, kept.features) = pick(self.features, configured.features, earlier.features);
+        (now.labels, kept.labels) = pick(self.labels, configured.labels, earlier.labels);
+        (now.service_ports, kept.service_ports) =
+            pick(self.service_ports, configured.service_ports, earlier.service_ports);
+        (now, Self { is_server: kept.is_server.filter(|is_server| *is_server), ..kept })
+    }
+
+    /// The features and labels, as a worker announces them.
+    pub(super) fn announced(&self) -> Result<Vec<String>, Fault> {
+        let is_wrong = |label: &&String| label.split_once('=').is_none_or(|(name, _)| name.is_empty());
+        if let Some(label) = self.labels.iter().flatten().find(is_wrong) {
+            return Err(Fault::new(format!("{label:?} is not a label: write NAME=VALUE, such as zone=a")));
+        }
+        let all: Vec<String> = self.features.iter().chain(&self.labels).flatten().cloned().collect();
+        check_features(&all).map_err(|reject| Fault::new(reject.to_string()))?;
+        Ok(all)
+    }
+
+    /// Stores them if they have changed. The caller holds the data directory's lock.
+    pub(super) fn store(&self, data_dir: &Path) -> Result<(), Fault> {
+        if Self::load(data_dir).is_ok_and(|stored| stored == *self) {
+            return Ok(());
+        }
+        let json = serde_json::to_vec(self).expect("options become JSON");
+        os::storage::atomic::replace(data_dir, FILE, &json, true)
+            .context(|| format!("write {}", data_dir.join(FILE).display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_option_stays_until_another_source_sets_it() {
+        let cpu = |cpu| Remembered { cpu, ..Remembered::default() };
+        assert_eq!(cpu(None).resolve(cpu(None), cpu(Some(3))), (cpu(Some(3)), cpu(Some(3))));
+        assert_eq!(cpu(None).resolve(cpu(Some(2)), cpu(Some(3))), (cpu(Some(2)), cpu(None)));
+        assert_eq!(cpu(Some(1)).resolve(cpu(Some(2)), cpu(Some(3))), (cpu(Some(1)), cpu(Some(1))));
+        let server = Remembered { is_server: Some(true), ..Remembered::default() };
+        assert_eq!(server.clone().resolve(cpu(None), cpu(Some(3))), (server.clone(), server.clone()));
+        assert_eq!(cpu(None).resolve(cpu(None), server.clone()).0, server);
+        let both = Remembered { is_server: Some(false), ..Remembered::default() };
+        assert_eq!(both.resolve(cpu(None), server).1, Remembered::default());
+    }
+}

@@ -1,0 +1,264 @@
+//! A service and its cluster, as the leader sees them at one moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use prost::Message as _;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Condition, condition, fit};
+use crate::error::Fault;
+use crate::ids::NodeId;
+use crate::limits::{INSTANCES_MAX, MIN_HEALTHY};
+use crate::proto::v1::exit::Reason;
+use crate::proto::v1::{Exit, Head, Instance, Job, JobSpec, Resources, Task, Update, Worker};
+use crate::state::service::{self, PORT_TAKEN, is_alike, silent_from};
+use crate::state::table::View;
+use crate::state::{format, job, member, task, volume, worker};
+use crate::time::ClusterTime;
+
+/// What all services share.
+pub(super) struct Cluster<'a> {
+    pub(super) head: &'a Head,
+    pub(super) rows: &'a View,
+    pub(super) now: ClusterTime,
+    /// The workers that are members.
+    pub(super) workers: Vec<Worker>,
+    /// Of all workers, removed ones included.
+    pub(super) conditions: BTreeMap<u64, Condition>,
+}
+
+impl<'a> Cluster<'a> {
+    pub(super) fn read(head: &'a Head, rows: &'a View, now: ClusterTime) -> Result<Self, Fault> {
+        let (mut workers, mut conditions) = (Vec::new(), BTreeMap::new());
+        for worker in worker::all(rows)? {
+            let is_member = member::is_live(rows, NodeId(worker.id))?;
+            conditions.insert(worker.id, condition(&worker, is_member, now, now.0 < head.patient_until_ms));
+            workers.extend(is_member.then_some(worker));
+        }
+        Ok(Self { head, rows, now, workers, conditions })
+    }
+
+    /// Changes when a settled service may have to.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let mut hash = Xxh3::new();
+        hash.update(&self.head.format.to_be_bytes());
+        for (id, condition) in &self.conditions {
+            hash.update(&id.to_be_bytes());
+            hash.update(&[*condition as u8]);
+        }
+        for worker in &self.workers {
+            // Free disk space changes all the time.
+            let capacity = worker.capacity.map(|capacity| Resources { disk_bytes: 0, ..capacity });
+            let (features, understands) = (worker.features.clone(), worker.understands);
+            hash.update(&Worker { capacity, features, understands, ..Worker::default() }.encode_to_vec());
+            hash.update(&[u8::from(worker::is_available(worker, self.now))]);
+        }
+        hash.digest()
+    }
+
+    pub(super) fn has_rollouts(&self) -> bool {
+        self.head.format >= format::ROLLOUTS
+    }
+
+    pub(super) fn worker(&self, id: u64) -> Option<&Worker> {
+        self.workers.iter().find(|worker| worker.id == id)
+    }
+
+    /// Whether a member runs instances of services that have a number as their count.
+    pub(super) fn has_ordinary_instances(&self, id: u64) -> Result<bool, Fault> {
+        let is_ordinary = |task: &Task| task.instance.as_ref().is_some_and(|instance| instance.pinned_to == 0);
+        Ok(self.worker(id).is_some() && task::of_worker(self.rows, NodeId(id))?.iter().any(is_ordinary))
+    }
+
+    /// Whether workers are still coming back after a time without a leader.
+    pub(super) fn awaits_workers(&self) -> bool {
+        self.now.0 < self.head.patient_until_ms && self.workers.iter().any(|worker| self.now >= silent_from(worker))
+    }
+}
+
+/// An instance that has not ended.
+pub(super) struct Seen {
+    pub(super) task: Task,
+    pub(super) instance: Instance,
+    /// It runs what the newest version runs.
+    pub(super) is_newest: bool,
+    /// The worker of its attempt; 0 if it has none.
+    pub(super) worker: u64,
+    pub(super) condition: Option<Condition>,
+}
+
+impl Seen {
+    /// Nothing has asked it to end.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.instance.retired_ms == 0 && !self.task.stop_wanted
+    }
+
+    /// It counts for its place: it has an address, or is to get one.
+    pub(super) fn counts(&self) -> bool {
+        self.is_wanted() && !self.is_silent()
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.instance.silent || matches!(self.condition, Some(Condition::Silent | Condition::Over))
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        self.instance.healthy && !self.instance.restart_wanted
+    }
+
+    pub(super) fn must_leave(&self) -> bool {
+        self.condition == Some(Condition::Leaves)
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.task.spec.as_ref().map_or("", |spec| &spec.name)
+    }
+
+    /// How its attempts have ended, and on which workers.
+    pub(super) fn exits(&self) -> impl Iterator<Item = (u64, &Exit)> {
+        self.task.attempts.iter().filter_map(|attempt| Some((attempt.worker, attempt.exit.as_ref()?)))
+    }
+
+    /// The workers on which its last attempt there found a fixed port taken.
+    pub(super) fn refused_by(&self) -> impl Iterator<Item = u64> {
+        let last: BTreeMap<u64, _> = self.task.attempts.iter().map(|it| (it.worker, it.exit.as_ref())).collect();
+        last.into_iter().filter(|(_, exit)| exit.is_some_and(is_port_refusal)).map(|(worker, _)| worker)
+    }
+
+    /// How often it has failed by itself.
+    pub(super) fn failures(&self) -> u32 {
+        let by_itself = |reason| matches!(reason, Reason::Exited | Reason::TimedOut | Reason::Unhealthy);
+        self.exits().filter(|(_, exit)| by_itself(exit.reason())).count() as u32
+    }
+
+    pub(super) fn start_period(&self) -> Duration {
+        let check = self.task.options.as_ref().and_then(|options| options.health.as_ref());
+        Duration::from_millis(check.map_or(0, |check| check.start_period_ms))
+    }
+}
+
+/// Whether an attempt found a fixed port taken by a program that the cluster does not know.
+pub(super) fn is_port_refusal(exit: &Exit) -> bool {
+    exit.reason() == Reason::NotStarted && exit.message.contains(PORT_TAKEN)
+}
+
+/// Which version a new instance has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Version {
+    Newest,
+    /// While an update is held, lost instances are replaced by what ran before it.
+    Good,
+}
+
+/// One job.
+pub(super) struct ServiceView<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) job: &'a Job,
+    pub(super) spec: &'a JobSpec,
+    pub(super) update: Update,
+    /// The last good version.
+    pub(super) good: Option<JobSpec>,
+    /// The newest version runs something else than the last good one.
+    pub(super) may_roll_back: bool,
+    /// In the order of their places, and then of their ids.
+    pub(super) instances: Vec<Seen>,
+    /// The places that are to have an instance.
+    pub(super) wanted: BTreeSet<u32>,
+}
+
+impl<'a> ServiceView<'a> {
+    pub(super) fn read(cluster: &'a Cluster<'a>, job: &'a Job, spec: &'a JobSpec) -> Result<Self, Fault> {
+        let version = |number| job::version(cluster.rows, &job.name, number);
+        let mut alike = BTreeMap::from([(job.version, true)]);
+        let mut instances = Vec::new();
+        for task in service::instances(cluster.rows, &job.name)?.into_iter().filter(|task| !task::is_ended(task)) {
+            let Some(instance) = task.instance.clone() else { continue };
+            let is_newest = match alike.get(&instance.version) {
+                Some(is_alike) => *is_alike,
+                None => {
+                    let is_alike = version(instance.version)?.is_some_and(|old| is_alike(&old, spec));
+                    *alike.entry(instance.version).or_insert(is_alike)
+                }
+            };
+            let worker = task::current(&task).map_or(0, |attempt| attempt.worker);
+            let condition = cluster.conditions.get(&worker).copied();
+            instances.push(Seen { task, instance, is_newest, worker, condition });
+        }
+        let good = version(job.good_version)?.filter(|good| good.service.is_some());
+        let service = spec.service.as_ref().filter(|_| !job.stopped);
+        let mut view = Self {
+            cluster,
+            job,
+            spec,
+            update: service.and_then(|service| service.update.clone()).unwrap_or_default(),
+            may_roll_back: service.is_some() && good.as_ref().is_some_and(|good| !is_alike(good, spec)),
+            good,
+            instances,
+            wanted: (0..service.map_or(0, |service| service.count)).collect(),
+        };
+        if view.is_on_all_workers() {
+            view.wanted = view.matching_workers()?;
+        }
+        Ok(view)
+    }
+
+    pub(super) fn is_on_all_workers(&self) -> bool {
+        !self.job.stopped && self.spec.service.as_ref().is_some_and(|service| service.on_all_workers)
+    }
+
+    /// The workers that could run an instance if they were empty, and are online or have one.
+    fn matching_workers(&self) -> Result<BTreeSet<u32>, Fault> {
+        let (cluster, mut places) = (self.cluster, BTreeSet::new());
+        let unpinned = Task { instance: None, ..self.prototype(Version::Newest, 0)? };
+        for worker in cluster.workers.iter().filter(|worker| cluster.conditions[&worker.id] == Condition::Stays) {
+            let Ok(place) = u32::try_from(worker.id) else { continue };
+            let is_there = worker::is_available(worker, cluster.now) || self.in_place(place).any(Seen::is_wanted);
+            if is_there && fit::could_ever_take(worker, &unpinned, cluster.now) && places.len() < INSTANCES_MAX as usize
+            {
+                places.insert(place);
+            }
+        }
+        Ok(places)
+    }
+
+    pub(super) fn in_place(&self, place: u32) -> impl Iterator<Item = &Seen> + Clone {
+        let first = self.instances.partition_point(|seen| seen.instance.place < place);
+        self.instances[first..].iter().take_while(move |seen| seen.instance.place == place)
+    }
+
+    /// The task that a new instance would be, with the present state of its volume.
+    pub(super) fn prototype(&self, version: Version, place: u32) -> Result<Task, Fault> {
+        let (number, spec) = match (version, &self.good) {
+            (Version::Good, Some(good)) => (self.job.good_version, good),
+            _ => (self.job.version, self.spec),
+        };
+        let mut task = service::prototype(self.cluster.rows, self.job, number, spec, place)?;
+        volume::attach(self.cluster.rows, &mut task)?;
+        Ok(task)
+    }
+
+    /// Whether an instance runs the right program, and is to be replaced all the same.
+    pub(super) fn is_outdated(&self, seen: &Seen) -> bool {
+        let has_old_files = seen.instance.templates.as_ref().is_some_and(|status| status.is_outdated);
+        !self.job.paused && (seen.task.id <= self.job.restart_up_to || has_old_files)
+    }
+
+    pub(super) fn min_healthy(&self) -> Duration {
+        self.update.min_healthy_ms.map_or(MIN_HEALTHY, Duration::from_millis)
+    }
+
+    /// When a healthy instance will have proved its version. Outside an update there is nothing to prove.
+    pub(super) fn proven_at(&self, seen: &Seen) -> ClusterTime {
+        let started = task::current(&seen.task).map_or(0, |attempt| attempt.started_ms);
+        match self.may_roll_back && seen.is_newest {
+            // Formats before 7 do not record when it became healthy.
+            true => ClusterTime(seen.instance.health_since_ms.max(started)) + self.min_healthy(),
+            false => ClusterTime(0),
+        }
+    }
+
+    pub(super) fn is_proven(&self, seen: &Seen) -> bool {
+        seen.is_healthy() && self.cluster.now >= self.proven_at(seen)
+    }
+}

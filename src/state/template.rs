@@ -1,0 +1,136 @@
+//! Templates: their bounds, and the keys that they read. Workers render them (`worker::template`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message as _;
+
+use super::kv::{NoAnswer, Store};
+use super::table::{Read, View};
+use super::{job, publish, task};
+use crate::error::{Fault, Reject};
+use crate::limits::{
+    INSTANCES_MAX, JOB_NAME_BYTES_MAX, RENDERED_BYTES_MAX, TEMPLATE_INPUTS_MAX, TEMPLATES_BYTES_MAX, TEMPLATES_MAX,
+};
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::v1::template::OnChange;
+use crate::proto::v1::{EnvVar, JobSpec, Task, TaskPhase, Template, TemplateInputs};
+
+/// The templates of a task.
+pub(crate) fn of(task: &Task) -> &[Template] {
+    task.options.as_ref().map_or(&[], |options| &options.templates)
+}
+
+/// The signal that tells a program of changed files.
+pub(crate) fn reload_signal(templates: &[Template]) -> Option<&str> {
+    templates.iter().find(|template| template.on_change() == OnChange::Signal).map(|template| &*template.signal)
+}
+
+/// Checks the bounds of templates. Their syntax is not checked here, because another version may judge it otherwise.
+pub(super) fn check(templates: &[Template]) -> Result<(), Reject> {
+    let invalid = |why: String| Err(Reject::Invalid { field: "template".into(), why });
+    let inputs = templates.iter().map(|one| one.keys.len() + one.optional_keys.len() + one.services.len()).sum();
+    let bytes = templates.iter().map(|template| template.encoded_len()).sum();
+    for (count, what, max) in [
+        (templates.len(), "templates", TEMPLATES_MAX),
+        (bytes, "bytes in all templates", TEMPLATES_BYTES_MAX),
+        (inputs, "keys and services", TEMPLATE_INPUTS_MAX),
+    ] {
+        if count > max {
+            return invalid(format!("{count} {what}; at most {max}"));
+        }
+    }
+    for (at, template) in templates.iter().enumerate() {
+        let name = &template.name;
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        if !is_plain || name.len() > JOB_NAME_BYTES_MAX || name.bytes().all(|byte| byte == b'.') {
+            let rule = format!("1 to {JOB_NAME_BYTES_MAX} letters, digits, or any of - _ . and no directory");
+            return invalid(format!("{name:?}; a file's name has {rule}"));
+        }
+        if templates[..at].iter().any(|other| other.name == *name) {
+            return invalid(format!("{name:?} is there twice"));
+        }
+        if template.keys.iter().chain(&template.optional_keys).any(String::is_empty) {
+            return invalid(format!("{name:?} reads a key without a name"));
+        }
+        template.services.iter().try_for_each(|service| job::check_name("template: service", service))?;
+        if template.on_change() == OnChange::Signal {
+            task::check_signal("template: on_change", &template.signal)?;
+            if reload_signal(templates) != Some(&template.signal) {
+                return invalid(format!("{name:?} has the signal {}; all templates of a job use one", template.signal));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The services whose addresses restart a service's instances when they change.
+fn restarted_by(spec: &JobSpec) -> Vec<String> {
+    let options = spec.steps.iter().filter(|_| spec.service.is_some()).filter_map(|step| step.options.as_ref());
+    let templates = options.flat_map(|options| &options.templates).filter(|it| it.on_change() == OnChange::Restart);
+    templates.flat_map(|template| template.services.clone()).collect()
+}
+
+/// Refuses a service whose restarts would cause further restarts of itself, directly or through other services.
+pub(super) fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    // Each name comes with the service that reads it.
+    let mut open: Vec<(String, String)> = restarted_by(spec).into_iter().map(|it| (it, spec.name.clone())).collect();
+    let mut seen = BTreeSet::new();
+    while let Some((name, reader)) = open.pop() {
+        if name == spec.name {
+            let whose = match reader == name {
+                true => "the job's own addresses".into(),
+                false => format!("addresses that lead to job {reader}, whose template reads this job's"),
+            };
+            let why = format!("it reads {whose}, so restarts would never end; set on_change to a signal or \"none\"");
+            return Ok(Err(Reject::Invalid { field: "template".into(), why }));
+        }
+        if seen.insert(name.clone())
+            && let Some(other) = job::find(rows, &name)?
+        {
+            open.extend(restarted_by(&job::spec(rows, &other)?).into_iter().map(|next| (next, name.clone())));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Gives a task the present values of what its templates read.
+pub(crate) fn supply(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fault> {
+    // Only instances render their templates again.
+    if of(task).is_empty() || task.instance.is_none() && task.phase() == TaskPhase::Running {
+        return Ok(());
+    }
+    task.inputs = match read(store, of(task)) {
+        Ok(inputs) => Some(inputs),
+        Err(NoAnswer::Fault(fault)) => return Err(fault),
+        Err(NoAnswer::Rejected(reject)) => Some(TemplateInputs { keys: Vec::new(), error: reject.to_string() }),
+        Err(NoAnswer::Overtaken) => None,
+    };
+    Ok(())
+}
+
+fn read(store: &Store<'_, View>, templates: &[Template]) -> Result<TemplateInputs, NoAnswer> {
+    let keys = templates.iter().flat_map(|one| one.keys.iter().chain(&one.optional_keys));
+    let prefixes = templates.iter().flat_map(|one| &one.services).map(|service| publish::prefix(service));
+    // The prefix ends with a slash, which 0 follows.
+    let ranges = prefixes.map(|prefix| (prefix.clone(), format!("{}0", &prefix[..prefix.len() - 1])));
+    let ranges: BTreeSet<_> = keys.map(|key| (key.clone(), String::new())).chain(ranges).collect();
+    let failed = |error: String| Ok(TemplateInputs { keys: Vec::new(), error });
+    let (mut values, mut bytes) = (BTreeMap::new(), 0);
+    for (key, end) in ranges {
+        let limit = 2 * i64::from(INSTANCES_MAX);
+        let range = RangeRequest { key: key.into(), range_end: end.into(), limit, ..RangeRequest::default() };
+        for row in store.range(&range)?.kvs {
+            let name = String::from_utf8_lossy(&row.key).into_owned();
+            bytes += row.key.len() + row.value.len();
+            if bytes > RENDERED_BYTES_MAX {
+                return failed(format!("with {name} the keys have {bytes} bytes; at most {RENDERED_BYTES_MAX}"));
+            }
+            let Ok(value) = String::from_utf8(row.value.into()) else {
+                return failed(format!("the value of {name} is not UTF-8"));
+            };
+            values.insert(name, value);
+        }
+    }
+    let keys = values.into_iter().map(|(name, value)| EnvVar { name, value }).collect();
+    Ok(TemplateInputs { keys, error: String::new() })
+}
