@@ -174,7 +174,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: warning, job: cairn-bad, name: web }
-            exp_annotations: { summary: "The newest run of web has failed. See cairn job status." }
+            exp_annotations: { summary: "A run of web has failed, and none has succeeded since. See cairn job status." }
   - interval: 1m
     input_series:
       - { series: 'cairn_job_instances_missing{job="cairn-good",instance="n1",name="web"}', values: _x15 1x10 }
@@ -195,3 +195,23 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: cairn-bad }
             exp_annotations: { summary: "Tasks have waited for a worker for 15 minutes. See cairn task why." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_job_instances_failing{job="cairn-good",instance="n1",name="web"}', values: 1 stale }
+      - { series: 'cairn_job_instances_failing{job="cairn-bad",instance="n1",name="web"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: CairnServiceFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, name: web }
+            exp_annotations: { summary: "Instances of web keep failing. See cairn job status." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_job_blocked{job="cairn-good",instance="n1",name="web"}', values: _x15 1x10 }
+      - { series: 'cairn_job_blocked{job="cairn-bad",instance="n1",name="web"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: CairnServiceBlocked
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, name: web }
+            exp_annotations: { summary: "An instance of web cannot be replaced or moved. See cairn job status." }

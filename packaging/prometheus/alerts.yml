@@ -77,12 +77,21 @@ groups:
       - alert: CairnJobFailed
         expr: max by (job, name) (cairn_job_failed) > 0
         labels: { severity: warning }
-        annotations: { summary: "The newest run of {{ $labels.name }} has failed. See cairn job status." }
+        annotations: { summary: "A run of {{ $labels.name }} has failed, and none has succeeded since. See cairn job status." }
       - alert: CairnServiceDegraded
         expr: max by (job, name) (cairn_job_instances_missing) > 0
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "The service {{ $labels.name }} lacks healthy instances. See cairn job status." }
+      - alert: CairnServiceFailing
+        expr: max by (job, name) (cairn_job_instances_failing) > 0
+        labels: { severity: warning }
+        annotations: { summary: "Instances of {{ $labels.name }} keep failing. See cairn job status." }
+      - alert: CairnServiceBlocked
+        expr: max by (job, name) (cairn_job_blocked) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "An instance of {{ $labels.name }} cannot be replaced or moved. See cairn job status." }
       - alert: CairnTasksWait
         expr: max by (job) (cairn_tasks_pending) > 0
         for: 15m
