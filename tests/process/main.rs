@@ -18,6 +18,7 @@ mod pipelines;
 mod printing;
 mod running;
 mod services;
+mod shop;
 mod tasks;
 mod users;
 mod workflows;
