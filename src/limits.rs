@@ -103,6 +103,8 @@ pub const BACKLOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Bytes of the answers to entries that are applied at once; after an entry with which there are more, they are taken before the next.
 pub const ANSWERS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Entries that a learner may lack and still count as caught up.
+pub(crate) const CAUGHT_UP_WITHIN: u64 = 100;
 /// Applied entries between two durable checkpoints of the state.
 pub const CHECKPOINT_ENTRIES_MAX: u64 = 10_000;
 /// Applied bytes between two durable checkpoints of the state.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::error::Fault;
 use crate::ids::NodeId;
-use crate::limits::OUTAGE_MIN;
+use crate::limits::{CAUGHT_UP_WITHIN, OUTAGE_MIN};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use crate::proto::v1::{self, Member, MemberRole, command::Kind};
@@ -25,9 +25,6 @@ use crate::state::auth::ROOT;
 use crate::state::table::{Read, View};
 use crate::state::{calendar, command, format, kv, lease, member, secret, service, session, task, worker, workflow};
 use crate::time::{ClusterTime, WallTime};
-
-/// Entries that a learner may lack and still count as caught up.
-const CAUGHT_UP_WITHIN: u64 = 100;
 
 /// The commands that end sessions which have been idle for too long, the leases of workers which were not renewed, and those
 /// on keys which were not kept alive until `soon`, which the next stamp is not before. With `keep_time` one is also given, empty,

@@ -586,6 +586,11 @@ impl Core {
             sometimes!("a change of members was refused: there was one since it was decided");
             return Err(Refused::Busy);
         }
+        // The log may have grown since the promotion was decided.
+        if change.members.iter().any(|member| member.role() == MemberRole::Voter && self.is_lagging_learner(member.id))
+        {
+            return Err(Refused::Busy);
+        }
         let mut conf = ConfChangeV2::default();
         if change.members.len() > 1 {
             conf.set_transition(ConfChangeTransition::Explicit);
@@ -608,6 +613,12 @@ impl Core {
         let result = self.raw.propose_conf_change(change.encode_to_vec(), conf);
         self.after_call();
         self.position(result)
+    }
+
+    fn is_lagging_learner(&self, id: u64) -> bool {
+        let (tracker, last) = (self.raw.raft.prs(), self.raw.raft.raft_log.last_index());
+        let lags = tracker.get(id).is_some_and(|progress| progress.matched + limits::CAUGHT_UP_WITHIN < last);
+        lags && tracker.conf().learners().contains(&id)
     }
 
     /// As leader, ends a joint configuration once it is applied. To be called again until it is over.
