@@ -169,7 +169,8 @@ impl Shim {
                     }
                     Effect::Finish(exit) => {
                         if self.vm.is_some() && exit.reason() == Reason::Suspended && exit.message.is_empty() {
-                            guests.suspended(&dir.launch.volume);
+                            let volume = volumes.get(&dir.launch.volume);
+                            guests.suspended(&dir.launch.volume, volume.map(|volume| &volume.manifest));
                         }
                         return Some(exit);
                     }

@@ -19,6 +19,8 @@ use crate::sim::oracle::guest::Contents;
 const FAILS_PERMILLE: u64 = 50;
 /// The hole at the start of a disk's file.
 const HOLE_BYTES: usize = 100;
+/// A move sends one byte at a time, and makes a checkpoint after 128 pieces.
+const DATA_BYTES_MIN: usize = 200;
 
 /// A disk image.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -45,7 +47,8 @@ impl Image {
     }
 
     fn to_file(&self) -> Vec<u8> {
-        [vec![0; HOLE_BYTES], serde_json::to_vec(self).expect("an image becomes JSON")].concat()
+        let json = serde_json::to_string(self).expect("an image becomes JSON");
+        [vec![0; HOLE_BYTES], format!("{json:DATA_BYTES_MIN$}").into_bytes()].concat()
     }
 
     /// `None` if the file is not whole.
@@ -185,7 +188,7 @@ impl Volumes for SimVolumes {
     }
 
     fn receive(&self, name: &str, _file: &VolumeFile, offset: u64, data: &[u8]) -> io::Result<()> {
-        if self.rng.lock().unwrap().chance(1) {
+        if self.rng.lock().unwrap().chance(if offset as usize > HOLE_BYTES + 128 { 5 } else { 1 }) {
             return Err(io::Error::other("input/output error"));
         }
         let mut partial = self.partial.lock().unwrap();

@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Violations;
+use crate::proto::v1::Manifest;
 
 const DISK: &str = "a guest reads back what it wrote";
 const MEMORY: &str = "a suspended VM keeps its memory";
@@ -113,9 +114,12 @@ impl Guests<'_> {
     }
 
     /// An attempt has ended, and says that the memory is saved.
-    pub(crate) fn suspended(&self, volume: &str) {
+    pub(crate) fn suspended(&self, volume: &str, manifest: Option<&Manifest>) {
         let mut inner = self.notes.0.lock().unwrap();
         let guest = inner.guests.entry(volume.into()).or_default();
+        if guest.has_run && manifest.is_some_and(|manifest| manifest.saved_memory().is_none()) {
+            self.violations.add(MEMORY, format!("{volume} counts as suspended, and has no saved memory"));
+        }
         guest.is_suspended |= guest.has_run;
     }
 
