@@ -45,7 +45,7 @@ use crate::limits::{FAILURES_APART, INSTANCES_KEPT};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, Event, Exit, Job, JobSpec, Task, TaskPhase};
 
-/// What a worker says of a fixed port that somebody else has there.
+/// The error that a worker reports when another process has bound a fixed port.
 pub const PORT_TAKEN: &str = "is taken by another program on this worker";
 
 /// Whether a task goes on without the lease of its worker.
@@ -115,7 +115,7 @@ pub fn instances(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
     within(rows, job, &job_prefix(job))
 }
 
-/// The same without what they run, which may be long.
+/// Like [`instances`], without their commands, variables and templates, which may be large.
 ///
 /// # Errors
 /// The database failed.

@@ -113,7 +113,7 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
     let mut vars = Vars::new(take(&mut table, "var")?.unwrap_or_default(), given)?;
     vars.fill_table(&mut table)?;
     let name = take(&mut table, "name")?.ok_or_else(|| Fault::new("the name is missing: write name = \"...\""))?;
-    // A virtual machine is there until somebody stops it.
+    // A VM is a service by default.
     let usual = if table.contains_key("vm") { "always" } else { "once" };
     let run: String = take(&mut table, "run")?.unwrap_or_else(|| usual.into());
     if run.is_empty() {
