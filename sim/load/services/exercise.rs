@@ -29,14 +29,14 @@ use crate::sim::plan::fault::{Fault, Place};
 use crate::state::task;
 
 /// Old instances end, new ones begin one by one, and a worker may be silent first.
-const HEALTHY_MAX: Duration = Duration::from_secs(300);
+const HEALTHY_MAX: Duration = Duration::from_secs(240);
 /// Any one operation, on a cluster in which nothing else happens.
 const OPERATION_MAX: Duration = Duration::from_secs(90);
 /// The successor of an exclusive instance is published after this. It starts only after the lost worker's lease (11 s),
 /// and then needs two passed checks.
 const EXCLUSIVE_REPLACED_MAX: Duration = Duration::from_secs(18);
 /// Nothing is decided for so long when all is quiet.
-const QUIET: Duration = Duration::from_secs(12);
+const QUIET: Duration = Duration::from_secs(20);
 /// How long the client uses addresses before it looks them up again.
 const CACHED: Duration = Duration::from_secs(1);
 
