@@ -9,6 +9,8 @@ use super::table::{Read, View};
 use super::{kv, member, task};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1::{Head, Instance, JobSpec, Service, Task, TaskPhase};
 
 /// For CoreDNS.
@@ -139,32 +141,45 @@ pub(crate) fn healthy_places(instances: &[Task]) -> u32 {
     places.collect::<std::collections::BTreeSet<_>>().len() as u32
 }
 
-/// Whether the keys of all published instances exist.
+/// Whether the keys of all published instances have their values. `places` gives the instances of each place.
 pub(crate) fn is_intact<'a>(
     head: &Head,
     rows: &View,
     spec: &JobSpec,
-    instances: impl Iterator<Item = &'a Task>,
+    places: impl Iterator<Item = impl Iterator<Item = &'a Task>>,
 ) -> Result<bool, Fault> {
-    let (store, kinds) = (Store::of(head, rows), kinds(spec));
-    let mut places = Vec::new();
-    for task in instances.filter(|task| is_fit(task)) {
-        places.extend(address(rows, task)?.and(task.instance.as_ref()).map(|instance| instance.place));
-    }
-    let own = places.iter().flat_map(|place| kinds.iter().map(|kind| of_place(&spec.name, *place, kind, None)));
-    let routed = spec.service.iter().filter(|_| kinds.contains(&TRAEFIK) && !places.is_empty());
-    for (key, _) in own.chain(routed.flat_map(|service| router(&spec.name, service, false))) {
-        match store.created(&key) {
-            Ok(None) => return Ok(false),
-            Err(NoAnswer::Fault(fault)) => return Err(fault),
-            Ok(Some(_)) | Err(_) => {}
+    let store = Store::of(head, rows);
+    for task in places.filter_map(best) {
+        let (Some(address), Some(instance)) = (address(rows, task)?, &task.instance) else { continue };
+        for (key, value) in keys(spec, instance.place, Some(&address), false) {
+            let is_right = |row: &KeyValue| Some(&row.value) == value.as_ref() && row.lease == 0;
+            match store.range(&RangeRequest { key, ..RangeRequest::default() }) {
+                Ok(found) if !found.kvs.iter().any(is_right) => return Ok(false),
+                Err(NoAnswer::Fault(fault)) => return Err(fault),
+                Ok(_) | Err(_) => {}
+            }
         }
     }
     Ok(true)
 }
 
-/// Sees to it that the keys of a place tell of the instance that is there: of several the one of the newest version, and then the oldest.
-/// Says whether there is one.
+/// The instance of a place that is published: the oldest of the newest version.
+fn best<'a>(tasks: impl Iterator<Item = &'a Task>) -> Option<&'a Task> {
+    let version = |task: &Task| task.instance.as_ref().map_or(0, |instance| instance.version);
+    tasks.filter(|task| is_fit(task)).max_by_key(|task| (version(task), std::cmp::Reverse(task.id)))
+}
+
+/// The keys of a place and those of its whole job, with the values that they are to have.
+fn keys(spec: &JobSpec, place: u32, address: Option<&Address>, has_others: bool) -> Vec<(Bytes, Option<Bytes>)> {
+    let kinds = kinds(spec);
+    let mut keys: Vec<_> = kinds.iter().map(|kind| of_place(&spec.name, place, kind, address)).collect();
+    if let Some(service) = spec.service.as_ref().filter(|_| kinds.contains(&TRAEFIK)) {
+        keys.extend(router(&spec.name, service, address.is_some() || has_others));
+    }
+    keys
+}
+
+/// Writes the keys of a place, and returns whether it has an address. `others` counts the other published places.
 pub(super) fn sync(
     apply: &mut Apply<'_>,
     spec: &JobSpec,
@@ -172,15 +187,8 @@ pub(super) fn sync(
     tasks: &[Task],
     others: u64,
 ) -> Result<bool, Fault> {
-    let version = |task: &Task| task.instance.as_ref().map_or(0, |instance| instance.version);
-    let best = tasks.iter().filter(|task| is_fit(task)).max_by_key(|task| (version(task), std::cmp::Reverse(task.id)));
-    let address = best.map(|task| address(&apply.rows, task)).transpose()?.flatten();
-    let kinds = kinds(spec);
-    let mut keys: Vec<_> = kinds.iter().map(|kind| of_place(&spec.name, place, kind, address.as_ref())).collect();
-    if let Some(service) = spec.service.as_ref().filter(|_| kinds.contains(&TRAEFIK)) {
-        keys.extend(router(&spec.name, service, address.is_some() || others > 0));
-    }
-    kv::set_keys(apply, &keys)?;
+    let address = best(tasks.iter()).map(|task| address(&apply.rows, task)).transpose()?.flatten();
+    kv::set_keys(apply, &keys(spec, place, address.as_ref(), others > 0))?;
     Ok(address.is_some())
 }
 

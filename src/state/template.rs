@@ -71,7 +71,7 @@ fn restarted_by(spec: &JobSpec) -> Vec<String> {
 }
 
 /// Refuses a service whose restarts would cause further restarts of itself, directly or through other services.
-pub(super) fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
     // Each name comes with the service that reads it.
     let mut open: Vec<(String, String)> = restarted_by(spec).into_iter().map(|it| (it, spec.name.clone())).collect();
     let mut seen = BTreeSet::new();

@@ -98,16 +98,22 @@ pub fn remaining(worker: &Worker) -> Resources {
 pub(crate) fn remaining_for(worker: &Worker, task: &Task) -> Resources {
     let others = worker.holds.iter().filter(|hold| hold.task != task.id);
     let held = others.map(|hold| minus(hold.wanted.unwrap_or_default(), hold.shared.unwrap_or_default()));
+    let held = held.chain(foreign_reserves(worker, task).filter_map(|reserve| reserve.resources));
     held.fold(minus(worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default()), minus)
 }
 
 /// A fixed port of a task that another task has on a worker, or is about to get.
 pub(crate) fn taken_port(worker: &Worker, task: &Task) -> Option<u32> {
     let is_held = |port: &u32| worker.holds.iter().any(|hold| hold.task != task.id && hold.ports.contains(port));
-    task::fixed_ports(task).find(|port| worker.ports.contains(port) || is_held(port))
+    let is_reserved = |port: &u32| foreign_reserves(worker, task).any(|reserve| reserve.ports.contains(port));
+    task::fixed_ports(task).find(|port| worker.ports.contains(port) || is_held(port) || is_reserved(port))
 }
 
-fn minus(from: Resources, what: Resources) -> Resources {
+fn foreign_reserves<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a v1::RollbackReserve> {
+    worker.rollback_reserves.iter().filter(|reserve| reserve.job != task.job)
+}
+
+pub(super) fn minus(from: Resources, what: Resources) -> Resources {
     Resources {
         cpu_milli: from.cpu_milli.saturating_sub(what.cpu_milli),
         memory_bytes: from.memory_bytes.saturating_sub(what.memory_bytes),

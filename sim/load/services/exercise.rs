@@ -116,9 +116,7 @@ impl Exercises {
                 Exercise::Canary => self.canary().await?,
                 Exercise::Restart => self.restart().await?,
                 Exercise::Hang => self.hang().await?,
-                Exercise::DeletedKey => {
-                    self.client.delete(format!("/services/{MANY}/0"), None).await.map_err(failed)?;
-                }
+                Exercise::DeletedKey => self.damage_key().await?,
                 Exercise::Drain => self.drain().await?,
                 Exercise::NodeRestart | Exercise::Shutdown | Exercise::PowerLoss => {
                     let Some(place) = self.spare_worker().await? else { continue };
@@ -382,6 +380,15 @@ impl Exercises {
         self.under_load(false, |_, answers| answers.len() == before.len() && !tokens(answers).contains(&hung)).await
     }
 
+    /// Deletes or overwrites a published key. `bring_up` then waits until each key leads to an instance.
+    async fn damage_key(&mut self) -> Result<(), String> {
+        let key = format!("/services/{MANY}/0");
+        match self.rng.chance(500) {
+            true => self.client.delete(key, None).await.map(drop).map_err(failed),
+            false => self.client.put(key, "other", None).await.map(drop).map_err(failed),
+        }
+    }
+
     async fn drain(&mut self) -> Result<(), String> {
         let workers = self.client.list_workers().await.map_err(failed)?;
         let online: Vec<u64> =
@@ -430,12 +437,17 @@ impl Exercises {
         let rows = self.client.list("/services/").await.map_err(failed)?;
         let dead: Vec<_> = rows.iter().filter(|row| call(row, self.ledger()).is_none()).collect();
         self.expect(dead.is_empty(), "what is published runs", || format!("{dead:?}"));
+        let is_slow = parts(&mut newest(&self.job(MANY).await?)).1.command.join(" ") == SLOW;
+        if exercise == Exercise::PowerLoss && !is_slow {
+            let replaced = self.answers(MANY).await?;
+            self.expect(replaced.len() == before[0].len(), "what is published runs", || format!("only {replaced:?}"));
+        }
         sleep(EXCLUSIVE_REPLACED_MAX - STALE_MAX).await;
         if exercise == Exercise::PowerLoss {
             let exclusive = self.answers(ONE).await?;
             self.expect(exclusive.len() == 1, "what is published runs", || format!("{ONE} is not replaced"));
         }
-        if parts(&mut newest(&self.job(MANY).await?)).1.command.join(" ") == SLOW {
+        if is_slow {
             sleep(SLOW_START).await;
         }
         let after = [self.answers(MANY).await?, self.answers(DB).await?, self.answers(PROXY).await?];

@@ -158,19 +158,7 @@ impl JobCommand {
                 return run(connection, spec, None, &sources).await;
             }
             Self::Plan { file } => plan::plan(connection, &file.read()?.0).await?,
-            Self::Scale { job, count } => {
-                let (found, reply) = find(&connection.client()?, job).await?;
-                let mut spec = newest(&reply);
-                let Some(service) = spec.service.as_mut() else {
-                    return Err(Failure::Refused(format!("job {job} is not a service: it has no instances")));
-                };
-                if service.on_all_workers {
-                    let text = format!("job {job} has count = \"all\"; change its features, or stop it");
-                    return Err(Failure::Refused(text));
-                }
-                service.count = *count;
-                return run(connection, spec, Some(found.version), &Vec::new()).await;
-            }
+            Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
             Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
             Self::Start { job } => {
                 let (found, reply) = find(&connection.client()?, job).await?;

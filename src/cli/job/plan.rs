@@ -106,6 +106,9 @@ pub(super) async fn plan(connection: &Connection, spec: &JobSpec) -> Result<(), 
     }
     warn(&client, spec).await?;
     let placed = placement(&client, spec).await?;
+    if let Some(placed) = placed.as_ref().filter(|placed| !placed.refusal.is_empty()) {
+        return Err(Failure::Refused(placed.refusal.clone()));
+    }
     let effect = effect(before.as_ref(), spec, &reply, placed.as_ref());
     let unplaceable = placed.map(|placed| placed.unplaceable).unwrap_or_default();
     match connection.output {

@@ -80,6 +80,9 @@ fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
     let state = match () {
         () if job.stopped => return "stopped".into(),
         () if !hook_error.is_empty() => format!("failed: {hook_error}"),
+        () if is_hook_live && reply.hook.as_ref().is_some_and(|hook| hook.attempts.is_empty()) => {
+            format!("waits for update.before, which has not started; see: cairn task why {}/before", job.name)
+        }
         () if is_hook_live => "waits for update.before".into(),
         () if wanted == 0 && spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "no worker matches".into(),
         () if wanted == 0 => "scaled to 0".into(),

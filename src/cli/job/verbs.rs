@@ -1,4 +1,4 @@
-//! `cairn job restart`, `trigger`, `pause`, `resume`, `promote` and `revert`.
+//! `cairn job restart`, `trigger`, `pause`, `resume`, `promote`, `revert` and `scale`.
 
 use serde_json::json;
 
@@ -6,7 +6,8 @@ use super::rollout::{self, Goal};
 use super::{await_run, find, moments, newest, run};
 use crate::cli::{Connection, Failure, output};
 use crate::proto::v1::control_job::Verb;
-use crate::proto::v1::{GetJobReply, Job, JobVersion};
+use crate::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Task};
+use crate::state::publish::is_fit;
 
 /// Gives a job a verb, and waits for what follows from it.
 pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> Result<i32, Failure> {
@@ -48,9 +49,38 @@ pub(super) async fn revert(connection: &Connection, name: &str, version: Option<
     if is_known && wanted != job.version {
         tell!("putting version {wanted} of job {name} again");
     }
+    let scaled_to = scaled_to(&job, &newest(&reply)).filter(|_| version.is_none());
     let spec = reply.versions.into_iter().find(|version| version.version == wanted).and_then(|one| one.spec);
     let missing = || Failure::Refused(format!("version {wanted} of job {name} is not in its history; {see}"));
-    run(connection, spec.ok_or_else(missing)?, Some(job.version), &Vec::new()).await
+    let mut spec = spec.ok_or_else(missing)?;
+    if let Some((service, count)) = spec.service.as_mut().filter(|it| !it.on_all_workers).zip(scaled_to) {
+        service.count = count;
+    }
+    run(connection, spec, Some(job.version), &Vec::new()).await
+}
+
+/// The count that was set during the update under way. It stays, as in an automatic rollback.
+fn scaled_to(job: &Job, spec: &JobSpec) -> Option<u32> {
+    let (count, rollout) = (spec.service.as_ref()?.count, job.rollout.as_ref()?);
+    (job.good_version != job.version && rollout.count != count).then_some(count)
+}
+
+/// Puts the newest version with another count.
+pub(super) async fn scale(connection: &Connection, name: &str, count: u32) -> Result<i32, Failure> {
+    let (job, reply) = find(&connection.client()?, name).await?;
+    let mut spec = newest(&reply);
+    let Some(service) = spec.service.as_mut() else {
+        return Err(Failure::Refused(format!("job {name} is not a service: it has no instances")));
+    };
+    if service.on_all_workers {
+        return Err(Failure::Refused(format!("job {name} has count = \"all\"; change its features, or stop it")));
+    }
+    let is_surplus = |task: &Task| is_fit(task) && task.instance.as_ref().is_some_and(|it| it.place >= count);
+    if service.count == count && job.good_version != job.version && reply.instances.iter().any(is_surplus) {
+        tell!("the update of job {name} has count {count} already; the surplus instances stay until it has succeeded");
+    }
+    service.count = count;
+    run(connection, spec, Some(job.version), &Vec::new()).await
 }
 
 /// The version that `revert` means.

@@ -15,7 +15,7 @@ use crate::time::ClusterTime;
 /// How often an unsettled service is looked at. Room and keys come without any change of the job.
 const UNSETTLED_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often the published keys are checked. Any user with permission can delete them.
+/// How often the published keys are checked. Any user with permission can change them.
 const KEYS_PERIOD: Duration = Duration::from_secs(10);
 /// How long a place may be without a healthy instance before the replacements that wait for it count as blocked.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
@@ -31,12 +31,9 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
         decision.change.retire.extend(view.instances.iter().filter(|seen| seen.counts()).map(|seen| seen.task.id));
     }
     if view.cluster.has_rollouts() && view.job.published > 0 {
-        decision.change.republish = !publish::is_intact(
-            view.cluster.head,
-            view.cluster.rows,
-            view.spec,
-            view.instances.iter().map(|seen| &seen.task),
-        )?;
+        let places = view.instances.chunk_by(|one, other| one.instance.place == other.instance.place);
+        let places = places.map(|place| place.iter().map(|seen| &seen.task));
+        decision.change.republish = !publish::is_intact(view.cluster.head, view.cluster.rows, view.spec, places)?;
         decision.next = decision.next.min(view.cluster.now + KEYS_PERIOD);
     }
     let wanted = if view.is_on_all_workers() { view.wanted.len() as u32 } else { 0 };
@@ -256,6 +253,9 @@ impl<'a> Decision<'a> {
             let is_stuck = successor.worker == 0 && successor.exits().all(|(_, exit)| is_port_refusal(exit));
             if let Some(old) = old.filter(|_| is_stuck) {
                 return Ok(Some(Move { old, version, stuck: Some(successor) }));
+            }
+            if old.is_none() && view.awaits_shrinking(successor) {
+                return Ok(None);
             }
             progress.unhealthy += 1;
             progress.moving += u32::from(old.is_some());

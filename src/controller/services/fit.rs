@@ -7,7 +7,7 @@ use crate::proto::v1::{Head, Job, JobSpec, PlanJobReply, Task, Unplaceable, Work
 use crate::scheduler::{self, Crowds};
 use crate::state::kv::Store;
 use crate::state::table::View;
-use crate::state::{job, secret, service, task, volume, worker};
+use crate::state::{job, secret, service, task, template, volume, worker};
 use crate::time::ClusterTime;
 
 /// How an instance can be replaced.
@@ -192,6 +192,7 @@ pub(crate) fn plan(head: &Head, rows: &View, spec: &JobSpec) -> Result<PlanJobRe
         |seen: &&Seen| seen.worker == 0 || !seen.is_wanted() || !view.wanted.contains(&seen.instance.place);
     room.workers = without(&room.workers, view.instances.iter().filter(is_surplus));
     let mut reply = PlanJobReply { wanted: view.wanted.len() as u32, ..PlanJobReply::default() };
+    reply.refusal = template::check_cycles(rows, spec)?.err().map(|reject| reject.to_string()).unwrap_or_default();
     if view.is_on_all_workers() && view.wanted.is_empty() {
         let why = room.never_fits(&Task { instance: None, ..view.prototype(Version::Newest, 0)? });
         let is_permanent = why.is_some();

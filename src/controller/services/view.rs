@@ -12,6 +12,7 @@ use crate::ids::NodeId;
 use crate::limits::{INSTANCES_MAX, MIN_HEALTHY};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{Exit, Head, Instance, Job, JobSpec, Resources, Task, Update, Worker};
+use crate::scheduler::{Unfit, unfit};
 use crate::state::service::{self, PORT_TAKEN, is_alike, silent_from};
 use crate::state::table::View;
 use crate::state::{format, job, member, task, volume, worker};
@@ -242,6 +243,24 @@ impl<'a> ServiceView<'a> {
     pub(super) fn is_outdated(&self, seen: &Seen) -> bool {
         let has_old_files = seen.instance.templates.as_ref().is_some_and(|status| status.is_outdated);
         !self.job.paused && (seen.task.id <= self.job.restart_up_to || has_old_files)
+    }
+
+    /// Whether an instance of a place that the update adds fits nowhere yet, and is smaller than those it replaces.
+    /// Waiting for it would block the replacements that free its room.
+    pub(super) fn awaits_shrinking(&self, seen: &Seen) -> bool {
+        let good = self.good.as_ref().and_then(|good| good.service.as_ref());
+        let is_added = good.is_some_and(|good| !good.on_all_workers && seen.instance.place >= good.count);
+        let is_larger =
+            |old: &Seen| !old.is_newest && !worker::fits(&task::wanted(&old.task), &task::wanted(&seen.task));
+        let is_short =
+            |worker: &Worker| matches!(unfit(&seen.task, worker, self.cluster.now), Some(Unfit::Short { .. }));
+        let fits = |worker: &Worker| unfit(&seen.task, worker, self.cluster.now).is_none();
+        self.may_roll_back
+            && is_added
+            && seen.task.attempts.is_empty()
+            && self.instances.iter().any(is_larger)
+            && self.cluster.workers.iter().any(is_short)
+            && !self.cluster.workers.iter().any(fits)
     }
 
     pub(super) fn min_healthy(&self) -> Duration {

@@ -377,6 +377,7 @@ pub(super) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         job.stopped = true;
         note(apply, &job.name, "stopped", "nothing begins until the job is put again".into())?;
     }
+    service::release_reserves(apply, &mut job)?;
     job.removed |= stop.remove;
     if stop.remove {
         volume::on_removing(apply, &job)?;

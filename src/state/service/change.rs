@@ -1,6 +1,6 @@
 //! Applies the leader's decisions about a service, if its instances are still as the leader saw them.
 
-use super::{in_place, name, note, on_put, rollout, volume_names, write};
+use super::{in_place, name, note, on_put, reserve, rollout, volume_names, write};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{EXIT_MESSAGE_BYTES_MAX, TASKS_LIVE_MAX};
@@ -138,6 +138,7 @@ fn replace(apply: &mut Apply<'_>, job: &Job, replacement: &v1::Replacement) -> R
     }
     sometimes!("a successor had a reservation while its predecessor ended");
     new.instance.iter_mut().for_each(|instance| instance.reserved_on = replacement.worker);
+    reserve::keep(apply, &old, &new, replacement.worker)?;
     task::create(apply, new)?;
     retire(apply, TaskId(old.id))
 }

@@ -15,10 +15,12 @@
 //! | `spec` | what a specification may say |
 //! | `change` | applying the leader's decisions |
 //! | `rollout` | the state of an update, its hook, and rollback |
+//! | `reserve` | the room that an update keeps for its rollback |
 //! | `reports` | what workers and watchdogs report |
 
 mod change;
 mod reports;
+mod reserve;
 mod rollout;
 mod spec;
 
@@ -30,6 +32,7 @@ pub(super) use self::change::change;
 pub(crate) use self::change::prototype;
 pub use self::reports::silent_from;
 pub(super) use self::reports::{check_away, on_heard, report_away, report_health};
+pub(super) use self::reserve::release as release_reserves;
 pub(crate) use self::rollout::{awaits_promotion, hook};
 pub(super) use self::rollout::{drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started};
 pub(super) use self::spec::{check, check_ports, needs_rollouts};

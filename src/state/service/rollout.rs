@@ -7,7 +7,7 @@
 
 use prost::Message as _;
 
-use super::{hook_command, instances, is_alike, on_put};
+use super::{hook_command, instances, is_alike, on_put, reserve};
 use crate::error::Fault;
 use crate::ids::TaskId;
 use crate::limits::TASKS_LIVE_MAX;
@@ -47,13 +47,16 @@ fn unguarded(apply: &Apply<'_>, spec: &JobSpec) -> Rollout {
 
 /// A specification was put, changed or not: begins a rollout, or continues the one under way.
 pub(in crate::state) fn on_started(
-    apply: &Apply<'_>,
+    apply: &mut Apply<'_>,
     job: &mut Job,
     before: Option<&JobSpec>,
     spec: &JobSpec,
 ) -> Result<(), Fault> {
     if !apply.has(format::ROLLOUTS) {
         return Ok(());
+    }
+    if spec.service.as_ref().is_none_or(|service| service.count == 0 && !service.on_all_workers) {
+        reserve::release(apply, job)?;
     }
     if spec.service.is_none() {
         job.rollout = None;
@@ -167,6 +170,7 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
         }
         job.rollout.iter_mut().for_each(|rollout| rollout.is_promoted = true);
     }
+    reserve::release(apply, job)?;
     job.good_version = job.version;
     job.changes += 1;
     job::write(apply, job)?;

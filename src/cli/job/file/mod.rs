@@ -119,6 +119,11 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
     if run.is_empty() {
         tell!("warning: run = \"\" means \"once\", so the job runs now; write \"once\", \"always\" or a schedule");
     }
+    if !["", "once", "always"].contains(&&*run) && run.chars().all(char::is_alphabetic) {
+        return Err(Fault::new(format!(
+            "run = {run:?}: write \"once\", \"always\", or a schedule such as \"0 3 * * *\""
+        )));
+    }
     let service = match (take_service(&mut table, path)?, &*run) {
         (service, "always") => Some(service.unwrap_or(Service { count: 1, ..Service::default() })),
         (Some(_), _) => {
@@ -127,11 +132,6 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
         }
         (None, _) => None,
     };
-    if !["", "once", "always"].contains(&&*run) && run.chars().all(char::is_alphabetic) {
-        return Err(Fault::new(format!(
-            "run = {run:?}: write \"once\", \"always\", or a schedule such as \"0 3 * * *\""
-        )));
-    }
     let schedule = if ["once", "always"].contains(&&*run) { String::new() } else { run };
     let timezone = take(&mut table, "timezone")?.unwrap_or_default();
     let skip_missed = choice(&mut table, "missed", ["run", "skip"])?;

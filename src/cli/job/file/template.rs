@@ -41,7 +41,12 @@ fn read(name: &str, file: TemplateFile, dir: &Path, vars: &mut Vars) -> Result<T
         (None, Some(path)) => vars.fill(&os::read_text(&path).context(|| format!("read {}", path.display()))?)?,
         _ => return Err(Fault::new("write either text = \"...\" or file = \"PATH\"")),
     };
-    for unknown in check_syntax(name, &text).map_err(Fault::new)? {
+    // The engine takes a variable that is set inside an `if` for undefined after it.
+    let words = || {
+        code(&text).map(|code| code.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|it| !it.is_empty()))
+    };
+    let is_set = |variable: &String| words().any(|words| words.take(2).eq(["set", variable]));
+    for unknown in check_syntax(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable)) {
         tell!("warning: the template {name} uses {unknown}, which is not defined; there are env, key and service");
     }
     let (on_change, signal) = match file.on_change.as_deref() {
