@@ -17,6 +17,9 @@ const STORED_AS_JSON: [&str; 9] = [
     "VolumeSnapshot",
 ];
 
+/// Messages that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
+const HASHED: [&str; 3] = ["ChangeInstances", "Job", "Worker"];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut files = Vec::new();
@@ -28,10 +31,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     std::fs::write(out.join("ui.rs"), dashboard()?)?;
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
-    STORED_AS_JSON
-        .iter()
-        .fold(tonic_prost_build::configure(), |builder, name| {
-            builder.message_attribute(format!(".cairn.v1.{name}"), serde)
+    let attributes = STORED_AS_JSON.map(|name| (name, serde)).into_iter();
+    attributes
+        .chain(HASHED.map(|name| (name, "#[derive(Eq, Hash)]")))
+        .fold(tonic_prost_build::configure(), |builder, (name, attribute)| {
+            builder.message_attribute(format!(".cairn.v1.{name}"), attribute)
         })
         // Transports are chosen at the network seam, never by generated code.
         .build_transport(false)
