@@ -143,8 +143,9 @@ fn the_power_goes_for_all_just_after_a_removal() {
 fn who_is_behind_waits_while_there_is_no_room_for_a_snapshot() {
     // All that could lead have little space, though enough for what they write, when one comes back to whom the log is gone.
     let little = |node| Fault::Full { node, left: FREE_SPACE_FLOOR + 20_000, span: Duration::from_secs(15) };
-    let away = Fault::Cut { links: Links::Isolate { node: 2 }, span: Duration::from_secs(6) };
-    let faults = [(2_000, away), (7_000, little(0)), (7_000, little(1))];
+    // It is away for so long that no earlier snapshot is of use any more.
+    let away = Fault::Cut { links: Links::Isolate { node: 2 }, span: Duration::from_secs(30) };
+    let faults = [(2_000, away), (30_000, little(0)), (30_000, little(1))];
     let faults = faults.map(|(at, fault)| (Duration::from_millis(at), fault)).to_vec();
     let retention = Retention { entries: 1, ..Retention::default() };
     let plan = Plan { faults, retention, stock: 60, ..Plan::quiet(3) };
