@@ -437,18 +437,26 @@ pub const RUN_ENTRIES_MAX: u64 = 10_000;
 pub const RUN_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Runs that have not ended; one more is refused.
 pub const RUNS_LIVE_MAX: u64 = 1_000_000;
-/// Runs that have ended and are remembered; then the first that ended is forgotten.
+/// Ended runs that are kept. Beyond it, those with the least retention left are deleted.
 pub const RUNS_ENDED_KEPT: u64 = 100_000;
-/// How long one that has ended is remembered, in calendar time.
+/// The default retention of an ended run, in calendar time.
 pub const RUN_KEPT: Duration = Duration::from_secs(24 * 3_600);
-/// Bytes of all journals; beyond it runs and signals are refused, but nothing that a run records.
+/// The shortest retention that can be set: a client must have time to fetch the result.
+pub(crate) const RUN_KEPT_MIN: Duration = Duration::from_secs(10);
+/// The longest retention that can be set.
+pub(crate) const RUN_KEPT_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
+/// Bytes of all journals. Ended runs are deleted from nine tenths on; at the bound, new runs and signals are refused.
 pub const RUNS_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// Sleeps of a run that are not over.
 pub const RUN_TIMERS_MAX: usize = 1_000;
-/// Runs that a run has started and waits for.
+/// Child runs that a run waits for; the same for its tasks, and for the failing steps whose attempts are stored.
 pub const RUN_CHILDREN_MAX: usize = 1_000;
-/// Hosts that a run may lose one after another while its code runs; then it is stuck.
+/// Idempotency keys of signals that a run remembers.
+pub(crate) const RUN_SIGNAL_KEYS_MAX: u64 = 10_000;
+/// Hosts that must be lost in a row while a run's code executes before the run can be quarantined.
 pub const RUN_LOSSES_MAX: u32 = 3;
+/// After this many losses in a row, a run is quarantined even if other suspects executed beside it.
+pub(crate) const RUN_LOSSES_CEILING: u32 = 16;
 /// Programs that serve workflows.
 pub const RUN_HOSTS_MAX: usize = 1_000;
 /// Versions of workflows that a host serves.
@@ -471,7 +479,7 @@ pub const RUN_NEWS_MAX: usize = 256;
 pub const RUNS_FOLLOWED_MAX: usize = 10_000;
 /// Runs in one page of an answer.
 pub const RUNS_PAGE_MAX: usize = 100;
-/// Runs that are cancelled with one that waits for them, directly or not; more are left alone.
+/// Runs that are cancelled with one that waits for them, directly or not, in one command.
 pub const CANCEL_RUNS_MAX: usize = 10_000;
 /// Records in one command.
 pub const RUN_RECORDS_MAX: usize = 1_000;

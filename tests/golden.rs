@@ -435,11 +435,17 @@ fn of_runs(command: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<d
                 "cancel" => change_run::Change::Cancel(v1::CancelRun { force: rest() == "force" }),
                 "retry" => change_run::Change::Retry(v1::RetryRun {}),
                 name => {
-                    let signal = v1::SignalRun { name: name.into(), value: rest().into(), start: None };
+                    let signal = v1::SignalRun { name: name.into(), value: rest().into(), ..Default::default() };
                     change_run::Change::Signal(signal)
                 }
             };
-            Kind::ChangeRun(v1::ChangeRun { workflow, id, change: Some(change), key: "drawn".into() })
+            Kind::ChangeRun(v1::ChangeRun {
+                workflow,
+                id,
+                change: Some(change),
+                key: "drawn".into(),
+                trace: String::new(),
+            })
         }
         _ => {
             let (fence, number) = (number(args, "fence")?.unwrap_or(1), number(args, "number")?.unwrap_or(1));
@@ -458,7 +464,8 @@ fn of_runs(command: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<d
                 }
                 other => return Err(format!("no record {other}").into()),
             };
-            let record = v1::RunRecord { run, fence, number, call, name: what, seen, kind: Some(kind) };
+            let record =
+                v1::RunRecord { run, fence, number, call, name: what, seen, kind: Some(kind), ..Default::default() };
             Kind::RecordRuns(v1::RecordRuns { host, records: vec![record] })
         }
     })
@@ -499,7 +506,14 @@ fn job_spec(args: &mut ArgumentConsumer<'_>) -> Result<v1::JobSpec, Box<dyn Erro
         let (name, before) = text.split_once(':').unwrap_or((text, ""));
         let (before, when_failed) = before.strip_prefix('!').map_or((before, false), |before| (before, true));
         let after = if before.is_empty() { Vec::new() } else { vec![before.to_owned()] };
-        v1::JobStep { name: name.into(), task: Some(task.clone()), after, when_failed, options: options.clone() }
+        v1::JobStep {
+            workflow: None,
+            name: name.into(),
+            task: Some(task.clone()),
+            after,
+            when_failed,
+            options: options.clone(),
+        }
     };
     let mut steps: Vec<v1::JobStep> = std::iter::from_fn(|| args.next_pos()).map(step).collect();
     if steps.is_empty() {

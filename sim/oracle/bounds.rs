@@ -53,13 +53,19 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
         })?;
         Ok::<_, Fault>(keys)
     };
-    let mut keys_bytes = 0;
+    let (mut keys_bytes, mut published) = (0, 0);
     rows.scan(Table::Versions, ALL, &mut |key, value| {
-        keys_bytes += (key.len() + value.len()) as u64;
+        let bytes = (key.len() + value.len()) as u64;
+        keys_bytes += bytes;
+        // The cluster publishes addresses whatever the quota says.
+        published +=
+            if KeyValue::decode(value).is_ok_and(|row| row.key.starts_with(b"/services/")) { bytes } else { 0 };
         Ok(ControlFlow::Continue(()))
     })?;
-    if let Some(most) = keys_bytes_max.filter(|most| keys_bytes > *most) {
-        return Ok(Some(format!("keys and their history take {keys_bytes} bytes; at most {most}")));
+    if let Some(most) = keys_bytes_max.filter(|most| keys_bytes - published > *most) {
+        return Ok(Some(format!(
+            "keys and their history take {keys_bytes} bytes, {published} of them addresses; at most {most}"
+        )));
     }
     let mut replies: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for key in count(Table::Replies)? {
@@ -114,6 +120,7 @@ fn counters(
     let gives = |name, counter: u64, given: Vec<u64>| (name, counter, given.into_iter().fold(counter, u64::max));
     let tokens = tasks.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token);
     let ended: u64 = column(rows, Table::Runs, |row: v1::Run| workflow::is_ended(&row).into())?.iter().sum();
+    let by_workflow = column(rows, Table::Workflows, |row: v1::WorkflowRow| row.admitted + row.queued)?.iter().sum();
     Ok(vec![
         ("sessions_live", sessions_live, count(Table::Sessions)?),
         ("tasks_pending", tasks_pending, count(Table::Pending)?),
@@ -132,7 +139,12 @@ fn counters(
         ("runs_live", runs_live, count(Table::Runs)? - ended),
         ("runs_ended", runs_ended, ended),
         ("runs_bytes", runs_bytes, bytes(Table::RunEntries)?),
-        ("workflows", workflows, sum(Table::Served, |key, _| key.ends_with(&[0; 8]).into())?),
+        (
+            "workflows",
+            workflows,
+            sum(Table::Served, |key, _| (key.ends_with(&[0; 8]) && key[key.len() - 13] == 0).into())?,
+        ),
+        ("runs_live, by workflow", if head.format >= format::DURABLE_RUNS { runs_live } else { 0 }, by_workflow),
         gives("revision", revision, column(rows, Table::Versions, |row: KeyValue| row.mod_revision.cast_unsigned())?),
         gives("sessions_opened", sessions_opened, vec![sessions_live]),
         gives("members_added", members_added, column(rows, Table::Members, |row: v1::Member| row.id)?),

@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 
 use super::Violations;
 use super::attempts::Ledger;
+use super::workflows::SUBMITTED_BY;
 use crate::client::{Client, ClientError};
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE};
@@ -83,7 +84,8 @@ pub fn check(
 ) {
     let submissions = submissions.all();
     let mut by_mark: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
-    for task in tasks.iter().filter(|task| task.job.is_empty()) {
+    let is_of_run = |task: &Task| task.spec.iter().flat_map(|spec| &spec.env).any(|it| it.name == SUBMITTED_BY);
+    for task in tasks.iter().filter(|task| task.job.is_empty() && !is_of_run(task)) {
         by_mark.entry(mark(task).unwrap_or(u64::MAX)).or_default().push(task);
     }
     for (mark, submission) in submissions.iter() {

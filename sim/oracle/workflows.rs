@@ -1,264 +1,395 @@
-//! Oracle: each run of a workflow that was started comes to its end, and what came of its program is something that may come of it: each step and
-//! each change of a key took place once, signals were taken in their order and none was lost, and no host tried a step whose result another
-//! had recorded (promised in docs/workflows.md).
+//! Oracle: the promises of docs/workflows.md, checked against a ledger that handlers and steps keep.
+//!
+//! Every innocent run ends, and only the run that kills hosts is quarantined. Every replay sees what the first
+//! execution saw. Each change takes place once, and none that reported a cancellation. A cancellation leaves no child
+//! running. Signals are taken in order, and none is lost. No step starts under a lease that has ended, beyond a limit,
+//! or after its result is recorded. A run does nothing that its host's user may not.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
-use super::Violations;
 use super::jobs::Patience;
-use crate::client::Client;
-use crate::error::KvReject;
-use crate::io::RngStream;
+use super::{Violations, outcomes};
+use crate::client::{Client, ClientError};
 use crate::proto::v1::change_run::Change;
-use crate::proto::v1::{ListRuns, RetryRun, RunState, SignalRun, StartRun};
-use crate::sim::load::workflows::NAME;
-use crate::workflow::{self, Stop};
+use crate::proto::v1::{CancelRun, DeleteRun, ListRuns, RetryRun, Run, RunState};
+use crate::sim::load::workflows::program::{Came, Features, Op, may_come};
+use crate::sim::load::workflows::{INTRUDER, NAME, VAULT, start};
+use crate::workflow::Step;
 
-/// Runs that were started are over after this, once all is healed.
-const ENDED_MAX: Duration = Duration::from_secs(120);
+/// Once all is healed, some run ends or some operation completes within this.
+const PROGRESS_MAX: Duration = Duration::from_secs(120);
 
-/// The tokens of all tries of each step, by its key.
-pub type Effects = Arc<Mutex<BTreeMap<String, Vec<u64>>>>;
+/// The limit of concurrent helpers.
+pub const HELPERS_MAX: u64 = 1;
+/// The key that runs set under a quota.
+pub const SHARED_KEY: &str = "/workflows-shared";
+/// The variable that names the operation that has submitted a task.
+pub const SUBMITTED_BY: &str = "SUBMITTED_BY_RUN";
 
-/// What a run does: its program is a list of these.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Op {
-    /// A step that sometimes fails after it has happened.
-    Step,
-    /// Sets a key of its own.
-    Put,
-    /// Sleeps for so many milliseconds.
-    Sleep(u64),
-    /// Waits for a signal, for so many milliseconds at most.
-    Race(u64),
-    /// Two steps side by side.
-    Both,
-    /// Another run, which it waits for.
-    Child(Vec<Op>),
-    /// Restarts with an empty journal, and the rest of the program as its input.
-    Restart,
+const QUARANTINE: &str = "only a run that kills hosts is quarantined";
+const CHANGES: &str = "a run changes a key once";
+
+/// What handlers and steps have seen and done, on all hosts.
+#[derive(Default)]
+pub struct Ledger(Mutex<Seen>);
+
+#[derive(Default)]
+struct Seen {
+    lives: u64,
+    /// The labels of the hosts that the poisonous run has killed, in order.
+    poisoned: Vec<String>,
+    /// The tokens of all attempts of each step, by its key.
+    attempts: BTreeMap<String, Vec<u64>>,
+    /// What came of each operation, by run and number.
+    came: BTreeMap<(String, usize), (Op, Came)>,
+    /// The runs whose handlers have begun and not returned, with their latest operation.
+    under_way: BTreeMap<String, Option<Op>>,
+    ended: BTreeSet<String>,
+    /// The helpers that have begun, and whether each has returned.
+    helpers: BTreeMap<String, bool>,
+    /// The top runs that were reset or ended by force, of which only an end is promised; and those that were cancelled.
+    disturbed: BTreeSet<usize>,
+    cancelled: BTreeSet<usize>,
+    faults: Vec<(&'static str, String)>,
 }
 
-/// The input of a run.
-#[derive(Serialize, Deserialize)]
-pub struct Input {
-    ops: Vec<Op>,
-    /// How many operations were done before the last restart, and their results.
-    done: usize,
-    came: Vec<Came>,
+/// The top run that a run descends from.
+fn top(id: &str) -> usize {
+    id.split('.').next().and_then(|top| top.parse().ok()).unwrap_or(usize::MAX)
 }
 
-impl Input {
-    fn new(ops: &[Op]) -> Self {
-        Self { ops: ops.to_vec(), done: 0, came: Vec::new() }
-    }
-}
-
-/// What came of an [`Op`].
-#[allow(missing_docs)] // each is what came of the operation of that name
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub enum Came {
-    /// The key of the step, and the token of the try that counted.
-    Step(String, u64),
-    Put,
-    Refused,
-    Slept,
-    Signal(u64),
-    TimedOut,
-    Child(Vec<Came>),
-    Restarted,
-}
-
-/// Draws a program.
-pub fn draw(rng: &mut RngStream, is_child: bool) -> Vec<Op> {
-    let mut ops = Vec::new();
-    for _ in 0..rng.range(0, 6) {
-        ops.push(match rng.range(0, if is_child { 5 } else { 7 }) {
-            0 => Op::Step,
-            1 => Op::Put,
-            2 => Op::Sleep(rng.range(0, 5_000)),
-            3 => Op::Both,
-            4 => Op::Restart,
-            5 => Op::Race(rng.range(0, 5_000)),
-            _ => Op::Child(draw(rng, true)),
-        });
-    }
-    ops
-}
-
-async fn step(run: &workflow::Run, effects: &Effects) -> Result<Came, Stop> {
-    let (key, token) = run.step("effect", |step| try_effect(step, effects.clone())).await?;
-    Ok(Came::Step(key, token))
-}
-
-async fn try_effect(step: workflow::Step, effects: Effects) -> Result<(String, u64), String> {
-    effects.lock().unwrap().entry(step.key.clone()).or_default().push(step.token);
-    match step.token % 3 {
-        0 => Err("it failed after it had happened".into()),
-        _ => Ok((step.key, step.token)),
-    }
-}
-
-/// Runs a program.
-///
-/// # Errors
-/// It is cancelled, or a change is refused.
-pub fn work(run: workflow::Run, input: Input, effects: Effects) -> BoxFuture<'static, Result<Vec<Came>, Stop>> {
-    Box::pin(async move {
-        let Input { ops, done, mut came } = input;
-        for (number, op) in ops.iter().cloned().enumerate().skip(done) {
-            let one = match op {
-                Op::Step => step(&run, &effects).await?,
-                Op::Put => match run.put(format!("/workflows/{}/{number}", run.id()), "").await {
-                    Ok(_) => Came::Put,
-                    // Keys may have reached their quota.
-                    Err(Stop::Failed(why)) if why == KvReject::NoSpace.to_string() => Came::Refused,
-                    Err(stop) => return Err(stop),
-                },
-                Op::Sleep(millis) => {
-                    run.sleep(Duration::from_millis(millis)).await?;
-                    Came::Slept
-                }
-                Op::Race(millis) => tokio::select! {
-                    biased;
-                    value = run.signal("more") => Came::Signal(value?),
-                    slept = run.sleep(Duration::from_millis(millis)) => {
-                        slept?;
-                        Came::TimedOut
-                    }
-                },
-                Op::Both => {
-                    let (one, other) = tokio::try_join!(step(&run, &effects), step(&run, &effects))?;
-                    came.push(one);
-                    other
-                }
-                Op::Child(ops) => {
-                    Came::Child(run.run(NAME, &format!("{}.{number}", run.id()), &Input::new(&ops)).await?)
-                }
-                Op::Restart => {
-                    came.push(Came::Restarted);
-                    return Err(run.restart(&Input { ops, done: number + 1, came }));
-                }
-            };
-            came.push(one);
+impl Seen {
+    fn fault(&mut self, run: &str, promise: &'static str, what: String) {
+        if !self.disturbed.contains(&top(run)) {
+            self.faults.push((promise, format!("run {run}: {what}")));
         }
-        Ok(came)
-    })
+    }
 }
 
-/// What is known of a run that was started.
+impl Ledger {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.0.lock().unwrap()
+    }
+
+    /// Begins the life of a host.
+    pub fn life(self: &Arc<Self>, max_steps: Option<usize>, poll_order: usize) -> Arc<Life> {
+        let mut seen = self.seen();
+        seen.lives += 1;
+        let (label, ledger) = (format!("life {}", seen.lives), self.clone());
+        Arc::new(Life { label, poll_order, ledger, max_steps, executing: AtomicUsize::new(0), poisoned: Notify::new() })
+    }
+
+    /// Notes that a top run is about to be reset, or ended by force.
+    pub fn disturb(&self, run: usize) {
+        self.seen().disturbed.insert(run);
+    }
+
+    /// Notes that a top run is about to be cancelled.
+    pub fn may_cancel(&self, run: usize) {
+        self.seen().cancelled.insert(run);
+    }
+}
+
+/// One process of a workflow host.
+pub struct Life {
+    /// Its label in the cluster.
+    pub label: String,
+    /// Which branch of a race its handlers poll first.
+    pub poll_order: usize,
+    ledger: Arc<Ledger>,
+    max_steps: Option<usize>,
+    executing: AtomicUsize,
+    poisoned: Notify,
+}
+
+/// Counts an attempt for as long as it lives.
+pub struct Executing<'a>(&'a Life);
+
+impl Drop for Executing<'_> {
+    fn drop(&mut self) {
+        self.0.executing.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[allow(missing_docs)] // each notes the event of its name
+impl Life {
+    pub fn poison(&self) {
+        self.ledger.seen().poisoned.push(self.label.clone());
+        self.poisoned.notify_one();
+    }
+
+    pub async fn poisoned(&self) {
+        self.poisoned.notified().await;
+    }
+
+    pub fn begin_attempt(&self, run: &str, step: &Step) -> Executing<'_> {
+        let (mut seen, executing) = (self.ledger.seen(), self.executing.fetch_add(1, Ordering::Relaxed) + 1);
+        if self.max_steps.is_some_and(|most| executing > most) {
+            seen.faults.push(("limits of concurrency hold", format!("{} executes {executing} steps", self.label)));
+        }
+        let tokens = seen.attempts.entry(step.key.clone()).or_default();
+        tokens.push(step.token);
+        if !tokens.is_sorted_by(|one, next| one < next) {
+            let what = format!("{} has begun the last of {tokens:?}", self.label);
+            seen.fault(run, "no step starts after its host's lease", what);
+        }
+        Executing(self)
+    }
+
+    pub fn begin_run(&self, run: &str) {
+        let mut seen = self.ledger.seen();
+        if !seen.ended.contains(run) {
+            seen.under_way.insert(run.into(), None);
+        }
+    }
+
+    pub fn begin_op(&self, run: &str, op: &Op) {
+        self.ledger.seen().under_way.get_mut(run).into_iter().for_each(|latest| *latest = Some(op.clone()));
+    }
+
+    pub fn end_op(&self, run: &str, number: usize, op: &Op, came: &Came) {
+        let mut seen = self.ledger.seen();
+        let (_, first) = seen.came.entry((run.into(), number)).or_insert_with(|| (op.clone(), came.clone()));
+        if first != came {
+            let what = format!("operation {number}, {op:?}, gave {first:?}, and {came:?} on {}", self.label);
+            seen.fault(run, "replay is faithful", what);
+        }
+    }
+
+    pub fn child_has_returned(&self, child: &str) {
+        let mut seen = self.ledger.seen();
+        if seen.under_way.contains_key(child) {
+            seen.fault(child, "a parent waits for its child", "its parent has gone on without it".into());
+        }
+    }
+
+    pub fn end_run(&self, run: &str) {
+        let mut seen = self.ledger.seen();
+        seen.under_way.remove(run);
+        seen.ended.insert(run.into());
+    }
+
+    pub fn begin_helper(&self, run: &str) {
+        let mut seen = self.ledger.seen();
+        seen.helpers.entry(run.into()).or_insert(false);
+        if seen.helpers.values().filter(|has_ended| !**has_ended).count() as u64 > HELPERS_MAX {
+            let what = format!("helpers under way: {:?}", seen.helpers);
+            seen.faults.push(("limits of concurrency hold", what));
+        }
+    }
+
+    pub fn end_helper(&self, run: &str) {
+        self.ledger.seen().helpers.insert(run.into(), true);
+    }
+}
+
+/// What is known of a top run that was started.
 #[derive(Clone, Debug, Default)]
 pub struct Started {
     /// Its program.
     pub ops: Vec<Op>,
-    /// The signals that it certainly got, each larger than those before.
+    /// The signals that it certainly got.
     pub signals: Vec<u64>,
 }
 
-/// Whether something may have come of a program. Counts the keys that it has put.
-fn may_come(ops: &[Op], came: &[Came], puts: &mut u64) -> bool {
-    let mut came = came.iter();
-    let all = ops.iter().all(|op| match (op, came.next()) {
-        (Op::Step, Some(Came::Step(..))) | (Op::Sleep(_), Some(Came::Slept)) | (Op::Put, Some(Came::Refused)) => true,
-        (Op::Race(_), Some(Came::Signal(_) | Came::TimedOut)) | (Op::Restart, Some(Came::Restarted)) => true,
-        (Op::Both, Some(Came::Step(..))) => matches!(came.next(), Some(Came::Step(..))),
-        (Op::Put, Some(Came::Put)) => {
-            *puts += 1;
-            true
-        }
-        (Op::Child(ops), Some(Came::Child(came))) => may_come(ops, came, puts),
-        _ => false,
-    });
-    all && came.next().is_none()
+/// Whether a program kills its hosts.
+pub fn is_poison(ops: &[Op]) -> bool {
+    ops.iter().any(|op| matches!(op, Op::Poison))
 }
 
-/// The steps of what came of a program, and the signals, in order.
-fn flat<'a>(came: &'a [Came], steps: &mut Vec<(&'a str, u64)>, signals: &mut Vec<u64>) {
-    for one in came {
-        match one {
-            Came::Step(key, token) => steps.push((key, *token)),
-            Came::Signal(value) => signals.push(*value),
-            Came::Child(came) => flat(came, steps, signals),
-            Came::Put | Came::Refused | Came::Slept | Came::TimedOut | Came::Restarted => {}
-        }
-    }
+/// Brings all runs to their end on a healed cluster, and checks what came of them.
+#[allow(missing_docs)] // the load's records, as it leaves them
+pub struct Check<'a> {
+    pub client: Client,
+    pub ledger: Arc<Ledger>,
+    pub started: Vec<Started>,
+    pub features: Features,
+    pub has_user: bool,
+    pub violations: &'a Violations,
 }
 
-/// Retries the runs that are stuck because the load has killed their hosts too often, as an operator would.
-async fn retry_orphans(client: &Client) {
-    let stuck = client.list_runs(ListRuns { state: RunState::Stuck.into(), ..ListRuns::default() }).await;
-    for run in stuck.unwrap_or_default().runs.iter().filter(|run| run.trouble.contains("hosts were lost")) {
-        let _ = client.change_run(&run.workflow, &run.id, Change::Retry(RetryRun {})).await;
-    }
-}
-
-/// Waits until all runs have ended, and looks at what came of them.
-///
-/// # Errors
-/// That takes too long.
-pub async fn check(
-    client: &Client,
-    started: &[Started],
-    effects: &Effects,
-    violations: &Violations,
-) -> Result<(), String> {
-    let patience = Patience::begin(ENDED_MAX);
-    let (mut puts, mut counted) = (0, BTreeMap::new());
-    for (id, Started { ops, signals }) in started.iter().enumerate() {
-        // The same id with the same input is the same run.
-        while client.change_run(NAME, &id.to_string(), start(ops)).await.is_err() {
-            patience.pause(&format!("run {id} cannot be started")).await?;
-        }
-        let (run, end) = loop {
-            retry_orphans(client).await;
-            match client.within(ENDED_MAX / 4, client.run_result(NAME, &id.to_string())).await {
-                Some(Ok(ended)) => break ended,
-                other => patience.pause(&format!("run {id} does not end: {other:?}")).await?,
+impl Check<'_> {
+    /// # Errors
+    /// Runs do not end, or the cluster does not answer.
+    pub async fn run(&self) -> Result<(), String> {
+        let failed = |error: ClientError| format!("a healed cluster has refused an operator: {error}");
+        let patience = Patience::begin(PROGRESS_MAX);
+        for (id, Started { ops, .. }) in self.started.iter().enumerate() {
+            // The same id with the same input is the same run.
+            while self.client.change_run(NAME, &id.to_string(), start(ops)).await.is_err() {
+                patience.pause(&format!("run {id} cannot be started")).await?;
             }
+        }
+        let runs = self.finish().await;
+        for (promise, what) in std::mem::take(&mut self.ledger.seen().faults) {
+            self.violations.add(promise, what);
+        }
+        let runs = runs?;
+        self.check_results(&runs);
+        self.check_effects(&runs).await.map_err(failed)?;
+        if let Some(run) = runs.first().filter(|_| self.features.is_modern) {
+            self.client.change_run(&run.workflow, &run.id, Change::Delete(DeleteRun {})).await.map_err(failed)?;
+            if self.client.get_run(&run.workflow, &run.id, 0).await.map_err(failed)?.run.is_some() {
+                self.violations.add("a deleted run is gone", format!("{run:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    async fn all(&self) -> Result<Vec<Run>, ClientError> {
+        let (mut runs, mut after) = (Vec::new(), None);
+        loop {
+            let page = self.client.list_runs(ListRuns { after, ..ListRuns::default() }).await?;
+            runs.extend(page.runs);
+            after = page.next;
+            if after.is_none() {
+                return Ok(runs);
+            }
+        }
+    }
+
+    /// Does what an operator would until all runs have ended, and returns them.
+    async fn finish(&self) -> Result<Vec<Run>, String> {
+        let (mut patience, mut progress) = (Patience::begin(PROGRESS_MAX), (0, 0));
+        loop {
+            let Ok(runs) = self.all().await else {
+                patience.pause("the runs cannot be listed").await?;
+                continue;
+            };
+            let live: Vec<&Run> =
+                runs.iter().filter(|run| matches!(run.state(), RunState::Running | RunState::Stuck)).collect();
+            if live.is_empty() {
+                return Ok(runs);
+            }
+            let now = (runs.len() - live.len(), self.ledger.seen().came.len());
+            if std::mem::replace(&mut progress, now) != now {
+                patience = Patience::begin(PROGRESS_MAX);
+            }
+            for run in &live {
+                if let Some((id, change)) = self.remedy(run) {
+                    drop(self.client.change_run(&run.workflow, &id, change).await);
+                }
+            }
+            patience.pause(&format!("{} runs make no progress, such as {:?}", live.len(), live[0])).await?;
+        }
+    }
+
+    /// What a run needs from an operator, and the id of the run that is to get it.
+    fn remedy(&self, run: &Run) -> Option<(String, Change)> {
+        let cancel = |force| Change::Cancel(CancelRun { force });
+        let mut seen = self.ledger.seen();
+        let (top, latest) = (top(&run.id), seen.under_way.get(&run.id).cloned().flatten());
+        let is_guilty = run.workflow == NAME && self.started.get(top).is_some_and(|started| is_poison(&started.ops));
+        let has_lost_hosts = run.trouble.contains("hosts were lost");
+        if run.workflow == INTRUDER || is_guilty && run.state() == RunState::Stuck && has_lost_hosts {
+            seen.disturbed.extend(is_guilty.then_some(top));
+            return Some((run.id.clone(), cancel(true)));
+        }
+        if run.state() == RunState::Stuck {
+            // The load kills hosts at any moment. One that dies under a lone step for the third time looks like poison.
+            let is_by_poison = seen.poisoned.iter().skip(1).any(|label| run.trouble.ends_with(label));
+            let only_waits = run.workflow == NAME && run.entries > 1 && matches!(latest, Some(Op::Forever));
+            match has_lost_hosts {
+                true if !is_by_poison && !only_waits => {}
+                true => self.violations.add(QUARANTINE, format!("{run:?}")),
+                false => self.violations.add("correct code is not stuck", format!("{run:?}")),
+            }
+            return Some((run.id.clone(), if has_lost_hosts { Change::Retry(RetryRun {}) } else { cancel(true) }));
+        }
+        match latest {
+            // A reset may have left it without a parent.
+            _ if run.workflow == NAME
+                && !is_guilty
+                && seen.disturbed.contains(&top)
+                && run.waits_for.contains("never") =>
+            {
+                Some((run.id.clone(), cancel(false)))
+            }
+            Some(Op::Forever) if run.workflow == NAME => {
+                seen.cancelled.insert(top);
+                Some((top.to_string(), cancel(false)))
+            }
+            _ => None,
+        }
+    }
+
+    fn check_results(&self, runs: &[Run]) {
+        let seen = self.ledger.seen();
+        for run in runs.iter().filter(|run| run.workflow != INTRUDER && !seen.disturbed.contains(&top(&run.id))) {
+            let is_cancelled = run.state() == RunState::Cancelled && seen.cancelled.contains(&top(&run.id));
+            if run.state() != RunState::Succeeded && !is_cancelled
+                || run.workflow == NAME && !seen.ended.contains(&run.id)
+            {
+                self.violations.add("only its handler or an operator ends a run", format!("{run:?}"));
+            }
+        }
+        let (mut keys, mut taken) = (BTreeSet::new(), BTreeMap::<usize, Vec<u64>>::new());
+        for ((run, number), (op, came)) in seen.came.iter().filter(|((run, _), _)| !seen.disturbed.contains(&top(run)))
+        {
+            let is_cancelled = *came == Came::Cancelled && seen.cancelled.contains(&top(run));
+            if !is_cancelled && !may_come(op, came, self.features) {
+                self.violations.add("what comes of a run is what may", format!("{run}.{number}, {op:?}: {came:?}"));
+            }
+            if let Came::Signal(value) = came {
+                taken.entry(top(run)).or_default().push(*value);
+            }
+            let Came::Steps(steps) = came else { continue };
+            for (key, token) in steps {
+                let tried = seen.attempts.get(key).cloned().unwrap_or_default();
+                if tried.iter().max() != Some(token) {
+                    let what = format!("run {run}: {key} was recorded under {token}, and tried under {tried:?}");
+                    self.violations.add("no recorded step is tried again", what);
+                }
+                if !keys.insert(key) {
+                    self.violations.add("each step has a key of its own", format!("{key}, of run {run}"));
+                }
+            }
+        }
+        for (id, taken) in taken {
+            let (sent, newest) = (&self.started[id].signals, taken.last().copied().unwrap_or_default());
+            let is_lost = |sent: &u64| *sent < newest && !taken.contains(sent);
+            if sent.iter().any(is_lost) || !taken.is_sorted_by(|one, next| one < next) {
+                self.violations
+                    .add("signals are taken in order, each once", format!("run {id} got {sent:?}, took {taken:?}"));
+            }
+        }
+    }
+
+    async fn check_effects(&self, runs: &[Run]) -> Result<(), ClientError> {
+        let (own, shared) = (self.client.list("/workflows/").await?, self.client.list(SHARED_KEY).await?);
+        let (vault, tasks) = (self.client.list("/vault").await?, outcomes::all(&self.client).await?);
+        let seen = self.ledger.seen();
+        let is_kept = |place: &str| !seen.disturbed.contains(&top(place));
+        let done = |is_it: fn(&Op) -> bool| {
+            let done = seen.came.iter().filter(move |(_, (op, came))| is_it(op) && *came == Came::Done);
+            done.map(|((run, number), _)| format!("{run}.{number}")).filter(|place| is_kept(place))
         };
-        let came: Vec<Came> = serde_json::from_slice(&end.value).unwrap_or_default();
-        if run.state() != RunState::Succeeded || !may_come(ops, &came, &mut puts) {
-            violations.add("what comes of a run is what may", format!("run {id} of {ops:?}: {run:?}, {end:?}"));
-            continue;
+        let told: BTreeMap<String, i64> = done(|op| matches!(op, Op::Put)).map(|place| (place, 1)).collect();
+        let found =
+            own.iter().map(|row| (String::from_utf8_lossy(&row.key["/workflows/".len()..]).into_owned(), row.version));
+        let found: BTreeMap<String, i64> = found.filter(|(place, _)| is_kept(place)).collect();
+        if found != told {
+            self.violations.add(CHANGES, format!("handlers were told of {told:?}, and the versions are {found:?}"));
         }
-        let (mut steps, mut taken) = (Vec::new(), Vec::new());
-        flat(&came, &mut steps, &mut taken);
-        let newest = taken.last().copied().unwrap_or_default();
-        let lost = signals.iter().filter(|sent| **sent < newest && !taken.contains(sent)).count();
-        if lost > 0 || !taken.is_sorted_by(|one, next| one < next) {
-            violations
-                .add("signals are taken in order, each once", format!("run {id} got {signals:?}, took {taken:?}"));
+        let (counted, version) =
+            (done(|op| matches!(op, Op::Count)).count() as i64, shared.first().map_or(0, |row| row.version));
+        if counted != version {
+            self.violations.add(CHANGES, format!("handlers were told of {counted} puts, and the version is {version}"));
         }
-        for (key, token) in steps {
-            let tries = effects.lock().unwrap().get(key).cloned().unwrap_or_default();
-            if tries.iter().any(|tried| *tried > token) || !tries.contains(&token) {
-                let what = format!("run {id}: {key} was recorded under {token}, and tried under {tries:?}");
-                violations.add("no recorded step is tried again", what);
-            }
-            if let Some(other) = counted.insert(key.to_owned(), id) {
-                violations.add("each step has a key of its own", format!("{key} is of runs {other} and {id}"));
-            }
+        let variables = tasks.iter().flat_map(|task| &task.spec).flat_map(|spec| &spec.env);
+        let mut places: Vec<&str> = variables.filter(|it| it.name == SUBMITTED_BY).map(|it| &*it.value).collect();
+        places.retain(|place| is_kept(place));
+        if BTreeSet::from_iter(&places).len() < places.len() {
+            self.violations.add("each submission is one task", format!("runs have submitted {places:?}"));
         }
+        if self.has_user && (!vault.is_empty() || runs.iter().any(|run| run.workflow == VAULT)) {
+            self.violations.add("users do what they may", "a run has got into the vault".to_owned());
+        }
+        Ok(())
     }
-    let keys = client.list("/workflows/").await.map_err(|error| format!("what runs have put is not told: {error}"))?;
-    if keys.len() as u64 != puts || keys.iter().any(|key| key.version != 1) {
-        let twice: Vec<_> = keys.iter().filter(|key| key.version != 1).collect();
-        violations.add("a run changes a key once", format!("{} of {puts} keys; more than once: {twice:?}", keys.len()));
-    }
-    Ok(())
-}
-
-/// Starts a program.
-pub fn start(ops: &[Op]) -> Change {
-    Change::Start(StartRun { input: serde_json::to_vec(&Input::new(ops)).expect("a program becomes JSON").into() })
-}
-
-/// A signal that races take.
-pub fn signal(value: u64) -> Change {
-    Change::Signal(SignalRun { name: "more".into(), value: value.to_string().into(), start: None })
 }

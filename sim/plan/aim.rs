@@ -569,6 +569,16 @@ const AIMS: &[(&str, Aim)] = &[
             at += millis(rng, 3_000, 12_000);
         }
     }),
+    ("workflows-whose-members-are-cut-off", |rng, plan| {
+        (plan.has_workflows, plan.submitters, plan.tasks) = (true, 1, 2);
+        let mut at = millis(rng, 4_000, 12_000);
+        for _ in 0..3 {
+            let (links, span) =
+                (Links::Isolate { node: rng.range(0, plan.nodes as u64) as Place }, millis(rng, 500, 12_000));
+            plan.faults.push((at, Fault::Cut { links, span }));
+            at += span + millis(rng, 1_000, 8_000);
+        }
+    }),
     ("a-schedule-through-a-long-outage", |rng, plan| {
         (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
         let fault =

@@ -330,8 +330,11 @@ pub(super) fn keeping(rng: &mut RngStream, plan: &mut Plan) {
     let is_staged = |(_, fault): &&(Duration, Fault)| {
         matches!(fault, Fault::Diverge { .. } | Fault::Unanswered { .. } | Fault::LateUse { .. })
     };
+    // The row of the one key that workflows set under a quota.
+    const SHARED_KEY_BYTES: u64 = 64;
     let staged = plan.faults.iter().filter(is_staged).count() as u64;
-    let lives = |plan: &Plan| plan.stock * 2_100 + 600 + 300 * plan.lease_holders as u64 + 2_500 * staged;
+    let lives =
+        |plan: &Plan| plan.stock * 2_100 + 600 + SHARED_KEY_BYTES + 300 * plan.lease_holders as u64 + 2_500 * staged;
     let most = *rng.pick(&[300, 1_000, 4_000]);
     match rng.range(0, 100) {
         // What is loud takes room.

@@ -116,6 +116,9 @@ pub struct Plan {
     /// The same for schedules, of which a sparse one must then not miss a time.
     #[serde(default)]
     pub has_schedule: bool,
+    /// The same for workflows, whose operator is then busier.
+    #[serde(default)]
+    pub has_workflows: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -294,6 +297,7 @@ impl Plan {
             keeps_tasks: false,
             has_vm: false,
             has_services: false,
+            has_workflows: false,
             has_schedule: false,
             lease_reads: false,
             retention: Retention::default(),
@@ -375,6 +379,7 @@ impl Plan {
             keeps_tasks: rng.stream("plan/kept tasks").chance(250),
             has_vm: false,
             has_services: false,
+            has_workflows: false,
             has_schedule: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {

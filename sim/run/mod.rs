@@ -175,7 +175,8 @@ pub struct Run {
     pub foreground: Clients,
     /// Clients that go on for as long as those in the foreground.
     pub background: Clients,
-    loads: Loads,
+    /// All loads.
+    pub loads: Loads,
     shared: Mutex<Option<Client>>,
 }
 

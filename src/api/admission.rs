@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
-use axum::http::header::HeaderValue;
+use axum::http::header::{AUTHORIZATION, HeaderValue};
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -22,7 +22,9 @@ use tonic::{Code, Status};
 
 use super::etcd::{no_leader, rejected, too_late};
 use crate::error::AuthReject;
-use crate::io::{ClientName, Clock, HEALTH, LIVEZ, LOG_IN, READYZ, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, refused};
+use crate::io::{
+    ClientName, Clock, HEALTH, LIVEZ, LOG_IN, READYZ, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, refused, user_token,
+};
 use crate::limits::USER_TOKEN_TTL;
 use crate::proto::v1::UserToken;
 use crate::server::forward::not_done;
@@ -66,6 +68,9 @@ enum Need {
 fn need(path: &str) -> Need {
     if [LOG_IN, HEALTH, LIVEZ, READYZ, VERSION].contains(&path) {
         return Need::Nothing;
+    }
+    if path == "/v1/runs" || path.starts_with("/v1/runs/") {
+        return Need::Caller;
     }
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.split_once('/')) else {
         // Not a call of gRPC: the counters.
@@ -240,7 +245,9 @@ async fn caller(server: &Server, parts: &Parts, is_member: bool) -> Result<(Call
         is_member,
         has_certificate: false,
     };
-    if let Some(token) = parts.headers.get(USER_TOKEN) {
+    let is_clusters = parts.extensions.get() == Some(&Shown::Token);
+    let in_authorization = || parts.headers.get(AUTHORIZATION).filter(|_| !is_clusters).and_then(user_token);
+    if let Some(token) = &parts.headers.get(USER_TOKEN).cloned().or_else(in_authorization) {
         if let Some(token) = known(&auth, token, server.raft.cluster_time()) {
             return Ok((by_token(token), auth));
         }

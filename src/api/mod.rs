@@ -9,10 +9,9 @@
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
 //! | `output` | what tasks have written, from whichever worker has it |
 //! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
-//! | `runs` | the stream that tells hosts of workflows of their runs |
 //! | `worker_only` | all that a node without state answers |
 //! | `peer` | Raft's messages and snapshots |
-//! | `workflows` | runs of workflows over plain HTTP |
+//! | `workflow` | workflow hosts, and runs over plain HTTP |
 //! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
 //! | `observe` | metrics and spans of all calls |
 //! | `dashboard`, `operator` | the files of the dashboard; what it and `cairn debug` ask |

@@ -7,6 +7,7 @@ use tonic::Status;
 
 use super::answer::Answer;
 use super::dispatch::Call;
+use super::workflow;
 use crate::error::AuthReject::TokenInvalid;
 use crate::error::Reject;
 use crate::limits::{BATCHER_ITEMS_MAX, REQUEST_TIMEOUT_MAX};
@@ -53,7 +54,10 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
     let command = Checked::new(command).map_err(invalid)?;
-    let reply = server.execute(command, deadline).await?;
+    let reply = server.execute_borrowed(&command, deadline).await?;
+    if let Some(reply) = reply.kind.as_ref().filter(|_| workflow::spans::is_traced(&server, command.kind())) {
+        workflow::spans::record(&server, command.kind(), reply);
+    }
     if let Some(reply::Kind::Rejection(rejection)) = &reply.kind {
         check_token(rejection)?;
     }
@@ -88,8 +92,11 @@ pub(super) async fn query(mut call: Call) -> Result<Answer, Status> {
     Answer::of_read(&call.server, reply, room).await
 }
 
-/// Notes in a task the span of the call that submits it, if its specification has room for that.
+/// Notes the span of a call in the run that it starts, or in its task if the specification has room for that.
 fn note_span(kind: &mut Kind, span: &str) {
+    if let Kind::ChangeRun(change) = kind {
+        change.trace = span.into();
+    }
     if let Kind::SubmitTask(v1::SubmitTask { spec: Some(spec) })
     | Kind::SubmitWith(v1::SubmitWith { spec: Some(spec), .. }) = kind
     {

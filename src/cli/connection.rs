@@ -111,7 +111,7 @@ struct OfEnvironment {
 impl Host {
     /// A host of the cluster that the environment names, as it does for the commands of `cairn`: `CAIRN_ENDPOINTS`, `CAIRN_TOKEN`,
     /// `CAIRN_USER`, and so on; without any, of the one that `cairn dev` runs. It hands its runs over when the process is asked to stop
-    /// (SIGINT or SIGTERM).
+    /// (SIGINT or SIGTERM). Its warnings go to standard error, unless the program has a `tracing` subscriber.
     ///
     /// # Errors
     /// A variable makes no sense, or a file that one names cannot be read.
@@ -128,6 +128,6 @@ impl Host {
             }
         };
         let label = format!("{} process {}", os::host_name(), std::process::id());
-        Ok(Self::new(io, client).labelled(label).until(stop))
+        Ok(Self::new(io, client).labelled(label).until(stop).warning_with(|text| tell!("cairn: {text}")))
     }
 }

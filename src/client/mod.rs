@@ -122,6 +122,8 @@ struct State {
     preferred: usize,
     /// Whether the notice callback has run for the current outage.
     is_silent: bool,
+    /// A format that the cluster is known to have reached.
+    format: u32,
 }
 
 /// Finishes a request even if its future is dropped. A gap in the sequence numbers would stall the session's window.

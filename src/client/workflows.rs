@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tonic::{Request, Streaming};
 
 use super::{Client, ClientError, unexpected};
@@ -10,28 +9,64 @@ use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::runs_client::RunsClient;
 use crate::proto::v1::{
-    ChangeRun, ChangeRunReply, FollowReply, FollowRequest, GetRun, GetRunReply, ListRuns, ListRunsReply, Run, RunEntry,
-    RunState, command::Kind, query_reply, query_request, reply, run_entry,
+    ChangeRun, ChangeRunReply, ConfigureWorkflow, FollowReply, FollowRequest, GetRun, GetRunReply, ListRuns,
+    ListRunsReply, ResetRun, Run, RunEntry, RunState, WorkflowRow, command::Kind, query_reply, query_request, reply,
+    run_entry,
 };
-use crate::state::workflow;
+use crate::state::kind::traits;
+use crate::state::{format, workflow};
 
 /// How long a member holds a long poll for a run's end. Shorter than the default attempt timeout.
 const WAIT: Duration = Duration::from_secs(2);
 /// The delay before a failed poll is retried.
 const PAUSE: Duration = Duration::from_millis(50);
 
+impl ResetRun {
+    /// Resets to the step of this name, or to the call of this number.
+    pub fn to(step: &str) -> Self {
+        step.parse().map_or_else(|_| Self { name: step.into(), call: 0 }, |call| Self { name: String::new(), call })
+    }
+}
+
 impl Client {
-    /// Starts, signals, cancels or retries a run of a workflow.
+    /// Starts, signals, cancels, retries, resets or deletes a run of a workflow.
     ///
     /// # Errors
     /// See [`ClientError`]. Not found if the run does not exist, or no workflow host has ever served the workflow; a
     /// conflict if a run with this id has a different input.
     pub async fn change_run(&self, workflow: &str, id: &str, change: Change) -> Result<ChangeRunReply, ClientError> {
-        let change = ChangeRun { workflow: workflow.into(), id: id.into(), change: Some(change), key: Bytes::new() };
-        match self.execute(Kind::ChangeRun(change)).await? {
+        let change =
+            ChangeRun { workflow: workflow.into(), id: id.into(), change: Some(change), ..ChangeRun::default() };
+        match self.execute_supported(Kind::ChangeRun(change)).await? {
             reply::Kind::ChangeRun(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Changes the settings of a workflow that `configure` has, and returns all of them.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. Not found if no workflow host has ever served the workflow.
+    pub async fn configure_workflow(&self, configure: ConfigureWorkflow) -> Result<WorkflowRow, ClientError> {
+        match self.execute_supported(Kind::ConfigureWorkflow(configure)).await? {
+            reply::Kind::ConfigureWorkflow(row) => Ok(row),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Executes a command if the cluster supports all of it. A member of 0.2 would drop a signal's idempotency key.
+    async fn execute_supported(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
+        let needed = traits(&kind).format;
+        if needed > format::SERVICES && self.lock().format < needed {
+            let found = self.status().await?.format;
+            // A cluster that has just been founded is about to raise its format.
+            if (format::SERVICES..needed).contains(&found) {
+                let why = format!("this needs format {needed}, and the cluster is in {found}: upgrade all members");
+                return Err(ClientError::Invalid(why));
+            }
+            self.lock().format = found;
+        }
+        self.execute(kind).await
     }
 
     /// Reads a run and one page of its journal, starting at entry `from`, linearizably.
@@ -39,7 +74,11 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn get_run(&self, workflow: &str, id: &str, from: u64) -> Result<GetRunReply, ClientError> {
-        self.await_run(GetRun { workflow: workflow.into(), id: id.into(), from, wait_ms: 0 }).await
+        let mut found = self.await_run(GetRun { workflow: workflow.into(), id: id.into(), from, wait_ms: 0 }).await?;
+        if let Some(run) = &found.run {
+            workflow::add_origin(run, &mut found.entries);
+        }
+        Ok(found)
     }
 
     async fn await_run(&self, get: GetRun) -> Result<GetRunReply, ClientError> {
@@ -98,6 +137,11 @@ impl Client {
         })
         .await
         .map_err(ClientError::of_read)
+    }
+
+    /// The time of this machine.
+    pub(crate) fn wall(&self) -> crate::time::WallTime {
+        self.io.clock.wall()
     }
 
     /// Makes the next member the preferred one.

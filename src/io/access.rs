@@ -76,6 +76,19 @@ pub const AS_JSON_OLDER: &str = "/v3beta/";
 pub const TOKEN_NEEDED: &str =
     "this cluster answers only to those who have its token; name the file that holds it with --token-file";
 
+/// The user's token in an `authorization` header, with or without [`BEARER`]. It is recognised by its form: its
+/// claims, a dot, and an HMAC-SHA256, both in base64url.
+pub(crate) fn user_token(authorization: &HeaderValue) -> Option<HeaderValue> {
+    const SIGNATURE_CHARS: usize = 43;
+    let text = authorization.to_str().ok()?;
+    let token = text.strip_prefix(BEARER).unwrap_or(text);
+    let is_base64 = |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_=".contains(&byte));
+    let (claims, signature) = token.split_once('.')?;
+    let is_users =
+        signature.trim_end_matches('=').len() == SIGNATURE_CHARS && is_base64(claims) && is_base64(signature);
+    HeaderValue::from_str(token).ok().filter(|_| is_users)
+}
+
 /// A request extension with the credential that the caller presented. Absent if the cluster has no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
@@ -243,7 +256,9 @@ impl Guard {
         let has_users = |name: &str| request.headers().contains_key(name);
         let is_login = path == LOG_IN || is_json && path.ends_with(LOG_IN_JSON.trim_start_matches(AS_JSON));
         let by_user = is_login || has_users(USER_TOKEN) || has_users(USER_TOKEN_JSON);
-        let is_users = |presented: &HeaderValue| is_json && !presented.as_bytes().starts_with(BEARER.as_bytes());
+        let is_users = |presented: &HeaderValue| {
+            is_json && !presented.as_bytes().starts_with(BEARER.as_bytes()) || user_token(presented).is_some()
+        };
         let (refusal, shown) = match request.headers().get(AUTHORIZATION) {
             _ if path.starts_with(OPEN_TO_ALL)
                 || [HEALTH, LIVEZ, READYZ, VERSION].contains(&path)

@@ -17,11 +17,11 @@ mod volumes;
 
 use std::sync::Arc;
 
-pub(crate) use access::as_member;
 pub use access::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, DASHBOARD, FORWARDED, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ,
     Shown, TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
 };
+pub(crate) use access::{as_member, user_token};
 pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};

@@ -61,6 +61,13 @@ impl Context {
     }
 }
 
+impl Context {
+    /// The span of a workflow's run. Its ids follow from the run's row, so every member finds the same.
+    pub(crate) fn of_run(run: &crate::proto::v1::Run) -> Self {
+        Self::below(Self::parse(&run.trace), xxhash_rust::xxh3::xxh3_128(&[&run.key[..], b"span"].concat()))
+    }
+}
+
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, u8::from(self.sampled))

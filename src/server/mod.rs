@@ -5,6 +5,7 @@
 //! | [`caller`] | who makes a call, and what that caller may do |
 //! | `prepare` | what the member fills into a command before it is proposed: drawn ids, secrets, password hashes |
 //! | `propose` | a checked command's way into the log, here or at the leader |
+//! | `records` | the leader's checks of the writes that workflow hosts record |
 //! | [`forward`] | commands from a follower to the leader, many in one call |
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
 //! | `budget` | the bytes that large answers may hold |
@@ -22,6 +23,7 @@ mod prepare;
 mod propose;
 pub mod query;
 pub mod read;
+mod records;
 mod startup;
 
 use std::collections::BTreeMap;

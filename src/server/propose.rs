@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
-use super::{SHORT_OF_SPACE, Server, code_of, internal};
+use super::{SHORT_OF_SPACE, Server, code_of, internal, records};
 use crate::controller;
 use crate::ids::{Index, NodeId};
 use crate::limits::TICK;
@@ -107,6 +107,8 @@ impl Server {
             }
             self.check_format(traits.format)?;
             self.check_space(traits.growth)?;
+            let screened = self.screen_records(command)?;
+            let command = screened.as_ref().unwrap_or(command);
             self.check_quota(command, deadline).await?;
             let began = self.io.clock.now();
             match self.io.clock.deadline(deadline, self.raft.propose(command.encoded(), first)).await {
@@ -144,7 +146,7 @@ impl Server {
     }
 
     /// Refuses a command that some member does not know yet: it would stop at it.
-    fn check_format(&self, format: u32) -> Result<(), Status> {
+    pub(super) fn check_format(&self, format: u32) -> Result<(), Status> {
         if format <= format::FIRST {
             return Ok(());
         }
@@ -225,7 +227,7 @@ impl Server {
         let adds = |kind: &Kind| traits(kind).growth == Growth::Keys;
         let fits = |bytes: usize| self.reader.keys_bytes() + bytes as u64 <= self.bounds.keys_quota;
         let (kind, bytes) = (command.kind(), command.encoded().len());
-        if !adds(kind) || fits(bytes) {
+        if !adds(kind) && !matches!(kind, Kind::RecordRuns(_)) || fits(bytes) {
             return Ok(false);
         }
         let (head, rows) = self.reader.view().map_err(internal)?;
@@ -236,6 +238,13 @@ impl Server {
                 let taking = batch.commands.iter().filter(|command| command.kind.as_ref().is_some_and(takes));
                 taking.map(Message::encoded_len).sum()
             }
+            Kind::RecordRuns(request) => request
+                .records
+                .iter()
+                .filter_map(records::command_of)
+                .filter(takes)
+                .map(|kind| kind.encoded_len())
+                .sum(),
             kind if takes(kind) => bytes,
             _ => 0,
         };

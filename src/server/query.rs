@@ -336,7 +336,9 @@ impl Query for v1::GetRun {
     }
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetRunReply, NoAnswer> {
-        rights.read(&workflow::path(&self.workflow, &self.id), b"")?;
+        // A workflow host reads the journals that it writes.
+        let (start, end) = workflow::paths(&self.workflow);
+        rights.read(&workflow::path(&self.workflow, &self.id), b"").or_else(|_| rights.write(&start, &end))?;
         Ok(workflow::get(head, rows, self)?)
     }
 }

@@ -119,6 +119,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::RecordRuns(record) => workflow::check_records(record),
         command::Kind::ChangeRun(change) => workflow::check_change(change),
         command::Kind::KeepHost(keep) => workflow::check_host(keep),
+        command::Kind::ConfigureWorkflow(configure) => workflow::check_settings(configure),
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
@@ -239,9 +240,12 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ChangeInstances(change) => {
             Ok(reply::Kind::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? }))
         }
-        command::Kind::ChangeRun(change) => workflow::change(apply, change, &change.key)?.map(reply::Kind::ChangeRun),
+        command::Kind::ChangeRun(change) => workflow::change(apply, change)?.map(reply::Kind::ChangeRun),
         command::Kind::KeepHost(keep) => workflow::keep_host(apply, keep, user)?.map(reply::Kind::KeepHost),
         command::Kind::RecordRuns(record) => workflow::record(apply, record, user)?.map(reply::Kind::RecordRuns),
+        command::Kind::ConfigureWorkflow(configure) => {
+            workflow::configure(apply, configure, user)?.map(reply::Kind::ConfigureWorkflow)
+        }
         command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
         command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
         command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),

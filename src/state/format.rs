@@ -13,7 +13,7 @@
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
-//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times |
+//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::machine::Apply;
-use super::{member, volume};
+use super::{member, volume, workflow};
 use crate::error::Fault;
 use crate::proto::v1;
 
@@ -49,6 +49,8 @@ pub(crate) const TRACED: u32 = 6;
 pub(crate) const VOLUMES: u32 = 7;
 /// The first with rollouts, and the rest of what stateful services need.
 pub(crate) const ROLLOUTS: u32 = 7;
+/// The first with protocol 1 of workflow hosts, and the rest of what keeps runs alive through deploys.
+pub(crate) const DURABLE_RUNS: u32 = 7;
 /// All of them.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 
@@ -78,9 +80,13 @@ pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
     if keep == raise.members.iter().copied().collect() && raise.to > apply.head.format {
         sometimes!("a format was begun");
         let had_volumes = apply.has(VOLUMES);
+        let had_durable_runs = apply.has(DURABLE_RUNS);
         apply.head.format = raise.to;
         if !had_volumes && apply.has(VOLUMES) {
             volume::migrate(apply)?;
+        }
+        if !had_durable_runs && apply.has(DURABLE_RUNS) {
+            workflow::migrate(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })

@@ -13,11 +13,13 @@
 //! There is no default: a new kind does not compile until it has its row. What the columns `growth`, `corrupt` and `sender` say of a
 //! kind decides what apply does with it, so a change there belongs to a [new format](super::format).
 
-use super::{format, kv, schedule, service, task};
+use super::{format, kv, schedule, service, task, workflow};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
-use crate::proto::v1::{ChangeRun, ControlJob, HealthCheck, PutJob, SubmitWith, change_run, control_job};
+use crate::proto::v1::{
+    ChangeRun, ControlJob, HealthCheck, PutJob, RecordRuns, RunRecord, SubmitWith, change_run, control_job,
+};
 
 /// Who may have a command carried out.
 #[derive(Clone, Copy, Debug)]
@@ -122,9 +124,10 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Traits { sender, growth, corrupt, batching, has_short_reply, visibility, format }
     };
     match kind {
-        Kind::ChangeRun(it)      => row(KeyUser(KeyRequest::Run(it)),              of_run(it),    Applied, Single,  SHORT,           Visible, 5),
+        Kind::ChangeRun(it)      => row(KeyUser(KeyRequest::Run(it)),              of_run(it),    Applied, Single,  SHORT,           Visible, of_change(it)),
+        Kind::ConfigureWorkflow(_) => row(User,                                    Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::KeepHost(_)        => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
-        Kind::RecordRuns(_)      => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
+        Kind::RecordRuns(it)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  of_records(it)),
         Kind::TurnRuns(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::Put(put)           => row(KeyUser(KeyRequest::Put(put)),             Growth::Keys,  Refused, Batched, !put.prev_kv,    Visible, 1),
         Kind::DeleteRange(it)    => row(KeyUser(KeyRequest::Delete(it)),           Growth::None,  Refused, Batched, !it.prev_kv,     Visible, 1),
@@ -186,7 +189,8 @@ fn of_job(put: &PutJob) -> u32 {
     let is_newest = options().any(|it| task::understanding(Some(it)) >= task::VOLUMES)
         || options().filter_map(|it| it.health.as_ref()).any(is_for_leader)
         || spec.service.as_ref().is_some_and(service::needs_rollouts)
-        || schedule::is_extended(&spec.schedule);
+        || schedule::is_extended(&spec.schedule)
+        || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
         () if is_newest => format::ROLLOUTS,
         () if service::is_needed(spec) => format::SERVICES,
@@ -211,7 +215,22 @@ fn of_run(change: &ChangeRun) -> Growth {
     match &change.change {
         Some(change_run::Change::Start(_) | change_run::Change::Signal(_)) => Growth::Tasks,
         Some(change_run::Change::Cancel(_) | change_run::Change::Retry(_)) | None => Growth::None,
+        Some(change_run::Change::Reset(_) | change_run::Change::Delete(_)) => Growth::None,
     }
+}
+
+fn of_change(change: &ChangeRun) -> u32 {
+    match &change.change {
+        Some(change_run::Change::Reset(_) | change_run::Change::Delete(_)) => format::DURABLE_RUNS,
+        Some(change_run::Change::Signal(signal)) if !signal.idempotency_key.is_empty() => format::DURABLE_RUNS,
+        _ => format::SERVICES,
+    }
+}
+
+/// The commands within records are checked by `server::records`.
+fn of_records(request: &RecordRuns) -> u32 {
+    let is_new = |record: &RunRecord| record.kind.as_ref().is_some_and(workflow::needs_protocol);
+    if request.records.iter().any(is_new) { format::DURABLE_RUNS } else { format::SERVICES }
 }
 
 /// A transaction adds keys if either of its branches may.

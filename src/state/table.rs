@@ -79,11 +79,11 @@ pub enum Table {
     RunEnds,
     /// Host and change to the key of a run that it has.
     RunsHosted,
-    /// Workflow, a zero byte, version and run to its key, for the runs that wait for a host.
+    /// Workflow, protocol, version and run to its key, for the runs that wait for a host.
     RunsWaiting,
     /// Host to [`crate::proto::v1::RunHost`].
     RunHosts,
-    /// Workflow, a zero byte, version and host; with host 0 to [`crate::proto::v1::ServedRow`].
+    /// Workflow, protocol, version and host to the host's protocol; with host 0 to [`crate::proto::v1::ServedRow`].
     Served,
     /// Name to [`crate::proto::v1::Volume`].
     Volumes,
@@ -91,10 +91,14 @@ pub enum Table {
     Inventories,
     /// Worker to [`crate::proto::v1::VolumeWork`].
     VolumeWork,
+    /// Name to [`crate::proto::v1::WorkflowRow`].
+    Workflows,
+    /// Small indexes of runs, each under its own first byte; see `workflow::index`.
+    RunIndexes,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 35] = [
+pub const TABLES: [Table; 37] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -130,6 +134,8 @@ pub const TABLES: [Table; 35] = [
     Table::Volumes,
     Table::Inventories,
     Table::VolumeWork,
+    Table::Workflows,
+    Table::RunIndexes,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -172,6 +178,8 @@ impl Table {
             Self::Volumes => "volumes",
             Self::Inventories => "inventories",
             Self::VolumeWork => "volume work",
+            Self::Workflows => "workflows",
+            Self::RunIndexes => "run indexes",
         }
     }
 

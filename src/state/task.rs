@@ -400,6 +400,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
         (true, true) => {
             apply.head.tasks_ended += 1;
             apply.rows.put(Table::Ended, &number_key(apply.head.tasks_ended), &id)?;
+            super::workflow::on_task_ended(apply, task)?;
             forget_ended(apply)
         }
     }

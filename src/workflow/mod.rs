@@ -7,43 +7,56 @@
 //! | file | owns |
 //! |---|---|
 //! | `mod` | [`Host`]: registering handlers |
-//! | `run` | [`Run`]: the handler's API |
-//! | `calls` | which call is answered next |
+//! | `run`, `step` | [`Run`] and [`StepCall`]: the handler's API |
+//! | `calls`, `signals` | which call completes next |
 //! | `turns` | replaying a journal through a handler |
+//! | `records`, `execution` | what a run tells the cluster |
+//! | `serve`, `drive` | the host's lease and streams; the task of each run |
+//! | `gate`, `suspects` | when a step, and a run that has lost hosts, may start |
 //! | `testing` | the test kit |
-//! | `history` | journals as JSON |
-//! | `serve` | the host's lease, receiving entries and sending records |
+//! | `history`, `describe` | journals and runs as JSON |
 
 mod calls;
+pub(crate) mod describe;
+mod drive;
+mod execution;
+mod gate;
 pub mod history;
+mod records;
 mod run;
 mod serve;
+mod signals;
+mod step;
+mod suspects;
 pub mod testing;
 mod turns;
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use run::{Call, Restart, Run, Step, StepCall, Stop};
+pub use run::{Call, Restart, Run, Stop, TaskResult};
+pub use step::{Step, StepCall};
 
+use self::run::{Place, Shared};
+use self::serve::{Log, Options};
 use self::turns::{Ended, Handler, Turns};
 use crate::client::{Client, ClientError};
 use crate::io::Io;
 use crate::proto::v1;
 use crate::proto::v1::{RunEntry, run_entry};
+use crate::state::workflow::FORCED;
+
+/// The default of [`Host::grace`]. Cairn's jobs and Docker kill a process 10 s after SIGTERM.
+const GRACE: Duration = Duration::from_secs(8);
 
 /// A workflow host: registers handlers with a cluster and executes their runs.
 #[must_use = "a host does nothing until it serves"]
 pub struct Host {
-    io: Io,
-    client: Client,
-    label: String,
-    handlers: serve::Handlers,
+    options: Options,
     stop: BoxFuture<'static, ()>,
 }
 
@@ -51,19 +64,53 @@ impl Host {
     /// Creates a workflow host that reaches its cluster through `client`. Outside simulation, `io` is
     /// [`os::client_io`](crate::os::client_io); [`Host::connect`] sets up both.
     pub fn new(io: Io, client: Client) -> Self {
-        let (label, handlers) = Default::default();
-        Self { io, client, label, handlers, stop: Box::pin(std::future::pending()) }
+        let (label, handlers, limits, log) = Default::default();
+        let options = Options { io, client, label, handlers, limits, grace: GRACE, log };
+        Self { options, stop: Box::pin(std::future::pending()) }
     }
 
     /// Sets the label under which this workflow host is shown to operators.
-    pub fn labelled(self, label: impl Into<String>) -> Self {
-        Self { label: label.into(), ..self }
+    pub fn labelled(mut self, label: impl Into<String>) -> Self {
+        self.options.label = label.into();
+        self
     }
 
-    /// Sets the shutdown signal. When `stop` resolves, the workflow host hands its runs over to other hosts and
-    /// [`Host::serve`] returns.
+    /// Sets where warnings go while the program has no `tracing` subscriber.
+    pub(crate) fn warning_with(mut self, print: fn(&str)) -> Self {
+        self.options.log = Log(Some(print));
+        self
+    }
+
+    /// Sets the shutdown signal. When `stop` resolves, the workflow host starts no more steps, and hands each run to
+    /// another host as soon as its steps have ended. Then [`Host::serve`] returns.
     pub fn until(self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { stop: Box::pin(stop), ..self }
+    }
+
+    /// Sets how long a shutdown waits for executing steps; the default is 8 seconds. Other hosts repeat those that take
+    /// longer.
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.options.grace = grace.min(Duration::from_secs(u32::MAX.into()));
+        self
+    }
+
+    /// Limits the steps that execute on this host at once, from 1. Further steps queue in order.
+    pub fn max_steps(mut self, steps: usize) -> Self {
+        self.options.limits.steps = Some(steps);
+        self
+    }
+
+    /// Limits the steps of one workflow that execute on this host at once, from 1.
+    pub fn max_steps_of(mut self, workflow: &str, steps: usize) -> Self {
+        self.options.limits.steps_of.insert(workflow.into(), steps);
+        self
+    }
+
+    /// Limits the runs that execute steps on this host at once, from 1. Runs that sleep or wait do not count.
+    /// [`Client::configure_workflow`] limits a workflow's runs in the whole cluster.
+    pub fn max_runs(mut self, runs: usize) -> Self {
+        self.options.limits.runs = Some(runs);
+        self
     }
 
     /// Registers `handler` as one version of the workflow `name`. New runs use the newest version, and each run keeps
@@ -76,23 +123,40 @@ impl Host {
         F: Fn(Run, I) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<O, Stop>> + Send + 'static,
     {
-        self.handlers.insert((name.into(), version), untyped(handler));
+        self.options.handlers.insert((name.into(), version), untyped(handler));
         self
     }
 
     /// Serves the registered workflows until stopped, retrying across member failures and leader changes.
     ///
     /// # Errors
-    /// The cluster rejects the registration; see [`ClientError`].
+    /// The host has no workflow or a limit of 0, or the cluster will never accept it: its credentials are wrong, or it
+    /// lacks a permission or has lost one. See [`ClientError`].
     pub async fn serve(self) -> Result<(), ClientError> {
-        serve::serve(self.io, self.client, self.label, Arc::new(self.handlers), self.stop).await
+        self.check().map_err(ClientError::Invalid)?;
+        serve::serve(self.options, self.stop).await
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let Options { handlers, limits, .. } = &self.options;
+        if handlers.is_empty() {
+            return Err("this workflow host serves nothing: call Host::workflow".into());
+        }
+        if limits.steps_of.values().chain(&limits.steps).chain(&limits.runs).any(|limit| *limit == 0) {
+            return Err("a limit of this workflow host is 0; at least 1".into());
+        }
+        match limits.steps_of.keys().find(|name| !handlers.keys().any(|(served, _)| served == *name)) {
+            Some(name) => Err(format!("max_steps_of names {name:?}, which this workflow host does not serve")),
+            None => Ok(()),
+        }
     }
 
     /// Checks that `handler` can replay a history from `cairn workflow history -o json` or [`Client::get_run`]. No step
-    /// is executed.
+    /// is executed. The handler sees the run's id, times and random numbers, unless the history is from version 0.2.
     ///
     /// # Errors
-    /// The handler panics or diverges from the history. The message compares the recorded call with the handler's.
+    /// The handler panics, cannot decode a recorded value, or diverges from the history. The message compares the
+    /// recorded call with the handler's.
     pub fn replay<I, O, F, Fut>(history: &[RunEntry], handler: F) -> Result<(), String>
     where
         I: DeserializeOwned + Send + 'static,
@@ -100,19 +164,25 @@ impl Host {
         F: Fn(Run, I) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<O, Stop>> + Send + 'static,
     {
-        // Claiming one extra entry keeps the run in replay, so nothing executes.
-        let run = v1::Run { entries: history.len() as u64 + 1, ..v1::Run::default() };
-        let mut turns = Turns::new(&run, untyped(handler), Arc::new(NoTime));
-        let has_ended = history.last().is_some_and(|last| last.kind() == run_entry::Kind::End);
+        let first = history.first().filter(|first| first.kind() == run_entry::Kind::Start);
+        let origin = first.ok_or("a history begins with an entry of the kind \"start\"")?.origin.clone();
+        let v1::RunOrigin { name, key, generation, protocol, started_at_ms, mut pending, entries } =
+            origin.unwrap_or_default();
+        // The first part of a history says nothing about the calls at its end.
+        pending.retain(|_| entries == history.len() as u64);
+        let v1::RunName { workflow, id } = name.unwrap_or_default();
+        let run = v1::Run { workflow, id, key, generation, protocol, started_at_ms, pending, ..v1::Run::default() };
+        let mut turns = Turns::new(&run, untyped(handler), Shared::new(&run, Arc::new(NoTime), Place::Replay));
         turns.push(history.iter().cloned());
-        let mut turned = pin!(std::future::poll_fn(|cx| turns.poll(cx)));
-        match turned.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Ended::Stuck(why)) => Err(why),
-            Poll::Pending if has_ended => {
-                let waits = turns.shared.calls().waits().0;
-                Err(format!("the run had ended, and this code waits for {waits}"))
+        let has_ended = history.last().is_some_and(|last| last.kind() == run_entry::Kind::End && last.error != FORCED);
+        let replayed = turns.replay();
+        let calls = turns.shared.calls();
+        match (replayed, calls.signals.rejection()) {
+            (Err(Ended::Stuck(why)), _) | (Ok(()), Some(why)) => Err(why),
+            (Ok(()), None) if has_ended => {
+                Err(format!("the run had ended, and this code waits for {}", calls.waits().what))
             }
-            Poll::Pending | Poll::Ready(Ended::With(_)) => Ok(()),
+            (Ok(()) | Err(Ended::With(_)), _) => Ok(()),
         }
     }
 }
@@ -129,9 +199,15 @@ where
     Arc::new(move |run, input| {
         let handler = handler.clone();
         Box::pin(async move {
-            let input = run::decode(&input)?;
+            // Neither failure is the handler's decision, so neither ends the run.
+            let shared = run.0.clone();
+            let stuck = |why: String| {
+                shared.be_stuck(why.clone());
+                Stop::Failed(why)
+            };
+            let input = run::decode(&input).map_err(|why| stuck(format!("its input does not decode: {why}")))?;
             let result = handler(run, input).await?;
-            run::encode(&result).map_err(Stop::Failed)
+            run::encode(&result).map_err(|why| stuck(format!("its result cannot be recorded: {why}")))
         })
     })
 }

@@ -1,36 +1,43 @@
 //! The handler's API: [`Run`] and its durable calls.
 
 use std::fmt::Display;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::calls::{self, Answer, Shared};
+use super::calls::{Answer, Calls};
+use super::gate::{Gate, Permit, RunSlot};
+use super::records::{self, named, word};
+use super::signals::Accepts;
+use super::step::{Step, StepCall};
+use super::testing::World;
 use crate::ids::{Revision, TaskId};
-use crate::limits::{RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
+use crate::io::Clock;
+use crate::limits::{RUN_ERROR_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind as Command;
 use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::run_record::Kind as Said;
 use crate::proto::v1::{
-    ChangeRun, Reply, RunName, SignalRun, StartChild, StartRun, StepDone, SubmitWith, change_run::Change, rejection,
+    self, ChangeRun, Reply, RunName, SignalRun, Sleep, StartChild, StartRun, SubmitWith, change_run::Change, rejection,
     reply,
 };
+use crate::state::workflow::child_call_name;
 use crate::state::{command, task};
 use crate::time::WallTime;
 
 /// Why a handler ends without a result. `?` converts any error that implements [`Display`] to [`Stop::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The run was cancelled. Exactly one pending call returns this; later calls work normally, so that the handler can
-    /// compensate for its earlier steps.
+    /// The run was cancelled. The calls that the handler awaits then return this; later calls work normally, so that the
+    /// handler can compensate for its earlier steps.
     Cancelled,
     /// The run fails with this message.
     Failed(String),
@@ -40,7 +47,10 @@ pub enum Stop {
 
 /// The input of a restarted run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restart(pub(super) Bytes);
+pub struct Restart {
+    pub(super) input: Bytes,
+    pub(super) upgrade: bool,
+}
 
 // `Stop` must not implement `Display`: this impl would then overlap with `From<Stop> for Stop`.
 impl<E: Display> From<E> for Stop {
@@ -49,17 +59,18 @@ impl<E: Display> From<E> for Stop {
     }
 }
 
-/// One attempt of a step.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
-    /// The idempotency key: identical in every attempt of this step, and unique across steps and runs. Pass it to
-    /// services that deduplicate requests, such as payment services.
-    pub key: String,
-    /// The fencing token, which increases with each attempt. A service that stores the largest token can reject stale
-    /// attempts.
-    pub token: u64,
-    /// The attempt number, counted from 1 on each workflow host.
-    pub attempt: u32,
+/// How a task has ended; see [`Run::task`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TaskResult {
+    /// The task's id, as `cairn task logs` takes it.
+    pub id: u64,
+    /// Whether its program exited with status 0.
+    pub succeeded: bool,
+    /// The exit status of its last attempt; `None` if that was killed, lost, or never started.
+    pub exit_code: Option<i32>,
+    /// What its worker has said of the end.
+    pub message: String,
 }
 
 /// A durable call. It is numbered for the journal when it is created, and makes progress only while it is awaited.
@@ -69,6 +80,59 @@ pub type Call<T> = BoxFuture<'static, Result<T, Stop>>;
 #[derive(Clone)]
 pub struct Run(pub(super) Arc<Shared>);
 
+/// Where a handler runs.
+pub(super) enum Place {
+    Host(Arc<Gate>, RunSlot),
+    Test(Arc<World>),
+    /// In [`Host::replay`](super::Host::replay), where no step executes.
+    Replay,
+}
+
+/// A run's identity and its calls.
+pub(super) struct Shared {
+    workflow: String,
+    id: String,
+    key: Bytes,
+    generation: u32,
+    pub(super) fence: u64,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) place: Place,
+    calls: Mutex<Calls>,
+}
+
+impl Shared {
+    pub(super) fn new(run: &v1::Run, clock: Arc<dyn Clock>, place: Place) -> Self {
+        let (workflow, id, key) = (run.workflow.clone(), run.id.clone(), run.key.clone());
+        let calls = Mutex::new(Calls::new(run));
+        Self { workflow, id, key, generation: run.generation, fence: run.fence, clock, place, calls }
+    }
+
+    pub(super) fn calls(&self) -> MutexGuard<'_, Calls> {
+        self.calls.lock().expect("no code panics while it holds the calls")
+    }
+
+    /// Makes the run stuck at the end of this poll.
+    pub(super) fn be_stuck(&self, why: String) {
+        self.calls().stuck.get_or_insert(why);
+    }
+
+    /// Waits until an attempt of a step may start.
+    pub(super) fn enter(self: &Arc<Self>) -> BoxFuture<'static, Permit> {
+        let run = self.clone();
+        Box::pin(async move {
+            match &run.place {
+                Place::Host(gate, slot) => gate.enter(&run.workflow, slot).await,
+                Place::Test(_) | Place::Replay => Permit::default(),
+            }
+        })
+    }
+
+    /// Bytes that differ between runs and generations, followed by `rest`.
+    fn seed(&self, rest: [&[u8]; 2]) -> Vec<u8> {
+        [&self.key[..], &self.generation.to_be_bytes(), rest[0], rest[1]].concat()
+    }
+}
+
 pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, String> {
     let encoded = serde_json::to_vec(value).map_err(|error| format!("the value cannot be written as JSON: {error}"))?;
     match encoded.len() {
@@ -77,9 +141,13 @@ pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, String> {
     }
 }
 
-pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, Stop> {
-    serde_json::from_slice(value)
-        .map_err(|error| Stop::Failed(format!("the value is not of the type asked for: {error}")))
+pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(value).map_err(|error| records::error(&error.to_string()))
+}
+
+fn accepts<T: DeserializeOwned>(value: &[u8]) -> Result<(), String> {
+    let decoded = std::panic::catch_unwind(|| decode::<T>(value).map(drop));
+    decoded.unwrap_or_else(|_| Err("its type panicked".into()))
 }
 
 impl Run {
@@ -101,29 +169,41 @@ impl Run {
     /// Returns a pseudorandom number that is deterministic on replay. It is not cryptographically secure.
     pub fn random(&self) -> u64 {
         let mut calls = self.0.calls();
-        calls.drawn += 1;
-        let seed = [&self.0.key[..], &self.0.generation.to_be_bytes(), b"random", &calls.drawn.to_be_bytes()].concat();
-        xxhash_rust::xxh3::xxh3_64(&seed)
+        // A replay skips the steps, so they must not advance the handler's sequence.
+        if calls.is_turn {
+            calls.drawn += 1;
+            xxh3_64(&self.0.seed([b"random", &calls.drawn.to_be_bytes()]))
+        } else {
+            calls.drawn_in_steps += 1;
+            xxh3_64(&self.0.seed([&self.0.fence.to_be_bytes(), &calls.drawn_in_steps.to_be_bytes()]))
+        }
     }
 
-    fn make(&self, kind: Kind, name: &str) -> Waiting {
-        let (mut calls, mut noted) = (self.0.calls(), name);
+    fn make(&self, kind: Kind, name: &str, request: Option<Said>, accepts: Option<Accepts>) -> Waiting {
+        let mut noted = name;
         if name.len() > WORKFLOW_NAME_BYTES_MAX || name.chars().any(char::is_control) {
             let rule = format!("at most {WORKFLOW_NAME_BYTES_MAX} bytes, and no control characters");
             let name = task::cut(name, WORKFLOW_NAME_BYTES_MAX);
-            calls.stuck.get_or_insert(format!("it called {} {name:?}; a name has {rule}", calls::word(kind)));
+            self.0.be_stuck(format!("it called {} {name:?}; a name has {rule}", word(kind)));
             noted = "";
         }
-        let call = calls.make(kind, noted);
-        drop(calls);
-        Waiting { run: self.0.clone(), call }
+        let call = self.0.calls().make(kind, noted, request, accepts);
+        Waiting { run: self.0.clone(), call, kind, name: noted.into() }
+    }
+
+    /// Makes a call that the cluster answers. A call without a valid request fails, and keeps its number.
+    fn ask(&self, kind: Kind, name: &str, request: Result<Said, String>) -> Result<Waiting, (Waiting, Stop)> {
+        match request {
+            Ok(request) => Ok(self.make(kind, name, Some(request), None)),
+            Err(why) => Err((self.make(kind, name, None, None), Stop::Failed(why))),
+        }
     }
 
     /// Runs a side effect outside the cluster at least once, always with the same [idempotency key](Step::key).
     ///
     /// The result is journaled before the call completes, and a journaled step never runs again. A failed attempt is
-    /// retried with exponential backoff from one second to one minute, indefinitely unless [`StepCall::attempts`] sets
-    /// a limit. A result over [`RUN_VALUE_BYTES_MAX`] bytes of JSON fails the step without a retry.
+    /// retried with exponential backoff from one second to one minute, indefinitely; [`StepCall`] has the options. A
+    /// result over [`RUN_VALUE_BYTES_MAX`] bytes of JSON fails the step without a retry.
     pub fn step<'a, T, E, F, Fut>(&self, name: &str, attempt: F) -> StepCall<'a, T, E, F, Fut>
     where
         T: Serialize + DeserializeOwned + Send + 'a,
@@ -131,40 +211,46 @@ impl Run {
         F: FnMut(Step) -> Fut + Send + 'a,
         Fut: Future<Output = Result<T, E>> + Send + 'a,
     {
-        let waiting = self.make(Kind::Step, name);
-        let key = self.0.key_of(waiting.call, name);
-        StepCall { waiting, key, attempt, tries: 0, most: None, doing: Doing::Nothing, of: std::marker::PhantomData }
+        let waiting = self.make(Kind::Step, name, None, None);
+        let key = format!("{:032x}", xxh3_128(&self.0.seed([&waiting.call.to_be_bytes(), name.as_bytes()])));
+        StepCall::new(waiting, key, attempt)
     }
 
     /// Sleeps for `span`, in whole milliseconds. The cluster keeps the timer, so no workflow host has to stay up.
     pub fn sleep(&self, span: Duration) -> Call<()> {
-        let waiting = self.make(Kind::Sleep, "");
-        let said = calls::sleep(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
-        Box::pin(async move { waiting.value(Some(said)).await.map(|_| ()) })
+        let sleep = Sleep { span_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX) };
+        let waiting = self.make(Kind::Sleep, "", Some(Said::Sleep(sleep)), None);
+        Box::pin(std::future::poll_fn(move |cx| waiting.poll(cx).map_ok(drop)))
     }
 
-    /// Waits for a signal called `name` and consumes it. Earlier signals are buffered and delivered in order.
+    /// Waits for a signal called `name` and consumes it. Earlier signals are buffered and delivered in order. A signal
+    /// that is not a `T` is set aside, and the call goes on waiting.
     pub fn signal<T: DeserializeOwned + 'static>(&self, name: &str) -> Call<T> {
-        let waiting = self.make(Kind::Signal, name);
-        Box::pin(async move { decode(&waiting.value(None).await?) })
+        decoded(Ok(self.make(Kind::Signal, name, None, Some(accepts::<T>))))
     }
 
-    /// Starts a child run and waits for its result. Cancelling this run also cancels the child.
+    /// Starts a child run and waits for its result. Cancelling this run also cancels the child, and this call returns
+    /// when the child has ended, after its compensation.
     pub fn run<T: DeserializeOwned + 'static>(&self, workflow: &str, id: &str, input: &impl Serialize) -> Call<T> {
-        let waiting = self.make(Kind::Child, task::cut(&format!("{workflow}/{id}"), WORKFLOW_NAME_BYTES_MAX));
-        let run = Some(RunName { workflow: workflow.into(), id: id.into() });
-        let input = encode(input);
-        Box::pin(async move { decode(&waiting.value(Some(Said::Child(StartChild { run, input: input? }))).await?) })
+        // The cluster judges the names. Cutting them keeps the record within its bound.
+        let bounded = |text: &str| task::cut(text, RUN_ERROR_BYTES_MAX).to_owned();
+        let run = Some(RunName { workflow: bounded(workflow), id: bounded(id) });
+        let request = encode(input).map(|input| Said::Child(StartChild { run, input }));
+        decoded(self.ask(Kind::Child, &child_call_name(workflow, id), request))
+    }
+
+    /// Submits a task, exactly once, and waits until it has ended. A task that fails is a result, not an error.
+    /// Cancelling this run stops the task.
+    pub fn task(&self, task: SubmitWith) -> Call<TaskResult> {
+        decoded(self.ask(Kind::Task, "", records::command(Command::SubmitWith(task)).map(Said::Task)))
     }
 
     /// Applies a command atomically with its journal entry, and therefore exactly once.
-    fn change(&self, name: String, kind: Command) -> Call<reply::Kind> {
-        let waiting = self.make(Kind::Change, &name);
-        let said = calls::change(kind);
+    fn change(&self, name: String, kind: Result<Command, String>) -> Call<reply::Kind> {
+        let asked = self.ask(Kind::Change, &name, kind.and_then(records::command).map(Said::Change));
         Box::pin(async move {
-            let said = said?;
-            let reply = Reply::decode(waiting.value(Some(said)).await?)?;
-            match reply.kind {
+            let waiting = asked.map_err(|(_, stop)| stop)?;
+            match Reply::decode(std::future::poll_fn(|cx| waiting.poll(cx)).await?)?.kind {
                 Some(reply::Kind::Rejection(rejection)) => Err(refused(&rejection)),
                 Some(kind) => Ok(kind),
                 None => Err(Stop::Failed("an answer from a newer version".into())),
@@ -179,7 +265,7 @@ impl Run {
             value: Bytes::copy_from_slice(value.as_ref()),
             ..PutRequest::default()
         };
-        let change = self.change(label("put", key.as_ref()), Command::Put(put));
+        let change = self.change(label("put", key.as_ref()), Ok(Command::Put(put)));
         Box::pin(async move {
             match change.await? {
                 reply::Kind::Put(reply) => Ok(revision(reply.header.as_ref())),
@@ -191,7 +277,7 @@ impl Run {
     /// Deletes a key, exactly once. Returns whether it existed.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<bool> {
         let delete = DeleteRangeRequest { key: Bytes::copy_from_slice(key.as_ref()), ..DeleteRangeRequest::default() };
-        let change = self.change(label("delete", key.as_ref()), Command::DeleteRange(delete));
+        let change = self.change(label("delete", key.as_ref()), Ok(Command::DeleteRange(delete)));
         Box::pin(async move {
             match change.await? {
                 reply::Kind::DeleteRange(reply) => Ok(reply.deleted > 0),
@@ -202,7 +288,7 @@ impl Run {
 
     /// Executes a transaction, exactly once. Returns only whether the comparisons held; read values in a step.
     pub fn txn(&self, txn: TxnRequest) -> Call<bool> {
-        let change = self.change("txn".into(), Command::Txn(txn));
+        let change = self.change("txn".into(), Ok(Command::Txn(txn)));
         Box::pin(async move {
             match change.await? {
                 reply::Kind::Txn(reply) => Ok(reply.succeeded),
@@ -211,9 +297,9 @@ impl Run {
         })
     }
 
-    /// Submits a task, exactly once. Returns its id without waiting for it to run.
+    /// Submits a task, exactly once. Returns its id without waiting for it to run; [`Run::task`] waits.
     pub fn submit(&self, task: SubmitWith) -> Call<TaskId> {
-        let change = self.change("task".into(), Command::SubmitWith(task));
+        let change = self.change("task".into(), Ok(Command::SubmitWith(task)));
         Box::pin(async move {
             match change.await? {
                 reply::Kind::SubmitTask(reply) => Ok(TaskId(reply.id)),
@@ -230,32 +316,42 @@ impl Run {
 
     /// Sends a signal to another run, exactly once.
     pub fn send(&self, workflow: &str, id: &str, signal: &str, value: &impl Serialize) -> Call<()> {
-        let change = encode(value).map(|value| Change::Signal(SignalRun { name: signal.into(), value, start: None }));
+        let change =
+            encode(value).map(|value| Change::Signal(SignalRun { name: signal.into(), value, ..SignalRun::default() }));
         self.change_run("signal", workflow, id, change)
     }
 
     fn change_run(&self, verb: &str, workflow: &str, id: &str, change: Result<Change, String>) -> Call<()> {
-        let (workflow, id, why) = (workflow.into(), id.into(), change.as_ref().err().cloned());
         let name = label(verb, format!("{workflow}/{id}").as_bytes());
-        let change = ChangeRun { workflow, id, change: change.ok(), key: Bytes::new() };
-        let change = self.change(name, Command::ChangeRun(change));
-        Box::pin(async move {
-            match why {
-                Some(why) => Err(Stop::Failed(why)),
-                None => change.await.map(|_| ()),
-            }
-        })
+        let named = ChangeRun { workflow: workflow.into(), id: id.into(), ..ChangeRun::default() };
+        let change =
+            self.change(name, change.map(|change| Command::ChangeRun(ChangeRun { change: Some(change), ..named })));
+        Box::pin(async move { change.await.map(drop) })
     }
 
-    /// Builds the [`Stop`] that a handler returns to restart under the same id, with an empty journal and `input`
-    /// (continue-as-new). Use it for runs that never end. Unconsumed signals carry over; pending sleeps and waits for
-    /// child runs do not.
+    /// Builds the [`Stop`] that a handler returns to restart under the same id and version, with an empty journal and
+    /// `input` (continue-as-new). Use it for runs that never end. Unconsumed signals carry over; pending sleeps and waits
+    /// for child runs do not.
     pub fn restart(&self, input: &impl Serialize) -> Stop {
-        match encode(input) {
-            Ok(input) => Stop::Restart(Restart(input)),
-            Err(why) => Stop::Failed(why),
-        }
+        restart(input, false)
     }
+
+    /// Like [`Run::restart`], on the version that a new run would get. `input` must suit that version.
+    pub fn restart_on_newest(&self, input: &impl Serialize) -> Stop {
+        restart(input, true)
+    }
+}
+
+fn restart(input: &impl Serialize, upgrade: bool) -> Stop {
+    encode(input).map_or_else(Stop::Failed, |input| Stop::Restart(Restart { input, upgrade }))
+}
+
+/// The future of a call whose answer is JSON.
+fn decoded<T: DeserializeOwned + 'static>(asked: Result<Waiting, (Waiting, Stop)>) -> Call<T> {
+    Box::pin(async move {
+        let waiting = asked.map_err(|(_, stop)| stop)?;
+        std::future::poll_fn(|cx| waiting.poll_decoded(cx)).await
+    })
 }
 
 /// The name of a change in the journal.
@@ -281,10 +377,12 @@ fn unexpected(reply: &reply::Kind) -> Stop {
     Stop::Failed(format!("an answer of another kind: {reply:?}"))
 }
 
-/// A pending call. Dropping it abandons the call.
-struct Waiting {
-    run: Arc<Shared>,
-    call: u64,
+/// An open call. Dropping it abandons the call.
+pub(super) struct Waiting {
+    pub(super) run: Arc<Shared>,
+    pub(super) call: u64,
+    kind: Kind,
+    pub(super) name: String,
 }
 
 impl Drop for Waiting {
@@ -294,128 +392,43 @@ impl Drop for Waiting {
 }
 
 impl Waiting {
-    /// Waits for the answer, and queues the record `said` once the call is due.
-    async fn value(self, mut said: Option<Said>) -> Result<Bytes, Stop> {
-        std::future::poll_fn(|cx| {
-            let mut calls = self.run.calls();
-            if calls.is_due(self.call)
-                && let Some(said) = said.take()
-            {
-                calls.say(self.call, said);
-            }
-            calls.poll(self.call, cx).map(answered)
+    fn poll(&self, cx: &Context<'_>) -> Poll<Result<Bytes, Stop>> {
+        self.run.calls().poll(self.call, cx).map(|answer| match answer {
+            Answer::Value(value) => Ok(value),
+            Answer::Error(why) => Err(Stop::Failed(why)),
+            Answer::Cancelled => Err(Stop::Cancelled),
         })
-        .await
     }
-}
 
-fn answered(answer: Answer) -> Result<Bytes, Stop> {
-    match answer {
-        Answer::Value(value) => Ok(value),
-        Answer::Error(why) => Err(Stop::Failed(why)),
-        Answer::Cancelled => Err(Stop::Cancelled),
-    }
-}
-
-enum Doing<Fut> {
-    Nothing,
-    Trying(Pin<Box<Fut>>),
-    Pausing(BoxFuture<'static, ()>),
-}
-
-/// The future returned by [`Run::step`].
-#[must_use = "a step does nothing unless it is awaited"]
-pub struct StepCall<'a, T, E, F, Fut> {
-    waiting: Waiting,
-    key: String,
-    attempt: F,
-    tries: u32,
-    most: Option<u32>,
-    doing: Doing<Fut>,
-    of: std::marker::PhantomData<fn() -> (&'a T, &'a E)>,
-}
-
-// The inner futures are boxed, so no field is structurally pinned.
-impl<T, E, F, Fut> Unpin for StepCall<'_, T, E, F, Fut> {}
-
-impl<T, E, F, Fut> StepCall<'_, T, E, F, Fut> {
-    /// Limits the step to `most` attempts on one workflow host, after which it fails with the last error. The default
-    /// is no limit. At least one attempt is made.
-    pub fn attempts(self, most: u32) -> Self {
-        Self { most: Some(most), ..self }
-    }
-}
-
-impl<'a, T, E, F, Fut> Future for StepCall<'a, T, E, F, Fut>
-where
-    T: Serialize + DeserializeOwned + Send + 'a,
-    E: Display + 'a,
-    F: FnMut(Step) -> Fut + Send + 'a,
-    Fut: Future<Output = Result<T, E>> + Send + 'a,
-{
-    type Output = Result<T, Stop>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = &mut *self;
-        let (run, call) = (this.waiting.run.clone(), this.waiting.call);
-        loop {
-            {
-                let mut calls = run.calls();
-                if let Poll::Ready(answer) = calls.poll(call, cx) {
-                    this.doing = Doing::Nothing;
-                    return Poll::Ready(answered(answer).and_then(|value| decode(&value)));
-                }
-                if !calls.is_due(call) {
+    /// Decodes the answer. If it is of another type, the code has changed: the run is stuck until that is undone.
+    pub(super) fn poll_decoded<T: DeserializeOwned>(&self, cx: &Context<'_>) -> Poll<Result<T, Stop>> {
+        match decode(&ready!(self.poll(cx))?) {
+            Ok(value) => Poll::Ready(Ok(value)),
+            Err(why) => {
+                let stuck = format!("the result of {} does not decode: {why}", named(self.kind, &self.name));
+                if !self.run.calls().is_protocol_0() {
+                    self.run.be_stuck(stuck);
                     return Poll::Pending;
                 }
+                // Under protocol 0 handlers got this error, and may have gone on. The run is stuck only if it fails by it.
+                let error = format!("the value is not of the type asked for: {why}");
+                self.run.calls().undecoded = Some((error.clone(), stuck));
+                Poll::Ready(Err(Stop::Failed(error)))
             }
-            let tried = match &mut this.doing {
-                Doing::Nothing => {
-                    this.tries += 1;
-                    let token = run.fence << 20 | u64::from(this.tries.min((1 << 20) - 1));
-                    let step = Step { key: this.key.clone(), token, attempt: this.tries };
-                    match run.attempt(call, &step) {
-                        Some(tried) => tried,
-                        None => {
-                            this.doing = Doing::Trying(Box::pin((this.attempt)(step)));
-                            continue;
-                        }
-                    }
-                }
-                Doing::Pausing(pause) => match pause.as_mut().poll(cx) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(()) => {
-                        this.doing = Doing::Nothing;
-                        continue;
-                    }
-                },
-                Doing::Trying(trying) => match trying.as_mut().poll(cx) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Err(error)) => Err(error.to_string()),
-                    Poll::Ready(Ok(value)) => match encode(&value) {
-                        Ok(value) => Ok(value),
-                        // A retry would not make the result smaller.
-                        Err(why) => {
-                            this.most = Some(0);
-                            Err(why)
-                        }
-                    },
-                },
-            };
-            this.doing = Doing::Nothing;
-            let value = tried.map_err(|why| (why, this.most.is_some_and(|most| this.tries >= most)));
-            let done = StepDone { attempts: this.tries, ..StepDone::default() };
-            let done = match value {
-                Ok(value) => StepDone { value, ..done },
-                Err((why, true)) => StepDone { error: calls::error(&why), ..done },
-                Err((why, false)) => {
-                    let pause = RETRY_PAUSE_MIN * 2u32.saturating_pow(this.tries - 1);
-                    this.doing = Doing::Pausing(run.clock.sleep(pause.min(RETRY_PAUSE_MAX)));
-                    run.calls().note_try(call, this.tries + 1, &why);
-                    continue;
-                }
-            };
-            run.calls().say(call, Said::Step(done));
         }
+    }
+
+    pub(super) fn may_execute(&self) -> bool {
+        self.run.calls().may_execute(self.call)
+    }
+
+    /// Whether a test keeps this step from starting.
+    pub(super) fn is_held(&self) -> bool {
+        let is_held =
+            matches!(&self.run.place, Place::Test(world) if world.holds(&self.run.workflow, &self.run.id, &self.name));
+        if is_held {
+            self.run.calls().postpone(self.call);
+        }
+        is_held
     }
 }

@@ -2,51 +2,84 @@
 //!
 //! ```text
 //!   register ──► lease ──(lost: all handlers are dropped)──► register with a new id
+//!                  └──(stop)──► no step starts; runs leave as their steps end ──(grace is over)──► leave
 //!   follow  ◄── updates: runs and entries ──► a task for each run ──► records ──► one command at a time
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::calls::Record;
-use super::turns::{Ended, Handler, Turns};
+use super::drive::{Inbox, drive};
+use super::gate::{Gate, Limits};
+use super::suspects::Suspects;
+use super::turns::Handler;
 use crate::client::{Client, ClientError};
-use crate::error::Reject;
+use crate::error::{AuthReject, Reject, Repeats};
 use crate::ids::ClusterId;
 use crate::io::{Io, TaskHandle};
-use crate::limits::{BATCH_BYTES_MAX, HOST_RENEWAL, RUN_RECORDS_MAX, TICK, WATCH_PATIENCE, WORKER_ATTEMPT};
+use crate::limits::{BATCH_BYTES_MAX, HOST_LEASE, HOST_RENEWAL, RUN_RECORDS_MAX, TICK, WATCH_PATIENCE, WORKER_ATTEMPT};
 use crate::proto::v1::command::Kind;
-use crate::proto::v1::run_record::Kind as Said;
-use crate::proto::v1::{FollowReply, KeepHost, RecordRuns, Run, RunNews, RunRecord, RunState, Served, Waits, reply};
+use crate::proto::v1::{FollowReply, KeepHost, RecordRuns, RunRecord, RunState, Served, reply};
 use crate::state::command;
+use crate::state::workflow::PROTOCOL;
+use crate::time::Monotonic;
 
-/// How long a handler waits before its status is reported. Later checks use the longer interval below.
-const REPORT_AFTER: Duration = Duration::from_secs(1);
-const REPORT_AGAIN: Duration = Duration::from_secs(60);
 /// How long a stopping host may spend flushing its records.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// For this long after its thread was blocked, a host blames itself for a lost lease.
+const STALL_REMEMBERED: Duration = Duration::from_secs(30);
 
 /// The registered handlers, by workflow name and version.
 pub(super) type Handlers = BTreeMap<(String, u32), Handler>;
 
+/// Where a host's warnings go: to `tracing`, or to this function if the program has no subscriber.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Log(pub(super) Option<fn(&str)>);
+
+impl Log {
+    pub(super) fn warn(self, text: &str) {
+        let is_unheard = || tracing::dispatcher::get_default(|it| it.is::<tracing::subscriber::NoSubscriber>());
+        match self.0.filter(|_| is_unheard()) {
+            Some(print) => print(text),
+            None => tracing::warn!("{text}"),
+        }
+    }
+}
+
+/// What [`Host`](super::Host) collects.
+pub(super) struct Options {
+    pub(super) io: Io,
+    pub(super) client: Client,
+    pub(super) label: String,
+    pub(super) handlers: Handlers,
+    pub(super) limits: Limits,
+    pub(super) grace: Duration,
+    pub(super) log: Log,
+}
+
 /// One registration of a workflow host, which lasts as long as its lease.
-struct Session {
-    io: Io,
-    client: Client,
+pub(super) struct Session {
+    pub(super) io: Io,
+    pub(super) client: Client,
+    pub(super) log: Log,
+    pub(super) gate: Arc<Gate>,
+    pub(super) suspects: Suspects,
     cluster: ClusterId,
     id: u64,
-    handlers: Arc<Handlers>,
-    /// Records to send, in order.
-    records: Mutex<VecDeque<RunRecord>>,
+    has_protocol: AtomicBool,
+    /// Records to send, in order, each with the number of its run.
+    records: Mutex<VecDeque<(u64, RunRecord)>>,
     recorded: Notify,
-    /// The number and fencing token of each run whose task has ended.
-    done: Mutex<Vec<(u64, u64)>>,
-    /// Lets runs that were active when a host was lost execute only one at a time.
-    suspects: Arc<tokio::sync::Mutex<()>>,
+    done: Mutex<Vec<Done>>,
+    /// The runs that have a task.
+    driven: AtomicUsize,
+    undriven: Notify,
+    stalled_at: Mutex<Option<Monotonic>>,
 }
 
 /// A run whose handler is in memory.
@@ -56,96 +89,62 @@ struct Active {
     _task: TaskHandle,
 }
 
-/// Updates that a run's task has not read yet; `None` once closed. The run's journal bounds their size.
-struct Inbox {
-    news: Mutex<Option<Vec<RunNews>>>,
-    arrived: Notify,
+/// A run, by its number, that is to leave memory.
+enum Done {
+    /// The task with this inbox has ended. After an eviction, the run may have another under the same fencing token.
+    Ended(u64, Arc<Inbox>),
+    /// The cluster ignores its records under this fencing token.
+    Fenced(u64, u64),
 }
 
-impl Inbox {
-    fn of(first: RunNews) -> Arc<Self> {
-        Arc::new(Self { news: Mutex::new(Some(vec![first])), arrived: Notify::new() })
-    }
+/// Counts a run's task for as long as it lives.
+struct Driven(Arc<Session>);
 
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<RunNews>>> {
-        self.news.lock().expect("no code panics while it holds the news")
-    }
-
-    /// Queues an update, or returns it if the inbox is closed.
-    fn push(&self, news: RunNews) -> Option<RunNews> {
-        match &mut *self.lock() {
-            Some(all) => all.push(news),
-            None => return Some(news),
+impl Drop for Driven {
+    fn drop(&mut self) {
+        if self.0.driven.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.0.undriven.notify_one();
         }
-        self.arrived.notify_one();
-        None
-    }
-
-    async fn next(&self) -> Vec<RunNews> {
-        loop {
-            let news = self.lock().as_mut().map(std::mem::take).unwrap_or_default();
-            if !news.is_empty() {
-                return news;
-            }
-            self.arrived.notified().await;
-        }
-    }
-
-    /// Closes the inbox if it is empty. Returns whether it is closed.
-    fn close(&self) -> bool {
-        let mut news = self.lock();
-        *news = news.take().filter(|news| !news.is_empty());
-        news.is_none()
     }
 }
 
 /// Serves until `stop` resolves, then hands the runs over.
-pub(super) async fn serve(
-    io: Io,
-    client: Client,
-    label: String,
-    handlers: Arc<Handlers>,
-    stop: impl Future<Output = ()> + Send,
-) -> Result<(), ClientError> {
+pub(super) async fn serve(options: Options, stop: impl Future<Output = ()> + Send) -> Result<(), ClientError> {
     let mut stop = pin!(stop);
-    let mut ids = io.rng.stream("host of workflows");
+    // A second host on the same `Io` must not take over the first one's lease.
+    let mut ids = options.io.rng.stream(&format!("workflow host {:?} {:?}", options.label, options.io.clock.now()));
+    let mut survived = 0;
     loop {
         let id = ids.bits().max(1);
-        let cluster = tokio::select! {
+        let session = tokio::select! {
             biased;
             () = &mut stop => return Ok(()),
-            cluster = register(&io, &client, id, &label, &handlers) => match cluster {
+            session = register(&options, id, survived) => match session {
                 // An earlier attempt registered this id, and its lease has since expired.
                 Err(ClientError::Rejected(Reject::Conflict(_))) => continue,
-                cluster => cluster?,
+                session => Arc::new(session?),
             },
         };
         tracing::info!(host = format!("{id:016x}"), "workflow host registered");
-        let (records, recorded, done, suspects) = Default::default();
-        let session = Session {
-            io: io.clone(),
-            client: client.clone(),
-            cluster,
-            id,
-            handlers: handlers.clone(),
-            records,
-            recorded,
-            done,
-            suspects,
-        };
-        let session = Arc::new(session);
-        let is_lost = tokio::select! {
+        let mut work = Box::pin(session.work(&options.handlers));
+        let is_stopping = tokio::select! {
             biased;
-            () = &mut stop => false,
-            () = session.keep_lease() => true,
-            () = session.follow() => true,
-            () = session.report() => true,
+            () = &mut stop => true,
+            () = &mut work => false,
         };
-        if !is_lost {
+        if is_stopping {
+            session.gate.close();
+            tokio::select! {
+                biased;
+                () = &mut work => return Ok(()),
+                () = session.finish_steps(options.grace) => {}
+            }
+            drop(work);
             session.leave().await;
             return Ok(());
         }
-        tracing::warn!(host = format!("{id:016x}"), "workflow host lost its lease; registering again");
+        survived = if session.has_stalled() { 0 } else { id };
+        options.log.warn("this workflow host has lost its lease, and its runs go to others; registering again");
     }
 }
 
@@ -158,28 +157,34 @@ fn is_final(error: &ClientError) -> bool {
     }
 }
 
-/// Registers the workflow host, retrying transient errors. Returns the cluster's id.
-async fn register(
-    io: &Io,
-    client: &Client,
-    id: u64,
-    label: &str,
-    handlers: &Handlers,
-) -> Result<ClusterId, ClientError> {
+/// Registers the workflow host, retrying transient errors.
+async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, ClientError> {
+    let Options { io, client, label, handlers, log, .. } = options;
     let serves = handlers.keys().map(|(workflow, version)| Served { workflow: workflow.clone(), version: *version });
-    let keep = KeepHost { id, label: label.into(), serves: serves.collect(), leaves: false };
-    let mut told = false;
+    let keep =
+        KeepHost { id, label: label.clone(), serves: serves.collect(), leaves: false, protocol: PROTOCOL, survived };
+    let repeats = Repeats::new();
     loop {
         let registered = async {
             let cluster = ClusterId(client.status().await?.cluster_id);
-            execute(client, cluster, Kind::KeepHost(keep.clone())).await.map(|_| cluster)
+            let asked_at = io.clock.now();
+            Ok((cluster, asked_at, execute(client, cluster, Kind::KeepHost(keep.clone())).await?))
         };
         match registered.await {
-            Ok(cluster) => return Ok(cluster),
+            Ok((cluster, asked_at, reply)) => {
+                let session = Session::new(options, cluster, id);
+                session.note_lease(asked_at, &reply);
+                return Ok(session);
+            }
+            Err(error @ ClientError::Rejected(Reject::Auth(AuthReject::Denied))) => {
+                let names: BTreeSet<_> = handlers.keys().map(|(name, _)| format!("/cairn/workflows/{name}/")).collect();
+                log.warn(&format!("this workflow host's user needs write permission for the prefixes {names:?}"));
+                return Err(error);
+            }
             Err(error) if is_final(&error) => return Err(error),
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
-                    tracing::warn!(%error, "workflow host cannot register yet; retrying");
+                if repeats.is_news("register", io.clock.now()) {
+                    log.warn(&format!("this workflow host cannot register yet, and keeps trying: {error}"));
                 }
                 io.clock.sleep(TICK).await;
             }
@@ -199,27 +204,107 @@ async fn execute(client: &Client, cluster: ClusterId, kind: Kind) -> Result<repl
 }
 
 impl Session {
-    async fn execute(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
-        execute(&self.client, self.cluster, kind).await
+    fn new(options: &Options, cluster: ClusterId, id: u64) -> Self {
+        let (suspects, has_protocol, records, recorded, done, driven, undriven, stalled_at) = Default::default();
+        Self {
+            io: options.io.clone(),
+            client: options.client.clone(),
+            log: options.log,
+            gate: Arc::new(Gate::new(options.io.clock.clone(), &options.limits)),
+            suspects,
+            cluster,
+            id,
+            has_protocol,
+            records,
+            recorded,
+            done,
+            driven,
+            undriven,
+            stalled_at,
+        }
+    }
+
+    /// Does all of a session's work, until the cluster rejects this host. Dropping it drops the handlers.
+    async fn work(self: &Arc<Self>, handlers: &Handlers) {
+        tokio::select! {
+            biased;
+            () = self.watch_stalls() => {}
+            () = self.keep_lease() => {}
+            () = self.follow(handlers) => {}
+            () = self.report() => {}
+            () = self.suspects.arbitrate(&*self.io.clock) => {}
+        }
+    }
+
+    /// Whether the cluster takes the records of protocol 1.
+    pub(super) fn has_protocol(&self) -> bool {
+        self.has_protocol.load(Ordering::Relaxed)
+    }
+
+    fn note_lease(&self, asked_at: Monotonic, reply: &reply::Kind) {
+        let reply::Kind::KeepHost(reply) = reply else { return };
+        self.has_protocol.store(reply.protocol > 0, Ordering::Relaxed);
+        // The cluster counts from a later moment, by clocks that may be a little faster.
+        self.gate.extend_lease(asked_at + Duration::from_millis(reply.lease_ms) * 9 / 10);
     }
 
     /// Renews the lease until it is lost.
     async fn keep_lease(&self) {
-        let keep = KeepHost { id: self.id, ..KeepHost::default() };
+        let keep = KeepHost { id: self.id, protocol: PROTOCOL, ..KeepHost::default() };
         // An attempt at an unreachable member must time out before the lease expires.
         let client = self.client.clone().with_attempt_timeout(WORKER_ATTEMPT);
+        let repeats = Repeats::new();
         loop {
-            let next = self.io.clock.now() + HOST_RENEWAL;
+            let asked_at = self.io.clock.now();
             match execute(&client, self.cluster, Kind::KeepHost(keep.clone())).await {
-                // The lease has expired, or the cluster was replaced by one restored from its backup.
+                // The lease has expired, a permission is gone, or the cluster was replaced by one from its backup.
                 Err(error @ (ClientError::Rejected(_) | ClientError::Invalid(_))) => {
                     tracing::info!(%error, "workflow host's lease has ended");
                     return;
                 }
-                Err(error) => tracing::info!(%error, "failed to renew the workflow host's lease"),
-                Ok(_) => {}
+                Err(error) if repeats.is_news("renew", self.io.clock.now()) => {
+                    self.log.warn(&format!("this workflow host cannot renew its lease, and starts no step: {error}"));
+                }
+                Err(_) => {}
+                Ok(reply) => self.note_lease(asked_at, &reply),
             }
-            self.io.clock.sleep_until(next).await;
+            self.io.clock.sleep_until(asked_at + HOST_RENEWAL).await;
+        }
+    }
+
+    /// Notes when the thread was blocked for long enough to endanger the lease. Never returns.
+    async fn watch_stalls(&self) {
+        loop {
+            let due = self.io.clock.now() + HOST_RENEWAL;
+            self.io.clock.sleep_until(due).await;
+            let late = self.io.clock.now().since(due);
+            if late >= HOST_LEASE / 2 {
+                *self.stalled_at() = Some(self.io.clock.now());
+                let seconds = late.as_secs();
+                self.log
+                    .warn(&format!("this workflow host stood still for {seconds} s; does a step block its thread?"));
+            }
+        }
+    }
+
+    fn stalled_at(&self) -> MutexGuard<'_, Option<Monotonic>> {
+        self.stalled_at.lock().expect("no code panics while it holds the time")
+    }
+
+    fn has_stalled(&self) -> bool {
+        self.stalled_at().is_some_and(|at| self.io.clock.now().since(at) < STALL_REMEMBERED)
+    }
+
+    /// Waits until every run has left with its steps finished, for at most `grace`.
+    async fn finish_steps(&self, grace: Duration) {
+        let finished = async {
+            while self.driven.load(Ordering::SeqCst) > 0 {
+                self.undriven.notified().await;
+            }
+        };
+        if self.io.clock.timeout(grace, finished).await.is_err() {
+            let runs = self.driven.load(Ordering::SeqCst);
+            self.log.warn(&format!("steps of {runs} runs have not ended within {grace:?}; other hosts repeat them"));
         }
     }
 
@@ -228,13 +313,25 @@ impl Session {
         let said = async { while !self.records().is_empty() && self.report_some().await {} };
         let _ = self.io.clock.timeout(FLUSH_TIMEOUT, said).await;
         let leave = Kind::KeepHost(KeepHost { id: self.id, leaves: true, ..KeepHost::default() });
-        if let Err(error) = self.execute(leave).await {
-            tracing::warn!(%error, "failed to hand over runs; other workflow hosts take over when the lease expires");
+        if let Err(error) = execute(&self.client, self.cluster, leave).await {
+            self.log.warn(&format!("failed to hand over runs; other hosts take over when the lease expires: {error}"));
         }
     }
 
-    fn records(&self) -> MutexGuard<'_, VecDeque<RunRecord>> {
+    fn records(&self) -> MutexGuard<'_, VecDeque<(u64, RunRecord)>> {
         self.records.lock().expect("no code panics while it holds the records")
+    }
+
+    fn done(&self) -> MutexGuard<'_, Vec<Done>> {
+        self.done.lock().expect("no code panics while it holds the runs")
+    }
+
+    /// Queues records of the run with this number.
+    pub(super) fn send(&self, run: u64, records: Vec<RunRecord>) {
+        if !records.is_empty() {
+            self.records().extend(records.into_iter().map(|record| (run, record)));
+            self.recorded.notify_one();
+        }
     }
 
     /// Sends the runs' records, one command at a time, until the cluster rejects this host.
@@ -254,21 +351,27 @@ impl Session {
         let mut bytes = 0;
         let records: Vec<RunRecord> = {
             let waiting = self.records();
-            let fits = |record: &&RunRecord| {
-                bytes += prost::Message::encoded_len(*record);
+            let fits = |(_, record): &&(u64, RunRecord)| {
+                bytes += prost::Message::encoded_len(record);
                 bytes <= BATCH_BYTES_MAX
             };
             let some = waiting.iter().take(RUN_RECORDS_MAX).take_while(fits).count().max(1);
-            waiting.iter().take(some).cloned().collect()
+            waiting.iter().take(some).map(|(_, record)| record.clone()).collect()
         };
-        match self.execute(Kind::RecordRuns(RecordRuns { host: self.id, records })).await {
+        match execute(&self.client, self.cluster, Kind::RecordRuns(RecordRuns { host: self.id, records })).await {
             Ok(reply::Kind::RecordRuns(reply)) => {
-                self.records().drain(..reply.taken as usize);
+                let taken: Vec<_> = self.records().drain(..reply.taken as usize).collect();
+                let fenced = taken.iter().filter(|(_, record)| reply.fenced.contains(&record.fence));
+                self.done().extend(fenced.map(|(run, record)| Done::Fenced(*run, record.fence)));
                 if reply.taken == 0 {
                     self.io.clock.sleep(TICK).await;
                 }
             }
             Err(ClientError::Rejected(_)) => return false,
+            Err(ClientError::Invalid(why)) => {
+                self.log.warn(&format!("the cluster refuses the records of this workflow host: {why}"));
+                self.io.clock.sleep(HOST_LEASE).await;
+            }
             other => {
                 tracing::info!(?other, "failed to send run records; retrying");
                 self.io.clock.sleep(TICK).await;
@@ -278,16 +381,17 @@ impl Session {
     }
 
     /// Streams updates of this host's runs, failing over between members. Never returns.
-    async fn follow(self: &Arc<Self>) {
+    async fn follow(self: &Arc<Self>, handlers: &Handlers) {
         let (mut active, mut after) = (BTreeMap::new(), 0);
+        let client = self.client.clone().with_attempt_timeout(WATCH_PATIENCE);
         loop {
-            let ended = match self.client.follow_runs(self.id, after).await {
+            let ended = match client.follow_runs(self.id, after).await {
                 Err(error) => error.to_string(),
                 Ok(mut news) => loop {
                     match self.io.clock.timeout(WATCH_PATIENCE, news.message()).await {
                         Ok(Ok(Some(reply))) => {
                             after = reply.change;
-                            self.take_news(reply, &mut active);
+                            self.take_news(reply, handlers, &mut active);
                         }
                         Ok(Ok(None)) => break "the stream has ended".into(),
                         Ok(Err(status)) => break status.message().to_owned(),
@@ -301,160 +405,40 @@ impl Session {
         }
     }
 
-    fn take_news(self: &Arc<Self>, reply: FollowReply, active: &mut BTreeMap<u64, Active>) {
-        let done = std::mem::take(&mut *self.done.lock().expect("no code panics while it holds the runs"));
-        for (number, fence) in done {
-            if active.get(&number).is_some_and(|one| one.fence == fence) {
+    fn take_news(self: &Arc<Self>, reply: FollowReply, handlers: &Handlers, active: &mut BTreeMap<u64, Active>) {
+        let done = std::mem::take(&mut *self.done());
+        for done in done {
+            let (Done::Ended(number, _) | Done::Fenced(number, _)) = done;
+            let is_it = |one: &Active| match &done {
+                Done::Ended(_, inbox) => Arc::ptr_eq(inbox, &one.inbox),
+                Done::Fenced(_, fence) => *fence == one.fence,
+            };
+            if active.get(&number).is_some_and(is_it) {
                 active.remove(&number);
             }
         }
         for news in reply.news {
-            let Some(run) = news.run.clone() else { continue };
+            let Some(run) = news.run.as_ref() else { continue };
+            let (number, fence) = (run.number, run.fence);
             if run.host != self.id || run.state() != RunState::Running {
-                active.remove(&run.number);
+                active.remove(&number);
                 continue;
             }
-            let news = match active.get(&run.number).filter(|one| one.fence == run.fence) {
-                None => news,
-                Some(one) => match one.inbox.push(news) {
-                    None => continue,
-                    Some(news) => news,
-                },
+            let unread = match active.get(&number).filter(|one| one.fence == fence) {
+                Some(one) => one.inbox.push(news),
+                None => Some(news),
             };
-            let Some(handler) = self.handlers.get(&(run.workflow.clone(), run.version)) else { continue };
-            let (number, fence, inbox) = (run.number, run.fence, Inbox::of(news));
-            let task = drive(self.clone(), run, handler.clone(), inbox.clone());
-            let _task = self.io.spawn.spawn("run", Box::pin(task));
-            active.insert(number, Active { fence, inbox, _task });
+            let Some((run, news)) = unread.and_then(|news| Some((news.run.clone()?, news))) else { continue };
+            let Some(handler) = handlers.get(&(run.workflow.clone(), run.version)).cloned() else { continue };
+            let inbox = Arc::new(Inbox::default());
+            inbox.push(news);
+            self.driven.fetch_add(1, Ordering::SeqCst);
+            let (driven, own) = (Driven(self.clone()), inbox.clone());
+            let task = async move {
+                drive(&driven.0, run, handler, &own).await;
+                driven.0.done().push(Done::Ended(number, own));
+            };
+            active.insert(number, Active { fence, inbox, _task: self.io.spawn.spawn("run", Box::pin(task)) });
         }
     }
-
-    /// Numbers a run's records and queues them for sending.
-    fn say(&self, run: &Run, number: &mut u64, records: Vec<Record>) {
-        if records.is_empty() {
-            return;
-        }
-        let records = records.into_iter().map(|record| {
-            *number += 1;
-            record.numbered(run, *number)
-        });
-        self.records().extend(records);
-        self.recorded.notify_one();
-    }
-
-    /// Reports whether the run is idle, and waits until the cluster has recorded it.
-    async fn record_idle(&self, run: &Run, number: &mut u64, inbox: &Inbox, idle: bool) {
-        let what = if idle { "its turn: hosts were lost while it ran" } else { "" };
-        let said = Said::Waits(Waits { what: what.into(), trouble: String::new(), idle });
-        self.say(run, number, vec![Record::of_run(said)]);
-        let mut kept = Vec::new();
-        loop {
-            let news = inbox.next().await;
-            let is_heard = news.iter().any(|news| news.run.as_ref().is_some_and(|run| run.recorded >= *number));
-            kept.extend(news);
-            if is_heard {
-                // Put the updates back ahead of newer ones. This task reads them next, so it needs no wake-up.
-                let mut news = inbox.lock();
-                kept.extend(news.take().unwrap_or_default());
-                *news = Some(kept);
-                return;
-            }
-        }
-    }
-
-    /// Fetches the journal entries `from..to` into `turns`.
-    async fn fetch(&self, run: &Run, from: u64, to: u64, turns: &mut Turns) {
-        let mut at = from;
-        while at < to {
-            match self.client.get_run(&run.workflow, &run.id, at).await {
-                Ok(found) if found.run.as_ref().is_some_and(|found| found.fence == run.fence) => {
-                    let entries = found.entries.into_iter().take((to - at) as usize);
-                    turns.push(entries);
-                    at = turns.has();
-                }
-                // The run was reassigned. The update stream reports that too, which cancels this task.
-                Ok(_) => return std::future::pending().await,
-                Err(error) => {
-                    tracing::info!(%error, run = run.id, "failed to fetch a run's journal; retrying");
-                    self.io.clock.sleep(TICK).await;
-                }
-            }
-        }
-    }
-}
-
-/// Drives a run's handler until it ends, or is evicted after a long idle period.
-async fn drive(session: Arc<Session>, run: Run, handler: Handler, inbox: Arc<Inbox>) {
-    let clock = session.io.clock.clone();
-    let mut turns = Turns::new(&run, handler, clock.clone());
-    let (mut number, mut taken) = (run.recorded, run.recorded);
-    let (mut told, mut pause) = ((String::new(), String::new(), false), REPORT_AFTER);
-    // Suspect runs execute one at a time, so that another loss of a host identifies the run that caused it.
-    let mut turn = None;
-    if run.losses > 0 {
-        sometimes!("a run went on alone after hosts were lost with it");
-        session.record_idle(&run, &mut number, &inbox, true).await;
-        turn = Some(session.suspects.clone().lock_owned().await);
-        session.record_idle(&run, &mut number, &inbox, false).await;
-    }
-    let last = loop {
-        enum Next {
-            News(Vec<RunNews>),
-            Ended(Ended),
-            Quiet,
-        }
-        let next = tokio::select! {
-            biased;
-            news = inbox.next() => Next::News(news),
-            ended = std::future::poll_fn(|cx| {
-                let polled = turns.poll(cx);
-                let records = std::mem::take(&mut turns.shared.calls().records);
-                session.say(&run, &mut number, records);
-                polled
-            }) => Next::Ended(ended),
-            () = clock.sleep(pause) => Next::Quiet,
-        };
-        match next {
-            Next::News(all) => {
-                for news in all {
-                    if let Some(now) = &news.run {
-                        taken = now.recorded;
-                        turn = turn.take_if(|_| now.losses > 0 && !now.idle);
-                    }
-                    let has = turns.has();
-                    if news.from > has {
-                        session.fetch(&run, has, news.from, &mut turns).await;
-                    }
-                    let known = turns.has().saturating_sub(news.from) as usize;
-                    if known < news.entries.len() {
-                        // Every new entry clears the reported status in the cluster.
-                        (told, pause) = (Default::default(), REPORT_AFTER);
-                    }
-                    turns.push(news.entries.into_iter().skip(known));
-                }
-            }
-            Next::Ended(Ended::With(end)) => break Said::End(end),
-            Next::Ended(Ended::Stuck(why)) => {
-                tracing::error!(run = format!("{}/{}", run.workflow, run.id), why, "a run is stuck");
-                break Said::Stuck(why);
-            }
-            Next::Quiet => {
-                let waits = turns.shared.calls().waits();
-                let is_idle = waits.2;
-                if waits != told {
-                    let (what, trouble, idle) = waits.clone();
-                    let said = Said::Waits(Waits { what, trouble, idle });
-                    session.say(&run, &mut number, vec![Record::of_run(said)]);
-                    told = waits;
-                } else if is_idle && taken == number && pause == REPORT_AGAIN && inbox.close() {
-                    // Evict the handler. The next update replays it from the journal.
-                    session.done.lock().expect("no code panics while it holds the runs").push((run.number, run.fence));
-                    return;
-                }
-                pause = REPORT_AGAIN;
-            }
-        }
-    };
-    session.say(&run, &mut number, vec![Record::of_run(last)]);
-    session.done.lock().expect("no code panics while it holds the runs").push((run.number, run.fence));
 }

@@ -21,6 +21,7 @@ mod services;
 mod shop;
 mod tasks;
 mod users;
+mod workflow_operations;
 mod workflows;
 
 use std::fs;

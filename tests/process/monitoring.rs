@@ -65,7 +65,7 @@ fn alerts_fire_for_a_short_disk_a_failed_job_and_no_leader() {
 }
 
 #[derive(Clone, Default)]
-struct Collector(Arc<Mutex<Vec<Span>>>);
+pub struct Collector(Arc<Mutex<Vec<Span>>>);
 
 #[tonic::async_trait]
 impl TraceService for Collector {
@@ -82,7 +82,7 @@ impl TraceService for Collector {
 
 impl Collector {
     /// Serves until the tests end, and returns its URL.
-    fn start(&self) -> String {
+    pub fn start(&self) -> String {
         let runtime = cairn::os::runtime().unwrap();
         let incoming = runtime.block_on(async { TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap() });
         let url = format!("http://{}", incoming.local_addr().unwrap());
@@ -92,7 +92,11 @@ impl Collector {
     }
 
     fn span(&self, id: &str) -> Span {
-        let find = || self.0.lock().unwrap().iter().find(|span| hex(&span.span_id) == id).cloned();
+        self.find(|span| hex(&span.span_id) == id)
+    }
+
+    pub fn find(&self, is_it: impl Fn(&Span) -> bool) -> Span {
+        let find = || self.0.lock().unwrap().iter().find(|span| is_it(span)).cloned();
         until("the span arrives", || find().is_some());
         find().unwrap()
     }

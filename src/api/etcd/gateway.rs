@@ -38,6 +38,7 @@ use crate::api::answer::{Answer, Large, PREFIX_BYTES};
 use crate::api::{admission, dashboard};
 use crate::io::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, LOG_IN, LOG_IN_JSON, Shown, USER_TOKEN, USER_TOKEN_JSON, hear_out,
+    user_token,
 };
 use crate::limits::REQUEST_TIMEOUT;
 use crate::metrics::spans;
@@ -364,8 +365,9 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     }
     // A user's token; the cluster's was looked at where the call came in.
     let token = headers.get(AUTHORIZATION).filter(|value| !value.as_bytes().starts_with(BEARER.as_bytes()));
+    let token = token.cloned().or_else(|| headers.get(AUTHORIZATION).and_then(user_token));
     if let Some(token) = token.filter(|_| !kept.contains_key(USER_TOKEN)) {
-        kept.insert(USER_TOKEN, token.clone());
+        kept.insert(USER_TOKEN, token);
     }
     MetadataMap::from_headers(kept)
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
@@ -14,7 +16,7 @@ use crate::metrics::{Labelled, Streams};
 use crate::proto::v1::{Head, JobSummary, ListJobs, RunPhase, Task, TaskPhase};
 use crate::server::Server;
 use crate::state::table::{self, Table, View};
-use crate::state::{job, machine, service, task};
+use crate::state::{job, machine, service, task, workflow};
 use crate::time::ClusterTime;
 
 /// Metrics for one answer.
@@ -72,6 +74,7 @@ impl Census {
         census.add("peer_lag_entries", "At the leader: entries that each member lacks", "peer", lags);
         census.count_tasks(&head, &rows)?;
         census.count_jobs(&rows)?;
+        census.count_runs(&rows)?;
         Ok(census)
     }
 
@@ -118,6 +121,26 @@ impl Census {
             "name",
             failing,
         );
+        Ok(())
+    }
+
+    fn count_runs(&mut self, rows: &View) -> Result<(), Fault> {
+        let all = workflow::counts(rows)?;
+        // Names of workflows need no escaping.
+        let each = |of: fn(&workflow::Counts) -> u64| all.iter().map(move |(name, counts)| (name, of(counts)));
+        for (name, help, values) in [
+            ("workflow_runs_stuck", "Runs that wait for an operator", each(|it| it.stuck)),
+            ("workflow_runs_hostless", "Runs whose version no live host serves", each(|it| it.hostless)),
+            ("workflow_runs_blocked", "Runs that wait for a quota, a limit or a permission", each(|it| it.blocked)),
+            ("workflow_runs_queued", "Runs beyond their workflow's limit of concurrent runs", each(|it| it.queued)),
+        ] {
+            self.add(name, help, "workflow", values);
+        }
+        let failed = Family::<[(&str, String); 1], Counter>::default();
+        for (name, count) in each(|it| it.failed) {
+            failed.get_or_create(&[("workflow", name.clone())]).inc_by(count);
+        }
+        self.0.register("workflow_runs_failed", "Runs that have failed", failed);
         Ok(())
     }
 

@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use futures_util::stream::{self, BoxStream};
+use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use crate::api::Entered;
 use crate::ids::Index;
-use crate::limits::{RUN_HOSTS_MAX, RUN_NEWS_MAX, RUN_PAGE_BYTES, RUNS_FOLLOWED_MAX, WATCH_PERIOD};
+use crate::limits::{RUN_HOSTS_MAX, RUN_NEWS_MAX, RUN_PAGE_BYTES, RUNS_FOLLOWED_MAX, WATCH_PATIENCE, WATCH_PERIOD};
 use crate::proto::v1::{self, FollowReply, FollowRequest, Run, RunNews};
 use crate::server::{Caller, Server, internal};
 use crate::state::table::View;
 use crate::state::workflow;
+use crate::time::Monotonic;
 
 /// The gRPC service for workflow hosts.
 pub struct RunsService {
@@ -39,7 +41,8 @@ impl v1::runs_server::Runs for RunsService {
         let user = Caller::of(&request).user.to_string();
         let FollowRequest { host, after } = request.into_inner();
         let (server, sent) = (self.server.clone(), BTreeMap::new());
-        let following = Following { server, host, user, after, seen: Index(0), sent, _entered: entered };
+        let following =
+            Following { server, host, user, after, seen: Index(0), confirmed: None, sent, _entered: entered };
         let replies =
             stream::try_unfold(following, |mut it| async move { it.next().await.map(|reply| Some((reply, it))) });
         Ok(Response::new(Box::pin(replies)))
@@ -55,6 +58,8 @@ struct Following {
     after: u64,
     /// Applied index of the last state read.
     seen: Index,
+    /// When a quorum last confirmed that this member is up to date.
+    confirmed: Option<Monotonic>,
     /// By run number: the fencing token, and the journal position sent under it.
     sent: BTreeMap<u64, (u64, u64)>,
     _entered: Entered,
@@ -64,6 +69,11 @@ impl Following {
     /// Waits for changes since the last reply. Returns an empty reply after `WATCH_PERIOD` without any.
     async fn next(&mut self) -> Result<FollowReply, Status> {
         let clock = self.server.io.clock.clone();
+        if self.confirmed.is_none_or(|at| clock.now().since(at) >= WATCH_PATIENCE / 2) {
+            // A member that is cut off would report for ever that nothing has changed.
+            self.server.read_barrier(clock.now() + WATCH_PATIENCE / 2).await?;
+            self.confirmed = Some(clock.now());
+        }
         let until = clock.now() + WATCH_PERIOD;
         loop {
             let (head, rows) = self.server.reader.view().map_err(internal)?;
@@ -100,7 +110,7 @@ impl Following {
                 true => workflow::entries(rows, &run, from).map_err(internal)?,
                 false => Vec::new(),
             };
-            bytes += entries.iter().map(|entry| entry.value.len() + 64).sum::<usize>() + 256;
+            bytes += entries.iter().map(|entry| entry.encoded_len()).sum::<usize>() + run.encoded_len();
             self.sent.insert(run.number, (run.fence, from + entries.len() as u64));
             reply.change = run.change;
             reply.news.push(RunNews { run: Some(run), from, entries });

@@ -1,141 +1,209 @@
-//! Workflow runs over plain HTTP: `POST /v1/workflows/WORKFLOW/ID` starts a run with the body as its input, and `GET`
-//! shows it. Both return JSON.
+//! The HTTP routes of workflows; docs/workflow-operations.md lists them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{Extension, Path, Request, State};
 use axum::http::StatusCode;
-use axum::http::header::{CONTENT_TYPE, ORIGIN};
-use axum::middleware::{Next, from_fn};
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
+use serde::Deserialize;
 use serde_json::{Value, json};
-use tonic::{Code, Status};
 
-use crate::error::Reject;
+use super::call::{Answer, Call, Refusal, answer, invalid, unexpected};
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::command::Kind;
-use crate::proto::v1::{ChangeRun, GetRun, RunState, StartRun, query_reply, query_request, reply};
-use crate::proto::v1::{Command, QueryRequest, Rejection};
-use crate::server::{Caller, Server};
-use crate::state::command::{self, Checked};
-use crate::state::workflow;
+use crate::proto::v1::{
+    CancelRun, ConfigureWorkflow, DeleteRun, ListRuns, ResetRun, RetryRun, Run, RunEntry, RunName, RunState, SignalRun,
+    StartRun, query_reply, query_request, reply,
+};
+use crate::server::Server;
+use crate::state::workflow::{self, is_ended, state_name};
+use crate::workflow::{describe, history};
+
+/// How long `…/result` waits by default, and at most, in seconds.
+const WAIT_SECONDS: u64 = 30;
+const WAIT_SECONDS_MAX: u64 = 3_600;
+/// One read of a long wait. It is shorter than a request's deadline.
+const POLL: Duration = Duration::from_secs(2);
+/// A position beyond every journal.
+const NO_ENTRIES: u64 = u64::MAX - 1;
 
 /// The routes of a member that keeps the state.
 pub fn routes(node: Arc<Server>) -> Router {
-    let routes = Router::new().route("/v1/workflows/{workflow}/{*id}", get(show).post(start)).with_state(node);
-    routes.layer(from_fn(refuse_pages))
+    const RUN: &str = "/v1/runs/{workflow}/{id}";
+    Router::new()
+        .route("/v1/workflows/{workflow}/{*id}", get(show).post(start))
+        .route("/v1/runs", get(list))
+        .route("/v1/runs/{workflow}", get(list).patch(configure))
+        .route(RUN, get(status).post(start_strictly).delete(delete))
+        .route(&format!("{RUN}/signal/{{name}}"), post(signal))
+        .route(&format!("{RUN}/cancel"), post(cancel))
+        .route(&format!("{RUN}/retry"), post(retry))
+        .route(&format!("{RUN}/reset"), post(reset))
+        .route(&format!("{RUN}/result"), get(result))
+        .route(&format!("{RUN}/history"), get(journal))
+        .with_state(node)
 }
 
-/// Refuses requests from web pages, which could act in the user's name (CSRF). A URL typed into the browser is allowed.
-async fn refuse_pages(request: Request, next: Next) -> Response {
-    let headers = request.headers();
-    let is_of_page = headers.get("sec-fetch-site").is_some_and(|site| site != "none");
-    match is_of_page || headers.contains_key(ORIGIN) {
-        true => refused(&Status::permission_denied("requests from web pages are refused")),
-        false => next.run(request).await,
-    }
+/// An answer with the run's name and these fields.
+fn about(call: &Call, status: StatusCode, mut document: Value) -> Response {
+    document["workflow"] = json!(call.segment("workflow"));
+    document["id"] = json!(call.segment("id"));
+    answer(status, &document)
 }
 
-type Named = Path<(String, String)>;
-
-fn answer(status: StatusCode, document: &Value) -> Response {
-    (status, [(CONTENT_TYPE, "application/json")], format!("{document}\n")).into_response()
+/// Changes the run, if the request has no parameter left.
+async fn change(call: &Call, change: Change) -> Answer {
+    call.no_more_parameters()?;
+    let reply = call.change(change).await?;
+    Ok(about(call, StatusCode::OK, json!({ "started": reply.started, "changed": !reply.is_repeat })))
 }
 
-fn refused(status: &Status) -> Response {
-    let code = match status.code() {
-        Code::InvalidArgument => StatusCode::BAD_REQUEST,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+async fn start(call: Call) -> Answer {
+    let started = call.change(Change::Start(StartRun { input: call.value() })).await?.started;
+    Ok(about(&call, if started { StatusCode::CREATED } else { StatusCode::OK }, json!({ "started": started })))
+}
+
+async fn start_strictly(call: Call) -> Answer {
+    call.no_more_parameters()?;
+    start(call).await
+}
+
+async fn signal(mut call: Call) -> Answer {
+    let start = call.parameter::<String>("start", "JSON")?.map(Into::into);
+    let idempotency_key = match call.header("idempotency-key")? {
+        Some("") => return Err(invalid("the header Idempotency-Key is empty")),
+        key => key.unwrap_or_default().into(),
     };
-    answer(code, &json!({ "error": status.message() }))
+    change(&call, Change::Signal(SignalRun { name: call.segment("name"), value: call.value(), start, idempotency_key }))
+        .await
 }
 
-fn rejected(rejection: &Rejection) -> Response {
-    let reject = command::reject(rejection);
-    let code = match &reject {
-        Some(Reject::NotFound(_)) => StatusCode::NOT_FOUND,
-        Some(Reject::Conflict(_)) => StatusCode::CONFLICT,
-        Some(Reject::Auth(_)) => StatusCode::FORBIDDEN,
-        Some(Reject::LimitReached { .. }) => StatusCode::TOO_MANY_REQUESTS,
-        _ => StatusCode::BAD_REQUEST,
-    };
-    answer(code, &json!({ "error": reject.map(|reject| reject.to_string()).unwrap_or_default() }))
+async fn cancel(mut call: Call) -> Answer {
+    let force = call.parameter("force", "true or false")?.unwrap_or(false);
+    change(&call, Change::Cancel(CancelRun { force })).await
 }
 
-async fn start(
-    State(node): State<Arc<Server>>,
-    Extension(caller): Extension<Caller>,
-    Path((workflow, id)): Named,
-    body: Bytes,
-) -> Response {
-    let input = if body.is_empty() { Bytes::from_static(b"null") } else { body };
-    let change = Some(Change::Start(StartRun { input }));
-    let change = ChangeRun { workflow: workflow.clone(), id: id.clone(), change, key: Bytes::new() };
-    let mut command = Command {
-        kind: Some(Kind::ChangeRun(change)),
-        user: caller.user.to_string(),
-        since: caller.since,
-        session: None,
-    };
-    let done = async {
-        node.fill_in(&mut command).await?;
-        let command = Checked::new(command).map_err(|reject| Status::invalid_argument(reject.to_string()))?;
-        node.execute(command, node.deadline_in(None)).await
-    };
-    match done.await.map(|reply| reply.kind) {
-        Ok(Some(reply::Kind::ChangeRun(reply))) => {
-            let status = if reply.started { StatusCode::CREATED } else { StatusCode::OK };
-            answer(status, &json!({ "workflow": workflow, "id": id, "started": reply.started }))
-        }
-        Ok(Some(reply::Kind::Rejection(rejection))) => rejected(&rejection),
-        Ok(_) => refused(&Status::internal("unexpected reply type")),
-        Err(status) => refused(&status),
-    }
+async fn retry(call: Call) -> Answer {
+    change(&call, Change::Retry(RetryRun {})).await
 }
 
-async fn show(
-    State(node): State<Arc<Server>>,
-    Extension(caller): Extension<Caller>,
-    Path((workflow, id)): Named,
-) -> Response {
-    let get = |from| {
-        let get = GetRun { workflow: workflow.clone(), id: id.clone(), from, wait_ms: 0 };
-        let query = QueryRequest { serializable: false, kind: Some(query_request::Kind::GetRun(get)) };
-        node.query(query, &caller, node.deadline_in(None))
-    };
-    let mut from = u64::MAX - 1;
+async fn reset(mut call: Call) -> Answer {
+    let to: String = call.parameter("to", "a step")?.unwrap_or_default();
+    change(&call, Change::Reset(ResetRun::to(&to))).await
+}
+
+async fn delete(call: Call) -> Answer {
+    change(&call, Change::Delete(DeleteRun {})).await
+}
+
+async fn status(call: Call) -> Answer {
+    call.no_more_parameters()?;
+    let found = call.get(NO_ENTRIES, 0).await?;
+    let mut document = describe::run_json(&found.run.unwrap_or_default());
+    document["host"] = json!(found.host);
+    Ok(answer(StatusCode::OK, &document))
+}
+
+/// A run, and its last entry if it has ended.
+async fn outcome(call: &Call, wait: Duration) -> Result<(Run, Option<RunEntry>), Refusal> {
+    let (mut from, mut wait_ms) = (NO_ENTRIES, wait.as_millis() as u64);
     loop {
-        let (run, entries) = match get(from).await.map(|reply| reply.kind) {
-            Ok(Some(query_reply::Kind::GetRun(reply))) => (reply.run, reply.entries),
-            Ok(Some(query_reply::Kind::Rejection(rejection))) => return rejected(&rejection),
-            Ok(_) => return refused(&Status::internal("unexpected reply type")),
-            Err(status) => return refused(&status),
-        };
-        let Some(run) = run else {
-            return answer(StatusCode::NOT_FOUND, &json!({ "error": format!("run {workflow}/{id} does not exist") }));
-        };
+        let mut found = call.get(from, std::mem::take(&mut wait_ms)).await?;
+        let run = found.run.unwrap_or_default();
         let last = run.entries.saturating_sub(1);
-        if workflow::is_ended(&run) && from != last {
-            from = last;
-            continue;
+        if !is_ended(&run) || from == last {
+            let end = found.entries.pop().filter(|_| is_ended(&run));
+            return Ok((run, end));
         }
-        let end = entries.last().filter(|_| workflow::is_ended(&run));
-        let result = end.and_then(|end| serde_json::from_slice::<Value>(&end.value).ok());
-        let state = match run.state() {
-            RunState::Stuck => "stuck",
-            RunState::Succeeded => "succeeded",
-            RunState::Failed => "failed",
-            RunState::Cancelled => "cancelled",
-            RunState::Running | RunState::Unspecified => "running",
+        from = last;
+    }
+}
+
+async fn show(call: Call) -> Answer {
+    let (run, end) = outcome(&call, Duration::ZERO).await?;
+    let result = end.as_ref().and_then(|end| serde_json::from_slice::<Value>(&end.value).ok());
+    let error = end.as_ref().map_or(&run.trouble, |end| &end.error);
+    Ok(about(&call, StatusCode::OK, json!({ "state": state_name(run.state()), "result": result, "error": error })))
+}
+
+async fn result(mut call: Call) -> Answer {
+    let seconds = call.parameter("wait", "a whole number of seconds")?.unwrap_or(WAIT_SECONDS);
+    call.no_more_parameters()?;
+    if seconds > WAIT_SECONDS_MAX {
+        return Err(invalid(format!("wait={seconds}; at most {WAIT_SECONDS_MAX} seconds")));
+    }
+    let clock = call.server.io.clock.clone();
+    let until = clock.now() + Duration::from_secs(seconds);
+    loop {
+        let (run, end) = match outcome(&call, until.since(clock.now()).min(POLL)).await {
+            // An election does not end the wait.
+            Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, _)) if clock.now() < until => {
+                clock.sleep(crate::limits::TICK).await;
+                continue;
+            }
+            found => found?,
         };
-        let error = end.map_or(&*run.trouble, |end| &*end.error);
-        let document = json!({ "workflow": workflow, "id": id, "state": state, "result": result, "error": error });
-        return answer(StatusCode::OK, &document);
+        let document = |error: &str| json!({ "state": state_name(run.state()), "error": error });
+        return Ok(match (run.state(), end) {
+            (RunState::Succeeded, Some(end)) => ([(CONTENT_TYPE, "application/json")], end.value).into_response(),
+            (_, Some(end)) => about(&call, StatusCode::UNPROCESSABLE_ENTITY, document(&end.error)),
+            (RunState::Stuck, None) => about(&call, StatusCode::CONFLICT, document(&run.trouble)),
+            (_, None) if clock.now() < until => continue,
+            (_, None) => about(&call, StatusCode::ACCEPTED, document(&run.trouble)),
+        });
+    }
+}
+
+async fn journal(mut call: Call) -> Answer {
+    let from: u64 = call.parameter("from", "a position")?.unwrap_or(0);
+    call.no_more_parameters()?;
+    let mut found = call.get(from, 0).await?;
+    let run = found.run.unwrap_or_default();
+    workflow::add_origin(&run, &mut found.entries);
+    let next = Some(from + found.entries.len() as u64).filter(|next| *next < run.entries);
+    let entries: Vec<Value> = found.entries.iter().map(history::to_json).collect();
+    Ok(answer(StatusCode::OK, &json!({ "entries": entries, "next": next })))
+}
+
+async fn list(mut call: Call) -> Answer {
+    let state = call.parameter::<String>("state", "a state")?.map(|name| workflow::parse_state(&name));
+    let after = call.parameter::<String>("after", "a run")?.map(|text| match text.split_once('/') {
+        Some((workflow, id)) => Ok(RunName { workflow: workflow.into(), id: id.into() }),
+        None => Err(invalid(format!("after={text:?} is not WORKFLOW/ID"))),
+    });
+    let asked = ListRuns {
+        workflow: call.segment("workflow"),
+        state: state.transpose().map_err(invalid)?.unwrap_or_default().into(),
+        after: after.transpose()?,
+        version: call.parameter("version", "a version")?,
+        since_ms: call.parameter("since_ms", "a time in Unix milliseconds")?.unwrap_or(0),
+        until_ms: call.parameter("until_ms", "a time in Unix milliseconds")?.unwrap_or(0),
+    };
+    call.no_more_parameters()?;
+    let query_reply::Kind::ListRuns(page) = call.query(query_request::Kind::ListRuns(asked)).await? else {
+        return Err(unexpected());
+    };
+    let runs: Vec<Value> = page.runs.iter().map(describe::run_json).collect();
+    let next = page.next.map(|next| format!("{}/{}", next.workflow, next.id));
+    Ok(answer(StatusCode::OK, &json!({ "runs": runs, "next": next })))
+}
+
+async fn configure(call: Call) -> Answer {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Settings {
+        max_runs: Option<u64>,
+        retention_ms: Option<u64>,
+    }
+    call.no_more_parameters()?;
+    let Settings { max_runs, retention_ms } =
+        serde_json::from_slice(&call.body).map_err(|error| invalid(format!("the settings: {error}")))?;
+    let configure = ConfigureWorkflow { workflow: call.segment("workflow"), max_runs, retention_ms };
+    match call.execute(Kind::ConfigureWorkflow(configure)).await? {
+        reply::Kind::ConfigureWorkflow(row) => Ok(answer(StatusCode::OK, &describe::workflow_json(&row))),
+        _ => Err(unexpected()),
     }
 }

@@ -357,7 +357,8 @@ fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
     let steps = spec.steps.iter().map(|step| {
         let task = step.task.clone().unwrap_or_default();
         let when = if step.when_failed { "failed" } else { "done" };
-        json!({ "name": step.name, "command": task.command, "after": step.after, "when": when })
+        let workflow = step.workflow.as_ref().map(|workflow| &workflow.name);
+        json!({ "name": step.name, "command": task.command, "after": step.after, "when": when, "workflow": workflow })
     });
     json!({
         "name": job.name,
@@ -405,7 +406,8 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
                 [] => String::new(),
                 after => format!("  (when {} {when})", after.join(", ")),
             };
-            say!("{name}: {}{after}", task.command.join(" "));
+            let workflow = step.workflow.as_ref().map(|it| format!("workflow {} with {}", it.name, it.input));
+            say!("{name}: {}{after}", workflow.unwrap_or_else(|| task.command.join(" ")));
         }
         if !runs.is_empty() {
             say!("");

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 use super::newest;
 use crate::cli::{Connection, Failure, Output, output};
 use crate::client::{Client, ClientError};
+use crate::error::Reject;
 use crate::proto::descriptors;
-use crate::proto::v1::{GetJobReply, JobSpec, PlanJobReply, Unplaceable};
+use crate::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, Unplaceable};
 use crate::state::service::{check_change, hook_command, is_alike};
 use crate::state::task::is_ended;
 
@@ -44,6 +45,12 @@ pub(super) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
             tell!(
                 "warning: no worker has a label {label}, so instances are only spread over workers; see: cairn worker list"
             );
+        }
+    }
+    for workflow in spec.steps.iter().flat_map(|step| &step.workflow).map(|workflow| workflow.name.clone()) {
+        let unchanged = ConfigureWorkflow { workflow, ..ConfigureWorkflow::default() };
+        if let Err(ClientError::Rejected(reject @ Reject::NotFound(_))) = client.configure_workflow(unchanged).await {
+            tell!("warning: {reject}; until one does, the job's runs fail");
         }
     }
     let templates = spec.steps.iter().flat_map(|step| &step.options).flat_map(|options| &options.templates);

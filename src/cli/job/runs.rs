@@ -8,7 +8,7 @@ use crate::cli::units::time_text;
 use crate::cli::{Failure, task};
 use crate::client::Client;
 use crate::ids::TaskId;
-use crate::proto::v1::{JobRun, RunPhase, RunStep};
+use crate::proto::v1::{JobRun, RunPhase, RunStep, TaskPhase};
 
 pub(super) fn phase_name(phase: RunPhase) -> &'static str {
     match phase {
@@ -21,15 +21,15 @@ pub(super) fn phase_name(phase: RunPhase) -> &'static str {
 }
 
 fn step_text(step: &RunStep) -> &'static str {
-    match step.task {
+    match step.phase() {
         _ if step.skipped => "skipped",
-        0 => "waiting",
-        _ => task::phase_name(step.phase()),
+        TaskPhase::Unspecified => "waiting",
+        phase => task::phase_name(phase),
     }
 }
 
 pub(super) fn run_json(run: &JobRun) -> Value {
-    let step = |step: &RunStep| json!({ "name": step.name, "task": step.task, "phase": step_text(step) });
+    let step = |step: &RunStep| json!({ "name": step.name, "task": step.task, "phase": step_text(step), "workflow_run": step.workflow_run });
     json!({
         "run": run.run,
         "version": run.version,
@@ -42,8 +42,9 @@ pub(super) fn run_json(run: &JobRun) -> Value {
 }
 
 pub(super) fn run_row(run: &JobRun) -> Vec<String> {
-    let named = run.steps.iter().filter(|step| !step.name.is_empty());
-    let steps: Vec<String> = named.map(|step| format!("{} {}", step.name, step_text(step))).collect();
+    let named = run.steps.iter().map(|step| (step, if step.name.is_empty() { &step.workflow_run } else { &step.name }));
+    let named = named.filter(|(_, name)| !name.is_empty());
+    let steps: Vec<String> = named.map(|(step, name)| format!("{name} {}", step_text(step))).collect();
     let took = match run.ended_ms {
         0 => "-".into(),
         ended => format!("{:.1} s", ended.saturating_sub(run.began_ms) as f64 / 1000.0),
@@ -107,7 +108,7 @@ pub(super) async fn logs(
         }
         let mut now = run.steps[at].clone();
         // A later step may not have begun.
-        while follow && now.task == 0 && !now.skipped {
+        while follow && now.phase() == TaskPhase::Unspecified && !now.skipped {
             client.pause(LOOK).await;
             let (_, reply) = find(client, job).await?;
             let Some(run) = reply.runs.into_iter().find(|other| other.run == run.run) else { return Ok(()) };
@@ -115,6 +116,10 @@ pub(super) async fn logs(
         }
         if now.task > 0 {
             show(client, TaskId(now.task), None, (follow, None)).await?;
+        } else if !now.workflow_run.is_empty() {
+            tell!("a workflow has no output; see: cairn workflow history {}", now.workflow_run);
+        } else if now.phase() == TaskPhase::Failed {
+            tell!("its workflow could not be started; see: cairn events --job {job}");
         }
     }
     Ok(())

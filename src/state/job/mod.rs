@@ -20,12 +20,12 @@ use prost::Message as _;
 
 pub(super) use self::control::control;
 use self::runs::{as_now, live, run_of};
-pub(super) use self::runs::{go_back, on_task_ended, start_run};
+pub(super) use self::runs::{go_back, on_task_ended, on_workflow_ended, start_run};
 use super::event::{self, job_key, job_prefix, numbers_of_job};
 use super::machine::Apply;
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
-use super::{calendar, format, publish, service, task, template, vm, volume};
+use super::{calendar, format, publish, service, task, template, vm, volume, workflow};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{
@@ -73,6 +73,13 @@ fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
         }
         if step.when_failed && step.after.is_empty() {
             return invalid("when", format!("\"failed\", of step {:?}; it is after no other", step.name));
+        }
+        if let Some(started) = &step.workflow {
+            if step.task.is_some() || step.options.is_some() || spec.service.is_some() {
+                return invalid("workflow", format!("{:?}; it goes with neither a task nor a service", started.name));
+            }
+            workflow::check_start(&started.name, started.input.as_bytes())?;
+            continue;
         }
         let task = step.task.as_ref().map(|task| TaskSpec { name: String::new(), ..task.clone() });
         task::check_submitted(task.as_ref())?;

@@ -12,7 +12,7 @@ use crate::proto::v1::{self, EnvVar, Job, JobRun, JobSpec, RunPhase, RunStep, Ta
 use crate::state::event::{job_key, numbers_of_job};
 use crate::state::machine::Apply;
 use crate::state::table::{self, Read, Table};
-use crate::state::{calendar, format, service, task};
+use crate::state::{calendar, format, service, task, workflow};
 use crate::time::ClusterTime;
 
 /// The variable in which a run of a schedule finds its time, in RFC 3339 and UTC.
@@ -105,6 +105,10 @@ fn go_on(apply: &mut Apply<'_>, job: &str, spec: &JobSpec, run: &mut JobRun) -> 
             run.steps[at].skipped = true;
             continue;
         }
+        if let Some(started) = &step.workflow {
+            start_workflow(apply, job, run, at, started)?;
+            continue;
+        }
         let name = match &*step.name {
             "" => format!("{job}/{}", run.run),
             step => format!("{job}/{}/{step}", run.run),
@@ -143,6 +147,31 @@ fn go_on(apply: &mut Apply<'_>, job: &str, spec: &JobSpec, run: &mut JobRun) -> 
     Ok(())
 }
 
+/// Starts the workflow's run of a step. The step fails if that is refused.
+fn start_workflow(
+    apply: &mut Apply<'_>,
+    job: &str,
+    run: &mut JobRun,
+    at: usize,
+    started: &v1::StepWorkflow,
+) -> Result<(), Fault> {
+    // The time keeps the ids apart from those of an earlier job of this name.
+    let time = scheduled_time(run).unwrap_or_default().value;
+    let step = &mut run.steps[at];
+    let id = format!("{job}.{}.{}{}{time}", run.run, step.name, if step.name.is_empty() { "" } else { "." });
+    match workflow::start_for_job(apply, started, &id, v1::RunJob { name: job.into(), run: run.run })? {
+        Ok(()) => {
+            step.workflow_run = format!("{}/{id}", started.name);
+            step.set_phase(TaskPhase::Running);
+            Ok(())
+        }
+        Err(reject) => {
+            step.set_phase(TaskPhase::Failed);
+            note(apply, job, "not started", format!("run {}: {reject}", run.run))
+        }
+    }
+}
+
 /// A run that was triggered has the time of that.
 fn scheduled_time(run: &JobRun) -> Option<EnvVar> {
     let millis = if run.moment_ms > 0 { run.moment_ms } else { run.began_ms };
@@ -155,6 +184,11 @@ pub(super) fn stop(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(),
     write_run(apply, job, &JobRun { stop_wanted: true, ..run.clone() })?;
     for step in run.steps.iter().filter(|step| step.task > 0) {
         let _ = task::stop(apply, TaskId(step.task))?;
+    }
+    for step in run.steps.iter().filter(|step| outcome(step).is_none()) {
+        if let Some((name, id)) = step.workflow_run.split_once('/') {
+            workflow::cancel_for_job(apply, name, id)?;
+        }
     }
     Ok(())
 }
@@ -173,7 +207,8 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
     for run in live(&apply.rows, job)?.into_iter().filter(|run| run.version != version) {
         let begun = run.steps.iter().filter(|step| step.task > 0 && outcome(step).is_none());
         let tasks: Vec<_> = begun.map(|step| task::find(&apply.rows, TaskId(step.task))).collect::<Result<_, _>>()?;
-        if tasks.iter().flatten().all(is_unplaceable) {
+        let has_workflow = run.steps.iter().any(|step| !step.workflow_run.is_empty() && outcome(step).is_none());
+        if !has_workflow && tasks.iter().flatten().all(is_unplaceable) {
             sometimes!("a run that fitted nowhere gave way to a newer version");
             let text = format!("run {} of version {} was still waiting for a worker", run.run, run.version);
             note(apply, job, "superseded", text)?;
@@ -197,7 +232,11 @@ pub(super) fn last_result(rows: &impl Read, job: &Job) -> Result<RunPhase, Fault
 fn is_ready(step: &RunStep, spec: &JobSpec, run: &JobRun) -> bool {
     let after = spec.steps.iter().find(|other| other.name == step.name).map(|step| &step.after);
     let is_over = |name: &String| run.steps.iter().any(|other| other.name == *name && outcome(other).is_some());
-    step.task == 0 && !step.skipped && after.is_some_and(|after| after.iter().all(is_over))
+    !has_begun(step) && !step.skipped && after.is_some_and(|after| after.iter().all(is_over))
+}
+
+fn has_begun(step: &RunStep) -> bool {
+    step.phase() != TaskPhase::Unspecified
 }
 
 /// A task of a job has ended.
@@ -205,19 +244,40 @@ pub(in crate::state) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Res
     if task.run == 0 {
         return service::on_hook_ended(apply, task);
     }
-    let Some(mut run) = run_of(&apply.rows, &task.job, task.run)? else { return Ok(()) };
-    let Some(at) = run.steps.iter().position(|step| step.task == task.id) else { return Ok(()) };
-    run.steps[at].phase = task.phase;
+    on_step_ended(apply, &task.job, task.run, task.phase(), |step| step.task == task.id)
+}
+
+/// A workflow's run that a job started has ended.
+pub(in crate::state) fn on_workflow_ended(apply: &mut Apply<'_>, job: &v1::RunJob, run: &v1::Run) -> Result<(), Fault> {
+    let phase = match run.state() {
+        v1::RunState::Succeeded => TaskPhase::Succeeded,
+        v1::RunState::Cancelled => TaskPhase::Stopped,
+        _ => TaskPhase::Failed,
+    };
+    let name = format!("{}/{}", run.workflow, run.id);
+    on_step_ended(apply, &job.name, job.run, phase, |step| step.workflow_run == name)
+}
+
+fn on_step_ended(
+    apply: &mut Apply<'_>,
+    name: &str,
+    number: u64,
+    phase: TaskPhase,
+    is_it: impl Fn(&RunStep) -> bool,
+) -> Result<(), Fault> {
+    let Some(mut run) = run_of(&apply.rows, name, number)? else { return Ok(()) };
+    let Some(at) = run.steps.iter().position(is_it) else { return Ok(()) };
+    run.steps[at].set_phase(phase);
     // A user may stop the task alone.
-    run.stop_wanted |= task.phase() == TaskPhase::Stopped;
+    run.stop_wanted |= phase == TaskPhase::Stopped;
     if run.stop_wanted {
-        run.steps.iter_mut().filter(|step| step.task == 0).for_each(|step| step.skipped = true);
+        run.steps.iter_mut().filter(|step| !has_begun(step)).for_each(|step| step.skipped = true);
     }
-    let spec = version(&apply.rows, &task.job, run.version)?
-        .ok_or_else(|| Fault::new(format!("run {} of job {} is of a version that is gone", run.run, task.job)))?;
-    go_on(apply, &task.job, &spec, &mut run)?;
-    write_run(apply, &task.job, &run)?;
-    let Some(job) = find(&apply.rows, &task.job)? else { return Ok(()) };
+    let spec = version(&apply.rows, name, run.version)?
+        .ok_or_else(|| Fault::new(format!("run {} of job {name} is of a version that is gone", run.run)))?;
+    go_on(apply, name, &spec, &mut run)?;
+    write_run(apply, name, &run)?;
+    let Some(job) = find(&apply.rows, name)? else { return Ok(()) };
     remove_if_over(apply, &job)
 }
 

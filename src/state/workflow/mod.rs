@@ -1,9 +1,10 @@
 //! Runs: durable executions of handlers that users wrote.
 //!
 //! ```text
-//!   start ──► running: unassigned ◄──► assigned ──(handler ends)──► succeeded, failed, cancelled ──(a day)──► deleted
-//!                       ▲                 │
-//!                       └───(retry)─── stuck ◄──(replay diverges, or three workflow hosts were lost running it)
+//!   start ──► running: queued ──► unassigned ◄──► assigned ──(handler ends)──► succeeded, failed, cancelled ──► deleted
+//!                                      ▲             │                                    │
+//!                                      ├─(retry)── stuck ◄──(replay fails, quarantine)    │
+//!                                      └─────────────────────(reset)──────────────────────┘
 //! ```
 //!
 //! A run's state is its journal: input, results, signals and timers in log order. The workflow host passes the entries
@@ -12,34 +13,66 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `mod` | the tables and queries |
-//! | `change` | user commands: start, signal, cancel, retry |
+//! | `mod` | a run's row and journal, and its end |
+//! | `index` | the indexes that follow from a run's row |
+//! | `query` | reads |
+//! | `change`, `signal`, `cancel`, `reset` | user commands |
+//! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
+//! | `retention` | deleting ended runs |
 //! | `host` | workflow hosts, their leases, and the assignment of runs |
+//! | `quarantine` | which run is to blame for lost hosts |
+//! | `turn` | the work that becomes due with time |
 //! | `record` | the records that workflow hosts report for their runs |
+//! | `effect` | the records that change more than the run: keys, tasks and other runs |
 
+mod cancel;
 mod change;
+mod effect;
 mod host;
+mod index;
+mod quarantine;
+mod query;
 mod record;
+mod reset;
+mod retention;
+mod settings;
+mod signal;
+mod turn;
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
 
-pub(super) use change::change;
+pub(super) use cancel::cancel_for_job;
 pub use change::check_change;
-pub use host::{check_host, is_due, next_due};
-pub(super) use host::{keep_host, turn};
+pub(super) use change::{change, check_start, start_for_job};
+pub(super) use effect::on_task_ended;
+pub use host::check_host;
+pub(super) use host::keep_host;
+pub(crate) use quarantine::is_on_trial;
+pub(crate) use query::{Counts, counts, matches};
+pub use query::{changed, entries, get, has_host, list};
 pub use record::check_records;
+pub(crate) use record::needs_protocol;
 pub(super) use record::record;
+pub(super) use settings::{check_settings, configure, migrate};
+pub(super) use turn::turn;
+pub use turn::{is_due, next_due};
 
 use super::machine::Apply;
-use super::table::{self, Read, Table, number_key};
-use super::{calendar, task};
+use super::table::{self, KeyRange, Read, Table, number_key};
+use super::{calendar, format, job, task};
 use crate::error::{Fault, Reject};
-use crate::limits::{RUN_ID_BYTES_MAX, RUN_PAGE_BYTES, RUN_VALUE_BYTES_MAX, RUNS_PAGE_MAX, WORKFLOW_NAME_BYTES_MAX};
-use crate::proto::v1::{self, Run, RunEntry, RunHost, RunName, RunState, run_entry};
+use crate::limits::{RUN_ERROR_BYTES_MAX, RUN_ID_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
+use crate::proto::v1::{self, PendingCall, Run, RunEntry, RunState, run_entry};
 use crate::time::{ClusterTime, WallTime};
+
+/// The newest protocol between workflow hosts and the cluster. It also names the rules of replay.
+pub(crate) const PROTOCOL: u32 = 1;
+
+/// The error of a run that was ended without its handler.
+pub(crate) const FORCED: &str = "cancelled by force";
 
 /// The store key that controls access to a run: write permission allows changing the run, read permission viewing it.
 pub fn path(workflow: &str, id: &str) -> Vec<u8> {
@@ -66,9 +99,44 @@ fn entry_key(run: u64, place: u64) -> Vec<u8> {
     [number_key(run), number_key(place)].concat()
 }
 
-/// The key prefix of a workflow version, in the tables that are keyed by version.
-fn version_key(workflow: &str, version: u32) -> Vec<u8> {
-    [workflow.as_bytes(), &[0], &version.to_be_bytes()].concat()
+/// The key prefix of a workflow version, in the tables that are keyed by version. A host is listed under each protocol
+/// that it speaks, and a run waits under the one that it needs.
+fn version_key(workflow: &str, protocol: u32, version: u32) -> Vec<u8> {
+    [workflow.as_bytes(), &[protocol.min(PROTOCOL) as u8], &version.to_be_bytes()].concat()
+}
+
+fn is_durable(apply: &Apply<'_>) -> bool {
+    apply.has(format::DURABLE_RUNS)
+}
+
+fn missing(workflow: &str, id: &str) -> Reject {
+    Reject::NotFound(format!("run {workflow}/{id}"))
+}
+
+/// Truncates a text to `RUN_ERROR_BYTES_MAX`.
+fn short(text: &str) -> String {
+    task::cut(text, RUN_ERROR_BYTES_MAX).into()
+}
+
+/// A key and its value.
+type KeyedRow = (Vec<u8>, Vec<u8>);
+
+/// The first rows of a range.
+fn first_rows(rows: &impl Read, table: Table, range: KeyRange, most: usize) -> Result<Vec<KeyedRow>, Fault> {
+    let mut found = Vec::new();
+    if most == 0 {
+        return Ok(found);
+    }
+    rows.scan(table, range, &mut |key, value| {
+        found.push((key.to_vec(), value.to_vec()));
+        Ok(if found.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    Ok(found)
+}
+
+/// The first key of a range.
+fn first_key(rows: &impl Read, table: Table, range: KeyRange) -> Result<Option<Vec<u8>>, Fault> {
+    Ok(first_rows(rows, table, range, 1)?.pop().map(|(key, _)| key))
 }
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
@@ -84,7 +152,8 @@ fn check_workflow(name: &str) -> Result<(), Reject> {
     invalid("workflow", format!("{name:?}; it has 1 to {WORKFLOW_NAME_BYTES_MAX} letters, digits, or any of - _ ."))
 }
 
-fn check_name(workflow: &str, id: &str) -> Result<(), Reject> {
+/// Checks the name of a run.
+pub(crate) fn check_name(workflow: &str, id: &str) -> Result<(), Reject> {
     check_workflow(workflow)?;
     if (1..=RUN_ID_BYTES_MAX).contains(&id.len()) && !id.chars().any(char::is_control) {
         return Ok(());
@@ -115,26 +184,13 @@ pub fn find(rows: &impl Read, workflow: &str, id: &str) -> Result<Option<Run>, F
     table::find(rows, Table::Runs, &key(workflow, id))
 }
 
-/// Loads a run and removes it from its assignment index; [`put`] adds it again.
+/// Loads a run and removes it from its indexes; [`put`] adds it again. Nothing else may load the run meanwhile.
 fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
     let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, key)? else { return Ok(None) };
-    if let Some((table, key)) = listed(&run) {
-        apply.rows.remove(table, &key)?;
+    for (table, place) in index::of(&run, is_durable(apply)) {
+        apply.rows.remove(table, &place)?;
     }
     Ok(Some(run))
-}
-
-/// The table and key of a run's entry in an assignment index, if it has one.
-fn listed(run: &Run) -> Option<(Table, Vec<u8>)> {
-    match (run.state(), run.host) {
-        (RunState::Running, 0) => {
-            let key = [version_key(&run.workflow, run.version), number_key(run.number).to_vec()].concat();
-            Some((Table::RunsWaiting, key))
-        }
-        // A stuck or externally ended run stays indexed under its workflow host, if any, so that the host is notified.
-        (_, host) if host > 0 => Some((Table::RunsHosted, [number_key(host), number_key(run.change)].concat())),
-        _ => None,
-    }
 }
 
 /// Writes a run that is new, or was [taken](take).
@@ -142,22 +198,98 @@ fn put(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.head.run_changes += 1;
     run.change = apply.head.run_changes;
     let key = key_of(run);
-    if let Some((table, place)) = listed(run) {
+    for (table, place) in index::of(run, is_durable(apply)) {
         apply.rows.put(table, &place, &key)?;
     }
     apply.rows.put(Table::Runs, &key, &run.encode_to_vec())
 }
 
-/// Adds an entry to a run's journal.
+/// Adds an entry to a run's journal, with the current time.
 fn append(apply: &mut Apply<'_>, run: &mut Run, entry: RunEntry) -> Result<(), Fault> {
     let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    let row = RunEntry { at_ms, ..entry }.encode_to_vec();
+    // The entry makes the handler run. A suspect says by itself when it does.
+    run.idle &= !is_durable(apply) || run.losses > 0;
+    run.pending.retain(|pending| pending.call != entry.call);
+    store(apply, run, &RunEntry { at_ms, ..entry })
+}
+
+fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> Result<(), Fault> {
+    let row = entry.encode_to_vec();
     apply.rows.put(Table::RunEntries, &entry_key(run.number, run.entries), &row)?;
     run.entries += 1;
     run.waits_for.clear();
     run.bytes += row.len() as u64;
     apply.head.runs_bytes += row.len() as u64;
     Ok(())
+}
+
+/// The entries of a run's journal from position `from` on.
+fn tail(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
+    use std::ops::Bound::Included;
+    let range = (Included(entry_key(run.number, from)), Included(entry_key(run.number, u64::MAX)));
+    let mut found = Vec::new();
+    table::each(rows, Table::RunEntries, range, |entry| {
+        found.push(entry);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+/// Stores a pending call, in place of an earlier state of it.
+fn set_pending(run: &mut Run, pending: PendingCall) {
+    match run.pending.binary_search_by_key(&pending.call, |other| other.call) {
+        Ok(at) => run.pending[at] = pending,
+        Err(at) => run.pending.insert(at, pending),
+    }
+}
+
+fn count_pending(run: &Run, kind: run_entry::Kind) -> usize {
+    run.pending.iter().filter(|pending| pending.kind() == kind).count()
+}
+
+/// The name of the call that waits for a child run.
+pub(crate) fn child_call_name(workflow: &str, id: &str) -> String {
+    task::cut(&format!("{workflow}/{id}"), WORKFLOW_NAME_BYTES_MAX).into()
+}
+
+/// The name of a state, as commands and routes show and take it.
+pub(crate) fn state_name(state: RunState) -> &'static str {
+    match state {
+        RunState::Running => "running",
+        RunState::Stuck => "stuck",
+        RunState::Succeeded => "succeeded",
+        RunState::Failed => "failed",
+        RunState::Cancelled => "cancelled",
+        RunState::Unspecified => "unknown",
+    }
+}
+
+/// The state of that name.
+pub(crate) fn parse_state(name: &str) -> Result<RunState, String> {
+    let all = [RunState::Running, RunState::Stuck, RunState::Succeeded, RunState::Failed, RunState::Cancelled];
+    let wrong = || format!("{name:?} is not a state: write one of {}", all.map(state_name).join(", "));
+    all.into_iter().find(|state| state_name(*state) == name).ok_or_else(wrong)
+}
+
+/// Adds what a replay needs of a run's row to the first entry of its journal, if that is among `entries`.
+pub(crate) fn add_origin(run: &Run, entries: &mut [RunEntry]) {
+    let Some(first) = entries.first_mut().filter(|first| first.kind() == run_entry::Kind::Start) else { return };
+    first.origin = Some(v1::RunOrigin {
+        name: Some(v1::RunName { workflow: run.workflow.clone(), id: run.id.clone() }),
+        key: run.key.clone(),
+        generation: run.generation,
+        protocol: run.protocol,
+        started_at_ms: run.started_at_ms,
+        pending: pending_calls(run).map(|it| PendingCall { attempts: 0, retry_at_ms: 0, task: 0, ..it }).collect(),
+        entries: run.entries,
+    });
+}
+
+/// All calls of a run that the cluster knows of and that have no entry, sleeps included.
+pub(crate) fn pending_calls(run: &Run) -> impl Iterator<Item = PendingCall> {
+    let kind = run_entry::Kind::Sleep.into();
+    let sleeps = run.timers.iter().map(move |timer| PendingCall { call: timer.call, kind, ..PendingCall::default() });
+    sleeps.chain(run.pending.iter().cloned())
 }
 
 /// Removes a run's journal.
@@ -175,145 +307,51 @@ fn steady(apply: &Apply<'_>) -> WallTime {
     calendar::steady_at(&apply.head, ClusterTime(apply.head.cluster_time_ms)).unwrap_or_default()
 }
 
-/// Converts a run's timers from steady time to calendar time, for display.
-fn as_shown(head: &v1::Head, mut run: Run) -> Run {
-    for timer in &mut run.timers {
-        timer.due_ms = timer.due_ms.saturating_sub(head.calendar_back_ms);
-    }
-    run
-}
-
 fn timer_key(due_ms: u64, run: u64, call: u64) -> Vec<u8> {
     [number_key(due_ms), number_key(run), number_key(call)].concat()
 }
 
-fn end_key(run: &Run) -> Vec<u8> {
-    [number_key(run.ended_at_ms), number_key(run.number)].concat()
-}
-
-/// Removes a run's pending timers.
-fn clear_timers(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    for timer in std::mem::take(&mut run.timers) {
+/// Removes the pending timers of a run's calls from number `first` on.
+fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> Result<(), Fault> {
+    for timer in run.timers.extract_if(.., |timer| timer.call >= first) {
         apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
     }
     Ok(())
 }
 
-/// Ends a run, and appends its result to the journal of a waiting parent.
+/// Ends a run, and tells the parent or the job that waits for it.
 fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -> Result<(), Fault> {
     let (value, error) = (entry.value.clone(), entry.error.clone());
     append(apply, run, RunEntry { kind: run_entry::Kind::End.into(), ..entry })?;
-    clear_timers(apply, run)?;
+    clear_timers(apply, run, 0)?;
     run.set_state(state);
     run.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    (run.waits_for, run.trouble) = Default::default();
+    (run.waits_for, run.trouble, run.blocked) = Default::default();
     run.children.clear();
-    apply.rows.put(Table::RunEnds, &end_key(run), &key_of(run))?;
-    apply.head.runs_live -= 1;
-    apply.head.runs_ended += 1;
+    // A reset must not submit these again.
+    run.pending.retain(|pending| pending.task > 0);
+    settings::on_ended(apply, run)?;
+    // The job may start a run, which may evict ended ones. This one is taken, and must not be among them yet.
+    if let Some(job) = run.job.take() {
+        job::on_workflow_ended(apply, &job, run)?;
+    }
+    retention::keep(apply, run)?;
     let Some(parent) = run.parent.take() else { return Ok(()) };
     let name = parent.name.unwrap_or_default();
     let Some(mut waiting) = take(apply, &key(&name.workflow, &name.id))? else { return Ok(()) };
-    if waiting.number == parent.number && waiting.generation == parent.generation && !is_ended(&waiting) {
+    if waiting.number == parent.number && !is_ended(&waiting) {
+        let listed = waiting.children.len();
         waiting.children.retain(|child| (&child.workflow, &child.id) != (&run.workflow, &run.id));
-        let kind = run_entry::Kind::Child.into();
-        // The name must match the one that the parent's workflow host gave the call.
-        let name = task::cut(&format!("{}/{}", run.workflow, run.id), WORKFLOW_NAME_BYTES_MAX).into();
-        append(apply, &mut waiting, RunEntry { kind, call: parent.call, name, value, error, ..RunEntry::default() })?;
+        // A parent that was reset has to ask again.
+        let is_awaited = parent.call > 0 && waiting.children.len() < listed || !is_durable(apply);
+        if waiting.generation == parent.generation && is_awaited {
+            let (kind, name) = (run_entry::Kind::Child.into(), child_call_name(&run.workflow, &run.id));
+            let is_cancelled = waiting.protocol > 0 && waiting.cancelled && state == RunState::Cancelled;
+            let entry = RunEntry { kind, call: parent.call, name, value, error, is_cancelled, ..RunEntry::default() };
+            append(apply, &mut waiting, entry)?;
+        }
     }
     put(apply, &mut waiting)
-}
-
-/// The entries of a run's journal from position `from`: as many as fit into a page, and at least one if there is one.
-///
-/// # Errors
-/// The database failed.
-pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
-    let range = (Bound::Included(entry_key(run.number, from)), Bound::Excluded(entry_key(run.number, u64::MAX)));
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    table::each(rows, Table::RunEntries, range, |entry: RunEntry| {
-        bytes += entry.encoded_len();
-        if !found.is_empty() && bytes > RUN_PAGE_BYTES {
-            return Ok(ControlFlow::Break(()));
-        }
-        found.push(entry);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(found)
-}
-
-/// A run, a page of its journal, and the label of its workflow host.
-///
-/// # Errors
-/// The database failed.
-pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::GetRunReply, Fault> {
-    let Some(run) = find(rows, &asked.workflow, &asked.id)? else { return Ok(v1::GetRunReply::default()) };
-    let host: Option<RunHost> = table::find(rows, Table::RunHosts, &number_key(run.host))?;
-    let host = match host {
-        Some(host) => host.label,
-        None if run.state() != RunState::Running => String::new(),
-        None => format!("no host serves version {} of {}", run.version, run.workflow),
-    };
-    Ok(v1::GetRunReply { entries: entries(rows, &run, asked.from)?, host, run: Some(as_shown(head, run)) })
-}
-
-/// Limit on the runs scanned for one page.
-const SCANNED_MAX: usize = 10_000;
-
-/// A page of runs, ordered by workflow and id. An empty page need not be the last.
-///
-/// # Errors
-/// The database failed.
-pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v1::ListRunsReply, Fault> {
-    let (start, end) = match &*asked.workflow {
-        "" => table::ALL,
-        workflow => table::prefix_range(&key(workflow, "")),
-    };
-    let start = asked.after.as_ref().map_or(start, |after| Bound::Excluded(key(&after.workflow, &after.id)));
-    let (mut runs, mut scanned, mut next) = (Vec::new(), 0, None);
-    table::each(rows, Table::Runs, (start, end), |run: Run| {
-        scanned += 1;
-        let name = RunName { workflow: run.workflow.clone(), id: run.id.clone() };
-        if asked.state() == RunState::Unspecified || run.state() == asked.state() {
-            runs.push(as_shown(head, run));
-        }
-        if runs.len() >= RUNS_PAGE_MAX || scanned >= SCANNED_MAX {
-            next = Some(name);
-            return Ok(ControlFlow::Break(()));
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(v1::ListRunsReply { runs, next })
-}
-
-/// Up to `most` runs of a workflow host that changed after change number `after`, ordered by their last change, and the
-/// number of the last change returned.
-///
-/// # Errors
-/// The database failed.
-pub fn changed(rows: &impl Read, host: u64, after: u64, most: usize) -> Result<(Vec<Run>, u64), Fault> {
-    let place = |change: u64| [number_key(host), number_key(change)].concat();
-    let (mut keys, mut last) = (Vec::new(), after);
-    rows.scan(
-        Table::RunsHosted,
-        (Bound::Excluded(place(after)), Bound::Included(place(u64::MAX))),
-        &mut |place, key| {
-            last = table::key_number(&place[8..])?;
-            keys.push(key.to_vec());
-            Ok(if keys.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-        },
-    )?;
-    let runs = keys.iter().filter_map(|key| table::find(rows, Table::Runs, key).transpose());
-    Ok((runs.collect::<Result<_, _>>()?, last))
-}
-
-/// Whether a workflow host is registered, belongs to this user, and has not lost its lease.
-///
-/// # Errors
-/// The database failed.
-pub fn has_host(rows: &impl Read, host: u64, user: &str) -> Result<bool, Fault> {
-    let row: Option<RunHost> = table::find(rows, Table::RunHosts, &number_key(host))?;
-    Ok(row.is_some_and(|row| !row.gone && row.user == user))
 }
 
 /// Derives the key of a run that `run` starts from its own key, its generation and the call, so it differs for each

@@ -1,31 +1,26 @@
 //! Applies the records that workflow hosts report for their runs.
 
-use std::ops::{Bound, ControlFlow};
-
 use bytes::Bytes;
 use prost::Message;
 
-use super::change::start;
+use super::effect::{self, Outcome};
 use super::{
-    append, check_name, check_value, clear, clear_timers, derived_key, end, entry_key, invalid, is_ended, key, put,
-    take, timer_key,
+    append, check_value, clear, clear_timers, count_pending, end, entry_key, host, invalid, is_durable, is_ended, key,
+    put, quarantine, set_pending, short, tail, take, timer_key,
 };
-use crate::error::{Context, Fault, Reject};
+use crate::error::{Fault, Reject};
 use crate::limits::{
-    RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_ERROR_BYTES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX,
-    WORKFLOW_NAME_BYTES_MAX,
+    RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, WORKFLOW_NAME_BYTES_MAX,
 };
-use crate::proto::v1::command::Kind;
+use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::run_record::Kind as Said;
 use crate::proto::v1::{
-    self, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunParent, RunRecord, RunState, RunTimer,
-    StepDone, run_entry,
+    self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState, RunTimer,
+    StepDone,
 };
-use crate::state::command::{check_kind, is_put_off, refusal, run_one};
-use crate::state::kind::traits;
+use crate::state::calendar;
 use crate::state::machine::Apply;
-use crate::state::table::{self, Table, number_key};
-use crate::state::{calendar, task};
+use crate::state::table::{self, Table};
 
 /// Validates records without reading the state: every member must be able to apply what enters the log.
 ///
@@ -44,13 +39,23 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
             Some(Said::Step(StepDone { value, error, .. }) | Said::End(RunEnd { value, error, .. })) => {
                 if error.is_empty() { check_value("value", value) } else { Ok(()) }
             }
-            Some(Said::Change(command)) => match v1::Command::decode(command.clone()) {
+            Some(Said::Change(command) | Said::Task(command)) => match v1::Command::decode(command.clone()) {
                 Ok(command) if command.kind.is_some() => Ok(()),
                 _ => invalid("change", "no command, or from a newer version than this member's".into()),
             },
             Some(Said::Sleep(_) | Said::Child(_) | Said::Stuck(_) | Said::Waits(_) | Said::Woken(_)) => Ok(()),
+            Some(Said::StepFailed(_) | Said::SetAside(_) | Said::Release(_)) => Ok(()),
         }
     })
+}
+
+/// Whether a record may be sent only with protocol 1.
+pub(crate) fn needs_protocol(said: &Said) -> bool {
+    match said {
+        Said::StepFailed(_) | Said::Task(_) | Said::SetAside(_) | Said::Release(_) => true,
+        Said::Step(_) | Said::Sleep(_) | Said::Change(_) | Said::Child(_) | Said::End(_) => false,
+        Said::Stuck(_) | Said::Waits(_) | Said::Woken(_) => false,
+    }
 }
 
 pub(in crate::state) fn record(
@@ -58,9 +63,13 @@ pub(in crate::state) fn record(
     request: &RecordRuns,
     user: &str,
 ) -> Result<Result<RecordRunsReply, Reject>, Fault> {
-    let host: Option<RunHost> = table::find(&apply.rows, Table::RunHosts, &number_key(request.host))?;
-    if host.is_none_or(|host| host.gone || host.user != user) {
+    let Some(host) = host::find(&apply.rows, request.host)?.filter(|host| !host.gone && host.user == user) else {
         return Ok(Err(Reject::NotFound(format!("host {:016x}", request.host))));
+    };
+    let mut names = request.records.iter().filter_map(|record| record.run.as_ref()).filter(|_| is_durable(apply));
+    if let Err(reject) = names.try_for_each(|name| host::check_permission(apply, user, &name.workflow)) {
+        host::leave(apply, host, false)?;
+        return Ok(Err(reject));
     }
     let mut reply = RecordRunsReply::default();
     for record in request.records.iter().take(RUN_RECORDS_MAX) {
@@ -74,9 +83,18 @@ pub(in crate::state) fn record(
                 sometimes!("a host said again what was recorded");
             }
             Some(run) => {
-                if !apply_record(apply, &key, run, record, user)? {
+                // The effect comes before the run is taken: it may modify any run, including this one.
+                let outcome = effect::perform(apply, &run, record, &host)?;
+                if matches!(outcome, Outcome::EntryFull) {
                     break;
                 }
+                let mut run = take(apply, &key)?.ok_or_else(|| Fault::new("a run is gone that was just there"))?;
+                run.recorded = record.number;
+                // The run's own change may have ended it.
+                if !is_ended(&run) {
+                    apply_record(apply, &mut run, record, &host, outcome)?;
+                }
+                put(apply, &mut run)?;
             }
         }
         reply.taken += 1;
@@ -84,111 +102,81 @@ pub(in crate::state) fn record(
     Ok(Ok(reply))
 }
 
-/// Applies a record and its effects to a run. Returns false if the workflow host must send it again.
-fn apply_record(apply: &mut Apply<'_>, key: &[u8], run: Run, record: &RunRecord, user: &str) -> Result<bool, Fault> {
-    // Apply the change before loading the run: it may modify any run, including this one.
-    let changed = match &record.kind {
-        Some(Said::Change(command)) => match change(apply, &run, record.call, command, user)? {
-            Some(reply) => Some(reply),
-            None => return Ok(false),
-        },
-        _ => None,
-    };
-    let gone = || Fault::new("a run is gone that was just there");
-    let mut run = take(apply, key)?.ok_or_else(gone)?;
-    run.recorded = record.number;
-    if is_ended(&run) {
-        // The run's own change has ended it.
-        put(apply, &mut run)?;
-        return Ok(true);
+/// The entry that answers a record's call.
+pub(super) fn entry(record: &RunRecord, kind: Kind, value: &[u8], error: &str) -> RunEntry {
+    let (call, name, value) = (record.call, record.name.clone(), Bytes::copy_from_slice(value));
+    RunEntry { kind: kind.into(), call, name, value, error: short(error), ..RunEntry::default() }
+}
+
+/// Applies a record, and the outcome of its effect, to its run.
+fn apply_record(
+    apply: &mut Apply<'_>,
+    run: &mut Run,
+    record: &RunRecord,
+    host: &RunHost,
+    outcome: Outcome,
+) -> Result<(), Fault> {
+    let is_status = matches!(record.kind, Some(Said::Waits(_) | Said::StepFailed(_) | Said::Release(_)));
+    if !is_status {
+        (run.waits_for, run.idle) = Default::default();
     }
-    if !matches!(record.kind, Some(Said::Waits(_))) {
-        (run.waits_for, run.losses, run.idle) = Default::default();
+    if if host.protocol > 0 { record.is_cleared } else { !is_status } {
+        quarantine::clear(run);
     }
-    let entry = |kind: run_entry::Kind, value: &Bytes, error: &str| RunEntry {
-        kind: kind.into(),
-        call: record.call,
-        name: record.name.clone(),
-        value: Bytes::copy_from_slice(value),
-        error: short(error),
-        ..RunEntry::default()
-    };
-    match &record.kind {
-        Some(Said::Step(step)) => {
-            let entry = RunEntry { attempts: step.attempts, ..entry(run_entry::Kind::Step, &step.value, &step.error) };
+    let unknown = || Fault::new("the log holds a record that this version does not know; upgrade this member");
+    match record.kind.as_ref().ok_or_else(unknown)? {
+        Said::Step(step) => {
             run.trouble.clear();
-            append(apply, &mut run, entry)?;
+            append(
+                apply,
+                run,
+                RunEntry { attempts: step.attempts, ..entry(record, Kind::Step, &step.value, &step.error) },
+            )?;
         }
-        Some(Said::Change(_)) => {
-            let reply = changed.unwrap_or_default().encode_to_vec().into();
-            append(apply, &mut run, entry(run_entry::Kind::Change, &reply, ""))?;
-        }
+        Said::StepFailed(failed) => note_failure(run, record, failed),
+        Said::Change(_) | Said::Child(_) | Said::Task(_) => effect::conclude(apply, run, record, outcome)?,
         // The result is already in the journal; the workflow host had not seen it yet.
-        Some(Said::Sleep(_) | Said::Child(_)) if is_answered(apply, &run, record)? => {}
-        Some(Said::Sleep(sleep)) => start_timer(apply, &mut run, record.call, sleep.span_ms)?,
-        Some(Said::Woken(_)) => {
+        Said::Sleep(_) if effect::is_answered(apply, run, record)? => {}
+        Said::Sleep(sleep) => start_timer(apply, run, record.call, sleep.span_ms, host)?,
+        Said::Woken(_) => {
             if let Some(at) = run.timers.iter().position(|timer| timer.call == record.call) {
                 let timer = run.timers.remove(at);
                 apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
             }
+            run.pending.retain(|pending| pending.call != record.call || pending.kind() != Kind::Step);
         }
-        Some(Said::Child(child)) => {
-            let name = child.run.clone().unwrap_or_default();
-            let parent = RunParent {
-                name: record.run.clone(),
-                number: run.number,
-                generation: run.generation,
-                call: record.call,
-            };
-            let started = match check_child(&run, &name, &child.input) {
-                Ok(()) => {
-                    let drawn = derived_key(&run, record.call);
-                    start(apply, (&name.workflow, &name.id), &child.input, &drawn, Some(parent))?
-                }
-                Err(reject) => Err(reject),
-            };
-            match started {
-                Ok(reply) if reply.started => run.children.push(name),
-                // An earlier workflow host started this child.
-                Ok(_) => {}
-                Err(reject) => {
-                    let entry = entry(run_entry::Kind::Child, &Bytes::new(), &reject.to_string());
-                    append(apply, &mut run, entry)?;
-                }
-            }
+        Said::SetAside(it) => {
+            sometimes!("a signal was set aside");
+            run.signals_set_aside += 1;
+            append(apply, run, entry(record, Kind::SetAside, it.place.to_string().as_bytes(), &it.why))?;
         }
-        Some(Said::End(it)) if it.restart => restart(apply, &mut run, it)?,
-        Some(Said::End(it)) => {
+        Said::End(it) if it.restart => restart(apply, run, it)?,
+        Said::End(it) => {
             let state = match (it.cancelled, it.error.is_empty()) {
                 (true, _) => RunState::Cancelled,
                 (false, true) => RunState::Succeeded,
                 (false, false) => RunState::Failed,
             };
             run.host = 0;
-            end(apply, &mut run, state, entry(run_entry::Kind::End, &it.value, &it.error))?;
+            end(apply, run, state, entry(record, Kind::End, &it.value, &it.error))?;
         }
-        Some(Said::Stuck(why)) => be_stuck(&mut run, why),
-        Some(Said::Waits(waits)) => {
-            if run.waits_for != waits.what {
-                run.waits_since_ms = calendar::now(&apply.head).unwrap_or_default().0;
-            }
-            (run.waits_for, run.trouble, run.idle) = (short(&waits.what), short(&waits.trouble), waits.idle);
+        Said::Stuck(why) => be_stuck(run, why),
+        Said::Waits(waits) => note_status(apply, run, record, waits, host),
+        Said::Release(_) => {
+            sometimes!("a stopping host released a run");
+            host::drain(apply, host.id)?;
+            host::place(apply, run)?;
         }
-        None => return Err(Fault::new("the log holds a record that this version does not know; upgrade this member")),
     }
     let is_full = run.entries >= RUN_ENTRIES_MAX || run.bytes >= RUN_BYTES_MAX;
     if is_full && run.state() == RunState::Running {
-        let (entries, bytes) = (run.entries, run.bytes);
-        let most = format!("at most {RUN_ENTRIES_MAX} and {RUN_BYTES_MAX}");
+        let has = format!("its journal has {} entries and {} bytes", run.entries, run.bytes);
         be_stuck(
-            &mut run,
-            &format!(
-                "its journal has {entries} entries and {bytes} bytes, {most}: have its code use run.restart(input)"
-            ),
+            run,
+            &format!("{has}, at most {RUN_ENTRIES_MAX} and {RUN_BYTES_MAX}: have its code use run.restart(input)"),
         );
     }
-    put(apply, &mut run)?;
-    Ok(true)
+    Ok(())
 }
 
 fn be_stuck(run: &mut Run, why: &str) {
@@ -196,81 +184,51 @@ fn be_stuck(run: &mut Run, why: &str) {
     (run.trouble, run.host) = (short(why), 0);
 }
 
-/// Truncates a text to `RUN_ERROR_BYTES_MAX`.
-fn short(text: &str) -> String {
-    task::cut(text, RUN_ERROR_BYTES_MAX).into()
-}
-
-fn check_child(run: &Run, name: &v1::RunName, input: &Bytes) -> Result<(), Reject> {
-    check_name(&name.workflow, &name.id)?;
-    check_value("input", input)?;
-    if run.children.len() >= RUN_CHILDREN_MAX {
-        return Err(Reject::LimitReached { what: "runs that a run waits for".into(), limit: RUN_CHILDREN_MAX as u64 });
-    }
-    Ok(())
-}
-
-/// Whether the result of a call is in the part of the journal that the workflow host had not seen.
-fn is_answered(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<bool, Fault> {
-    let unseen =
-        (Bound::Included(entry_key(run.number, record.seen)), Bound::Included(entry_key(run.number, u64::MAX)));
-    let mut is_answered = false;
-    table::each(&apply.rows, Table::RunEntries, unseen, |entry: RunEntry| {
-        is_answered |= entry.call == record.call;
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(is_answered)
-}
-
-/// Applies a run's write in the same log entry as its record. Returns `None` if the entry's budget is used up.
-fn change(
-    apply: &mut Apply<'_>,
-    run: &Run,
-    call: u64,
-    command: &Bytes,
-    user: &str,
-) -> Result<Option<v1::Reply>, Fault> {
-    let command = v1::Command::decode(command.clone()).context(|| "decode a change that a run makes".into())?;
-    let may = |kind: &Kind| {
-        let is_change = matches!(
-            kind,
-            Kind::Put(_)
-                | Kind::DeleteRange(_)
-                | Kind::Txn(_)
-                | Kind::SubmitTask(_)
-                | Kind::SubmitWith(_)
-                | Kind::ChangeRun(_)
+/// Stores a step's failed attempt, so that the next host goes on counting.
+fn note_failure(run: &mut Run, record: &RunRecord, failed: &v1::StepFailed) {
+    run.trouble = short(&failed.error);
+    let is_known = run.pending.iter().any(|pending| pending.call == record.call);
+    if is_known || count_pending(run, Kind::Step) < RUN_CHILDREN_MAX {
+        let (call, kind, name) = (record.call, Kind::Step.into(), record.name.clone());
+        set_pending(
+            run,
+            PendingCall { call, kind, name, attempts: failed.attempts, retry_at_ms: failed.retry_at_ms, task: 0 },
         );
-        is_change && traits(kind).has_short_reply
-    };
-    let reply = match command.kind {
-        Some(Kind::ChangeRun(mut change)) => {
-            change.key = derived_key(run, call);
-            let kind = Kind::ChangeRun(change);
-            match check_kind(&kind) {
-                Ok(()) => run_one(apply, user, &kind)?,
-                Err(reject) => refusal(&reject),
-            }
+    }
+}
+
+fn note_status(apply: &Apply<'_>, run: &mut Run, record: &RunRecord, waits: &v1::Waits, host: &RunHost) {
+    if run.waits_for != waits.what {
+        run.waits_since_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    }
+    if host.protocol > 0 {
+        run.settled = run.settled.max(record.seen);
+        if run.losses > 0 && run.idle && !waits.idle {
+            (run.marked, run.is_prime_suspect) = (apply.head.run_changes, false);
         }
-        Some(kind) if may(&kind) => match check_kind(&kind) {
-            Ok(()) => run_one(apply, user, &kind)?,
-            Err(reject) => refusal(&reject),
-        },
-        _ => refusal(&Reject::Invalid {
-            field: "change".into(),
-            why: "a run changes keys, without asking for values, and starts tasks and runs".into(),
-        }),
-    };
-    Ok((!is_put_off(&reply)).then_some(reply))
+    }
+    // A new host does not know the errors of its predecessor's attempts.
+    if !waits.trouble.is_empty() || count_pending(run, Kind::Step) == 0 {
+        run.trouble = short(&waits.trouble);
+    }
+    if !waits.has_requests {
+        run.blocked.clear();
+    }
+    (run.waits_for, run.idle) = (short(&waits.what), waits.idle);
 }
 
 /// Starts the call's timer, unless it is already running.
-fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> Result<(), Fault> {
+fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64, host: &RunHost) -> Result<(), Fault> {
     if run.timers.iter().any(|timer| timer.call == call) {
         return Ok(());
     }
     if run.timers.len() >= RUN_TIMERS_MAX {
-        be_stuck(run, &format!("it has {} sleeps that are not over; at most {RUN_TIMERS_MAX}", run.timers.len()));
+        let why = format!("it has {} sleeps that are not over; at most {RUN_TIMERS_MAX}", run.timers.len());
+        if host.protocol > 0 {
+            effect::defer(run, &why)
+        } else {
+            be_stuck(run, &why)
+        }
         return Ok(());
     }
     let due_ms = super::steady(apply).0.saturating_add(span_ms);
@@ -279,26 +237,31 @@ fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) ->
     apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key)
 }
 
-/// Restarts a run with a new journal, which keeps unconsumed signals and an unseen cancellation.
-fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &v1::RunEnd) -> Result<(), Fault> {
+/// Restarts a run with a new journal, which keeps unconsumed signals and a cancellation that the handler has not had.
+fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fault> {
     let mut unused = Vec::new();
     for place in &end.unused {
         let entry: Option<RunEntry> = table::find(&apply.rows, Table::RunEntries, &entry_key(run.number, *place))?;
-        unused.extend(entry.filter(|entry| entry.kind() == run_entry::Kind::Signal));
+        unused.extend(entry.filter(|it| it.kind() == Kind::Signal || it.kind() == Kind::Cancel && is_durable(apply)));
     }
-    let range = (Bound::Included(entry_key(run.number, end.seen)), Bound::Included(entry_key(run.number, u64::MAX)));
-    table::each(&apply.rows, Table::RunEntries, range, |entry: RunEntry| {
-        unused.extend(matches!(entry.kind(), run_entry::Kind::Signal | run_entry::Kind::Cancel).then_some(entry));
-        Ok(ControlFlow::Continue(()))
-    })?;
+    let unseen = tail(&apply.rows, run, end.seen)?;
+    unused.extend(unseen.into_iter().filter(|entry| matches!(entry.kind(), Kind::Signal | Kind::Cancel)));
     clear(apply, run)?;
-    clear_timers(apply, run)?;
-    run.children.clear();
+    clear_timers(apply, run, 0)?;
     run.generation += 1;
-    let kind = run_entry::Kind::Start.into();
+    if is_durable(apply) {
+        // The children stay listed, so that a cancellation reaches them.
+        run.cancelled = unused.iter().any(|entry| entry.kind() == Kind::Cancel);
+        (run.fence, run.protocol, run.settled, run.signals_set_aside, run.pending, run.trouble) = Default::default();
+        quarantine::clear(run);
+        run.version = host::newest(apply, &run.workflow)?.filter(|_| end.upgrade).unwrap_or(run.version);
+    } else {
+        run.children.clear();
+    }
+    let kind = Kind::Start.into();
     append(apply, run, RunEntry { kind, value: Bytes::copy_from_slice(&end.value), ..RunEntry::default() })?;
     for entry in unused {
         append(apply, run, entry)?;
     }
-    super::host::place(apply, run)
+    host::place(apply, run)
 }

@@ -17,7 +17,7 @@ use crate::cli::vm::spec::{DEFAULT_MEMORY, Sources, VmSpec};
 use crate::error::{Context, Fault};
 use crate::os;
 use crate::proto::v1::health_check::Way;
-use crate::proto::v1::{JobSpec, JobStep, Service, TaskOptions};
+use crate::proto::v1::{JobSpec, JobStep, Service, StepWorkflow, TaskOptions};
 
 /// A job's file, and the values of its placeholders.
 #[derive(Args)]
@@ -63,7 +63,7 @@ fn beside(path: &Path) -> &Path {
 
 /// The keys that a job has beside those of a task.
 const JOB_KEYS: &str = "`run`, `count`, `ports`, `health`, `volumes`, `update`, `template`, `spread`, `exclusive`, \
-    `publish`, `rule`, `timezone`, `missed`, `overlap`, `step`, `var`, `vm`";
+    `publish`, `rule`, `timezone`, `missed`, `overlap`, `step`, `var`, `vm`, `workflow`";
 
 fn read_step(
     name: &str,
@@ -72,6 +72,11 @@ fn read_step(
     vars: &mut Vars,
     sources: &mut Sources,
 ) -> Result<JobStep, Fault> {
+    let after = take(&mut table, "after")?.unwrap_or_default();
+    let when_failed = choice(&mut table, "when", ["done", "failed"])?;
+    if let Some(workflow) = take_workflow(&mut table)? {
+        return Ok(JobStep { name: name.into(), after, when_failed, workflow: Some(workflow), ..JobStep::default() });
+    }
     let mut forwards = Vec::new();
     let ports = take_ports(&mut table, &mut forwards)?;
     let health = take_health(&mut table)?;
@@ -81,8 +86,6 @@ fn read_step(
     if machine.is_some() && !table.contains_key("memory") {
         table.insert("memory".into(), format!("{}Mi", DEFAULT_MEMORY >> 20).into());
     }
-    let after = take(&mut table, "after")?.unwrap_or_default();
-    let when_failed = choice(&mut table, "when", ["done", "failed"])?;
     let with_job_keys = |error: toml::de::Error| match error.message().starts_with("unknown field") {
         true => format!("{}, {JOB_KEYS}", error.message()),
         false => error.to_string(),
@@ -102,7 +105,35 @@ fn read_step(
     };
     env::warn_of_placeholders(&[&task.command, check].concat(), &task.env, Some(&options));
     let options = (options != TaskOptions::default()).then_some(options);
-    Ok(JobStep { name: name.into(), task: Some(task), after, when_failed, options })
+    Ok(JobStep { name: name.into(), task: Some(task), after, when_failed, options, workflow: None })
+}
+
+/// Takes the keys of a step that starts a workflow. Nothing else may be left then.
+fn take_workflow(table: &mut Table) -> Result<Option<StepWorkflow>, Fault> {
+    let Some(name) = take(table, "workflow")? else { return Ok(None) };
+    let input = table.remove("input").map_or(Ok(serde_json::Value::Null), json_of)?.to_string();
+    match table.keys().next() {
+        Some(key) => {
+            Err(Fault::new(format!("{key:?} is for a task, and does not go with workflow; there is only input")))
+        }
+        None => Ok(Some(StepWorkflow { name, input })),
+    }
+}
+
+/// A TOML value as JSON. Dates and times become text.
+fn json_of(value: toml::Value) -> Result<serde_json::Value, Fault> {
+    Ok(match value {
+        toml::Value::String(text) => text.into(),
+        toml::Value::Integer(number) => number.into(),
+        toml::Value::Float(number) if number.is_finite() => number.into(),
+        toml::Value::Float(number) => return Err(Fault::new(format!("input: JSON has no number {number}"))),
+        toml::Value::Boolean(truth) => truth.into(),
+        toml::Value::Datetime(time) => time.to_string().into(),
+        toml::Value::Array(items) => items.into_iter().map(json_of).collect::<Result<_, _>>()?,
+        toml::Value::Table(table) => {
+            table.into_iter().map(|(key, it)| Ok((key, json_of(it)?))).collect::<Result<_, Fault>>()?
+        }
+    })
 }
 
 /// Reads the specification of a job, from a file at this path.

@@ -1,0 +1,330 @@
+//! Load: in some runs, two workflow hosts that are killed, stopped or frozen, and an operator who starts, signals,
+//! cancels and resets runs. If the plan has users, one host is a user with few permissions. `oracle/workflows` checks
+//! the runs.
+
+pub mod program;
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use self::program::{Features, Input, Op};
+use super::Load;
+use super::users::{Users, add_role, add_user, grant_role};
+use crate::client::{Client, ClientError};
+use crate::io::{Io, RngStream};
+use crate::limits::HOST_LEASE;
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb::AuthRoleGrantPermissionRequest;
+use crate::proto::v1::change_auth::Change as AuthChange;
+use crate::proto::v1::change_run::Change;
+use crate::proto::v1::{CancelRun, ConfigureWorkflow, ResetRun, SignalRun, StartRun};
+use crate::sim::cluster::CLIENT_TIMEOUT;
+use crate::sim::host::timer::sleep;
+use crate::sim::oracle::recovery::RECOVERY_MAX;
+use crate::sim::oracle::workflows::{self, HELPERS_MAX, Ledger, Life, Started};
+use crate::sim::run::{Run, Verdict};
+use crate::state::kv::prefix_end;
+use crate::workflow::Host;
+
+/// The workflow that runs programs.
+pub const NAME: &str = "effects";
+/// The workflow with a limit of concurrent runs.
+pub const HELPER: &str = "helper";
+/// The workflow that only the limited user serves, and the one that this user may not start.
+pub const INTRUDER: &str = "intruder";
+/// See [`INTRUDER`].
+pub const VAULT: &str = "vault";
+const USER: &str = "workflow host";
+
+/// What the runs do, and which were started.
+#[derive(Default)]
+pub struct Workflows {
+    /// Absent if there are no such clients.
+    features: OnceLock<Features>,
+    has_user: OnceLock<()>,
+    ledger: Arc<Ledger>,
+    started: Mutex<Vec<Started>>,
+}
+
+/// A process that serves workflows, again and again.
+struct Process {
+    io: Io,
+    client: Client,
+    rng: RngStream,
+    ledger: Arc<Ledger>,
+    features: Features,
+    is_limited: bool,
+}
+
+impl Process {
+    fn host(&mut self, client: Client, versions: u32) -> (Host, Arc<Life>) {
+        let max_steps = self.rng.chance(300).then_some(2);
+        // Protocol 0 leaves the choice among ready calls to the order of polling.
+        let life = self.ledger.life(max_steps, if self.features.is_modern { self.rng.range(0, 3) as usize } else { 0 });
+        let mut host = Host::new(self.io.clone(), client).labelled(&life.label);
+        host = host.grace(Duration::from_millis(*self.rng.pick(&[0, 2_000, 8_000])));
+        host = match max_steps {
+            Some(steps) if self.rng.chance(500) => host.max_steps(steps),
+            Some(steps) => host.max_steps_of(NAME, steps).max_runs(2),
+            None => host,
+        };
+        for version in 1..=versions {
+            let life = life.clone();
+            host = host.workflow(NAME, version, move |run, input| program::work(run, input, life.clone(), version));
+        }
+        let helper = life.clone();
+        host = host.workflow(HELPER, 1, move |run, (): ()| program::help(run, helper.clone()));
+        host = match self.is_limited {
+            true => host.workflow(INTRUDER, 1, program::intrude),
+            false => host.workflow(VAULT, 1, |_, (): ()| async { Ok(()) }),
+        };
+        (host, life)
+    }
+
+    /// Serves for a while, and is then killed or stops. Some hosts freeze for longer than their lease on the way.
+    async fn live(&mut self) {
+        let (span, client) = (Duration::from_millis(self.rng.range(1_000, 30_000)), self.client.clone());
+        // A host with a short timeout sends records again that the cluster has already applied.
+        let own = match self.rng.chance(500) {
+            true => client.clone().with_attempt_timeout(Duration::from_millis(self.rng.range(5, 100))),
+            false => client.clone(),
+        };
+        let versions = self.rng.range(1, 3) as u32;
+        let (host, life) = self.host(own, versions);
+        let (how, frozen) = (self.rng.range(0, 3), HOST_LEASE + Duration::from_millis(self.rng.range(0, 3_000)));
+        let serves = async {
+            match how {
+                0 => drop(client.within(span, host.serve()).await),
+                1 => drop(host.until(sleep(span)).serve().await),
+                _ => {
+                    // The handlers are tasks of their own: they go on, and their records queue meanwhile.
+                    let mut serves = pin!(host.serve());
+                    if client.within(span / 2, &mut serves).await.is_none() {
+                        client.pause(frozen).await;
+                        client.within(span / 2, serves).await;
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = life.poisoned() => {}
+            () = serves => {}
+        }
+        client.pause(Duration::from_millis(self.rng.range(0, 3_000))).await;
+    }
+
+    /// Serves all versions, and starts again when a step kills it. Returns why it has ended by itself.
+    async fn supervise(&mut self) -> String {
+        loop {
+            let (host, life) = self.host(self.client.clone(), 2);
+            tokio::select! {
+                biased;
+                () = life.poisoned() => {}
+                served = host.serve() => return format!("a host ends: {served:?}"),
+            }
+        }
+    }
+}
+
+/// Adds the limited user.
+async fn add(client: &Client) -> Result<(), ClientError> {
+    let prefixes = [NAME, HELPER, INTRUDER].map(|name| format!("/cairn/workflows/{name}/"));
+    let permit = |prefix: &str, perm_type: Type| {
+        let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
+        let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
+        AuthChange::GrantPermission(AuthRoleGrantPermissionRequest { name: USER.into(), perm })
+    };
+    let permits =
+        prefixes.iter().map(|prefix| permit(prefix, Type::Write)).chain([permit("/workflows", Type::Readwrite)]);
+    for change in [add_user(USER), add_role(USER), grant_role(USER, USER)].into_iter().chain(permits) {
+        client.change_auth(change).await?;
+    }
+    Ok(())
+}
+
+/// Starts a program.
+pub fn start(ops: &[Op]) -> Change {
+    let input = serde_json::to_vec(&Input { ops: ops.to_vec(), done: 0 }).expect("a program becomes JSON");
+    Change::Start(StartRun { input: input.into() })
+}
+
+/// What an operator has done so far.
+struct Operator {
+    load: Arc<Workflows>,
+    client: Client,
+    rng: RngStream,
+    features: Features,
+    signals: u64,
+    may_poison: bool,
+}
+
+impl Operator {
+    async fn act(&mut self) {
+        let runs = self.load.started.lock().unwrap().len();
+        let Some(last) = runs.checked_sub(1).filter(|_| self.rng.chance(650)) else { return self.start(runs).await };
+        let run = last.saturating_sub(*self.rng.pick(&[0, 0, 0, 1, 2]));
+        // Under a quota, the shared key counts the puts of all runs.
+        let may_disturb = !self.features.has_quota;
+        match self.rng.range(0, if self.features.is_modern { 16 } else { 1 }) {
+            0..=5 => self.signal(run).await,
+            6..=8 => self.send(run, signal("other", "0", "")).await,
+            9 => self.send(run, signal("more", "\"no number\"", "")).await,
+            10..=12 => self.cancel(run).await,
+            13 if may_disturb => {
+                self.load.ledger.disturb(run);
+                self.send(run, Change::Cancel(CancelRun { force: true })).await;
+            }
+            14 if may_disturb => {
+                self.load.ledger.disturb(run);
+                let to = ResetRun::to(self.rng.pick::<&str>(&["1", "2", "3", "effect", "compensate"]));
+                self.send(run, Change::Reset(to)).await;
+            }
+            _ => {
+                let start = Change::Start(StartRun { input: "null".into() });
+                drop(self.client.change_run(INTRUDER, "0", start).await);
+            }
+        }
+    }
+
+    async fn send(&self, run: usize, change: Change) {
+        drop(self.client.change_run(NAME, &run.to_string(), change).await);
+    }
+
+    async fn cancel(&self, run: usize) {
+        self.load.ledger.may_cancel(run);
+        self.send(run, Change::Cancel(CancelRun { force: false })).await;
+    }
+
+    async fn signal(&mut self, run: usize) {
+        self.signals += 1;
+        let value = self.signals.to_string();
+        let key = if self.features.is_modern && self.rng.chance(500) { &*value } else { "" };
+        for _ in 0..if key.is_empty() { 1 } else { 2 } {
+            if self.client.change_run(NAME, &run.to_string(), signal("more", &value, key)).await.is_ok() {
+                self.load.started.lock().unwrap()[run].signals.push(self.signals);
+            }
+        }
+    }
+
+    async fn start(&mut self, run: usize) {
+        let limit = ConfigureWorkflow { workflow: HELPER.into(), max_runs: Some(HELPERS_MAX), retention_ms: None };
+        if run == 0 && self.features.is_modern && self.client.configure_workflow(limit).await.is_err() {
+            return;
+        }
+        let ops = match self.may_poison && self.rng.chance(300) {
+            true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
+            false => program::draw(&mut self.rng, self.features, 0),
+        };
+        // It is refused while members of an older version are there, and before a host was. Otherwise it may have been
+        // started; if not, the oracle starts it.
+        if let Err(ClientError::Rejected(_)) = self.client.change_run(NAME, &run.to_string(), start(&ops)).await {
+            return;
+        }
+        self.may_poison &= !workflows::is_poison(&ops);
+        let races_late = ops.iter().any(|op| matches!(op, Op::LateRace));
+        self.load.started.lock().unwrap().push(Started { ops, signals: Vec::new() });
+        if races_late {
+            // Both of its calls are then answered before it chooses.
+            self.signal(run).await;
+            self.send(run, signal("other", "0", "")).await;
+        }
+        if self.features.is_modern && self.rng.chance(200) {
+            self.client.pause(Duration::from_millis(self.rng.range(0, 200))).await;
+            self.cancel(run).await;
+        }
+    }
+}
+
+fn signal(name: &str, value: &str, key: &str) -> Change {
+    Change::Signal(SignalRun {
+        name: name.into(),
+        value: value.to_owned().into(),
+        start: None,
+        idempotency_key: key.into(),
+    })
+}
+
+impl Workflows {
+    /// Whether the limited user exists, and authentication is enabled.
+    fn is_limiting(&self, run: &Run) -> bool {
+        self.has_user.get().is_some() && !run.loads.get::<Users>().numbers().is_empty()
+    }
+
+    fn process(
+        &self,
+        run: &Run,
+        features: Features,
+        label: &str,
+        is_limited: bool,
+    ) -> (Process, madsim::runtime::NodeHandle) {
+        let (io, node) = if is_limited { run.cluster.world.host().boot() } else { run.caller() };
+        let client = Client::new(io.clone(), &run.cluster.endpoints, CLIENT_TIMEOUT);
+        let client = if is_limited { client.as_user(USER, USER) } else { client };
+        (Process { io, client, rng: run.rng(label), ledger: self.ledger.clone(), features, is_limited }, node)
+    }
+}
+
+#[async_trait(?Send)]
+impl Load for Workflows {
+    async fn prepare(self: Arc<Self>, run: &Run) {
+        let plan = &run.cluster.plan;
+        if plan.submitters == 0 || !(plan.has_workflows || run.rng("workflows").chance(250)) {
+            return;
+        }
+        let features = Features { is_modern: plan.old == 0, has_quota: plan.keys_quota.is_some() };
+        self.features.get_or_init(|| features);
+        if plan.users > 0 && features.is_modern {
+            let (client, node) = run.client(RECOVERY_MAX);
+            if let Ok(Ok(())) = node.spawn(async move { add(&client).await }).await {
+                self.has_user.get_or_init(|| ());
+            }
+        }
+    }
+
+    fn start(self: Arc<Self>, run: &Run) {
+        let Some(features) = self.features.get().copied() else { return };
+        for number in 0..2 {
+            let is_limited = number == 1 && self.is_limiting(run);
+            let (mut process, node) = self.process(run, features, &format!("host {number} of workflows"), is_limited);
+            run.background.start(&node, |goes_on| async move {
+                while goes_on() {
+                    process.live().await;
+                }
+            });
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let mut rng = run.rng("what workflows do");
+        let may_poison = features.is_modern && rng.chance(400);
+        let pause_max = if run.cluster.plan.has_workflows { 1_000 } else { 3_000 };
+        let mut operator = Operator { load: self, client, rng, features, signals: 0, may_poison };
+        run.background.start(&node, |goes_on| async move {
+            while goes_on() {
+                operator.act().await;
+                let pause = Duration::from_millis(operator.rng.range(1, pause_max));
+                operator.client.pause(pause).await;
+            }
+        });
+    }
+
+    async fn healed(&self, run: &Run) -> Result<(), Verdict> {
+        let Some(features) = self.features.get().copied() else { return Ok(()) };
+        let (mut process, node) = self.process(run, features, "last host of workflows", false);
+        let (watch, ledger, client) = (run.cluster.watch.clone(), self.ledger.clone(), process.client.clone());
+        let (started, has_user) = (self.started.lock().unwrap().clone(), self.is_limiting(run));
+        let check = async move {
+            let oracle =
+                workflows::Check { client, ledger, started, features, has_user, violations: &watch.violations };
+            tokio::select! {
+                biased;
+                checked = oracle.run() => checked,
+                why = process.supervise() => Err(why),
+            }
+        };
+        run.ask(node.spawn(check)).await
+    }
+}

@@ -1,0 +1,157 @@
+//! Reads runs, their journals and their counts.
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow};
+
+use prost::Message;
+
+use super::index::Tag;
+use super::{entry_key, find, key};
+use crate::error::Fault;
+use crate::limits::{RUN_PAGE_BYTES, RUNS_PAGE_MAX};
+use crate::proto::v1::{self, Run, RunEntry, RunHost, RunName, RunState};
+use crate::state::table::{self, Read, Table, number_key};
+
+/// The entries of a run's journal from position `from`: as many as fit into a page, and at least one if there is one.
+///
+/// # Errors
+/// The database failed.
+pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
+    let range = (Bound::Included(entry_key(run.number, from)), Bound::Excluded(entry_key(run.number, u64::MAX)));
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    table::each(rows, Table::RunEntries, range, |entry: RunEntry| {
+        bytes += entry.encoded_len();
+        if !found.is_empty() && bytes > RUN_PAGE_BYTES {
+            return Ok(ControlFlow::Break(()));
+        }
+        found.push(entry);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+/// A run, a page of its journal, and the label of its workflow host.
+///
+/// # Errors
+/// The database failed.
+pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::GetRunReply, Fault> {
+    let Some(run) = find(rows, &asked.workflow, &asked.id)? else { return Ok(v1::GetRunReply::default()) };
+    let host: Option<RunHost> = table::find(rows, Table::RunHosts, &number_key(run.host))?;
+    let host = match host {
+        Some(host) => host.label,
+        None if run.state() != RunState::Running => String::new(),
+        None if run.is_queued => format!("none yet: {} is at its limit of concurrent runs", run.workflow),
+        None if run.protocol > 0 && super::host::is_served(rows, &run.workflow, run.version)? => {
+            format!("the hosts of version {} of {} are built with a library older than 0.3", run.version, run.workflow)
+        }
+        None => format!("no host serves version {} of {}", run.version, run.workflow),
+    };
+    Ok(v1::GetRunReply { entries: entries(rows, &run, asked.from)?, host, run: Some(as_shown(head, run)) })
+}
+
+/// Limit on the runs scanned for one page.
+const SCANNED_MAX: usize = 10_000;
+
+/// A page of runs, ordered by workflow and id. An empty page need not be the last.
+///
+/// # Errors
+/// The database failed.
+pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v1::ListRunsReply, Fault> {
+    let (start, end) = match &*asked.workflow {
+        "" => table::ALL,
+        workflow => table::prefix_range(&key(workflow, "")),
+    };
+    let start = asked.after.as_ref().map_or(start, |after| Bound::Excluded(key(&after.workflow, &after.id)));
+    let (mut runs, mut scanned, mut next) = (Vec::new(), 0, None);
+    let mut bytes = 0;
+    table::each(rows, Table::Runs, (start, end), |run: Run| {
+        scanned += 1;
+        let name = RunName { workflow: run.workflow.clone(), id: run.id.clone() };
+        if matches(asked, &run) {
+            bytes += run.encoded_len();
+            runs.push(as_shown(head, run));
+        }
+        if runs.len() >= RUNS_PAGE_MAX || scanned >= SCANNED_MAX || bytes >= RUN_PAGE_BYTES {
+            next = Some(name);
+            return Ok(ControlFlow::Break(()));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(v1::ListRunsReply { runs, next })
+}
+
+/// Up to `most` runs of a workflow host that changed after change number `after`, ordered by their last change, and the
+/// number of the last change returned.
+///
+/// # Errors
+/// The database failed.
+pub fn changed(rows: &impl Read, host: u64, after: u64, most: usize) -> Result<(Vec<Run>, u64), Fault> {
+    let place = |change: u64| [number_key(host), number_key(change)].concat();
+    let (mut keys, mut last) = (Vec::new(), after);
+    rows.scan(
+        Table::RunsHosted,
+        (Bound::Excluded(place(after)), Bound::Included(place(u64::MAX))),
+        &mut |place, key| {
+            last = table::key_number(&place[8..])?;
+            keys.push(key.to_vec());
+            Ok(if keys.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        },
+    )?;
+    let runs = keys.iter().filter_map(|key| table::find(rows, Table::Runs, key).transpose());
+    Ok((runs.collect::<Result<_, _>>()?, last))
+}
+
+/// Whether a workflow host is registered, belongs to this user, and has not lost its lease.
+///
+/// # Errors
+/// The database failed.
+pub fn has_host(rows: &impl Read, host: u64, user: &str) -> Result<bool, Fault> {
+    let row: Option<RunHost> = table::find(rows, Table::RunHosts, &number_key(host))?;
+    Ok(row.is_some_and(|row| !row.gone && row.user == user))
+}
+
+/// Converts a run's timers from steady time to calendar time, for display.
+fn as_shown(head: &v1::Head, mut run: Run) -> Run {
+    for timer in &mut run.timers {
+        timer.due_ms = timer.due_ms.saturating_sub(head.calendar_back_ms);
+    }
+    run
+}
+
+/// Whether a run passes the filters of a listing.
+pub(crate) fn matches(asked: &v1::ListRuns, run: &Run) -> bool {
+    (asked.state() == RunState::Unspecified || run.state() == asked.state())
+        && asked.version.is_none_or(|version| version == run.version)
+        && run.started_at_ms >= asked.since_ms
+        && (asked.until_ms == 0 || run.started_at_ms < asked.until_ms)
+}
+
+/// The runs of one workflow, for metrics.
+#[derive(Default)]
+pub(crate) struct Counts {
+    pub(crate) stuck: u64,
+    pub(crate) hostless: u64,
+    pub(crate) blocked: u64,
+    pub(crate) queued: u64,
+    pub(crate) failed: u64,
+}
+
+/// Counts the runs of each workflow. It scans index keys, and no runs.
+pub(crate) fn counts(rows: &impl Read) -> Result<BTreeMap<String, Counts>, Fault> {
+    let mut all = BTreeMap::new();
+    table::each(rows, Table::Workflows, table::ALL, |row: v1::WorkflowRow| {
+        all.insert(row.name, Counts { queued: row.queued, failed: row.failed, ..Counts::default() });
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut count = |table, prefix: &[u8], of: fn(&mut Counts) -> &mut u64| {
+        rows.scan(table, table::prefix_range(prefix), &mut |key, _| {
+            let name = key[prefix.len()..].split(|byte| !byte.is_ascii_graphic()).next().unwrap_or_default();
+            *of(all.entry(String::from_utf8_lossy(name).into_owned()).or_default()) += 1;
+            Ok(ControlFlow::Continue(()))
+        })
+    };
+    count(Table::RunsWaiting, &[], |counts| &mut counts.hostless)?;
+    count(Table::RunIndexes, &Tag::Stuck.key(&[]), |counts| &mut counts.stuck)?;
+    count(Table::RunIndexes, &Tag::Blocked.key(&[]), |counts| &mut counts.blocked)?;
+    Ok(all)
+}
