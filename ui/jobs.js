@@ -121,7 +121,7 @@ async function jobPage(name, params, overview) {
 /** @param {JobRun[]} runs */
 function runsTable(runs) {
   const rows = runs.map(({ run, phase, began_ms, ended_ms, steps }) => {
-    const each = steps.map(({ name = "task", task, phase, skipped }) =>
+    const each = steps.map(({ workflow_run, name = workflow_run ?? "task", task, phase, skipped }) =>
       h("div", {}, task ? link(name, "jobs", { task }) : name, " ", skipped ? "skipped" : word(phase)),
     );
     return [run, state(word(phase)), time(began_ms), time(ended_ms), each];

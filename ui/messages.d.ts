@@ -83,7 +83,7 @@ interface JobRun {
   phase: string;
   began_ms?: string;
   ended_ms?: string;
-  steps: { name?: string; task?: string; phase?: string; skipped?: boolean }[];
+  steps: { name?: string; task?: string; phase?: string; skipped?: boolean; workflow_run?: string }[];
 }
 interface JobSummary {
   job: Job;
@@ -147,6 +147,7 @@ interface Run extends RunName {
   version?: number;
   entries?: string;
   waits_for?: string;
+  blocked?: string;
   waits_since_ms?: string;
   trouble?: string;
   started_at_ms?: string;

@@ -36,7 +36,7 @@ async function list(params) {
     runLink(run),
     state(word(run.state)),
     time(run.started_at_ms),
-    run.trouble ?? run.waits_for,
+    run.trouble ?? run.blocked ?? run.waits_for,
   ]);
   return [
     table(["Run", "State", "Started", "Waits for"], rows, next ? "None on this page." : "No runs."),
@@ -81,6 +81,7 @@ async function runPage(params) {
       Parent: run.parent && runLink(run.parent.name),
     }),
     run.trouble && alarm(run.trouble),
+    run.blocked && alarm(`Blocked: ${run.blocked}`),
     heading("Time line"),
     h("ol", { class: "timeline" }, past, !next && ahead),
     pager("workflows", params, next),

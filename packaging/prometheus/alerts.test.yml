@@ -215,3 +215,43 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: cairn-bad, name: web }
             exp_annotations: { summary: "An instance of web cannot be replaced or moved. See cairn job status." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_workflow_runs_stuck{job="cairn-good",instance="n1",workflow="orders"}', values: 0x30 }
+      - { series: 'cairn_workflow_runs_stuck{job="cairn-bad",instance="n1",workflow="orders"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: CairnRunsStuck
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
+            exp_annotations: { summary: "Runs of orders are stuck. See cairn workflow list --stuck." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_workflow_runs_hostless{job="cairn-good",instance="n1",workflow="orders"}', values: _x15 1x10 }
+      - { series: 'cairn_workflow_runs_hostless{job="cairn-bad",instance="n1",workflow="orders"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: CairnRunsWithoutHost
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
+            exp_annotations: { summary: "No host serves the version of some runs of orders. See cairn workflow list." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_workflow_runs_blocked{job="cairn-good",instance="n1",workflow="orders"}', values: _x15 1x10 }
+      - { series: 'cairn_workflow_runs_blocked{job="cairn-bad",instance="n1",workflow="orders"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: CairnRunsBlocked
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
+            exp_annotations: { summary: "Runs of orders wait for a quota, a limit or a permission. See cairn workflow list." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_workflow_runs_failed_total{job="cairn-good",instance="n1",workflow="orders"}', values: 3x30 }
+      - { series: 'cairn_workflow_runs_failed_total{job="cairn-bad",instance="n1",workflow="orders"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - alertname: CairnRunsFailed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
+            exp_annotations: { summary: "Runs of orders have failed in the last 15 minutes. See cairn workflow list --state failed." }

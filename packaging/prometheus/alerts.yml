@@ -97,3 +97,21 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations: { summary: "Tasks have waited for a worker for 15 minutes. See cairn task why." }
+      - alert: CairnRunsStuck
+        expr: max by (job, workflow) (cairn_workflow_runs_stuck) > 0
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.workflow }} are stuck. See cairn workflow list --stuck." }
+      - alert: CairnRunsWithoutHost
+        expr: max by (job, workflow) (cairn_workflow_runs_hostless) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "No host serves the version of some runs of {{ $labels.workflow }}. See cairn workflow list." }
+      - alert: CairnRunsBlocked
+        expr: max by (job, workflow) (cairn_workflow_runs_blocked) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.workflow }} wait for a quota, a limit or a permission. See cairn workflow list." }
+      - alert: CairnRunsFailed
+        expr: max by (job, workflow) (increase(cairn_workflow_runs_failed_total[15m])) > 0
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.workflow }} have failed in the last 15 minutes. See cairn workflow list --state failed." }
