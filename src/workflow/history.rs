@@ -77,7 +77,7 @@ pub fn read(text: &str) -> Result<Vec<RunEntry>, String> {
 fn read_entry(entry: &Value) -> Result<RunEntry, String> {
     let (kind, error) = (kind(entry)?, text(entry, "error"));
     let has_none = !error.is_empty() || matches!(kind, Kind::Sleep | Kind::Cancel | Kind::Change);
-    // A `value` that somebody has edited counts.
+    // An edited `value` takes precedence over `text`.
     let is_unedited = |text: &&str| serde_json::from_str::<Value>(text).unwrap_or_default() == entry["value"];
     let value = match (&entry["value"], entry["text"].as_str().filter(is_unedited)) {
         (_, Some(text)) => text.into(),

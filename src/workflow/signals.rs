@@ -107,7 +107,7 @@ impl Signals {
         })
     }
 
-    /// The same, if earlier code has accepted that signal: then the code has changed, and the signal is not at fault.
+    /// Describes a rejected signal that earlier code has decoded, which means that a deploy has changed its type.
     pub(super) fn broken(&self, seen: u64) -> Option<String> {
         self.rejection().filter(|_| seen <= self.settled).map(|why| format!("{why}; earlier code has accepted it"))
     }

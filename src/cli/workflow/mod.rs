@@ -95,7 +95,7 @@ pub enum WorkflowCommand {
     List {
         /// Only those of this workflow
         workflow: Option<String>,
-        /// The same as --state stuck
+        /// Only stuck runs; short for --state stuck
         #[arg(long, conflicts_with = "state")]
         stuck: bool,
         #[command(flatten)]
