@@ -335,6 +335,8 @@ pub const WORKER_SILENCE: Duration = Duration::from_secs(6);
 pub const OUTAGE_MIN: Duration = Duration::from_secs(10);
 /// That while, in cluster time.
 pub const OUTAGE_PATIENCE: Duration = Duration::from_secs(60);
+/// How long workers have to reconnect after such an outage before their instances lose their addresses.
+pub(crate) const OUTAGE_RECONNECT: Duration = Duration::from_secs(8);
 /// How long an instance of a service goes on after its worker has last heard from the cluster.
 pub const SERVICE_LASTS: Duration = Duration::from_secs(24 * 3_600);
 /// How long a node that is stopped, and leaves services running, is waited for.

@@ -10,7 +10,7 @@ use super::Violations;
 use super::attempts::Ledger;
 use super::served::Answer;
 use crate::client::{Client, ClientError};
-use crate::limits::{OUTAGE_MIN, OUTAGE_PATIENCE};
+use crate::limits::OUTAGE_MIN;
 use crate::proto::mvccpb::KeyValue;
 use crate::sim::host::network::HostId;
 
@@ -40,7 +40,7 @@ pub struct Addresses {
     dead: BTreeMap<(Vec<u8>, i64), [Option<Duration>; 2]>,
     /// When the cluster last decided something for this client.
     answered: Duration,
-    /// Until then workers that were away with the leader are waited for.
+    /// The bound counts from the end of an outage.
     patient_until: Duration,
 }
 
@@ -53,7 +53,7 @@ impl Addresses {
         let now = TimeHandle::current().elapsed();
         // The leader that answers this client is not always one that workers have, too.
         if now - self.answered >= OUTAGE_MIN / 2 {
-            self.patient_until = now + OUTAGE_PATIENCE + STALE_MAX;
+            self.patient_until = now + STALE_MAX;
         }
         self.answered = now;
         let mut dead = BTreeMap::new();

@@ -568,6 +568,17 @@ const AIMS: &[(&str, Aim)] = &[
             plan.faults.push((at, fault));
             at += millis(rng, 3_000, 12_000);
         }
+        if rng.chance(300) {
+            // One worker is back long after the others.
+            let (down, late) = (millis(rng, 11_000, 15_000), millis(rng, 25_000, 35_000));
+            plan.faults.push((
+                at + Duration::from_secs(20),
+                Fault::Power { node: plan.nodes, cut: cut(rng), down: down + late },
+            ));
+            for node in 0..plan.nodes {
+                plan.faults.push((at + Duration::from_secs(20), Fault::Power { node, cut: cut(rng), down }));
+            }
+        }
     }),
     ("workflows-whose-members-are-cut-off", |rng, plan| {
         (plan.has_workflows, plan.submitters, plan.tasks) = (true, 1, 2);

@@ -182,8 +182,10 @@ impl<'a> Decision<'a> {
             true => !is_proven || view.wanted.is_empty(),
             false => !is_proven && view.may_roll_back && !is_scaled && !lacks_room && !view.wanted.is_empty(),
         };
-        for seen in view.instances.iter().filter(|it| it.counts() && !view.wanted.contains(&it.instance.place)) {
-            let may_be_needed = keeps_old && !seen.is_newest;
+        // A lower count must not leave a service with only the places of a lost worker.
+        let is_recovering = !view.is_on_all_workers() && view.wanted.iter().any(|place| view.is_recovering(*place));
+        for seen in view.instances.iter().filter(|seen| view.is_surplus(seen)) {
+            let may_be_needed = keeps_old && !seen.is_newest || is_recovering && seen.is_healthy();
             if view.is_on_all_workers() && seen.must_leave() && view.cluster.has_ordinary_instances(seen.worker)? {
                 // It leaves last: the others may depend on it, as on a proxy or a collector of logs.
                 self.next = self.next.min(view.cluster.now + UNSETTLED_PERIOD);
@@ -269,6 +271,14 @@ impl<'a> Decision<'a> {
             }
             return Ok(None);
         }
+        if let Some(missing) = self.awaited(place) {
+            progress.unhealthy += 1;
+            let (name, worker) = (missing.name(), missing.worker);
+            self.blocked.get_or_insert(format!(
+                "{name} waits for worker {worker}, for at most a minute after the cluster's outage"
+            ));
+            return Ok(None);
+        }
         if !may_begin || old.is_some() {
             return Ok(old.filter(|_| may_begin).map(|old| Move { old, version, stuck: None }));
         }
@@ -290,6 +300,18 @@ impl<'a> Decision<'a> {
             (None, None) => self.begin(place, version),
         }
         Ok(None)
+    }
+
+    /// The instance of a place that is not replaced yet after an outage: the first workers to return would get all
+    /// instances. An update has a deadline, and a lower count waits for the place, so both end the wait.
+    fn awaited(&self, place: u32) -> Option<&'a Seen> {
+        let view = self.view;
+        let missing = view
+            .in_place(place)
+            .filter(|seen| seen.may_return())
+            .last()
+            .filter(|seen| view.cluster.awaits(seen.worker))?;
+        (!view.may_roll_back && !view.instances.iter().any(|seen| view.is_surplus(seen))).then_some(missing)
     }
 
     /// Begins a replacement if it is its turn and its successor has room.

@@ -53,7 +53,7 @@ enum Condition {
     Over,
 }
 
-fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_patient: bool) -> Condition {
+fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_reconnecting: bool) -> Condition {
     // Clocks part in proportion to the time that passes, as with a lease.
     let over = SERVICE_LASTS + SERVICE_LASTS / 10;
     let is_silent = now >= silent_from(worker);
@@ -61,7 +61,7 @@ fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_patient: boo
         () if now.since(ClusterTime(worker.renewed_ms)) >= over => Condition::Over,
         // It never comes back, so there is no use in telling it what it should run.
         () if !is_member && worker.status() == WorkerStatus::Offline => Condition::Over,
-        () if is_silent && !is_patient => Condition::Silent,
+        () if is_silent && !is_reconnecting => Condition::Silent,
         () if worker.drain_wanted || !is_member => Condition::Leaves,
         () => Condition::Stays,
     }

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{Condition, condition, fit};
 use crate::error::Fault;
 use crate::ids::NodeId;
-use crate::limits::{INSTANCES_MAX, MIN_HEALTHY};
+use crate::limits::{INSTANCES_MAX, MIN_HEALTHY, OUTAGE_PATIENCE, OUTAGE_RECONNECT};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{Exit, Head, Instance, Job, JobSpec, Resources, Task, Update, Worker};
 use crate::scheduler::{Unfit, unfit};
@@ -17,6 +17,9 @@ use crate::state::service::{self, PORT_TAKEN, is_alike, silent_from};
 use crate::state::table::View;
 use crate::state::{format, job, member, task, volume, worker};
 use crate::time::ClusterTime;
+
+/// An instance that has no worker after this is taken to fit on none.
+const PLACED_WITHIN: Duration = Duration::from_secs(5);
 
 /// What all services share.
 pub(super) struct Cluster<'a> {
@@ -32,9 +35,10 @@ pub(super) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub(super) fn read(head: &'a Head, rows: &'a View, now: ClusterTime) -> Result<Self, Fault> {
         let (mut workers, mut conditions) = (Vec::new(), BTreeMap::new());
+        let is_reconnecting = now + (OUTAGE_PATIENCE - OUTAGE_RECONNECT) < ClusterTime(head.patient_until_ms);
         for worker in worker::all(rows)? {
             let is_member = member::is_live(rows, NodeId(worker.id))?;
-            conditions.insert(worker.id, condition(&worker, is_member, now, now.0 < head.patient_until_ms));
+            conditions.insert(worker.id, condition(&worker, is_member, now, is_reconnecting));
             workers.extend(is_member.then_some(worker));
         }
         Ok(Self { head, rows, now, workers, conditions })
@@ -72,6 +76,14 @@ impl<'a> Cluster<'a> {
         Ok(self.worker(id).is_some() && task::of_worker(self.rows, NodeId(id))?.iter().any(is_ordinary))
     }
 
+    /// Whether a worker has not been heard from since a time without a leader, and is still waited for.
+    pub(super) fn awaits(&self, id: u64) -> bool {
+        let until = ClusterTime(self.head.patient_until_ms);
+        let is_missing =
+            |worker: &Worker| ClusterTime(worker.renewed_ms.max(worker.watched_ms)) + OUTAGE_PATIENCE <= until;
+        self.now < until && self.worker(id).is_some_and(is_missing)
+    }
+
     /// Whether workers are still coming back after a time without a leader.
     pub(super) fn awaits_workers(&self) -> bool {
         self.now.0 < self.head.patient_until_ms && self.workers.iter().any(|worker| self.now >= silent_from(worker))
@@ -102,6 +114,11 @@ impl Seen {
 
     pub(super) fn is_silent(&self) -> bool {
         self.instance.silent || matches!(self.condition, Some(Condition::Silent | Condition::Over))
+    }
+
+    /// It counts again if its worker is heard from.
+    pub(super) fn may_return(&self) -> bool {
+        self.is_wanted() && self.is_silent() && self.condition != Some(Condition::Over)
     }
 
     pub(super) fn is_healthy(&self) -> bool {
@@ -226,6 +243,20 @@ impl<'a> ServiceView<'a> {
     pub(super) fn in_place(&self, place: u32) -> impl Iterator<Item = &Seen> + Clone {
         let first = self.instances.partition_point(|seen| seen.instance.place < place);
         self.instances[first..].iter().take_while(move |seen| seen.instance.place == place)
+    }
+
+    /// Whether an instance is in a place that is not wanted, and has not been retired yet.
+    pub(super) fn is_surplus(&self, seen: &Seen) -> bool {
+        seen.counts() && !self.wanted.contains(&seen.instance.place)
+    }
+
+    /// Whether a place has lost its instance to a silent worker, and a replacement that is not healthy yet has room.
+    pub(super) fn is_recovering(&self, place: u32) -> bool {
+        let lacks_room = |seen: &Seen| {
+            seen.task.attempts.is_empty() && self.cluster.now >= ClusterTime(seen.task.submitted_ms) + PLACED_WITHIN
+        };
+        self.in_place(place).any(|seen| seen.may_return() && !service::is_single(&seen.task))
+            && !self.in_place(place).any(|seen| seen.counts() && (seen.is_healthy() || lacks_room(seen)))
     }
 
     /// The task that a new instance would be, with the present state of its volume.
