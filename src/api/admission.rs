@@ -21,6 +21,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::etcd::{no_leader, rejected, too_late};
+use super::metrics::METRICS;
 use crate::error::AuthReject;
 use crate::io::{
     ClientName, Clock, HEALTH, LIVEZ, LOG_IN, READYZ, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, refused, user_token,
@@ -45,7 +46,8 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const STREAMS: [&str; 3] = [WATCH, "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
 /// What operators ask when no majority is up.
-const ANSWERED_AT_ONCE: [&str; 4] = [
+const ANSWERED_AT_ONCE: [&str; 5] = [
+    METRICS,
     "/cairn.v1.Operator/Overview",
     "/cairn.v1.Operator/Debug",
     "/cairn.v1.Cluster/Status",
@@ -180,8 +182,10 @@ pub(crate) async fn check(server: &Server, path: &'static str, call: &tonic::Req
 }
 
 async fn admitted(server: &Server, parts: &Parts) -> Result<Caller, Status> {
-    let need = need(parts.uri.path());
     let is_member = is_member(parts);
+    // Metrics name all jobs and workflows, so a user needs the role root for them.
+    let is_users_scrape = parts.uri.path() == METRICS && !is_member;
+    let need = if is_users_scrape { Need::Root } else { need(parts.uri.path()) };
     // A member has found out who called it.
     let by_member = need == Need::Member || parts.headers.contains_key(FORWARDED);
     match need {
@@ -194,6 +198,9 @@ async fn admitted(server: &Server, parts: &Parts) -> Result<Caller, Status> {
         Box::pin(await_caught_up(server, parts)).await?;
     }
     let (caller, auth) = caller(server, parts, is_member).await?;
+    if is_users_scrape && caller.since.is_none() {
+        return Err(Status::unauthenticated(TOKEN_NEEDED));
+    }
     let enough = match need {
         Need::Root => auth.rights(&caller.user).and_then(|rights| rights.all()),
         Need::User => auth.rights(&caller.user).map(|_| ()),

@@ -59,6 +59,8 @@ fn a_client_with_a_certificate_needs_no_token() {
         call(&ca, &node.address, files, "/v3/kv/range")
     };
     assert_eq!((read(None), read(Some("clients")), read(Some("others"))), (Some(401), Some(200), None));
+    let [pem, key] = ["clients/alice.pem", "clients/alice.key"].map(path);
+    assert_eq!(call(&ca, &node.address, Some([&pem, &key]), "/metrics"), Some(401));
     // Once users are enabled it is the user of its common name.
     let operator = |args: &[&str]| {
         let at =

@@ -132,6 +132,10 @@ fn users_do_what_they_may() {
         // That is all that it is good for.
         assert!(http(&server.address, "GET /metrics", &headers, "").starts_with("HTTP/1.1 401"));
     }
+    let logged_in = post("/v3/auth/authenticate", "", r#"{"name":"root","password":"secret"}"#);
+    let of_root = logged_in.split_once(r#""token":""#).unwrap().1.split('"').next().unwrap();
+    let metrics = http(&server.address, "GET /metrics", &format!("Authorization: Bearer {of_root}\r\n"), "");
+    assert!(metrics.starts_with("HTTP/1.1 200"), "{metrics}");
     // Who may not write does not fill the store up either, and roles do not grow without bound.
     let large = "x".repeat(100_000);
     refused("may not do that", &["kv", "put", "other", &large], &alice);
