@@ -162,14 +162,25 @@ impl Server {
             };
         }
         let members = member::all(&rows).map_err(internal)?;
-        let servers = members.iter().filter(|member| member::is_server(member));
-        let is_old = |id: u64| self.newest_format_of(NodeId(id)).is_none_or(|newest| newest < format);
-        let old: Vec<String> =
-            servers.map(|member| member.id).filter(|id| is_old(*id)).map(|id| id.to_string()).collect();
+        let servers = |is_it: &dyn Fn(Option<u32>) -> bool| -> Vec<String> {
+            let ids = members.iter().filter(|member| member::is_server(member)).map(|member| NodeId(member.id));
+            ids.filter(|id| is_it(self.newest_format_of(*id))).map(|id| id.to_string()).collect()
+        };
+        let (old, unheard) = (servers(&|newest| newest.is_some_and(|it| it < format)), servers(&|it| it.is_none()));
         let text = match &old[..] {
-            [] => {
+            [] if unheard.is_empty() => {
                 let text = "not done: the cluster is about to enable the state format that this needs; try again";
                 return Err(not_done(Code::Unavailable, text.into()));
+            }
+            // It may have just joined, so a workflow host must not take this for final.
+            [] => {
+                let text = format!(
+                    "not done: this needs format {format} of the state, and the cluster stays in {} until member {} \
+                     answers or is removed",
+                    head.format,
+                    unheard.join(", ")
+                );
+                return Err(not_done(Code::Unavailable, text));
             }
             old => format!(
                 "not done: this needs format {format} of the state, and the cluster is in {}: upgrade member {}, or start it without \
