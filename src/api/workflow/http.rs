@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde::Deserialize;
@@ -44,6 +44,10 @@ pub fn routes(node: Arc<Server>) -> Router {
         .route(&format!("{RUN}/reset"), post(reset))
         .route(&format!("{RUN}/result"), get(result))
         .route(&format!("{RUN}/history"), get(journal))
+        .method_not_allowed_fallback(async |method: Method, uri: Uri| {
+            let why = format!("{} does not take {method}; the header Allow lists the methods", uri.path());
+            Refusal(StatusCode::METHOD_NOT_ALLOWED, why)
+        })
         .with_state(node)
 }
 
