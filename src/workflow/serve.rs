@@ -178,7 +178,10 @@ async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, 
             }
             Err(error @ ClientError::Rejected(Reject::Auth(AuthReject::Denied))) => {
                 let names: BTreeSet<_> = handlers.keys().map(|(name, _)| format!("/cairn/workflows/{name}/")).collect();
-                log.warn(&format!("this workflow host's user needs write permission for the prefixes {names:?}"));
+                let names = Vec::from_iter(names).join(", ");
+                log.warn(&format!(
+                    "this workflow host's user needs write permission for each of these prefixes: {names}"
+                ));
                 return Err(error);
             }
             Err(error) if is_final(&error) => return Err(error),

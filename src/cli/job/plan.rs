@@ -192,6 +192,7 @@ fn replacement(spec: &JobSpec, placed: &PlanJobReply) -> String {
         _ if !placed.unplaceable.is_empty() => "an old one stays until its successor has room".into(),
         0 => "each new one is healthy before its predecessor ends".into(),
         all if all == placed.wanted => "each old one ends before its successor begins, so there is a gap".into(),
+        1 => "one old instance ends before its successor begins, so there is a gap".into(),
         some => format!("{some} old ones end before their successors begin, so there is a gap"),
     };
     let canary =

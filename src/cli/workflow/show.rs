@@ -67,7 +67,7 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
         ("since", if waits(run).is_empty() { String::new() } else { time(run.waits_since_ms) }),
         ("last error", if run.state() == RunState::Failed { error.into() } else { run.trouble.clone() }),
         ("set aside", if run.signals_set_aside > 0 { set_aside } else { String::new() }),
-        ("journal", format!("{} entries, {}", run.entries, bytes_text(run.bytes))),
+        ("journal", format!("{} entries, {}B", run.entries, bytes_text(run.bytes))),
     ];
     fields(output, rows.into_iter().chain(failing));
     if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes >= RUN_BYTES_MAX / 10 * 9 {

@@ -263,7 +263,7 @@ impl Shims {
         }
         // Its templates may hold secrets.
         remove_in_background(dir.join(WORK));
-        let message = "its shim has died".to_string();
+        let message = "its machine went down, or its shim process was killed".to_string();
         let exit = Exit { reason: Reason::Lost.into(), message, ..Exit::default() };
         // If this fails, the next poll has the same result.
         let _ = write_exit(dir, &exit);
