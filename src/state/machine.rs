@@ -408,6 +408,12 @@ impl State {
         result
     }
 
+    /// Lets a test reach a limit without the rows that it would take.
+    #[cfg(test)]
+    pub(crate) fn head_mut(&mut self) -> &mut v1::Head {
+        &mut self.head
+    }
+
     fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
         let Some(last) = entries.last() else { return Ok(Vec::new()) };
         let what = || format!("apply entries up to {}", last.index);

@@ -23,6 +23,8 @@
 //! Tests run the real replay code and the real state machine, without a network.
 
 mod memory;
+#[cfg(test)]
+mod tests;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
