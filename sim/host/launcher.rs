@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use madsim::runtime::NodeHandle;
 
 use super::shim::{AttemptDir, Shim};
@@ -20,7 +22,9 @@ use crate::io::{
     Volumes,
 };
 use crate::limits::WORKER_LEASE;
-use crate::proto::v1::{Exit, OrderResult, Resources, VmStatus, VolumeOrder, exit::Reason};
+use crate::proto::v1::{
+    ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeOrder, exit::Reason,
+};
 use crate::scheduler::VM;
 use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
@@ -302,6 +306,28 @@ impl Launcher for SimLauncher {
             attempt.files.replaceable.clone_from(&files.replaceable);
             attempt.orders.files = Some(files.signalled_hash);
         })
+    }
+
+    /// The command prints the attempt's token, and then copies its input.
+    fn exec(&self, token: Token, input: BoxStream<'static, ExecInput>) -> BoxStream<'static, io::Result<ExecOutput>> {
+        if !self.with(token, |attempt| attempt.exit.is_none()).unwrap_or(false) {
+            return stream::iter([Err(io::ErrorKind::NotFound.into())]).boxed();
+        }
+        let print = |data| ExecOutput { record: Some(OutputRecord { data, ..OutputRecord::default() }), exit: None };
+        let (ledger, mut command) = (self.ledger.clone(), Vec::new());
+        let answer = move |(number, message): (usize, ExecInput)| match number {
+            0 => {
+                command = message.start.unwrap_or_default().command;
+                None
+            }
+            1 => {
+                ledger.served().executed(std::mem::take(&mut command));
+                Some(print(format!("{token}:").into()))
+            }
+            _ if message.is_end => Some(ExecOutput { record: None, exit: Some(Exit::default()) }),
+            _ => Some(print(message.data)),
+        };
+        input.enumerate().map(answer).filter_map(|output| std::future::ready(output.map(Ok))).boxed()
     }
 
     fn end_unlisted(&self, token: Token) {

@@ -16,6 +16,8 @@ pub(crate) const MIGRATION: &str = "MIGRATION";
 /// The variable of jobs that only their schedule starts.
 pub(crate) const UNTRIGGERED: &str = "UNTRIGGERED";
 
+const EXEC: &str = "a command runs once, in the attempt that was asked for";
+
 /// What a program answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
@@ -27,6 +29,7 @@ pub(crate) struct Answer {
 }
 
 struct Server {
+    task: TaskId,
     at: (HostId, u16),
     answers: bool,
     is_hung: bool,
@@ -42,6 +45,8 @@ struct Inner {
     deleted: BTreeSet<String>,
     migrating: BTreeMap<Token, String>,
     migrated: BTreeSet<String>,
+    /// The commands of `task exec` that have started.
+    executed: BTreeSet<Vec<String>>,
     /// The task of each job and scheduled time.
     scheduled: BTreeMap<(String, String), TaskId>,
 }
@@ -67,7 +72,9 @@ impl Served<'_> {
         if let Some((_, port)) = launch.ports.first() {
             let label = variable(LABEL).unwrap_or_default();
             let answer = Answer { token: *token, name: name.clone(), label, file: String::new() };
-            inner.servers.insert(*token, Server { at: (host, *port), answers: false, is_hung: false, answer });
+            inner
+                .servers
+                .insert(*token, Server { task: *task, at: (host, *port), answers: false, is_hung: false, answer });
         }
         match variable(MIGRATION) {
             Some(migration) if name.ends_with("/before") => drop(inner.migrating.insert(*token, migration)),
@@ -105,6 +112,28 @@ impl Served<'_> {
         if found != wanted {
             let what = format!("{} found {found} on {}, and had left {wanted} on {volume}", launch.name, launch.volume);
             self.violations.add("an instance finds its data", what);
+        }
+    }
+
+    /// A command, which no other call has asked for, has started in an attempt.
+    pub(crate) fn executed(&self, command: Vec<String>) {
+        if let Some(command) = self.lock().executed.replace(command) {
+            self.violations.add(EXEC, format!("{command:?} has started again"));
+        }
+    }
+
+    /// The attempts that have a port.
+    pub(crate) fn attempts(&self) -> Vec<(TaskId, Token)> {
+        self.lock().servers.iter().map(|(token, server)| (server.task, *token)).collect()
+    }
+
+    /// Checks the output of a command that has ended.
+    pub(crate) fn check_output(&self, token: Token, input: &str, output: &[u8]) {
+        if output != format!("{token}:{input}").as_bytes() {
+            self.violations.add(
+                EXEC,
+                format!("attempt {token} got {input:?}, and {:?} came back", String::from_utf8_lossy(output)),
+            );
         }
     }
 

@@ -11,6 +11,7 @@ use super::specs::{
     CRASHES, CRASHES_LATE, DB, GOOD, MANY, MISSING, NAMES, ONE, PROXY, SICK, SLOW, add_migration, parts, version,
 };
 use crate::client::{Client, ClientError};
+use crate::error::{KvReject, Reject};
 use crate::ids::{NodeId, Token};
 use crate::io::RngStream;
 use crate::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
@@ -100,11 +101,12 @@ impl Exercises {
     }
 
     pub(super) async fn run(mut self) -> Result<(), String> {
-        // The faults may have ended with an outage, after which no worker counts as silent for a while.
+        // The faults may have ended with an outage, after which no instance is replaced for a while.
         let outage_over = TimeHandle::current().now_instant() + OUTAGE_PATIENCE;
         // A worker that comes back may bring an instance that was replaced.
         self.bring_up(STALE_MAX).await?;
         self.check_quiet().await?;
+        self.exec().await?;
         for _ in 0..if self.cluster.plan.has_services { 3 } else { 1 } {
             let exercise = *self.rng.pick(&EXERCISES);
             self.name = format!("{exercise:?}");
@@ -246,6 +248,17 @@ impl Exercises {
         self.check_templates().await
     }
 
+    /// Runs a command in each published instance of [`MANY`], whichever worker has it.
+    async fn exec(&mut self) -> Result<(), String> {
+        let published = tokens(&self.answers(MANY).await?);
+        let attempts = self.ledger().served().attempts();
+        for attempt in attempts.into_iter().filter(|(_, token)| published.contains(token)) {
+            let id = self.rng.bits();
+            super::exec(&self.client, attempt, id, self.ledger()).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+
     async fn check_templates(&self) -> Result<(), String> {
         let rows = self.published(MANY).await?;
         let wanted: String =
@@ -383,10 +396,15 @@ impl Exercises {
     /// Deletes or overwrites a published key. `bring_up` then waits until each key leads to an instance.
     async fn damage_key(&mut self) -> Result<(), String> {
         let key = format!("/services/{MANY}/0");
-        match self.rng.chance(500) {
-            true => self.client.delete(key, None).await.map(drop).map_err(failed),
-            false => self.client.put(key, "other", None).await.map(drop).map_err(failed),
+        if self.rng.chance(500) {
+            match self.client.put(key.clone(), "other", None).await {
+                // Only a deletion passes the quota.
+                Err(ClientError::Rejected(Reject::Kv(KvReject::NoSpace))) if self.cluster.plan.keys_quota.is_some() => {
+                }
+                put => return put.map(drop).map_err(failed),
+            }
         }
+        self.client.delete(key, None).await.map(drop).map_err(failed)
     }
 
     async fn drain(&mut self) -> Result<(), String> {

@@ -1,5 +1,6 @@
-//! Load: in some runs, two operators that use every verb on four services, also during each other's updates, and a client
-//! that calls the published addresses. Once all is healed, `exercise` checks what single operations promise.
+//! Load: in some runs, operators that use every verb on four services, also during each other's updates; a user
+//! without permissions who tries the same; and a client that calls the published addresses.
+//! Once all is healed, `exercise` checks what single operations promise.
 //! `oracle/services` and `oracle/served` judge the rest.
 
 mod exercise;
@@ -14,16 +15,22 @@ use async_trait::async_trait;
 use self::exercise::Exercises;
 use self::specs::{DB, NAMES};
 use super::Load;
+use super::users::{Users, add_user};
 use crate::client::{Client, ClientError};
+use crate::error::Reject;
+use crate::ids::{TaskId, Token};
 use crate::io::RngStream;
 use crate::proto::v1::control_job::Verb as Control;
+use crate::proto::v1::{ExecInput, ExecStart};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::oracle::attempts::Ledger;
+use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::services::Addresses;
 use crate::sim::run::{Run, Verdict};
 
 /// Between two looks at the published addresses.
 const LOOK: Duration = Duration::from_secs(1);
+const USER: &str = "user without permissions";
 
 #[derive(Clone, Copy, Debug)]
 enum Verb {
@@ -36,12 +43,13 @@ enum Verb {
     Remove,
     Control(Control),
     DeleteVolume,
+    Exec,
 }
 
 /// The verbs of each operator. Repeated ones are drawn more often.
-const VERBS: [&[Verb]; 2] = {
+const VERBS: [&[Verb]; 3] = {
     use Control::{Pause, Promote, Restart, Resume};
-    use Verb::{DeleteVolume, Plan, Put, Remove, Revert, Scale, Start, Stop};
+    use Verb::{DeleteVolume, Exec, Plan, Put, Remove, Revert, Scale, Start, Stop};
     let (restart, promote) = (Verb::Control(Restart), Verb::Control(Promote));
     let (pause, resume) = (Verb::Control(Pause), Verb::Control(Resume));
     [
@@ -64,21 +72,39 @@ const VERBS: [&[Verb]; 2] = {
             resume,
             DeleteVolume,
         ],
+        &[Exec],
     ]
 };
 
 /// The clients, and whether there are any.
 #[derive(Default)]
-pub struct Services(AtomicBool);
+pub struct Services {
+    is_active: AtomicBool,
+    has_user: AtomicBool,
+}
 
 #[async_trait(?Send)]
 impl Load for Services {
-    fn start(self: Arc<Self>, run: &Run) {
+    async fn prepare(self: Arc<Self>, run: &Run) {
         let plan = &run.cluster.plan;
         if plan.submitters == 0 || !(plan.has_services || run.rng("services").chance(200)) {
             return;
         }
-        self.0.store(true, Ordering::Relaxed);
+        self.is_active.store(true, Ordering::Relaxed);
+        if plan.users > 0 {
+            let (client, node) = run.client(RECOVERY_MAX);
+            let added = node.spawn(async move { client.change_auth(add_user(USER)).await }).await;
+            self.has_user.store(matches!(added, Ok(Ok(_))), Ordering::Relaxed);
+        }
+    }
+
+    fn start(self: Arc<Self>, run: &Run) {
+        if !self.is_active.load(Ordering::Relaxed) {
+            return;
+        }
+        if self.has_user.load(Ordering::Relaxed) && !run.loads.get::<Users>().numbers().is_empty() {
+            start_user(run);
+        }
         // In most runs the operators keep to one service, so that their commands meet.
         let favourite = *run.rng("favourite service").pick(&NAMES);
         for (id, verbs) in VERBS.into_iter().enumerate() {
@@ -106,13 +132,53 @@ impl Load for Services {
     }
 
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
-        if !self.0.load(Ordering::Relaxed) {
+        if !self.is_active.load(Ordering::Relaxed) {
             return Ok(());
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let exercises = Exercises::new(client, run.cluster.clone(), run.rng("exercises"));
         run.ask(node.spawn(exercises.run())).await
     }
+}
+
+/// Starts the user without permissions, who must be refused before anything is looked up.
+fn start_user(run: &Run) {
+    let (io, node) = run.cluster.world.host().boot();
+    let client = Client::new(io, &run.cluster.endpoints, CLIENT_TIMEOUT).as_user(USER, USER);
+    let (mut rng, world, watch) = (run.rng(USER), run.cluster.world.clone(), run.cluster.watch.clone());
+    run.background.start(&node, |goes_on| async move {
+        while goes_on() {
+            let verbs = *rng.pick(&VERBS);
+            let (name, verb) = (*rng.pick(&NAMES), *rng.pick(verbs));
+            let done = perform(&client, name, verb, &mut rng, &world.ledger).await;
+            if matches!(done, Ok(()) | Err(ClientError::Rejected(Reject::NotFound(_) | Reject::Conflict(_)))) {
+                watch.violations.add("users do what they may", format!("{verb:?} of {name} gave {done:?}"));
+            }
+            client.pause(Duration::from_millis(rng.range(1, 4_000))).await;
+        }
+    });
+}
+
+/// Runs a command in an attempt, and checks its output.
+async fn exec(client: &Client, (task, token): (TaskId, Token), id: u64, ledger: &Ledger) -> Result<(), ClientError> {
+    let text = id.to_string();
+    let start = ExecStart { task: task.0, token: token.0, command: vec![text.clone()], ..ExecStart::default() };
+    let broken = |why: String| ClientError::Unknown(why);
+    let talk = async {
+        let (input, mut output) = client.exec(start).await?;
+        let _ = input.send(ExecInput { data: text.clone().into(), ..ExecInput::default() }).await;
+        let _ = input.send(ExecInput { is_end: true, ..ExecInput::default() }).await;
+        let mut printed = Vec::new();
+        while let Some(message) = output.message().await.map_err(|status| broken(status.to_string()))? {
+            printed.extend(message.record.unwrap_or_default().data);
+            if message.exit.is_some() {
+                ledger.served().check_output(token, &text, &printed);
+                return Ok(());
+            }
+        }
+        Err(broken("the output ends without an exit".into()))
+    };
+    client.within(2 * CLIENT_TIMEOUT, talk).await.unwrap_or_else(|| Err(broken("it does not end".into())))
 }
 
 async fn perform(
@@ -138,6 +204,11 @@ async fn perform(
         Verb::Stop => client.stop_job(name, false).await.map(drop),
         Verb::Remove => client.stop_job(name, true).await.map(drop),
         Verb::Control(verb) => client.control_job(name, verb).await.map(drop),
+        Verb::Exec => {
+            let attempts = ledger.served().attempts();
+            let attempt = if attempts.is_empty() { (TaskId(0), Token(0)) } else { *rng.pick(&attempts) };
+            exec(client, attempt, rng.bits(), ledger).await
+        }
         Verb::DeleteVolume => {
             let mut volumes = client.list_volumes().await?.volumes;
             volumes.retain(|volume| volume.job == DB);
