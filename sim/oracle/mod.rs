@@ -14,6 +14,7 @@ pub mod auto_compaction;
 pub mod bounds;
 pub mod budget;
 pub mod canonical;
+pub mod chores;
 pub mod determinism;
 pub mod digest;
 pub mod disks;

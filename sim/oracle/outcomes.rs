@@ -88,6 +88,33 @@ pub fn check(
     for task in tasks.iter().filter(|task| task.job.is_empty() && !is_of_run(task)) {
         by_mark.entry(mark(task).unwrap_or(u64::MAX)).or_default().push(task);
     }
+    let check_task = |submission: &Submission, task: &Task| {
+        if undisturbed && task.losses > 0 {
+            violations.add("nothing is lost without a fault", format!("{task:?}"));
+        }
+        let ran_on = ledger.ran_on(TaskId(task.id));
+        if undisturbed && ran_on > Duration::from_millis(submission.spec.kill_grace_ms) + STOP_MAX {
+            violations.add("what is stopped ends", format!("it ran on for {ran_on:?}: {task:?}"));
+        }
+        if let Some(attempt) = task.attempts.iter().find(|attempt| was_stopped_as_lost(attempt)) {
+            let what = format!("attempt {} was ended as another's by the worker that had it: {task:?}", attempt.token);
+            violations.add("what a worker has goes on", what);
+        }
+        if let Some(token) = too_early(task, has_failed, task.failures) {
+            let what = format!("attempt {token} came before the pause after one that failed: {task:?}");
+            violations.add("what has failed is tried again after a pause", what);
+        }
+        let is_spaced =
+            |attempt: &Attempt| was_lost(attempt) && spaced_since.is_some_and(|since| attempt.ended_ms > since.0);
+        // The first is made good at once.
+        if let Some(token) = too_early(task, is_spaced, task.losses.saturating_sub(1)) {
+            let what = format!("attempt {token} came before the pause after one that was lost again: {task:?}");
+            violations.add("what was lost again is tried after a pause", what);
+        }
+        if let Some(why) = wrong_end(submission, task, ledger) {
+            violations.add("a task ends as its program does", format!("{why}: {task:?}"));
+        }
+    };
     for (mark, submission) in submissions.iter() {
         let found = by_mark.remove(mark).unwrap_or_default();
         let ids: Vec<u64> = found.iter().map(|task| task.id).collect();
@@ -100,34 +127,12 @@ pub fn check(
             let what = format!("submission {mark} was {:?} and is there as {ids:?}", submission.heard);
             violations.add("each submission is one task", what);
         }
-        for task in found {
-            if undisturbed && task.losses > 0 {
-                violations.add("nothing is lost without a fault", format!("{task:?}"));
-            }
-            let ran_on = ledger.ran_on(TaskId(task.id));
-            if undisturbed && ran_on > Duration::from_millis(submission.spec.kill_grace_ms) + STOP_MAX {
-                violations.add("what is stopped ends", format!("it ran on for {ran_on:?}: {task:?}"));
-            }
-            if let Some(attempt) = task.attempts.iter().find(|attempt| was_stopped_as_lost(attempt)) {
-                let what =
-                    format!("attempt {} was ended as another's by the worker that had it: {task:?}", attempt.token);
-                violations.add("what a worker has goes on", what);
-            }
-            if let Some(token) = too_early(task, has_failed, task.failures) {
-                let what = format!("attempt {token} came before the pause after one that failed: {task:?}");
-                violations.add("what has failed is tried again after a pause", what);
-            }
-            let is_spaced =
-                |attempt: &Attempt| was_lost(attempt) && spaced_since.is_some_and(|since| attempt.ended_ms > since.0);
-            // The first is made good at once.
-            if let Some(token) = too_early(task, is_spaced, task.losses.saturating_sub(1)) {
-                let what = format!("attempt {token} came before the pause after one that was lost again: {task:?}");
-                violations.add("what was lost again is tried after a pause", what);
-            }
-            if let Some(why) = wrong_end(submission, task, ledger) {
-                violations.add("a task ends as its program does", format!("{why}: {task:?}"));
-            }
-        }
+        found.into_iter().for_each(|task| check_task(submission, task));
+    }
+    // The oracle of workflows counts these. A cancellation or a reset may have stopped any of them.
+    for task in tasks.iter().filter(|task| is_of_run(task)) {
+        let (spec, heard) = (task.spec.clone().unwrap_or_default(), Heard::Taken(TaskId(task.id)));
+        check_task(&Submission { spec, heard, stopped: true }, task);
     }
     if let Some(task) = by_mark.values().flatten().next() {
         violations.add("each submission is one task", format!("nobody has submitted {task:?}"));

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::chores::CHORE;
 use super::jobs::Patience;
 use super::{Violations, outcomes};
 use crate::client::{Client, ClientError};
@@ -21,8 +22,8 @@ use crate::sim::load::workflows::program::{Came, Features, Op, may_come};
 use crate::sim::load::workflows::{INTRUDER, NAME, VAULT, start};
 use crate::workflow::Step;
 
-/// Once all is healed, some run ends or some operation completes within this.
-const PROGRESS_MAX: Duration = Duration::from_secs(120);
+/// Once all is healed, all runs end within this.
+pub(super) const RUNS_MAX: Duration = Duration::from_secs(120);
 
 /// The limit of concurrent helpers.
 pub const HELPERS_MAX: u64 = 1;
@@ -43,6 +44,8 @@ struct Seen {
     lives: u64,
     /// The labels of the hosts that the poisonous run has killed, in order.
     poisoned: Vec<String>,
+    /// The labels of the hosts that the load has killed, stopped or frozen.
+    struck: Vec<String>,
     /// The tokens of all attempts of each step, by its key.
     attempts: BTreeMap<String, Vec<u64>>,
     /// What came of each operation, by run and number.
@@ -121,6 +124,10 @@ impl Life {
     pub fn poison(&self) {
         self.ledger.seen().poisoned.push(self.label.clone());
         self.poisoned.notify_one();
+    }
+
+    pub fn strike(&self) {
+        self.ledger.seen().struck.push(self.label.clone());
     }
 
     pub async fn poisoned(&self) {
@@ -202,6 +209,19 @@ pub fn is_poison(ops: &[Op]) -> bool {
     ops.iter().any(|op| matches!(op, Op::Poison))
 }
 
+/// All pages of a listing.
+pub(super) async fn list(client: &Client, mut asked: ListRuns) -> Result<Vec<Run>, ClientError> {
+    let mut runs = Vec::new();
+    loop {
+        let page = client.list_runs(asked.clone()).await?;
+        runs.extend(page.runs);
+        asked.after = page.next;
+        if asked.after.is_none() {
+            return Ok(runs);
+        }
+    }
+}
+
 /// Brings all runs to their end on a healed cluster, and checks what came of them.
 #[allow(missing_docs)] // the load's records, as it leaves them
 pub struct Check<'a> {
@@ -218,7 +238,7 @@ impl Check<'_> {
     /// Runs do not end, or the cluster does not answer.
     pub async fn run(&self) -> Result<(), String> {
         let failed = |error: ClientError| format!("a healed cluster has refused an operator: {error}");
-        let patience = Patience::begin(PROGRESS_MAX);
+        let patience = Patience::begin(RUNS_MAX);
         for (id, Started { ops, .. }) in self.started.iter().enumerate() {
             // The same id with the same input is the same run.
             while self.client.change_run(NAME, &id.to_string(), start(ops)).await.is_err() {
@@ -229,9 +249,13 @@ impl Check<'_> {
         for (promise, what) in std::mem::take(&mut self.ledger.seen().faults) {
             self.violations.add(promise, what);
         }
-        let runs = runs?;
+        let mut runs = runs?;
+        runs.retain(|run| run.workflow != CHORE);
         self.check_results(&runs);
         self.check_effects(&runs).await.map_err(failed)?;
+        if self.features.is_modern {
+            self.check_filters(&runs).await.map_err(failed)?;
+        }
         if let Some(run) = runs.first().filter(|_| self.features.is_modern) {
             self.client.change_run(&run.workflow, &run.id, Change::Delete(DeleteRun {})).await.map_err(failed)?;
             if self.client.get_run(&run.workflow, &run.id, 0).await.map_err(failed)?.run.is_some() {
@@ -241,23 +265,39 @@ impl Check<'_> {
         Ok(())
     }
 
-    async fn all(&self) -> Result<Vec<Run>, ClientError> {
-        let (mut runs, mut after) = (Vec::new(), None);
-        loop {
-            let page = self.client.list_runs(ListRuns { after, ..ListRuns::default() }).await?;
-            runs.extend(page.runs);
-            after = page.next;
-            if after.is_none() {
-                return Ok(runs);
+    /// Lists runs by each property of one in the middle, and by all of them.
+    async fn check_filters(&self, runs: &[Run]) -> Result<(), ClientError> {
+        let runs: Vec<&Run> = runs.iter().filter(|run| run.workflow == NAME).collect();
+        let Some(one) = runs.get(runs.len() / 2) else { return Ok(()) };
+        let (any, time) = (|| ListRuns { workflow: NAME.into(), ..ListRuns::default() }, one.started_at_ms);
+        let (state, version) = (one.state, Some(one.version));
+        let those =
+            |is_it: &dyn Fn(&Run) -> bool| Vec::from_iter(runs.iter().filter(|run| is_it(run)).map(|run| run.number));
+        let filters = [
+            (ListRuns { state, ..any() }, those(&|run| run.state == state)),
+            (ListRuns { version, ..any() }, those(&|run| run.version == one.version)),
+            (ListRuns { since_ms: time, ..any() }, those(&|run| run.started_at_ms >= time)),
+            (ListRuns { until_ms: time, ..any() }, those(&|run| run.started_at_ms < time)),
+            (
+                ListRuns { state, version, since_ms: time, until_ms: time + 1, ..any() },
+                those(&|run| (run.state, run.version, run.started_at_ms) == (state, one.version, time)),
+            ),
+        ];
+        for (filter, wanted) in filters {
+            let listed: Vec<u64> = list(&self.client, filter.clone()).await?.iter().map(|run| run.number).collect();
+            if listed != wanted {
+                self.violations
+                    .add("a filter lists the runs that match", format!("{filter:?}: {listed:?}, not {wanted:?}"));
             }
         }
+        Ok(())
     }
 
     /// Does what an operator would until all runs have ended, and returns them.
     async fn finish(&self) -> Result<Vec<Run>, String> {
-        let (mut patience, mut progress) = (Patience::begin(PROGRESS_MAX), (0, 0));
+        let patience = Patience::begin(RUNS_MAX);
         loop {
-            let Ok(runs) = self.all().await else {
+            let Ok(runs) = list(&self.client, ListRuns::default()).await else {
                 patience.pause("the runs cannot be listed").await?;
                 continue;
             };
@@ -266,16 +306,12 @@ impl Check<'_> {
             if live.is_empty() {
                 return Ok(runs);
             }
-            let now = (runs.len() - live.len(), self.ledger.seen().came.len());
-            if std::mem::replace(&mut progress, now) != now {
-                patience = Patience::begin(PROGRESS_MAX);
-            }
             for run in &live {
                 if let Some((id, change)) = self.remedy(run) {
                     drop(self.client.change_run(&run.workflow, &id, change).await);
                 }
             }
-            patience.pause(&format!("{} runs make no progress, such as {:?}", live.len(), live[0])).await?;
+            patience.pause(&format!("{} runs do not end, such as {:?}", live.len(), live[0])).await?;
         }
     }
 
@@ -290,16 +326,20 @@ impl Check<'_> {
             seen.disturbed.extend(is_guilty.then_some(top));
             return Some((run.id.clone(), cancel(true)));
         }
+        if run.state() == RunState::Stuck && !has_lost_hosts {
+            self.violations.add("correct code is not stuck", format!("{run:?}"));
+            return Some((run.id.clone(), cancel(true)));
+        }
         if run.state() == RunState::Stuck {
-            // The load kills hosts at any moment. One that dies under a lone step for the third time looks like poison.
-            let is_by_poison = seen.poisoned.iter().skip(1).any(|label| run.trouble.ends_with(label));
+            let is_blamed = |label: &String| run.trouble.ends_with(label);
             let only_waits = run.workflow == NAME && run.entries > 1 && matches!(latest, Some(Op::Forever));
-            match has_lost_hosts {
-                true if !is_by_poison && !only_waits => {}
-                true => self.violations.add(QUARANTINE, format!("{run:?}")),
-                false => self.violations.add("correct code is not stuck", format!("{run:?}")),
+            if only_waits || seen.poisoned.iter().skip(1).any(is_blamed) {
+                self.violations.add(QUARANTINE, format!("{run:?}"));
             }
-            return Some((run.id.clone(), if has_lost_hosts { Change::Retry(RetryRun {}) } else { cancel(true) }));
+            // No cluster can tell a lone step from poison if a third host in a row dies under it. If that host was only
+            // cut off, the run must go on without help.
+            let has_died = seen.struck.iter().chain(&seen.poisoned).any(is_blamed);
+            return (has_died || !self.features.is_modern).then(|| (run.id.clone(), Change::Retry(RetryRun {})));
         }
         match latest {
             // A reset may have left it without a parent.

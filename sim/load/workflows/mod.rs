@@ -1,7 +1,8 @@
-//! Load: in some runs, two workflow hosts that are killed, stopped or frozen, and an operator who starts, signals,
-//! cancels and resets runs. If the plan has users, one host is a user with few permissions. `oracle/workflows` checks
-//! the runs.
+//! Load: in some runs, two workflow hosts, which in most of those are killed, stopped or frozen, and an operator who
+//! starts, signals, cancels and resets runs. If the plan has users, one host is a user with few permissions.
+//! `oracle/workflows` checks the runs. `chores` adds schedules, retention and deletion.
 
+mod chores;
 pub mod program;
 
 use std::pin::pin;
@@ -9,6 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use tokio::sync::Notify;
 
 use self::program::{Features, Input, Op};
 use super::Load;
@@ -24,6 +26,7 @@ use crate::proto::v1::change_run::Change;
 use crate::proto::v1::{CancelRun, ConfigureWorkflow, ResetRun, SignalRun, StartRun};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::host::timer::sleep;
+use crate::sim::oracle::chores::{CHORE, Chores};
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::workflows::{self, HELPERS_MAX, Ledger, Life, Started};
 use crate::sim::run::{Run, Verdict};
@@ -47,7 +50,10 @@ pub struct Workflows {
     features: OnceLock<Features>,
     has_user: OnceLock<()>,
     ledger: Arc<Ledger>,
+    chores: Arc<Chores>,
     started: Mutex<Vec<Started>>,
+    /// Ends the hosts that the load leaves alone.
+    checked: Notify,
 }
 
 /// A process that serves workflows, again and again.
@@ -56,6 +62,7 @@ struct Process {
     client: Client,
     rng: RngStream,
     ledger: Arc<Ledger>,
+    chores: Arc<Chores>,
     features: Features,
     is_limited: bool,
 }
@@ -78,6 +85,8 @@ impl Process {
         }
         let helper = life.clone();
         host = host.workflow(HELPER, 1, move |run, (): ()| program::help(run, helper.clone()));
+        let chores = self.chores.clone();
+        host = host.workflow(CHORE, 1, move |run, (): ()| chores::work(run, chores.clone()));
         host = match self.is_limited {
             true => host.workflow(INTRUDER, 1, program::intrude),
             false => host.workflow(VAULT, 1, |_, (): ()| async { Ok(()) }),
@@ -95,6 +104,7 @@ impl Process {
         };
         let versions = self.rng.range(1, 3) as u32;
         let (host, life) = self.host(own, versions);
+        life.strike();
         let (how, frozen) = (self.rng.range(0, 3), HOST_LEASE + Duration::from_millis(self.rng.range(0, 3_000)));
         let serves = async {
             match how {
@@ -133,7 +143,7 @@ impl Process {
 
 /// Adds the limited user.
 async fn add(client: &Client) -> Result<(), ClientError> {
-    let prefixes = [NAME, HELPER, INTRUDER].map(|name| format!("/cairn/workflows/{name}/"));
+    let prefixes = [NAME, HELPER, INTRUDER, CHORE].map(|name| format!("/cairn/workflows/{name}/"));
     let permit = |prefix: &str, perm_type: Type| {
         let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
         let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
@@ -265,7 +275,8 @@ impl Workflows {
         let (io, node) = if is_limited { run.cluster.world.host().boot() } else { run.caller() };
         let client = Client::new(io.clone(), &run.cluster.endpoints, CLIENT_TIMEOUT);
         let client = if is_limited { client.as_user(USER, USER) } else { client };
-        (Process { io, client, rng: run.rng(label), ledger: self.ledger.clone(), features, is_limited }, node)
+        let (ledger, chores) = (self.ledger.clone(), self.chores.clone());
+        (Process { io, client, rng: run.rng(label), ledger, chores, features, is_limited }, node)
     }
 }
 
@@ -288,14 +299,29 @@ impl Load for Workflows {
 
     fn start(self: Arc<Self>, run: &Run) {
         let Some(features) = self.features.get().copied() else { return };
+        let spares_hosts = features.is_modern && run.rng("hosts that are left alone").chance(250);
         for number in 0..2 {
             let is_limited = number == 1 && self.is_limiting(run);
             let (mut process, node) = self.process(run, features, &format!("host {number} of workflows"), is_limited);
+            if spares_hosts {
+                let (load, watch) = (self.clone(), run.cluster.watch.clone());
+                node.spawn(async move {
+                    tokio::select! {
+                        biased;
+                        () = load.checked.notified() => {}
+                        why = process.supervise() => watch.violations.add("a host works or says why not", why),
+                    }
+                });
+                continue;
+            }
             run.background.start(&node, |goes_on| async move {
                 while goes_on() {
                     process.live().await;
                 }
             });
+        }
+        if features.is_modern {
+            chores::start(run, self.chores.clone());
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let mut rng = run.rng("what workflows do");
@@ -316,15 +342,22 @@ impl Load for Workflows {
         let (mut process, node) = self.process(run, features, "last host of workflows", false);
         let (watch, ledger, client) = (run.cluster.watch.clone(), self.ledger.clone(), process.client.clone());
         let (started, has_user) = (self.started.lock().unwrap().clone(), self.is_limiting(run));
+        let chores = self.chores.clone();
         let check = async move {
             let oracle =
                 workflows::Check { client, ledger, started, features, has_user, violations: &watch.violations };
+            let checks = async {
+                oracle.run().await?;
+                chores.check(&oracle.client, oracle.violations).await
+            };
             tokio::select! {
                 biased;
-                checked = oracle.run() => checked,
+                checked = checks => checked,
                 why = process.supervise() => Err(why),
             }
         };
-        run.ask(node.spawn(check)).await
+        let verdict = run.ask(node.spawn(check)).await;
+        self.checked.notify_waiters();
+        verdict
     }
 }
