@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::error::Fault;
 use crate::ids::NodeId;
-use crate::limits::{CAUGHT_UP_WITHIN, OUTAGE_MIN};
+use crate::limits::{CAUGHT_UP_WITHIN, OUTAGE_MIN, WORKER_RENEWAL};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use crate::proto::v1::{self, Member, MemberRole, command::Kind};
@@ -66,10 +66,17 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
         return Ok(None);
     }
     let now = ClusterTime(head.cluster_time_ms);
+    let workers = worker::of_members(rows)?;
+    // A worker that returns after an outage reports its ended instances, and registers a moment later. They wait for that.
+    let awaits_worker = |task: &v1::Task| {
+        let Some(last) = task.attempts.last().filter(|_| task.instance.is_some()) else { return false };
+        now < ClusterTime(last.ended_ms) + WORKER_RENEWAL
+            && workers.iter().any(|worker| worker.id == last.worker && service::is_awaited(head, worker, now))
+    };
     let mut tasks = Vec::new();
     for task in task::placeable(rows, now)? {
         // One that needs a key waits for it.
-        if secret::missing(&kv::Store::of(head, rows), &task)?.is_none() {
+        if secret::missing(&kv::Store::of(head, rows), &task)?.is_none() && !awaits_worker(&task) {
             tasks.push(task);
         }
     }
@@ -81,7 +88,7 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
             crowds.insert(task.job.clone(), scheduler::occupied(&service::instances(rows, &task.job)?, &places));
         }
     }
-    let assignments = scheduler::place_among(&tasks, &worker::of_members(rows)?, now, crowds);
+    let assignments = scheduler::place_among(&tasks, &workers, now, crowds);
     let wanted = !assignments.is_empty();
     let kind = Kind::AssignTasks(v1::AssignTasks { assignments });
     Ok(wanted.then_some(command::plain(ROOT, kind)))

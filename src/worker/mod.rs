@@ -233,6 +233,8 @@ struct Shared {
     removed: AtomicBool,
     /// What an earlier life has left has no more time than a lease gives.
     hastened: AtomicBool,
+    /// The cluster has been told of the instances that ended before this life.
+    has_reported: AtomicBool,
     /// A watchdog reports its instances while it is stopped.
     is_watched: AtomicBool,
     /// What it is called in this life.
@@ -272,7 +274,7 @@ impl Worker {
         hands: Outputs,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
-        let (lease, looked, draining, removed, hastened, is_watched, fetches) = Default::default();
+        let (lease, looked, draining, removed, hastened, has_reported, is_watched, fetches) = Default::default();
         let files = BlobStore::open(&io);
         let volumes = transfer::open_store(&io);
         let shared = Shared {
@@ -286,6 +288,7 @@ impl Worker {
             draining,
             removed,
             hastened,
+            has_reported,
             is_watched,
             life,
             files,
@@ -437,6 +440,10 @@ impl Shared {
         let looked = *self.looked.lock().expect("no code panics while it holds the time");
         if looked.is_none_or(|at| clock.now().since(at) >= WORKER_LEASE / 2) {
             return Err(Refusal::Failed("this worker's attempts cannot be looked after".into()));
+        }
+        // A registration gives instances their addresses back, and makes the reports of the old epoch void.
+        if !self.has_reported.load(Ordering::Relaxed) {
+            return Err(Refusal::Failed("this worker has not yet reported the instances that have ended".into()));
         }
         let before = *self.lease();
         if before.is_none() && self.draining.load(Ordering::Relaxed) {
@@ -679,6 +686,8 @@ async fn run_rounds(shared: Arc<Shared>) {
         let Round { epoch, found, .. } = round;
         told.retain(|token, _| found.iter().any(|(_, found)| found.token == *token));
         let period = if found.is_empty() { WORKER_PERIOD * 10 } else { WORKER_PERIOD };
+        let has_ended = |(task, found): &&(Task, Found)| task.instance.is_some() && found.exit.is_some();
+        let ended: Vec<Token> = found.iter().filter(has_ended).map(|(_, found)| found.token).collect();
         let news = found.into_iter().filter(|(task, found)| match (&found.exit, told.get(&found.token)) {
             (Some(_), told) => told != Some(&true),
             (None, told) => told.is_none() && task.phase() == TaskPhase::Assigned,
@@ -696,6 +705,10 @@ async fn run_rounds(shared: Arc<Shared>) {
             }
         });
         told.extend(join_all(reports).await.into_iter().flatten());
+        let has_looked = shared.looked.lock().expect("no code panics while it holds the time").is_some();
+        if has_looked && ended.iter().all(|token| told.get(token) == Some(&true)) {
+            shared.has_reported.store(true, Ordering::Relaxed);
+        }
         clock.sleep(WORKER_PAUSE).await;
         seen = clock.timeout(period, shared.desired.changed(seen)).await.unwrap_or(seen);
     }

@@ -184,7 +184,7 @@ impl<'a> Decision<'a> {
         };
         // A lower count must not leave a service with only the places of a lost worker.
         let is_recovering = !view.is_on_all_workers() && view.wanted.iter().any(|place| view.is_recovering(*place));
-        for seen in view.instances.iter().filter(|seen| view.is_surplus(seen)) {
+        for seen in view.instances.iter().filter(|it| it.counts() && !view.wanted.contains(&it.instance.place)) {
             let may_be_needed = keeps_old && !seen.is_newest || is_recovering && seen.is_healthy();
             if view.is_on_all_workers() && seen.must_leave() && view.cluster.has_ordinary_instances(seen.worker)? {
                 // It leaves last: the others may depend on it, as on a proxy or a collector of logs.
@@ -271,7 +271,7 @@ impl<'a> Decision<'a> {
             }
             return Ok(None);
         }
-        if let Some(missing) = self.awaited(place) {
+        if let Some(missing) = self.awaited(place).filter(|_| old.is_none()) {
             progress.unhealthy += 1;
             let (name, worker) = (missing.name(), missing.worker);
             self.blocked.get_or_insert(format!(
@@ -303,15 +303,17 @@ impl<'a> Decision<'a> {
     }
 
     /// The instance of a place that is not replaced yet after an outage: the first workers to return would get all
-    /// instances. An update has a deadline, and a lower count waits for the place, so both end the wait.
+    /// instances. An operator's update, restart or lower count ends the wait.
     fn awaited(&self, place: u32) -> Option<&'a Seen> {
         let view = self.view;
-        let missing = view
-            .in_place(place)
-            .filter(|seen| seen.may_return())
-            .last()
-            .filter(|seen| view.cluster.awaits(seen.worker))?;
-        (!view.may_roll_back && !view.instances.iter().any(|seen| view.is_surplus(seen))).then_some(missing)
+        let missing = view.in_place(place).filter(|seen| seen.may_return()).last()?;
+        let is_surplus = |seen: &Seen| seen.is_wanted() && !view.wanted.contains(&seen.instance.place);
+        let is_awaited = service::is_awaited(view.cluster.head, view.cluster.worker(missing.worker)?, view.cluster.now)
+            && !service::is_single(&missing.task)
+            && !view.may_roll_back
+            && missing.task.id > view.job.restart_up_to
+            && (view.is_on_all_workers() || !view.instances.iter().any(is_surplus));
+        is_awaited.then_some(missing)
     }
 
     /// Begins a replacement if it is its turn and its successor has room.

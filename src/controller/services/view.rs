@@ -18,9 +18,6 @@ use crate::state::table::View;
 use crate::state::{format, job, member, task, volume, worker};
 use crate::time::ClusterTime;
 
-/// An instance that has no worker after this is taken to fit on none.
-const PLACED_WITHIN: Duration = Duration::from_secs(5);
-
 /// What all services share.
 pub(super) struct Cluster<'a> {
     pub(super) head: &'a Head,
@@ -74,14 +71,6 @@ impl<'a> Cluster<'a> {
     pub(super) fn has_ordinary_instances(&self, id: u64) -> Result<bool, Fault> {
         let is_ordinary = |task: &Task| task.instance.as_ref().is_some_and(|instance| instance.pinned_to == 0);
         Ok(self.worker(id).is_some() && task::of_worker(self.rows, NodeId(id))?.iter().any(is_ordinary))
-    }
-
-    /// Whether a worker has not been heard from since a time without a leader, and is still waited for.
-    pub(super) fn awaits(&self, id: u64) -> bool {
-        let until = ClusterTime(self.head.patient_until_ms);
-        let is_missing =
-            |worker: &Worker| ClusterTime(worker.renewed_ms.max(worker.watched_ms)) + OUTAGE_PATIENCE <= until;
-        self.now < until && self.worker(id).is_some_and(is_missing)
     }
 
     /// Whether workers are still coming back after a time without a leader.
@@ -245,15 +234,14 @@ impl<'a> ServiceView<'a> {
         self.instances[first..].iter().take_while(move |seen| seen.instance.place == place)
     }
 
-    /// Whether an instance is in a place that is not wanted, and has not been retired yet.
-    pub(super) fn is_surplus(&self, seen: &Seen) -> bool {
-        seen.counts() && !self.wanted.contains(&seen.instance.place)
-    }
-
     /// Whether a place has lost its instance to a silent worker, and a replacement that is not healthy yet has room.
     pub(super) fn is_recovering(&self, place: u32) -> bool {
+        let Cluster { workers, now, .. } = self.cluster;
         let lacks_room = |seen: &Seen| {
-            seen.task.attempts.is_empty() && self.cluster.now >= ClusterTime(seen.task.submitted_ms) + PLACED_WITHIN
+            let reasons = || workers.iter().map(|worker| unfit(&seen.task, worker, *now));
+            seen.worker == 0
+                && reasons().all(|reason| reason.is_some())
+                && reasons().any(|reason| matches!(reason, Some(Unfit::Short { .. } | Unfit::Port(_))))
         };
         self.in_place(place).any(|seen| seen.may_return() && !service::is_single(&seen.task))
             && !self.in_place(place).any(|seen| seen.counts() && (seen.is_healthy() || lacks_room(seen)))

@@ -23,6 +23,8 @@ pub(in crate::state) fn control(
         Verb::Trigger => return Ok(trigger(apply, &mut job, &spec)?.map(|run| ControlJobReply { run, ..reply })),
         Verb::Restart => {
             job.restart_up_to = apply.head.tasks_submitted;
+            // What has blocked the job so far need not block the restart. The leader decides that anew.
+            job.status.iter_mut().for_each(|status| status.blocked.clear());
             ("restart", "all instances are replaced".into())
         }
         Verb::Pause if !job.paused => {

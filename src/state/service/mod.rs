@@ -30,6 +30,7 @@ use prost::Message as _;
 
 pub(super) use self::change::change;
 pub(crate) use self::change::prototype;
+pub(crate) use self::reports::is_awaited;
 pub use self::reports::silent_from;
 pub(super) use self::reports::{check_away, on_heard, report_away, report_health};
 pub(super) use self::reserve::release as release_reserves;

@@ -3,7 +3,9 @@
 use super::{name, note, write};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId};
-use crate::limits::{FAILURES_APART, HEALTH_CHANGES_MAX, TROUBLE_BYTES_MAX, WATCHDOG_SILENCE, WORKER_SILENCE};
+use crate::limits::{
+    FAILURES_APART, HEALTH_CHANGES_MAX, OUTAGE_PATIENCE, TROUBLE_BYTES_MAX, WATCHDOG_SILENCE, WORKER_SILENCE,
+};
 use crate::proto::v1::{self, Task, TaskPhase, TemplateStatus, Worker};
 use crate::state::machine::Apply;
 use crate::state::{calendar, format, task, worker};
@@ -139,4 +141,10 @@ pub fn silent_from(worker: &Worker) -> ClusterTime {
         0 => usual.max(away),
         watched => usual.max(away.min(ClusterTime(watched) + WATCHDOG_SILENCE)),
     }
+}
+
+/// Whether a worker has not been heard from since a time without a leader, and is still waited for.
+pub(crate) fn is_awaited(head: &v1::Head, worker: &Worker, now: ClusterTime) -> bool {
+    let until = ClusterTime(head.patient_until_ms);
+    now < until && ClusterTime(worker.renewed_ms.max(worker.watched_ms)) + OUTAGE_PATIENCE <= until
 }
