@@ -303,7 +303,8 @@ impl Load for Workflows {
         for number in 0..2 {
             let is_limited = number == 1 && self.is_limiting(run);
             let (mut process, node) = self.process(run, features, &format!("host {number} of workflows"), is_limited);
-            if spares_hosts {
+            // Runs that wait for a permission go on only when the limited host has left.
+            if spares_hosts && !is_limited {
                 let (load, watch) = (self.clone(), run.cluster.watch.clone());
                 node.spawn(async move {
                     tokio::select! {
