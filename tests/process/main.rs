@@ -5,6 +5,7 @@
 
 mod embedded;
 mod instances;
+mod job_verbs;
 mod jobs;
 mod keeping;
 mod kept;

@@ -38,6 +38,23 @@ async fn writes(run: Run, bytes: usize) -> Result<(), Stop> {
     run.put(format!("written/{}", run.id()), vec![b'x'; bytes]).await.map(drop)
 }
 
+/// Lets the step of [`slow`] end.
+static MAY_END: tokio::sync::Notify = tokio::sync::Notify::const_new();
+static SLOW_ATTEMPTS: AtomicU32 = AtomicU32::new(0);
+
+/// Has a step whose first attempt fails, and whose second takes until it may end.
+async fn slow(run: Run, (): ()) -> Result<(), Stop> {
+    let attempt = |_| async {
+        if SLOW_ATTEMPTS.fetch_add(1, SeqCst) == 0 {
+            return Err("busy");
+        }
+        MAY_END.notified().await;
+        Ok(())
+    };
+    run.step("slow", attempt).await?;
+    run.signal("never").await
+}
+
 struct Served {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<Result<(), ClientError>>>,
@@ -56,7 +73,7 @@ impl Served {
             }
             let host = host.workflow("orders", 1, order).workflow("note", 1, |_, (): ()| async { Ok(()) });
             let host = host.workflow("family", 1, |run: Run, (): ()| run.run::<()>("writes", "child", &1));
-            host.workflow("exits", 1, exits).serve().await
+            host.workflow("slow", 1, slow).workflow("exits", 1, exits).serve().await
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         Self { stop: Some(stop), thread: Some(std::thread::spawn(move || runtime.block_on(serve))) }
@@ -138,6 +155,7 @@ fn every_verb_has_a_route() {
     assert_eq!(get("runs/orders/bad").0, 404);
     assert_eq!(post("a%2Fb/reset?to=pay", "", "").0, 200);
     assert_eq!(ask(&member, "PATCH /v1/runs/orders", "", r#"{"max_runs":3}"#).1["max_runs"], 3);
+    assert!(get("runs/orders/a%2Fb/cancel").1["error"].as_str().unwrap().contains("does not take GET"));
     assert_eq!(post("x", "Origin: http://example.org\r\n", "").0, 403);
 }
 
@@ -196,6 +214,32 @@ fn an_operator_resets_limits_filters_and_schedules_runs() {
         assert!(done.status.success(), "{done:?}");
     }
     assert_eq!(shown(&["result", &format!("exits/{}", ids(&shown(&["list", "exits"]))[0])]), 3);
+}
+
+#[test]
+fn a_host_that_stops_lets_its_step_finish() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, mut host) = served(dir.path(), &[]);
+    let status = || shown(&member, &["status", "slow/1"]);
+    shown(&member, &["start", "slow", "1"]);
+    until("the second attempt is under way", || {
+        SLOW_ATTEMPTS.load(SeqCst) == 2 && status()["failing"][0]["attempts"] == 1
+    });
+    assert!(status()["trouble"].as_str().unwrap().contains("busy"), "{}", status());
+
+    shown(&member, &["start", "writes", "1", "1"]);
+    let is_hostless = |workflow: &str| {
+        http_get(&member.address, "/metrics", "")
+            .contains(&format!(r#"cairn_workflow_runs_hostless{{workflow="{workflow}"}} 1"#))
+    };
+    until("the other run waits", || shown(&member, &["status", "writes/1"])["waits_for"] == r#"signal "go""#);
+    host.stop.take();
+    until("the other run has left the host", || is_hostless("writes"));
+    assert!(!is_hostless("slow"));
+    MAY_END.notify_one();
+    host.thread.take().unwrap().join().unwrap().unwrap();
+    assert!(is_hostless("slow"));
+    assert_eq!(shown(&member, &["history", "slow/1"])[1]["kind"], "step");
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn an_order_outlives_its_host_and_the_leader() {
     until("the order waits", || shown(&["status", "orders/1"])["waits_for"] == r#"signal "approved""#);
     assert!(first.said().contains("charging for tea"), "{}", first.said());
 
-    let second = Host::start(dir.path(), "second", &endpoints);
+    let mut second = Host::start(dir.path(), "second", &endpoints);
     drop(first);
     let leader = nodes[0].status()["leader"].as_u64().unwrap();
     let at = nodes.iter().position(|node| node.status()["answered_by"] == leader).unwrap();
@@ -63,4 +63,6 @@ fn an_order_outlives_its_host_and_the_leader() {
     let sold = run(&["kv", "--endpoints", &endpoints, "list", "--prefix", "sold/", "-o", "json"]);
     let sold: Value = serde_json::from_slice(&sold.stdout).unwrap();
     assert_eq!((sold[0]["version"].as_u64(), sold.as_array().unwrap().len()), (Some(1), 1), "{sold}");
+    assert!(Command::new("kill").arg(second.child.id().to_string()).status().unwrap().success());
+    assert!(second.child.wait().unwrap().success(), "SIGTERM is an orderly stop");
 }

@@ -238,3 +238,22 @@ pub(crate) fn check_change(before: &JobSpec, spec: &JobSpec, is_live: bool) -> R
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::v1::{Guest, HealthCheck};
+
+    #[test]
+    fn an_unhealthy_vm_is_restarted_only_on_request() {
+        let of = |guest: Option<Guest>, restart_after_ms| {
+            let health = Some(HealthCheck { restart_after_ms, ..HealthCheck::default() });
+            restart_after(&TaskOptions { guest, health, ..TaskOptions::default() }).map(|after| after.as_secs())
+        };
+        let vm = || Some(Guest::default());
+        assert_eq!(
+            [of(None, None), of(None, Some(0)), of(vm(), None), of(vm(), Some(5_000))],
+            [Some(20), None, None, Some(5)]
+        );
+    }
+}
