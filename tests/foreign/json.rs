@@ -15,7 +15,10 @@ fn post(address: &str, path: &str, headers: &str, body: &str) -> BufReader<TcpSt
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     let len = body.len();
-    write!(socket, "POST {path} HTTP/1.0\r\n{headers}Content-Length: {len}\r\n\r\n{body}").unwrap();
+    // In one piece: a server that refuses the head may close before a later piece, which resets the connection.
+    socket
+        .write_all(format!("POST {path} HTTP/1.0\r\n{headers}Content-Length: {len}\r\n\r\n{body}").as_bytes())
+        .unwrap();
     BufReader::new(socket)
 }
 

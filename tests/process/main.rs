@@ -602,7 +602,7 @@ fn http_get(address: &str, path: &str, headers: &str) -> String {
 fn http(address: &str, what: &str, headers: &str, body: &str) -> String {
     let (mut socket, len) = (TcpStream::connect(address).unwrap(), body.len());
     let headers = format!("Host: cairn\r\nConnection: close\r\nContent-Length: {len}\r\n{headers}");
-    write!(socket, "{what} HTTP/1.1\r\n{headers}\r\n{body}").unwrap();
+    socket.write_all(format!("{what} HTTP/1.1\r\n{headers}\r\n{body}").as_bytes()).unwrap();
     let mut answer = String::new();
     socket.read_to_string(&mut answer).unwrap();
     answer
