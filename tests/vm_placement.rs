@@ -216,6 +216,20 @@ fn an_empty_disk_of_a_failed_start_is_never_booted() {
     assert_eq!(world.hosts[&1].disks, BTreeSet::new(), "the empty disk is removed");
 }
 
+#[test]
+fn a_successor_follows_the_disk_that_its_predecessor_has_made_late() {
+    let mut world = World::new(6);
+    // One round creates the successor, and assigns the instance that it has retired.
+    let (put, work) = (|mebibytes| Step::Put { mebibytes }, || Step::Work { worker: 3 });
+    [put(32), Step::Lead, put(64), work(), Step::Lead, work(), Step::Lead].iter().for_each(|step| world.step(step));
+    for _ in 0..10 {
+        WORKERS.for_each(|worker| world.work(worker));
+        world.lead();
+        world.time += 2_000;
+    }
+    assert_eq!((world.begun, world.hosts[&3].runs.len()), (2, 1));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 

@@ -80,6 +80,9 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
             tasks.push(task);
         }
     }
+    if head.format < format::VOLUMES {
+        tasks.iter_mut().try_for_each(|task| inherit_home(rows, task))?;
+    }
     let mut crowds = scheduler::Crowds::new();
     for task in tasks.iter().filter(|task| task.instance.is_some()) {
         if !crowds.contains_key(&task.job) {
@@ -92,6 +95,16 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
     let wanted = !assignments.is_empty();
     let kind = Kind::AssignTasks(v1::AssignTasks { assignments });
     Ok(wanted.then_some(command::plain(ROOT, kind)))
+}
+
+/// Before format 7 an instance copies the home of its disk when it is created. Its predecessor may create the disk later.
+fn inherit_home(rows: &View, task: &mut v1::Task) -> Result<(), Fault> {
+    let Some(instance) = task.instance.as_mut().filter(|it| it.home == 0 && !it.volume.is_empty()) else {
+        return Ok(());
+    };
+    let others = service::instances(rows, &task.job)?.into_iter().filter_map(|other| other.instance);
+    instance.home = others.filter(|other| other.volume == instance.volume).map(|other| other.home).max().unwrap_or(0);
+    Ok(())
 }
 
 /// The command that does what is due of the runs of workflows; `None` if nothing is at `soon`, which the next stamp is not before.
