@@ -3,7 +3,8 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use clap::Subcommand;
+use age::x25519::{Identity, Recipient};
+use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::cli::output;
@@ -14,7 +15,8 @@ use crate::ids::{Address, ClusterId};
 use crate::limits::REVISIONS_SKIPPED_MAX;
 use crate::node;
 use crate::os;
-use crate::os::storage::user_files::{NewFile, open};
+use crate::os::storage::encrypted::{self, Encrypting, open_plain};
+use crate::os::storage::user_files::NewFile;
 use crate::state::backup::Reader;
 
 /// Bytes between two progress reports.
@@ -34,12 +36,17 @@ pub enum Snapshot {
         /// Save the replica of the member that answers, without a majority; the latest changes may be missing
         #[arg(long)]
         serializable: bool,
+        /// Encrypt the file to this public key of age (age1…); repeatable, and each private key can decrypt it
+        #[arg(long, value_name = "PUBLIC KEY")]
+        encrypt_to: Vec<String>,
     },
     /// Verify a backup and print its cluster, revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
     Status {
         /// Backup file
         file: PathBuf,
+        #[command(flatten)]
+        keys: Keys,
     },
     /// Create the first member of a new cluster from a backup
     #[command(
@@ -49,6 +56,8 @@ pub enum Snapshot {
     Restore {
         /// Backup file
         file: PathBuf,
+        #[command(flatten)]
+        keys: Keys,
         /// Data directory for that member; start the node with it afterwards
         #[arg(long)]
         data_dir: PathBuf,
@@ -67,6 +76,21 @@ pub enum Snapshot {
     },
 }
 
+/// The private keys for an encrypted backup.
+#[derive(Args)]
+pub struct Keys {
+    /// File with the private key of an encrypted backup, as age-keygen writes it
+    #[arg(long, value_name = "FILE", help_heading = "Options")]
+    identity: Option<PathBuf>,
+}
+
+impl Keys {
+    fn read(&self) -> Result<Vec<Identity>, Fault> {
+        let Some(path) = &self.identity else { return Ok(Vec::new()) };
+        encrypted::identities(path).context(|| format!("read the identity {}", path.display()))
+    }
+}
+
 /// The contents of a verified backup.
 struct Checked {
     cluster: ClusterId,
@@ -77,7 +101,7 @@ struct Checked {
     version: String,
 }
 
-fn check(file: &Path, from: impl Read) -> Result<Checked, Failure> {
+fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
     let unusable = |error: ImportError| match error {
         ImportError::Invalid(why) => Fault::new(format!("{}: {why}", file.display())),
         ImportError::Fault(fault) => fault,
@@ -112,35 +136,67 @@ fn print(file: &Path, checked: &Checked, output: Output) {
     output::told(output, &document, &row, words);
 }
 
+/// Downloads a backup. The file gets its name only once it is verified.
+async fn save(
+    connection: &Connection,
+    path: &Path,
+    serializable: bool,
+    recipients: &[Recipient],
+) -> Result<Checked, Failure> {
+    let what = || format!("write {}", path.display());
+    let mut file = NewFile::create(path).context(what)?;
+    let checked = if recipients.is_empty() {
+        download(connection, serializable, |piece| file.write(piece).context(what)).await?;
+        check(path, file.sync().context(what)?)
+    } else {
+        let name = path.to_owned();
+        let mut encrypting = Encrypting::new(file, recipients, move |plain| check(&name, plain)).context(what)?;
+        download(connection, serializable, |piece| encrypting.write(piece).context(what)).await?;
+        let checked;
+        (file, checked) = encrypting.close().context(what)?;
+        checked
+    }?;
+    file.finish().context(what)?;
+    Ok(checked)
+}
+
+async fn download(
+    connection: &Connection,
+    serializable: bool,
+    mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
+) -> Result<(), Failure> {
+    let mut backup = connection.client()?.backup(serializable).await?;
+    let (mut bytes, mut told) = (0, 0);
+    while let Some((piece, after)) = backup.next().await? {
+        write(&piece)?;
+        bytes += piece.len() as u64;
+        if bytes - told >= PROGRESS_BYTES {
+            told = bytes;
+            tell!("{} of {}", bytes_text(bytes), bytes_text(bytes + after));
+        }
+    }
+    Ok(())
+}
+
 impl Snapshot {
     pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         match self {
-            Self::Save { file, serializable } => {
-                let what = || format!("write {}", file.display());
-                let mut written = NewFile::create(file).context(what)?;
-                let mut backup = connection.client()?.backup(*serializable).await?;
-                let (mut bytes, mut told) = (0, 0);
-                while let Some((piece, after)) = backup.next().await? {
-                    written.write(&piece).context(what)?;
-                    bytes += piece.len() as u64;
-                    if bytes - told >= PROGRESS_BYTES {
-                        told = bytes;
-                        tell!("{} of {}", bytes_text(bytes), bytes_text(bytes + after));
-                    }
-                }
-                let checked = check(file, written.sync().context(what)?)?;
-                written.finish().context(what)?;
-                print(file, &checked, connection.output);
+            Self::Save { file, serializable, encrypt_to } => {
+                let parse = |key: &String| encrypted::recipient(key).map_err(|why| format!("--encrypt-to: {why}"));
+                let recipients: Vec<_> =
+                    encrypt_to.iter().map(parse).collect::<Result<_, _>>().map_err(Failure::usage)?;
+                print(file, &save(connection, file, *serializable, &recipients).await?, connection.output);
             }
-            Self::Status { file } => {
-                let from = open(file).context(|| "read a backup".into())?;
+            Self::Status { file, keys } => {
+                let from = open_plain(file, &keys.read()?).context(|| "read a backup".into())?;
                 print(file, &check(file, from)?, connection.output);
             }
-            Self::Restore { file, data_dir, advertise, bump_revision, mark_compacted: _ } => {
-                let what = || "read a backup".to_string();
+            Self::Restore { file, keys, data_dir, advertise, bump_revision, mark_compacted: _ } => {
+                let keys = keys.read()?;
+                let open = || open_plain(file, &keys).context(|| "read a backup".into());
                 // Verify the whole file before anything is written.
-                check(file, open(file).context(what)?)?;
-                let from = open(file).context(what)?;
+                check(file, open()?)?;
+                let from = open()?;
                 let io = os::io(data_dir, None)?;
                 let (identity, head) = node::restore(&io, from, advertise, bump_revision.unwrap_or(0))?;
                 let (cluster, id, revision) = (identity.cluster.hex(), identity.id, head.revision);

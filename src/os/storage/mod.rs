@@ -3,6 +3,7 @@
 pub(crate) mod atomic;
 pub(super) mod blobs;
 pub(crate) mod data_dir;
+pub(crate) mod encrypted;
 pub(super) mod scratch;
 pub(super) mod text;
 pub mod user_files;
