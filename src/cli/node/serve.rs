@@ -122,6 +122,10 @@ pub(in crate::cli) async fn serve(
         node = builder.start() => node?,
     };
     options.remembered.iter().try_for_each(|remembered| remembered.store(data_dir))?;
+    // Not after `wait_ready`: the first member to return from an outage waits for the others for as long as it takes.
+    if let Err(error) = os::process::notify::notify_ready() {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
     let _checking = advertises.then(|| node.check_advertised());
     let id = node.identity().id;
     let mut removed = false;

@@ -1,6 +1,7 @@
 //! This process: its runtime, limits, signals, threads and children.
 
 pub mod child;
+pub(crate) mod notify;
 pub(super) mod signals;
 pub(super) mod spawn;
 

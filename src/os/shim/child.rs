@@ -17,6 +17,7 @@ use super::cgroup::{self, GROUP};
 use super::directories;
 use crate::os::attempt::{LaunchFile, MOUNT_POINT, NOT_STARTED, WORK};
 use crate::os::driver::Attempt;
+use crate::os::process::notify::NOTIFY_SOCKET;
 use crate::os::process::own_binary;
 use crate::os::process::signals::signal_mask;
 use crate::os::terminal::stderr::tell;
@@ -27,8 +28,8 @@ pub(super) const EXEC_FAILED: i32 = 127;
 const BESIDE: &str = "CAIRN_SHIM_PROBE";
 /// Its value if the child's standard input is to be its controlling terminal.
 const WITH_TERMINAL: &str = "terminal";
-/// Variables that may hold the credentials of the node, or of the user who started it.
-const SECRETS: [&str; 3] = ["CAIRN_USER", "CAIRN_PASSWORD", "CAIRN_TOKEN_FILE"];
+/// Variables that are the node's own, or may hold the credentials of the user who started it.
+const NOT_INHERITED: [&str; 4] = ["CAIRN_USER", "CAIRN_PASSWORD", "CAIRN_TOKEN_FILE", NOTIFY_SOCKET];
 
 /// The command that starts the attempt's program, in a new process group.
 pub(super) fn program(attempt: &Attempt, cgroup: Option<&Path>) -> Command {
@@ -132,7 +133,7 @@ fn set_user_and_directory(program: &mut Command, dir: &Path, launch: &LaunchFile
     };
     let user = user.map_err(|error| format!("find user {:?}: {error}", launch.run_as))?;
     let is_set = |name: &str| launch.env.iter().map(|(other, _)| other).chain(&launch.secrets).any(|it| it == name);
-    for name in SECRETS.iter().filter(|name| !is_set(name)) {
+    for name in NOT_INHERITED.iter().filter(|name| !is_set(name)) {
         program.env_remove(name);
     }
     if user.is_none() && !launch.run_as.is_empty() {
