@@ -20,11 +20,13 @@ use axum::response::Response;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use super::WorkerService;
 use super::etcd::{no_leader, rejected, too_late};
 use super::metrics::METRICS;
+use super::origin::{check_host, refuse_pages};
 use crate::error::AuthReject;
 use crate::io::{
-    ClientName, Clock, HEALTH, LIVEZ, LOG_IN, READYZ, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, refused, user_token,
+    ClientName, HEALTH, LIVEZ, LOG_IN, READYZ, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, refused, user_token,
 };
 use crate::limits::USER_TOKEN_TTL;
 use crate::proto::v1::UserToken;
@@ -108,19 +110,14 @@ pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Stat
     if !parts.uri.path().starts_with("/v1/") {
         refuse_pages(parts)?;
     }
+    if need(parts.uri.path()) != Need::Nothing {
+        check_host(parts, || server.address_of(server.identity.id))?;
+    }
     let caller = admitted(server, parts).await?;
     if requires_leader(parts) && is_etcds(parts.uri.path()) && server.raft.status().leader.is_none() {
         return Err(no_leader());
     }
     Ok(caller)
-}
-
-/// Any web page can send the bytes of a gRPC call in its visitor's name. The member's own page calls as JSON.
-fn refuse_pages(parts: &Parts) -> Result<(), Status> {
-    match parts.headers.contains_key(http::header::ORIGIN) && parts.method != http::Method::GET {
-        true => Err(Status::permission_denied("requests from web pages are refused")),
-        false => Ok(()),
-    }
 }
 
 /// Whether a call is a client's, and neither a member's nor a health check.
@@ -151,11 +148,16 @@ pub(super) fn too_long<B: Default>(response: Response<B>) -> Response<B> {
 }
 
 /// Lets a call to a node that keeps no state, and so knows no users, through if a member makes it.
-pub(crate) async fn admit_members(State(clock): State<Arc<dyn Clock>>, request: Request, next: Next) -> Response {
+pub(crate) async fn admit_members(State(worker): State<WorkerService>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
-    match need(parts.uri.path()) == Need::Nothing || is_member(&parts) && refuse_pages(&parts).is_ok() {
-        true => next.run(Request::from_parts(parts, body)).await,
-        false => refused(&*clock, &parts.headers, body, Status::unauthenticated(TOKEN_NEEDED)).await,
+    let admitted = match need(parts.uri.path()) {
+        Need::Nothing => Ok(()),
+        _ if !is_member(&parts) => Err(Status::unauthenticated(TOKEN_NEEDED)),
+        _ => refuse_pages(&parts).and_then(|()| check_host(&parts, || Ok(Some(worker.remote.address().clone())))),
+    };
+    match admitted {
+        Ok(()) => next.run(Request::from_parts(parts, body)).await,
+        Err(status) => refused(&*worker.clock, &parts.headers, body, status).await,
     }
 }
 

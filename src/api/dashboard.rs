@@ -1,21 +1,15 @@
-//! The files of the dashboard, from `ui/`, and which page may call a member.
+//! The files of the dashboard, from `ui/`.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, ORIGIN, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
-};
-use http::request::Parts;
+use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use http::{StatusCode, Uri};
-use tonic::Status;
 
-use crate::io::{DASHBOARD, Shown};
-use crate::server::Server;
+use crate::io::DASHBOARD;
 
 /// The page loads and calls nothing but its member, is in no frame, and cannot turn text into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -57,30 +51,4 @@ async fn file(State(pages): State<Pages>, uri: Uri) -> Response {
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, text).into_response()
-}
-
-/// Refuses the request of a page other than this member's own: any page that a person looks at could call in that person's name.
-///
-/// The origin must be the host that is called. That alone does not do where a caller needs no token: the owner of a name can point it at
-/// this member after its page has loaded (DNS rebinding). There the host must be one that no stranger owns.
-pub(super) fn check_origin(server: &Server, parts: &Parts) -> Result<(), Status> {
-    let Some(origin) = parts.headers.get(ORIGIN) else { return Ok(()) };
-    let origin = Uri::try_from(origin.as_bytes()).unwrap_or_default();
-    let called = parts.uri.authority().map(|host| host.as_str()).or_else(|| parts.headers.get(HOST)?.to_str().ok());
-    let is_downgrade = server.io.network.scheme() == "https" && origin.scheme_str() != Some("https");
-    let Some(page) = origin.authority().filter(|page| Some(page.as_str()) == called && !is_downgrade) else {
-        return Err(Status::permission_denied("requests from web pages are refused"));
-    };
-    let host = page.host().trim_matches(['[', ']']);
-    let is_safe = parts.extensions.get::<Shown>().is_some()
-        || host == "localhost"
-        || host.parse::<IpAddr>().is_ok()
-        || server.address_of(server.identity.id)?.is_some_and(|own| own.host().eq_ignore_ascii_case(host));
-    match is_safe {
-        true => Ok(()),
-        false => Err(Status::permission_denied(format!(
-            "requests from web pages are refused at {host}: in a cluster without a token, open the \
-             dashboard at the member's own address"
-        ))),
-    }
 }

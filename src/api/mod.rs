@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `dispatch`, `answer` | the way of a call to its method, and of a large answer back |
 //! | `admission` | every call first: who makes it, and whether that is enough |
+//! | `origin` | which web pages may call |
 //! | `store` | commands and queries of our own clients, and those that followers forward |
 //! | `cluster` | status, and changes of members |
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
@@ -30,6 +31,7 @@ mod health;
 mod metrics;
 mod observe;
 pub(crate) mod operator;
+mod origin;
 mod output;
 mod peer;
 mod probe;
@@ -177,6 +179,7 @@ pub(crate) fn worker_routes_on(
             server: None,
         }))
         .prepare();
-    let routes = services.into_axum_router().fallback(probe::nowhere).merge(metrics::plain_route(metrics.clone(), io));
-    Routes::from(routes.layer(from_fn_with_state(worker.clock.clone(), admission::admit_members)))
+    let plain = metrics::plain_route(metrics.clone(), io).merge(probe::worker_routes(worker.remote.clone()));
+    let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
+    Routes::from(routes.layer(from_fn_with_state(worker.clone(), admission::admit_members)))
 }

@@ -13,6 +13,7 @@ use axum::{Router, http::StatusCode};
 use tonic::Status;
 
 use super::Entered;
+use crate::client::Remote;
 use crate::io::{HEALTH, LIVEZ, READYZ, VERSION, is_grpc};
 use crate::server::Server;
 
@@ -37,6 +38,17 @@ type Asking = State<(Arc<Server>, Arc<AtomicUsize>)>;
 pub fn routes(node: Arc<Server>) -> Router {
     let routes = Router::new().route(HEALTH, get(health)).route(LIVEZ, get(livez)).route(READYZ, get(readyz));
     routes.route(VERSION, get(version)).with_state((node, Arc::default()))
+}
+
+/// The routes of a worker-only node. It is healthy and ready while a server sends it its assignments.
+pub(super) fn worker_routes(remote: Arc<Remote>) -> Router {
+    let health = async |State(remote): State<Arc<Remote>>| match remote.is_connected() {
+        true => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#),
+        false => (StatusCode::SERVICE_UNAVAILABLE, JSON, r#"{"health":"false","reason":"no server answers"}"#),
+    };
+    let readyz = async |State(remote): State<Arc<Remote>>| told((!remote.is_connected()).then_some("assignments"));
+    let routes = Router::new().route(HEALTH, get(health)).route(READYZ, get(readyz));
+    routes.route(LIVEZ, get(async || told(None))).with_state(remote)
 }
 
 /// What a request asks for behind its path: names with values, which need no decoding where they are ones that have a meaning here.

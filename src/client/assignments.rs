@@ -105,6 +105,16 @@ impl Remote {
         self.known.lock().expect("no code panics while it holds what is known")
     }
 
+    /// The worker's advertised address.
+    pub(crate) fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Whether a server is sending this worker its assignments.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.lock().look.as_ref().is_some_and(|look| look.live)
+    }
+
     /// Waits until `check` returns `Some`.
     async fn wait<T>(&self, check: impl Fn(&Known) -> Option<T>) -> T {
         loop {

@@ -35,7 +35,7 @@ use tonic::{Code, Status, Streaming};
 pub use super::json::{Objects, of_json, to_json};
 use super::json::{write_encoded, write_json};
 use crate::api::answer::{Answer, Large, PREFIX_BYTES};
-use crate::api::{admission, dashboard};
+use crate::api::{admission, origin};
 use crate::io::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, LOG_IN, LOG_IN_JSON, Shown, USER_TOKEN, USER_TOKEN_JSON, hear_out,
     user_token,
@@ -219,7 +219,7 @@ async fn call(State((gateway, method)): State<(Arc<Gateway>, Arc<Method>)>, requ
 impl Gateway {
     async fn answer(&self, method: &Method, request: Request) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
-        dashboard::check_origin(&self.server, &parts)?;
+        origin::check_origin(&self.server, &parts)?;
         sometimes!("a call came as JSON");
         let mut call = tonic::Request::new(());
         *call.metadata_mut() = metadata(&parts.headers);
