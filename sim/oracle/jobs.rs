@@ -86,6 +86,11 @@ impl Patience {
         Self { until: TimeHandle::current().now_instant() + span, span }
     }
 
+    /// Allows more time.
+    pub fn extend(&mut self, more: Duration) {
+        (self.until, self.span) = (self.until + more, self.span + more);
+    }
+
     /// Waits a little, if there is time left.
     ///
     /// # Errors

@@ -24,6 +24,8 @@ use crate::workflow::Step;
 
 /// Once all is healed, all runs end within this.
 pub(super) const RUNS_MAX: Duration = Duration::from_secs(120);
+/// What each put adds to that under a quota: a small one admits only a few puts between two compactions.
+const PUT_UNDER_QUOTA: Duration = Duration::from_millis(200);
 
 /// The limit of concurrent helpers.
 pub const HELPERS_MAX: u64 = 1;
@@ -295,8 +297,15 @@ impl Check<'_> {
 
     /// Does what an operator would until all runs have ended, and returns them.
     async fn finish(&self) -> Result<Vec<Run>, String> {
-        let patience = Patience::begin(RUNS_MAX);
+        let mut patience = Patience::begin(RUNS_MAX);
+        let mut puts = None;
         loop {
+            if self.features.has_quota
+                && let Ok(shared) = self.client.list(SHARED_KEY).await
+            {
+                let now = shared.first().map_or(0, |row| row.version as u32);
+                patience.extend(PUT_UNDER_QUOTA * now.saturating_sub(puts.replace(now).unwrap_or(now)));
+            }
             let Ok(runs) = list(&self.client, ListRuns::default()).await else {
                 patience.pause("the runs cannot be listed").await?;
                 continue;
