@@ -211,6 +211,24 @@ pub const PASSWORD_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 pub const PASSWORDS_WAITING_MAX: usize = 1_024;
 /// Cluster time for which a user's token is good.
 pub const USER_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Namespaces.
+pub(crate) const NAMESPACES_MAX: usize = 256;
+/// Length of a namespace's name, in bytes.
+pub(crate) const NAMESPACE_BYTES_MAX: usize = 32;
+/// Unix users that a namespace allows.
+pub(crate) const NAMESPACE_USERS_MAX: usize = 32;
+/// Join tokens and tokens of roles that have not expired.
+pub(crate) const TOKENS_MAX: usize = 1_000;
+/// How long a join token may be valid.
+pub(crate) const JOIN_TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// How long a role's token may be valid, if it expires at all.
+pub(crate) const ROLE_TOKEN_TTL_MAX: Duration = Duration::from_secs(3_650 * 24 * 3600);
+/// Audit records that are kept.
+pub(crate) const AUDIT_KEPT: u64 = 50_000;
+/// Audit records in one answer.
+pub(crate) const AUDIT_PAGE_MAX: u32 = 1_000;
+/// Length of each text in an audit record, in bytes.
+pub(crate) const AUDIT_TEXT_BYTES_MAX: usize = 300;
 /// Sessions open at once; opening one more is refused.
 pub const SESSIONS_MAX: u64 = 100_000;
 /// Replies a session keeps above the client's acknowledged sequence; a client that runs further ahead is refused.

@@ -344,7 +344,7 @@ impl Runner for StateRunner {
                 };
                 let row =
                     v1::Member { id, role: role.into(), address: format!("host-{id}:7400"), ..v1::Member::default() };
-                let change = v1::MemberChange { members: vec![row] }.encode_to_vec().into();
+                let change = v1::MemberChange { members: vec![row], author: String::new() }.encode_to_vec().into();
                 return self.apply(Body::Members { conf_state: Bytes::new(), change });
             }
             "members" => {
@@ -733,7 +733,8 @@ impl Runner for CoreRunner {
                         let ids =
                             std::iter::from_fn(|| args.next_pos()).map(str::parse).collect::<Result<Vec<u64>, _>>()?;
                         let voter = |id| v1::Member { id, role: v1::MemberRole::Voter.into(), ..v1::Member::default() };
-                        let change = v1::MemberChange { members: ids.into_iter().map(voter).collect() };
+                        let change =
+                            v1::MemberChange { members: ids.into_iter().map(voter).collect(), author: String::new() };
                         match node
                             .core
                             .propose_members(&change, number(&mut args, "based")?.map_or(Index(u64::MAX), Index))
@@ -746,7 +747,7 @@ impl Runner for CoreRunner {
                         let worker = number(&mut args, "id")?.ok_or("no id")?;
                         let role = v1::MemberRole::Worker.into();
                         let members = vec![v1::Member { id: worker, role, ..v1::Member::default() }];
-                        let change = v1::MemberChange { members };
+                        let change = v1::MemberChange { members, author: String::new() };
                         match node.core.propose_members(&change, Index(u64::MAX)) {
                             Ok((index, _)) => return Ok(format!("at {index}\n{}", self.perform(id)?)),
                             Err(refused) => return Ok(format!("{refused:?}\n")),

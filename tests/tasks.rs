@@ -137,7 +137,7 @@ impl Driver {
     /// Gives a member a role.
     fn change(&mut self, id: u64, role: v1::MemberRole) {
         let member = v1::Member { id, role: role.into(), ..v1::Member::default() };
-        let change = v1::MemberChange { members: vec![member] }.encode_to_vec().into();
+        let change = v1::MemberChange { members: vec![member], author: String::new() }.encode_to_vec().into();
         let body = Body::Members { conf_state: bytes::Bytes::new(), change };
         let entry = Entry { index: self.state.applied().0.next(), term: Term(1), body };
         self.state.apply(std::slice::from_ref(&entry)).unwrap();

@@ -83,7 +83,7 @@ impl World {
         let hosts = WORKERS.map(|id| (id, Host::default())).collect();
         let mut world = Self { state, time: 1, hosts, homes: BTreeMap::new(), begun: 0 };
         let members = WORKERS.map(|id| v1::Member { id, role: v1::MemberRole::Voter.into(), ..v1::Member::default() });
-        let change = v1::MemberChange { members: members.collect() }.encode_to_vec().into();
+        let change = v1::MemberChange { members: members.collect(), author: String::new() }.encode_to_vec().into();
         world.entry(Body::Members { conf_state: Bytes::new(), change });
         world.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format, members: WORKERS.collect() }));
         world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1_700_000_000_000, after_outage: false }));

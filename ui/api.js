@@ -13,14 +13,14 @@ export class LoginNeeded extends Error {}
 export const isLoggedIn = () => Object.keys(credentials).length > 0;
 
 /**
- * Logs in as a user; without a name, `secret` is the cluster's token.
+ * Logs in as a user; without a name, `secret` is a token.
  * @param {string} name
  * @param {string} secret
  */
 export async function logIn(name, secret) {
   credentials = {};
   if (!name && !/^[!-~]+$/.test(secret.trim()))
-    throw new Error("Enter a user and a password, or the cluster's token alone.");
+    throw new Error("Enter a user and a password, or a token alone.");
   credentials = name
     ? { "grpc-metadata-token": (await call("/v3/auth/authenticate", { name, password: secret })).token }
     : { authorization: `Bearer ${secret.trim()}` };

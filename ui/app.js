@@ -92,7 +92,7 @@ function login() {
   const hint = h(
     "p",
     { class: "muted" },
-    "Without a user, enter the cluster's token as the password: that needs no majority. Reloading the page logs you out.",
+    "Without a user, enter a token as the password: that needs no majority. Reloading the page logs you out.",
   );
   return {
     title: "Log in",

@@ -448,10 +448,10 @@ impl Model {
 /// What the cluster knows of who is at a place, after so many others.
 fn row((place, before): (Place, u64), id: u64, role: MemberRole) -> v1::Member {
     let uuid = [place as u64, before].map(u64::to_le_bytes).as_flattened().to_vec().into();
-    v1::Member { id, uuid, address: format!("place{place}-{before}:1"), role: role.into(), standby: false }
+    v1::Member { id, uuid, address: format!("place{place}-{before}:1"), role: role.into(), ..Default::default() }
 }
 
 /// A change of one member.
 fn change(member: v1::Member) -> MemberChange {
-    MemberChange { members: vec![member] }
+    MemberChange { members: vec![member], author: String::new() }
 }

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::{Evidence, Oracle, Violations, quota};
 use crate::error::Fault;
-use crate::limits::{ATTEMPTS_KEPT, SESSION_WINDOW_MAX};
+use crate::limits::{ATTEMPTS_KEPT, AUDIT_KEPT, SESSION_WINDOW_MAX};
 use crate::node::state_machine::open_state;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
@@ -102,10 +102,10 @@ fn counters(
     let Head {
         revision, sessions_opened, sessions_live, members_added, tasks_submitted, tasks_live, tasks_pending, tasks_ended, tasks_forgotten,
         attempts_assigned, workers_live, leases_live, alarms_no_space, alarms_corrupt, auth_revision, jobs, events, inputs_bytes,
-        runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows,
+        runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
-        patient_until_ms: _,
+        patient_until_ms: _, credential_key: _, needs_credential_key: _,
     } = *head;
     let sum = |table, of: fn(&[u8], &[u8]) -> usize| {
         let mut sum = 0;
@@ -122,6 +122,8 @@ fn counters(
     let ended: u64 = column(rows, Table::Runs, |row: v1::Run| workflow::is_ended(&row).into())?.iter().sum();
     let by_workflow = column(rows, Table::Workflows, |row: v1::WorkflowRow| row.admitted + row.queued)?.iter().sum();
     Ok(vec![
+        ("audit_records", audit_records.min(AUDIT_KEPT), count(Table::Audit)?),
+        gives("tokens_created", tokens_created, column(rows, Table::Tokens, |row: v1::TokenRow| row.id)?),
         ("sessions_live", sessions_live, count(Table::Sessions)?),
         ("tasks_pending", tasks_pending, count(Table::Pending)?),
         ("tasks_live", tasks_live, tasks.iter().filter(|task| !task::is_ended(task)).count() as u64),

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   a user's token ──(signed by this cluster, and still good)──► that user
+//!   a credential ────(signed by this cluster, and still good)──► its holder: a role's token, an attempt, a worker, a joining node
 //!   a client's certificate ────────────────────────────────────► the user of its common name; everything while there are no users
 //!   the cluster's token, or a call within this process ────────► root
 //!   neither ──────────────────────────────────────────────────► nobody; a member, where the cluster has no token
@@ -26,13 +27,16 @@ use super::metrics::METRICS;
 use super::origin::{check_host, refuse_pages};
 use crate::error::AuthReject;
 use crate::io::{
-    ClientName, HEALTH, LIVEZ, LOG_IN, READYZ, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, refused, user_token,
+    ClientName, HEALTH, LIVEZ, LOG_IN, READYZ, STATUS, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, credential, refused,
+    user_token,
 };
 use crate::limits::USER_TOKEN_TTL;
-use crate::proto::v1::UserToken;
+use crate::proto::v1::{NamespacePermission as Permission, UserToken};
+use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::forward::not_done;
-use crate::server::{Caller, FORWARDED, REQUIRES_LEADER, Server, asked_timeout};
-use crate::state::auth::{Auth, ROOT, read_token};
+use crate::server::{Caller, FORWARDED, REQUIRES_LEADER, Server, asked_timeout, internal};
+use crate::state::auth::{Auth, Principal, ROOT, principal, read_token};
+use crate::state::{calendar, credential};
 use crate::time::ClusterTime;
 
 /// How long a member may take to find out that a token which it does not know is good, or is not.
@@ -64,6 +68,9 @@ enum Need {
     Caller,
     /// Somebody who is among the users.
     User,
+    /// This permission in some namespace; the service checks the one that the call is about.
+    Namespace(Permission),
+    Metrics,
     Root,
     /// Another member, or a node that is to be one.
     Member,
@@ -97,10 +104,34 @@ fn need(path: &str) -> Need {
         // Every user may list alarms; to raise and disarm them is a command, for which apply wants root.
         ("etcdserverpb.Maintenance", "Alarm") => Need::User,
         ("cairn.v1.Cluster", "Status") | ("cairn.v1.Operator", "Overview") => Need::User,
+        ("cairn.v1.Tasks", "Output" | "Snapshots") | ("cairn.v1.Operator", "Logs") => Need::Namespace(Permission::View),
+        ("cairn.v1.Tasks", "Type") | ("cairn.v1.Exec", "Run") => Need::Namespace(Permission::Exec),
+        ("cairn.v1.Files", "Find" | "Send") | ("cairn.v1.Volumes", "Describe" | "Read") => {
+            Need::Namespace(Permission::Deploy)
+        }
         ("cairn.v1.Operator", "Report") => Need::Member,
         ("cairn.v1.Peer" | "cairn.v1.Work", _) | ("cairn.v1.Store", "PassOn") => Need::Member,
         ("cairn.v1.Cluster", "Join" | "Heard" | "Time" | "Move") => Need::Member,
         _ => Need::Root,
+    }
+}
+
+/// Whether a worker, or a node that is to be one, may make a call. Its service checks that it is about that worker.
+fn is_open_to(principal: Principal<'_>, path: &str) -> bool {
+    let call = path.strip_prefix("/cairn.v1.").unwrap_or_default();
+    match principal {
+        Principal::Joining { .. } => matches!(call, "Cluster/Join" | "Cluster/Heard"),
+        Principal::Worker { .. } => matches!(
+            call,
+            "Store/Execute"
+                | "Work/Watch"
+                | "Cluster/Move"
+                | "Cluster/Heard"
+                | "Files/Fetch"
+                | "Volumes/Describe"
+                | "Volumes/Read"
+        ),
+        Principal::Token { .. } | Principal::Attempt { .. } => false,
     }
 }
 
@@ -109,9 +140,9 @@ pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Stat
     // Routes of workflows have a refusal of their own.
     if !parts.uri.path().starts_with("/v1/") {
         refuse_pages(parts)?;
-    }
-    if need(parts.uri.path()) != Need::Nothing {
-        check_host(parts, || server.address_of(server.identity.id))?;
+        if need(parts.uri.path()) != Need::Nothing {
+            check_host(parts, || server.address_of(server.identity.id))?;
+        }
     }
     let caller = admitted(server, parts).await?;
     if requires_leader(parts) && is_etcds(parts.uri.path()) && server.raft.status().leader.is_none() {
@@ -152,12 +183,22 @@ pub(crate) async fn admit_members(State(worker): State<WorkerService>, request: 
     let (parts, body) = request.into_parts();
     let admitted = match need(parts.uri.path()) {
         Need::Nothing => Ok(()),
+        _ if parts.uri.path() == STATUS && worker.remote.has_credential() => Ok(()),
+        _ if parts.uri.path() == METRICS && !is_member(&parts) => may_scrape(&worker, &parts).await,
         _ if !is_member(&parts) => Err(Status::unauthenticated(TOKEN_NEEDED)),
         _ => refuse_pages(&parts).and_then(|()| check_host(&parts, || Ok(Some(worker.remote.address().clone())))),
     };
     match admitted {
         Ok(()) => next.run(Request::from_parts(parts, body)).await,
         Err(status) => refused(&*worker.clock, &parts.headers, body, status).await,
+    }
+}
+
+/// Asks a server whether the caller's token may read metrics.
+async fn may_scrape(worker: &WorkerService, parts: &Parts) -> Result<(), Status> {
+    match worker.remote.identify(token(parts)).await {
+        Ok(caller) if caller.reads_metrics => Ok(()),
+        _ => Err(Status::unauthenticated(TOKEN_NEEDED)),
     }
 }
 
@@ -185,31 +226,72 @@ pub(crate) async fn check(server: &Server, path: &'static str, call: &tonic::Req
 
 async fn admitted(server: &Server, parts: &Parts) -> Result<Caller, Status> {
     let is_member = is_member(parts);
-    // Metrics name all jobs and workflows, so a user needs the role root for them.
-    let is_users_scrape = parts.uri.path() == METRICS && !is_member;
-    let need = if is_users_scrape { Need::Root } else { need(parts.uri.path()) };
+    let path = parts.uri.path();
+    let token = token(parts);
+    // A credential limits its holder even where the cluster has no token.
+    let credential = token.as_ref().and_then(credential);
+    let is_member = is_member && credential.is_none();
+    let need = if path == METRICS && !is_member { Need::Metrics } else { need(path) };
     // A member has found out who called it.
     let by_member = need == Need::Member || parts.headers.contains_key(FORWARDED);
     match need {
         Need::Nothing => return Ok(Caller::default()),
         _ if by_member && is_member => return Ok(Caller::root()),
-        Need::Member => return Err(Status::unauthenticated(TOKEN_NEEDED)),
-        Need::Caller | Need::User | Need::Root => {}
+        Need::Member if credential.is_none() => return Err(Status::unauthenticated(TOKEN_NEEDED)),
+        _ => {}
     }
-    if !server.has_caught_up() && !ANSWERED_AT_ONCE.contains(&parts.uri.path()) {
+    if !server.has_caught_up() && !ANSWERED_AT_ONCE.contains(&path) {
         Box::pin(await_caught_up(server, parts)).await?;
     }
-    let (caller, auth) = caller(server, parts, is_member).await?;
-    if is_users_scrape && caller.since.is_none() {
-        return Err(Status::unauthenticated(TOKEN_NEEDED));
-    }
-    let enough = match need {
-        Need::Root => auth.rights(&caller.user).and_then(|rights| rights.all()),
-        Need::User => auth.rights(&caller.user).map(|_| ()),
-        _ => Ok(()),
+    let (caller, auth) = match credential {
+        Some(credential) => (Box::pin(holder(server, credential)).await?, server.reader.auth()),
+        None => caller(server, parts, token, is_member).await?,
+    };
+    let rights = auth.rights(&caller.user);
+    let allow_if = |is_allowed: bool| if is_allowed { Ok(()) } else { Err(AuthReject::Denied) };
+    let enough = match (need, caller.principal()) {
+        (_, Some(principal)) if principal.role().is_none() => allow_if(is_open_to(principal, path)),
+        // A certificate is for the client API alone.
+        (Need::Metrics, None) if caller.since.is_none() => return Err(Status::unauthenticated(TOKEN_NEEDED)),
+        (Need::Metrics, _) => rights.and_then(|rights| allow_if(rights.reads_metrics())),
+        (Need::Member, _) => Err(AuthReject::Denied),
+        (Need::Root, _) => rights.and_then(|rights| rights.all()),
+        (Need::Namespace(permission), _) => rights.and_then(|rights| rights.in_namespace(None, permission)),
+        (Need::User, _) => rights.map(drop),
+        (Need::Caller | Need::Nothing, _) => Ok(()),
     };
     enough.map_err(|reject| rejected(&reject.into()))?;
     Ok(caller)
+}
+
+/// The user's token or the credential that a call carries.
+fn token(parts: &Parts) -> Option<HeaderValue> {
+    let is_clusters = parts.extensions.get() == Some(&Shown::Token);
+    let in_authorization = || parts.headers.get(AUTHORIZATION).filter(|_| !is_clusters).and_then(user_token);
+    parts.headers.get(USER_TOKEN).cloned().or_else(in_authorization)
+}
+
+/// The holder of a credential.
+async fn holder(server: &Server, text: &str) -> Result<Caller, Status> {
+    let invalid = || Status::unauthenticated(CREDENTIAL_INVALID);
+    let find = || {
+        let (head, rows) = &*server.reader.shared_view().map_err(internal)?;
+        let now = calendar::at(head, server.raft.cluster_time()).unwrap_or_default();
+        match credential::verify(head, text) {
+            Some(claims) => credential::holder(head, rows, claims, now).map_err(internal),
+            None if head.credential_key.is_empty() => Ok(None),
+            None => Err(invalid()),
+        }
+    };
+    let user = match find()? {
+        Some(user) => user,
+        None => {
+            // This member may not have applied the entry that issued it.
+            server.read_barrier(server.io.clock.now() + PATIENCE).await?;
+            find()?.ok_or_else(invalid)?
+        }
+    };
+    Ok(Caller { user: user.into(), ..Caller::default() })
 }
 
 /// Holds a call back until this member has caught up after its start.
@@ -241,7 +323,12 @@ fn requires_leader(parts: &Parts) -> bool {
 }
 
 /// Who calls, and what users may do.
-async fn caller(server: &Server, parts: &Parts, is_member: bool) -> Result<(Caller, Arc<Auth>), Status> {
+async fn caller(
+    server: &Server,
+    parts: &Parts,
+    token: Option<HeaderValue>,
+    is_member: bool,
+) -> Result<(Caller, Arc<Auth>), Status> {
     let mut auth = server.reader.auth();
     let invalid = |auth| match parts.uri.path() {
         // A stream goes on, and what is asked for on it is refused, one by one.
@@ -254,9 +341,7 @@ async fn caller(server: &Server, parts: &Parts, is_member: bool) -> Result<(Call
         is_member,
         has_certificate: false,
     };
-    let is_clusters = parts.extensions.get() == Some(&Shown::Token);
-    let in_authorization = || parts.headers.get(AUTHORIZATION).filter(|_| !is_clusters).and_then(user_token);
-    if let Some(token) = &parts.headers.get(USER_TOKEN).cloned().or_else(in_authorization) {
+    if let Some(token) = &token {
         if let Some(token) = known(&auth, token, server.raft.cluster_time()) {
             return Ok((by_token(token), auth));
         }
@@ -276,6 +361,9 @@ async fn caller(server: &Server, parts: &Parts, is_member: bool) -> Result<(Call
     match parts.extensions.get() {
         Some(Shown::Token) => Ok((Caller { user: ROOT.into(), is_member, ..Caller::default() }, auth)),
         _ if let Some(ClientName(name)) = parts.extensions.get() => {
+            if principal::is_reserved(name) {
+                return Err(rejected(&AuthReject::Denied.into()));
+            }
             let user = if auth.is_enabled() { name.clone() } else { "".into() };
             Ok((Caller { user, has_certificate: true, ..Caller::default() }, auth))
         }

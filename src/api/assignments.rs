@@ -22,8 +22,9 @@ use crate::ids::{ClusterId, Index, NodeId};
 use crate::limits::{WATCH_PATIENCE, WATCH_PAUSE, WATCH_SILENCE, WATCHES_MAX};
 use crate::proto::v1::{self, LookEnd, MemberRole, WatchReply, WatchRequest, watch_reply::Kind};
 use crate::raft::transport::REMOVED;
-use crate::server::{Server, desired, internal};
-use crate::state::{member, volume};
+use crate::server::access::CREDENTIAL_INVALID;
+use crate::server::{Caller, Server, desired, internal};
+use crate::state::{credential, member, volume};
 use crate::time::Monotonic;
 
 /// The service for workers that keep no state.
@@ -57,6 +58,7 @@ impl v1::work_server::Work for WorkService {
         let (server, now) = (self.server.clone(), self.server.io.clock.now());
         let watching = Watching {
             server,
+            caller: Caller::of(&request),
             asks: request.into_inner(),
             worker: None,
             seen: Index(0),
@@ -82,6 +84,7 @@ impl v1::work_server::Work for WorkService {
 /// A stream to one worker.
 struct Watching {
     server: Arc<Server>,
+    caller: Caller,
     asks: Streaming<WatchRequest>,
     /// Who it is, and its uuid; nobody before the first question.
     worker: Option<(NodeId, Bytes)>,
@@ -153,6 +156,9 @@ impl Watching {
                 ClusterId(asked.cluster_id).hex()
             )));
         }
+        if self.caller.worker().is_some_and(|id| id != asked.worker) {
+            return Err(Status::permission_denied(format!("this credential is not that of worker {}", asked.worker)));
+        }
         self.worker = Some((NodeId(asked.worker), asked.uuid));
         Ok(())
     }
@@ -175,6 +181,10 @@ impl Watching {
     fn look(&mut self, asked: Option<u64>) -> Result<(), Status> {
         let Some((id, uuid)) = &self.worker else { return Ok(()) };
         let (head, rows) = self.server.reader.view().map_err(internal)?;
+        if !credential::is_valid(&head, &rows, &self.caller.user).map_err(internal)? {
+            sometimes!("a revoked worker lost its assignments");
+            return Err(Status::unauthenticated(CREDENTIAL_INVALID));
+        }
         let found = member::find(&rows, *id).map_err(internal)?.filter(|member| member.uuid == *uuid);
         let address = match found {
             Some(member) if member.role() == MemberRole::Worker => member.address,

@@ -7,13 +7,14 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::error::Fault;
+use crate::error::{AuthReject, Fault};
+use crate::ids::NodeId;
 use crate::io::as_member;
 use crate::limits::REQUEST_TIMEOUT;
 use crate::proto::v1::files_client::FilesClient;
 use crate::proto::v1::{FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, files_server};
-use crate::server::{FORWARDED, Server, internal};
-use crate::state::{format, job, vm, volume};
+use crate::server::{Caller, FORWARDED, Server, internal};
+use crate::state::{format, job, task, vm, volume};
 use crate::worker::Desired;
 use crate::worker::blobs::{BlobStore, fetch, pieces};
 
@@ -100,7 +101,7 @@ impl files_server::Files for FilesService {
     type FetchStream = BoxStream<'static, Result<FilePiece, Status>>;
 
     async fn find(&self, request: Request<FindFile>) -> Result<Response<FindFileReply>, Status> {
-        let is_from_server = request.metadata().contains_key(FORWARDED);
+        let is_from_server = request.metadata().contains_key(FORWARDED) && Caller::of(&request).is_member;
         let FindFile { hash, fetch } = request.into_inner();
         if let Some(file) = &fetch {
             self.ensure(file).await?;
@@ -123,7 +124,17 @@ impl files_server::Files for FilesService {
     }
 
     async fn fetch(&self, request: Request<FetchFile>) -> Result<Response<Self::FetchStream>, Status> {
+        let (caller, deadline) = (Caller::of(&request), self.0.deadline(&request));
         let hash = request.into_inner().hash;
+        if let Some(worker) = caller.worker() {
+            let check = self.0.authorize(deadline, |_, rows| {
+                let tasks = task::of_worker(rows, NodeId(worker))?;
+                let mut files =
+                    tasks.iter().filter_map(|task| task.options.as_ref()?.guest.as_ref()).flat_map(vm::files);
+                if files.any(|file| file.hash == hash) { Ok(()) } else { Err(AuthReject::Denied.into()) }
+            });
+            check.await?;
+        }
         if !self.has(&hash).await? {
             return Err(Status::not_found("the blob is not on this server"));
         }

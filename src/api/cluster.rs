@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use tonic::metadata::MetadataMap;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::controller;
 use crate::ids::{Address, Index, NodeId};
 use crate::io::Channel;
-use crate::limits::{MEMBERS_MAX, WORKERS_MAX};
+use crate::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, WORKERS_MAX};
 use crate::proto::v1::cluster_client::ClusterClient;
 use crate::proto::v1::{
     self, ExpectReply, ExpectRequest, HeardReply, HeardRequest, JoinReply, JoinRequest, Member, MemberRole,
@@ -17,13 +17,37 @@ use crate::proto::v1::{
 };
 use crate::raft::handle::ProposeError;
 use crate::raft::log::Identity;
+use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::forward::{self, not_done, not_leader};
 use crate::server::{Caller, FORWARDED, Server, internal};
-use crate::state::{format, member};
+use crate::state::auth::Principal;
+use crate::state::{credential, format, member, task};
 use crate::time::Monotonic;
 
 /// The service about the cluster.
 pub struct ClusterService(pub Arc<Server>);
+
+/// The metadata in which a member passes [`Asker::author`] on to the leader.
+const AUTHOR: &str = "cairn-author-bin";
+
+/// Who asks for a change of members, and until when.
+struct Asker {
+    /// For the audit log; empty for this node itself.
+    author: String,
+    is_forwarded: bool,
+    deadline: Monotonic,
+}
+
+impl Asker {
+    fn of<T>(server: &Server, request: &Request<T>) -> Self {
+        let caller = request.extensions().get::<Caller>();
+        let passed = request.metadata().get_bin(AUTHOR).filter(|_| caller.is_some_and(|caller| caller.is_member));
+        let passed = passed.and_then(|author| String::from_utf8(author.to_bytes().ok()?.into()).ok());
+        let author = passed.or_else(|| caller.map(Caller::label)).unwrap_or_default();
+        let author = task::cut(&author, AUDIT_TEXT_BYTES_MAX).into();
+        Self { author, is_forwarded: request.metadata().contains_key(FORWARDED), deadline: server.deadline(request) }
+    }
+}
 
 impl ClusterService {
     pub(super) fn status_now(&self, caller: &Caller) -> Result<StatusReply, Status> {
@@ -35,7 +59,10 @@ impl ClusterService {
             let id = NodeId(member.id);
             let matched = if id == status.id { Some(&status.last) } else { status.matched.get(&id) };
             let matched_index = matched.filter(|_| self.0.leads()).map(|index| index.0);
-            MemberStatus { member: Some(member), matched_index }
+            // With its uuid, a join token is enough to take a worker's place.
+            let uuid = if may_all { member.uuid.clone() } else { Default::default() };
+            let is_revoked = member.credential > 0 && credential::is_revoked(&rows, &member).unwrap_or_default();
+            MemberStatus { member: Some(Member { uuid, ..member }), matched_index, is_revoked }
         };
         Ok(StatusReply {
             cluster_id: self.0.identity.cluster.0,
@@ -65,9 +92,13 @@ impl ClusterService {
     }
 
     /// Gives the caller an id, or the one it has. Only the leader's answer counts: it proposes one change at a time.
-    async fn join_here(&self, request: &JoinRequest, deadline: Monotonic) -> Result<JoinReply, Status> {
-        self.0.read_barrier(deadline).await?;
+    async fn join_here(&self, request: &JoinRequest, caller: &Caller, asker: &Asker) -> Result<JoinReply, Status> {
+        self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
+        if !credential::is_valid(&head, &rows, &caller.user).map_err(internal)? {
+            return Err(Status::unauthenticated(CREDENTIAL_INVALID));
+        }
+        let token = if let Some(Principal::Joining { id }) = caller.principal() { id } else { 0 };
         let members = member::all(&rows).map_err(internal)?;
         let cluster_id = self.0.identity.cluster.0;
         let (mut servers, others): (Vec<Member>, Vec<Member>) = members.into_iter().partition(member::is_server);
@@ -77,8 +108,13 @@ impl ClusterService {
         }
         let is_worker = request.role() == MemberRole::Worker;
         let role = if is_worker { MemberRole::Worker } else { MemberRole::Unspecified };
-        let taken_in =
-            |id: u64, servers: Vec<Member>| JoinReply { cluster_id, id, members: servers, role: role.into() };
+        if token > 0 && !is_worker {
+            return Err(Status::permission_denied("a join token is for workers; a server needs the cluster's token"));
+        }
+        let taken_in = |member: &Member, servers: Vec<Member>| {
+            let credential = credential::of_worker(&head, member).filter(|_| token > 0);
+            JoinReply { cluster_id, id: member.id, members: servers, role: role.into(), credential }
+        };
         if let Some(known) = servers.iter().chain(&others).find(|member| member.uuid == request.uuid) {
             let id = known.id;
             return match known.role() {
@@ -89,7 +125,18 @@ impl ClusterService {
                     "this node is member {id} with another role; to change it run `cairn reset` on its data directory, and remove member \
                      {id}",
                 ))),
-                _ => Ok(taken_in(id, servers)),
+                _ if token > known.credential => {
+                    sometimes!("a worker got a new credential");
+                    let member = Member { credential: token, ..known.clone() };
+                    self.change(member.clone(), Index(head.applied_index), asker).await?;
+                    Ok(taken_in(&member, servers))
+                }
+                _ if token > 0
+                    && (token < known.credential || credential::is_revoked(&rows, known).map_err(internal)?) =>
+                {
+                    Err(Status::unauthenticated(format!("worker {id} needs a join token that is newer than its last")))
+                }
+                _ => Ok(taken_in(&known.clone(), servers)),
             };
         }
         let workers = || others.iter().filter(|member| member.role() == MemberRole::Worker);
@@ -120,16 +167,16 @@ impl ClusterService {
         let role = if is_worker { MemberRole::Worker } else { MemberRole::Learner };
         let (uuid, address) = (request.uuid.clone(), request.address.clone());
         let standby = !is_worker && (request.standby || awaited.is_some_and(|member| member.standby));
-        let member = Member { id, uuid, address, role: role.into(), standby };
-        self.change(member.clone(), Index(head.applied_index), deadline).await?;
+        let member = Member { id, uuid, address, role: role.into(), standby, credential: token };
+        self.change(member.clone(), Index(head.applied_index), asker).await?;
         // It is to know where it is itself: else a copy of its data would not know whom to look for.
-        servers.extend(Some(member).filter(member::is_server));
-        Ok(taken_in(id, servers))
+        servers.extend(Some(member.clone()).filter(member::is_server));
+        Ok(taken_in(&member, servers))
     }
 
     /// Has an id ready for a node that is yet to join, or gives the one that it has ready.
-    async fn expect_here(&self, request: ExpectRequest, deadline: Monotonic) -> Result<ExpectReply, Status> {
-        self.0.read_barrier(deadline).await?;
+    async fn expect_here(&self, request: ExpectRequest, asker: &Asker) -> Result<ExpectReply, Status> {
+        self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
         let (servers, others): (Vec<Member>, Vec<Member>) =
             member::all(&rows).map_err(internal)?.into_iter().partition(member::is_server);
@@ -144,13 +191,13 @@ impl ClusterService {
         let id = head.members_added + 1;
         let ExpectRequest { address, standby } = request;
         let member = Member { id, address, standby, role: MemberRole::Expected.into(), ..Member::default() };
-        self.change(member, Index(head.applied_index), deadline).await?;
+        self.change(member, Index(head.applied_index), asker).await?;
         Ok(ExpectReply { id })
     }
 
     /// Gives a learner a vote.
-    async fn promote_here(&self, id: NodeId, deadline: Monotonic) -> Result<PromoteReply, Status> {
-        self.0.read_barrier(deadline).await?;
+    async fn promote_here(&self, id: NodeId, asker: &Asker) -> Result<PromoteReply, Status> {
+        self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
         let refused = |text: String| Err(Status::failed_precondition(text));
         let Some(mut member) = member::find(&rows, id).map_err(internal)? else {
@@ -169,7 +216,7 @@ impl ClusterService {
         sometimes!(member.standby, "a member that stood by was promoted");
         member.set_role(MemberRole::Voter);
         member.standby = false;
-        self.change(member, Index(head.applied_index), deadline).await.map(|()| PromoteReply {})
+        self.change(member, Index(head.applied_index), asker).await.map(|()| PromoteReply {})
     }
 }
 
@@ -218,35 +265,35 @@ impl ClusterService {
     }
 
     /// Takes a request that may have been passed on, if it is for this member.
-    fn take<T>(&self, request: Request<T>) -> Result<(MetadataMap, T), Status> {
+    fn take<T>(&self, request: Request<T>) -> Result<(Asker, T), Status> {
         forward::check_name(self.0.identity, request.metadata())?;
-        let (metadata, _, request) = request.into_parts();
-        Ok((metadata, request))
+        Ok((Asker::of(&self.0, &request), request.into_inner()))
     }
 
     /// Has the leader answer what an operator asks of any member. What was passed on already goes no further.
     async fn pass_on<T, R, F>(
         &self,
-        (metadata, request): (MetadataMap, T),
-        deadline: Monotonic,
+        Asker { author, is_forwarded, deadline }: &Asker,
+        request: T,
         call: impl FnOnce(ClusterClient<Channel>, Request<T>) -> F,
     ) -> Result<Response<R>, Status>
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let leader = self.leader()?.filter(|_| !metadata.contains_key(FORWARDED));
+        let leader = self.leader()?.filter(|_| !is_forwarded);
         let Some((id, leader)) = leader else { return Err(self.not_leader()?) };
         let clock = &self.0.io.clock;
         let mut request = Request::new(request);
         request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
+        request.metadata_mut().insert_bin(AUTHOR, MetadataValue::from_bytes(author.as_bytes()));
         forward::name(self.0.identity.cluster, Some(id), request.metadata_mut());
         request.set_timeout(deadline.since(clock.now()));
-        let answer = clock.deadline(deadline, call(ClusterClient::new(self.0.channel(&leader)), request)).await;
+        let answer = clock.deadline(*deadline, call(ClusterClient::new(self.0.channel(&leader)), request)).await;
         answer.unwrap_or_else(|_| Err(Status::unavailable(format!("no answer from the leader at {leader}; ask again"))))
     }
 
-    async fn move_here(&self, request: &MoveRequest, deadline: Monotonic) -> Result<MoveReply, Status> {
-        self.0.read_barrier(deadline).await?;
+    async fn move_here(&self, request: &MoveRequest, asker: &Asker) -> Result<MoveReply, Status> {
+        self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
         let mut members = member::all(&rows).map_err(internal)?;
         members.retain(|member| member.role() != MemberRole::Removed);
@@ -259,13 +306,13 @@ impl ClusterService {
         // Even if another has it: that one is there no more, and will say where it is, or else two were told the same
         // address, which both see.
         member.address.clone_from(&request.address);
-        self.change(member, Index(head.applied_index), deadline).await.map(|()| MoveReply {})
+        self.change(member, Index(head.applied_index), asker).await.map(|()| MoveReply {})
     }
 
     /// Has the members changed, as decided on the state at `based_on`.
-    async fn change(&self, member: Member, based_on: Index, deadline: Monotonic) -> Result<(), Status> {
-        let change = v1::MemberChange { members: vec![member] };
-        match self.0.io.clock.deadline(deadline, self.0.raft.change_members(change, based_on)).await {
+    async fn change(&self, member: Member, based_on: Index, asker: &Asker) -> Result<(), Status> {
+        let change = v1::MemberChange { members: vec![member], author: asker.author.clone() };
+        match self.0.io.clock.deadline(asker.deadline, self.0.raft.change_members(change, based_on)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ProposeError::NotLeader(_))) => Err(Status::unavailable("not done: this member is not the leader")),
             Ok(Err(error)) => Err(Status::unavailable(format!("{error}; ask again"))),
@@ -273,8 +320,8 @@ impl ClusterService {
         }
     }
 
-    async fn remove_here(&self, id: NodeId, deadline: Monotonic) -> Result<RemoveReply, Status> {
-        self.0.read_barrier(deadline).await?;
+    async fn remove_here(&self, id: NodeId, asker: &Asker) -> Result<RemoveReply, Status> {
+        self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
         let members = member::all(&rows).map_err(internal)?;
         let Some(mut member) = members.into_iter().find(|member| member.id == id.0) else {
@@ -284,7 +331,7 @@ impl ClusterService {
             return Ok(RemoveReply {});
         }
         // The voters must be no older than the view: Raft's status is published after the state has changed.
-        self.0.applied_beyond(Index(head.applied_index.saturating_sub(1)), deadline).await?;
+        self.0.applied_beyond(Index(head.applied_index.saturating_sub(1)), asker.deadline).await?;
         let status = self.0.raft.status();
         controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if id == status.id {
@@ -299,7 +346,7 @@ impl ClusterService {
             ));
         }
         member.set_role(MemberRole::Removed);
-        self.change(member, Index(head.applied_index), deadline).await.map(|()| RemoveReply {})
+        self.change(member, Index(head.applied_index), asker).await.map(|()| RemoveReply {})
     }
 }
 
@@ -318,14 +365,14 @@ impl v1::cluster_server::Cluster for ClusterService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let deadline = self.0.deadline(&request);
+        let (caller, asker) = (Caller::of(&request), Asker::of(&self.0, &request));
         let request = request.into_inner();
         if request.uuid.len() != 16 {
             return Err(Status::invalid_argument(format!("uuid: {} bytes, not 16", request.uuid.len())));
         }
         check_address(&request.address)?;
         if self.0.leads() {
-            return self.join_here(&request, deadline).await.map(Response::new);
+            return self.join_here(&request, &caller, &asker).await.map(Response::new);
         }
         Err(self.not_leader()?)
     }
@@ -349,56 +396,54 @@ impl v1::cluster_server::Cluster for ClusterService {
     }
 
     async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<MoveReply>, Status> {
-        let deadline = self.0.deadline(&request);
-        let (metadata, request) = self.take(request)?;
+        if Caller::of(&request).worker().is_some_and(|id| id != request.get_ref().id) {
+            return Err(Status::permission_denied("a worker may announce only its own address"));
+        }
+        let (asker, request) = self.take(request)?;
         check_address(&request.address)?;
         if !self.0.leads() {
             let call = async |mut leader: ClusterClient<Channel>, request| leader.r#move(request).await;
-            return self.pass_on((metadata, request), deadline, call).await;
+            return self.pass_on(&asker, request, call).await;
         }
-        self.move_here(&request, deadline).await.map(Response::new)
+        self.move_here(&request, &asker).await.map(Response::new)
     }
 
     async fn expect(&self, request: Request<ExpectRequest>) -> Result<Response<ExpectReply>, Status> {
-        let deadline = self.0.deadline(&request);
-        let (metadata, request) = self.take(request)?;
+        let (asker, request) = self.take(request)?;
         check_address(&request.address)?;
         if !self.0.leads() {
             let call = async |mut leader: ClusterClient<Channel>, request| leader.expect(request).await;
-            return self.pass_on((metadata, request), deadline, call).await;
+            return self.pass_on(&asker, request, call).await;
         }
-        self.expect_here(request, deadline).await.map(Response::new)
+        self.expect_here(request, &asker).await.map(Response::new)
     }
 
     async fn promote(&self, request: Request<PromoteRequest>) -> Result<Response<PromoteReply>, Status> {
-        let deadline = self.0.deadline(&request);
-        let (metadata, request) = self.take(request)?;
+        let (asker, request) = self.take(request)?;
         if !self.0.leads() {
             let call = async |mut leader: ClusterClient<Channel>, request| leader.promote(request).await;
-            return self.pass_on((metadata, request), deadline, call).await;
+            return self.pass_on(&asker, request, call).await;
         }
-        self.promote_here(NodeId(request.id), deadline).await.map(Response::new)
+        self.promote_here(NodeId(request.id), &asker).await.map(Response::new)
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveReply>, Status> {
-        let deadline = self.0.deadline(&request);
-        let (metadata, request) = self.take(request)?;
+        let (asker, request) = self.take(request)?;
         if !self.0.leads() {
             let call = async |mut leader: ClusterClient<Channel>, request| leader.remove(request).await;
-            return self.pass_on((metadata, request), deadline, call).await;
+            return self.pass_on(&asker, request, call).await;
         }
-        self.remove_here(NodeId(request.id), deadline).await.map(Response::new)
+        self.remove_here(NodeId(request.id), &asker).await.map(Response::new)
     }
 
     async fn transfer_leader(
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
-        let deadline = self.0.deadline(&request);
-        let (metadata, request) = self.take(request)?;
+        let (asker, request) = self.take(request)?;
         if !self.0.leads() {
             let call = async |mut leader: ClusterClient<Channel>, request| leader.transfer_leader(request).await;
-            return self.pass_on((metadata, request), deadline, call).await;
+            return self.pass_on(&asker, request, call).await;
         }
         let to = Some(NodeId(request.to)).filter(|id| id.0 != 0);
         if to == Some(self.0.identity.id) {
@@ -410,7 +455,7 @@ impl v1::cluster_server::Cluster for ClusterService {
             None => Status::failed_precondition("there is no other voter"),
         })?;
         let done = self.0.raft.wait(|status| (status.leader == Some(chosen)).then_some(()));
-        match self.0.io.clock.deadline(deadline, done).await {
+        match self.0.io.clock.deadline(asker.deadline, done).await {
             Ok(()) => Ok(Response::new(TransferLeaderReply { leader: chosen.0 })),
             Err(_) => {
                 Err(Status::unavailable(format!("member {chosen} is not the leader yet; see: cairn cluster status")))

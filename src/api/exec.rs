@@ -8,13 +8,13 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::output::worker_of;
+use super::reach::{Access, Reached};
 use crate::ids::Token;
 use crate::io::{Channel, Launcher, as_member};
 use crate::proto::v1::exec_client::ExecClient;
-use crate::proto::v1::{ExecInput, ExecOutput, exec_server};
+use crate::proto::v1::{ExecInput, ExecOutput, NamespacePermission, exec_server};
 use crate::server::{FORWARDED, Server};
-use crate::state::task;
+use crate::state::{audit, task};
 
 /// The gRPC service.
 pub(super) struct ExecService {
@@ -28,7 +28,7 @@ impl exec_server::Exec for ExecService {
     type RunStream = BoxStream<'static, Result<ExecOutput, Status>>;
 
     async fn run(&self, request: Request<Streaming<ExecInput>>) -> Result<Response<Self::RunStream>, Status> {
-        let server = self.server.as_ref().map(|server| (server, server.deadline(&request)));
+        let server = self.server.as_ref().map(|server| (server, Access::of(server, &request)));
         let is_forwarded = request.metadata().contains_key(FORWARDED);
         let mut rest = request.into_inner();
         let first = rest.message().await?.unwrap_or_default();
@@ -37,13 +37,12 @@ impl exec_server::Exec for ExecService {
         task::check_submitted(Some(&spec)).map_err(|reject| Status::invalid_argument(reject.to_string()))?;
         let input = messages(first, rest);
         let token = start.token;
-        if let Some((server, deadline)) = server {
-            let worker = worker_of(server, (start.task, token), deadline).await?;
+        if let Some((server, access)) = server {
+            let Reached { worker, name } = access.reach((start.task, token), NamespacePermission::Exec).await?;
+            let command = shlex::try_join(spec.command.iter().map(String::as_str)).unwrap_or_default();
+            access.audit(audit::entry("exec", name, command)).await?;
             if worker != server.identity.id {
-                let address = server.address_of(worker)?.filter(|_| !is_forwarded);
-                let address =
-                    address.ok_or_else(|| Status::unavailable(format!("worker {worker} cannot be reached")))?;
-                return match forward(server.io.network.connect(&address), input).await {
+                return match forward(access.channel(worker)?, input).await {
                     Ok(output) => Ok(output.map(StreamExt::boxed)),
                     Err(status) if status.code() == tonic::Code::Unimplemented => {
                         Err(Status::failed_precondition(format!("worker {worker} must be upgraded for this")))

@@ -9,6 +9,7 @@
 //! | `cluster` | status, and changes of members |
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
 //! | `output` | what tasks have written, from whichever worker has it |
+//! | `reach` | permission, audit record and route of a call that reaches into an attempt or a volume |
 //! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
 //! | `worker_only` | all that a node without state answers |
 //! | `peer` | Raft's messages and snapshots |
@@ -35,6 +36,7 @@ mod origin;
 mod output;
 mod peer;
 mod probe;
+mod reach;
 mod store;
 mod volumes;
 mod worker_only;

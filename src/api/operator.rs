@@ -19,7 +19,7 @@ use crate::proto::v1::operator_client::OperatorClient;
 use crate::proto::v1::tasks_server::Tasks as _;
 use crate::proto::v1::{self, DebugFile, LogsPiece, MemberReport, OutputRequest};
 use crate::server::{Caller, FORWARDED, Server, internal};
-use crate::state::{event, member};
+use crate::state::{event, machine, member};
 
 /// How long another member may take with its report.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -96,12 +96,13 @@ impl v1::operator_server::Operator for OperatorService {
     type LogsStream = BoxStream<'static, Result<LogsPiece, Status>>;
 
     async fn logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+        let caller = Caller::of(&request);
         let attempts = request.into_inner().attempts;
         if attempts.len() > LOGS_AT_ONCE_MAX {
             return Err(Status::invalid_argument(format!("attempts: {}; at most {LOGS_AT_ONCE_MAX}", attempts.len())));
         }
         let streams = attempts.into_iter().map(|attempt| {
-            let pieces = stream::once(follow(TasksService(self.server.clone()), attempt)).try_flatten();
+            let pieces = stream::once(follow(TasksService(self.server.clone()), caller.clone(), attempt)).try_flatten();
             let named = move |piece: Result<_, Status>| {
                 let error = piece.as_ref().err().map(|status| status.message().to_owned()).unwrap_or_default();
                 Ok(LogsPiece { token: attempt.token, piece: piece.ok(), error })
@@ -120,8 +121,8 @@ impl v1::operator_server::Operator for OperatorService {
 }
 
 /// Follows an attempt's output from its offset, or else from its last pieces.
-async fn follow(tasks: TasksService, attempt: OutputRequest) -> Result<Pieces, Status> {
-    let request = |offset, follow| Request::new(OutputRequest { offset, follow, holds: false, ..attempt });
+async fn follow(tasks: TasksService, caller: Caller, attempt: OutputRequest) -> Result<Pieces, Status> {
+    let request = |offset, follow| caller.request(OutputRequest { offset, follow, holds: false, ..attempt });
     let mut starts = VecDeque::new();
     if attempt.offset == 0
         && let Ok(earlier) = tasks.output(request(0, false)).await
@@ -140,7 +141,7 @@ async fn follow(tasks: TasksService, attempt: OutputRequest) -> Result<Pieces, S
 
 fn debug_files(server: &Server) -> Result<Vec<DebugFile>, Fault> {
     let (head, rows) = server.reader.view()?;
-    let head = v1::Head { auth_key: Default::default(), ..head };
+    let head = machine::without_keys(head);
     let newest = v1::ListEvents { before: u64::MAX, limit: JOBS_PAGE_MAX as u32, ..v1::ListEvents::default() };
     let files = [
         ("version.txt", format!("cairn {} on {}\n", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH)),

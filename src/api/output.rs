@@ -7,17 +7,17 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status};
 
+use super::reach::{Access, Reached};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::io::{Clock, SnapshotOrder, as_member};
 use crate::limits::{MESSAGE_BYTES_MAX, WORKER_PERIOD};
 use crate::proto::v1::tasks_client::TasksClient;
 use crate::proto::v1::{
-    OutputPiece, OutputRecord, OutputRequest, SnapshotsReply, SnapshotsRequest, TypeReply, TypeRequest,
-    snapshots_request, tasks_server,
+    NamespacePermission as Permission, OutputPiece, OutputRecord, OutputRequest, SnapshotsReply, SnapshotsRequest,
+    TypeReply, TypeRequest, snapshots_request, tasks_server,
 };
-use crate::server::{FORWARDED, ReadOptions, Server, internal};
-use crate::state::{task, volume};
-use crate::time::Monotonic;
+use crate::server::{FORWARDED, Server, internal};
+use crate::state::{audit, task, volume};
 use crate::worker::Outputs;
 
 /// The service for the output of tasks.
@@ -30,11 +30,10 @@ impl tasks_server::Tasks for TasksService {
     type OutputStream = Pieces;
 
     async fn output(&self, request: Request<OutputRequest>) -> Result<Response<Pieces>, Status> {
-        let server = &self.0;
-        let deadline = server.deadline(&request);
-        let forwarded = request.metadata().contains_key(FORWARDED);
+        let (server, forwarded) = (&self.0, request.metadata().contains_key(FORWARDED));
+        let OutputRequest { task, token, .. } = *request.get_ref();
+        let Reached { worker, .. } = Access::of(server, &request).reach((task, token), Permission::View).await?;
         let request = request.into_inner();
-        let worker = worker_of(server, (request.task, request.token), deadline).await?;
         if worker == server.identity.id {
             let (state, clock) = (server.clone(), server.io.clock.clone());
             let is_under_way = move |id, token| ready(is_under_way(&state, id, token)).boxed();
@@ -48,31 +47,33 @@ impl tasks_server::Tasks for TasksService {
     }
 
     async fn r#type(&self, request: Request<TypeRequest>) -> Result<Response<TypeReply>, Status> {
-        let server = &self.0;
-        let (deadline, forwarded) = (server.deadline(&request), request.metadata().contains_key(FORWARDED));
+        let (server, access) = (&self.0, Access::of(&self.0, &request));
         let request = request.into_inner();
-        let worker = worker_of(server, (request.task, request.token), deadline).await?;
+        let Reached { worker, name } = access.reach((request.task, request.token), Permission::Exec).await?;
+        access.audit_once(audit::entry("console", name, format!("attempt {}", request.token))).await?;
         if worker == server.identity.id {
             return type_keys(server.outputs.as_ref(), request).await;
         }
-        let address = server.address_of(worker)?.filter(|_| !forwarded);
-        let address = address.ok_or_else(|| Status::unavailable(format!("worker {worker} cannot be reached")))?;
-        let request = as_member(request);
-        TasksClient::new(server.io.network.connect(&address)).r#type(request).await
+        TasksClient::new(access.channel(worker)?).r#type(as_member(request)).await
     }
 
     async fn snapshots(&self, request: Request<SnapshotsRequest>) -> Result<Response<SnapshotsReply>, Status> {
-        let server = &self.0;
-        let (deadline, forwarded) = (server.deadline(&request), request.metadata().contains_key(FORWARDED));
+        let (server, access) = (&self.0, Access::of(&self.0, &request));
         let request = request.into_inner();
-        let worker = worker_of(server, (request.task, request.token), deadline).await?;
+        let change = request.order.as_ref().map(|order| match order {
+            snapshots_request::Order::Save(snapshot) => ("vm snapshot", snapshot),
+            snapshots_request::Order::Load(snapshot) => ("vm restore", snapshot),
+            snapshots_request::Order::Delete(snapshot) => ("vm forget", snapshot),
+        });
+        let permission = if change.is_some() { Permission::Deploy } else { Permission::View };
+        let Reached { worker, name } = access.reach((request.task, request.token), permission).await?;
+        if let Some((action, snapshot)) = change {
+            access.audit(audit::entry(action, name, snapshot)).await?;
+        }
         if worker == server.identity.id {
             return snapshots((server.outputs.as_ref(), &*server.io.clock), request).await;
         }
-        let address = server.address_of(worker)?.filter(|_| !forwarded);
-        let address = address.ok_or_else(|| Status::unavailable(format!("worker {worker} cannot be reached")))?;
-        let request = as_member(request);
-        TasksClient::new(server.io.network.connect(&address)).snapshots(request).await
+        TasksClient::new(access.channel(worker)?).snapshots(as_member(request)).await
     }
 }
 
@@ -182,25 +183,12 @@ where
     }
 }
 
-/// Where an attempt is, or was.
-pub(super) async fn worker_of(
-    server: &Server,
-    (task, token): (u64, u64),
-    deadline: Monotonic,
-) -> Result<NodeId, Status> {
-    let (_, view) = server.view(ReadOptions::linearizable(deadline)).await?;
-    let found = task::find(&view, TaskId(task)).map_err(internal)?;
-    let attempt = found.and_then(|task| task.attempts.into_iter().find(|attempt| attempt.token == token));
-    let missing = || Status::not_found(format!("task {task} has no attempt {token}, or none any more"));
-    Ok(NodeId(attempt.ok_or_else(missing)?.worker))
-}
-
 impl TasksService {
     /// What another member's worker has.
     async fn fetch(&self, worker: NodeId, request: OutputRequest) -> Result<Response<Pieces>, Status> {
         let token = request.token;
-        let address = self.0.address_of(worker)?;
-        let place = address.as_ref().map_or("an unknown address".into(), ToString::to_string);
+        let found = self.0.worker_channel(worker)?;
+        let place = found.as_ref().map_or("an unknown address".into(), |(address, _)| address.to_string());
         let unreachable = move |status: Status| match status.code() {
             tonic::Code::NotFound => status,
             _ => {
@@ -210,10 +198,9 @@ impl TasksService {
                 ))
             }
         };
-        let Some(address) = address else { return Err(unreachable(Status::unavailable("it has left"))) };
+        let Some((_, channel)) = found else { return Err(unreachable(Status::unavailable("it has left"))) };
         let request = as_member(request);
-        let mut client =
-            TasksClient::new(self.0.io.network.connect(&address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client = TasksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let pieces = client.output(request).await.map_err(&unreachable)?.into_inner();
         Ok(Response::new(pieces.map(move |piece| piece.map_err(&unreachable)).boxed()))
     }

@@ -42,11 +42,11 @@ pub fn routes(node: Arc<Server>) -> Router {
 
 /// The routes of a worker-only node. It is healthy and ready while a server sends it its assignments.
 pub(super) fn worker_routes(remote: Arc<Remote>) -> Router {
-    let health = async |State(remote): State<Arc<Remote>>| match remote.is_connected() {
-        true => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#),
-        false => (StatusCode::SERVICE_UNAVAILABLE, JSON, r#"{"health":"false","reason":"no server answers"}"#),
+    let health = async |State(remote): State<Arc<Remote>>| match remote.trouble() {
+        None => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.to_owned()),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, JSON, format!(r#"{{"health":"false","reason":"{why}"}}"#)),
     };
-    let readyz = async |State(remote): State<Arc<Remote>>| told((!remote.is_connected()).then_some("assignments"));
+    let readyz = async |State(remote): State<Arc<Remote>>| told(remote.trouble().map(|_| "assignments"));
     let routes = Router::new().route(HEALTH, get(health)).route(READYZ, get(readyz));
     routes.route(LIVEZ, get(async || told(None))).with_state(remote)
 }

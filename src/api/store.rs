@@ -11,16 +11,21 @@ use super::workflow;
 use crate::error::AuthReject::TokenInvalid;
 use crate::error::Reject;
 use crate::limits::{BATCHER_ITEMS_MAX, REQUEST_TIMEOUT_MAX};
+use crate::proto::v1::change_access::Change::CreateToken;
 use crate::proto::v1::{self, Command, PassOnReply, PassOnRequest, Passed, command::Kind, query_reply, reply};
+use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::budget::Room;
-use crate::server::forward;
+use crate::server::{Caller, Server, forward, internal};
 use crate::state::command::{self, Checked};
 use crate::state::kind::traits;
-use crate::state::{format, kv, task};
+use crate::state::{credential, format, kv, task};
 
 /// Says of a token that is good no more what this member would have said if it had heard of that before: whoever called logs in anew.
-fn check_token(rejection: &v1::Rejection) -> Result<(), Status> {
+fn check_token(caller: &Caller, rejection: &v1::Rejection) -> Result<(), Status> {
     match command::reject(rejection) {
+        Some(Reject::Auth(TokenInvalid)) if caller.principal().is_some() => {
+            Err(Status::unauthenticated(CREDENTIAL_INVALID))
+        }
         Some(Reject::Auth(reject @ TokenInvalid)) => Err(Status::unauthenticated(reject.to_string())),
         _ => Ok(()),
     }
@@ -30,15 +35,15 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let mut command: Command = call.message().await?;
     let Call { server, caller, deadline, metadata, span, .. } = call;
     forward::check_name(server.identity, &metadata)?;
-    if command.kind.as_ref().is_some_and(|kind| traits(kind).sender.is_member()) && !caller.is_member {
-        return Err(Status::permission_denied("only members may propose this command"));
-    }
+    command.kind.as_ref().map_or(Ok(()), |kind| check_sender(&server, &caller, kind))?;
     if let Err(reject) = caller.may_propose() {
         return Answer::of(&command::refusal(&reject.into()));
     }
     (command.user, command.since) = (caller.user.to_string(), caller.since);
-    if let Some(Kind::ChangeAuth(_)) = &command.kind {
-        // Before a password is looked at, which takes long.
+    let creates_token =
+        matches!(&command.kind, Some(Kind::ChangeAccess(it)) if matches!(it.change, Some(CreateToken(_))));
+    if creates_token || matches!(&command.kind, Some(Kind::ChangeAuth(_))) {
+        // Before a password is hashed, which takes long, or a key is drawn.
         let may = caller.rights(&server.reader.auth()).and_then(|rights| rights.all());
         may.map_err(|reject| match reject {
             TokenInvalid => Status::unauthenticated(reject.to_string()),
@@ -54,14 +59,33 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
     let command = Checked::new(command).map_err(invalid)?;
-    let reply = server.execute_borrowed(&command, deadline).await?;
+    if creates_token {
+        Box::pin(server.ensure_credential_key(deadline)).await?;
+    }
+    let mut reply = server.execute_borrowed(&command, deadline).await?;
+    // Signed here, because the state caches its replies, and backups have those.
+    if let Some(reply::Kind::ChangeAccess(v1::ChangeAccessReply { token: Some(token), secret })) = &mut reply.kind {
+        *secret = credential::of_token(&server.reader.shared_view().map_err(internal)?.0, token).unwrap_or_default();
+    }
     if let Some(reply) = reply.kind.as_ref().filter(|_| workflow::spans::is_traced(&server, command.kind())) {
         workflow::spans::record(&server, command.kind(), reply);
     }
     if let Some(reply::Kind::Rejection(rejection)) = &reply.kind {
-        check_token(rejection)?;
+        check_token(&caller, rejection)?;
     }
     Answer::of(&reply)
+}
+
+/// Keeps the commands of members and of other workers out of the log. Apply checks a worker's again.
+fn check_sender(server: &Server, caller: &Caller, kind: &Kind) -> Result<(), Status> {
+    let may = match caller.worker() {
+        Some(id) => {
+            let (_, rows) = &*server.reader.shared_view().map_err(internal)?;
+            credential::allows_worker(rows, id, kind).map_err(internal)?
+        }
+        None => caller.is_member || !traits(kind).sender.is_member(),
+    };
+    if may { Ok(()) } else { Err(Status::permission_denied("only members may propose this command")) }
 }
 
 pub(super) async fn pass_on(mut call: Call) -> Result<Answer, Status> {
@@ -87,7 +111,7 @@ pub(super) async fn query(mut call: Call) -> Result<Answer, Status> {
     let mut room = Room::default();
     let reply = call.server.query_within(&mut room, query, &call.caller, call.deadline).await?;
     if let Some(query_reply::Kind::Rejection(rejection)) = &reply.kind {
-        check_token(rejection)?;
+        check_token(&call.caller, rejection)?;
     }
     Answer::of_read(&call.server, reply, room).await
 }

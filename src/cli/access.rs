@@ -7,6 +7,7 @@ use clap::Args;
 use crate::error::{Context, Fault};
 use crate::io::{Io, Tokens};
 use crate::os::{self, Tls};
+use crate::worker::TOKEN_VARIABLE;
 
 /// The options for TLS and the cluster's token.
 #[derive(Args, Clone, Debug, Default)]
@@ -14,7 +15,9 @@ pub struct Access {
     /// PEM file with the certificates of trusted authorities; enables TLS
     #[arg(long, global = true, env = "CAIRN_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// File with the cluster's token: the first line is sent, every line is accepted
+    /// File with the cluster's token, or one from `cairn token create`; a client can use CAIRN_TOKEN instead
+    ///
+    /// The first line is sent. A node accepts the cluster's token from every line.
     #[arg(long, global = true, env = "CAIRN_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }
@@ -34,7 +37,13 @@ impl Access {
     /// The [`Io`] of a client.
     pub fn client_io(&self) -> Result<Io, Fault> {
         let io = os::client_io(self.tls(None)?)?;
-        Ok(self.tokens()?.into_iter().fold(io, Io::with_tokens))
+        let tokens = match std::env::var(TOKEN_VARIABLE) {
+            Ok(token) if self.token_file.is_none() && !token.is_empty() => {
+                Some(token.parse().context(|| format!("read {TOKEN_VARIABLE}"))?)
+            }
+            _ => self.tokens()?,
+        };
+        Ok(tokens.into_iter().fold(io, Io::with_tokens))
     }
 
     /// The tokens in their file.

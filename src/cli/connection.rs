@@ -10,7 +10,7 @@ use super::{Failure, Output};
 use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
-use crate::io::{Channel, Io};
+use crate::io::{Channel, Io, JOIN_TOKEN_PREFIX};
 use crate::metrics::spans;
 use crate::os;
 use crate::workflow::Host;
@@ -33,6 +33,9 @@ pub struct Connection {
     /// Password of the user; --user is then the name alone
     #[arg(long, global = true, env = "CAIRN_PASSWORD", hide_env_values = true)]
     password: Option<String>,
+    /// Namespace of jobs, tasks, VMs and volumes [default: names are in default, and lists show all that you may view]
+    #[arg(short, long, global = true, env = "CAIRN_NAMESPACE", value_name = "NAME", value_parser = namespace_or_none)]
+    pub namespace: Option<String>,
     /// Output format
     #[arg(short = 'o', long = "output", global = true, default_value = "table")]
     pub output: Output,
@@ -45,9 +48,18 @@ fn seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// An empty variable counts as unset.
+fn namespace_or_none(text: &str) -> Result<String, String> {
+    if text.is_empty() { Ok(String::new()) } else { super::units::namespace(text) }
+}
+
 impl Connection {
     pub fn client(&self) -> Result<Client, Failure> {
         let (io, login) = (self.access.client_io()?, self.login()?);
+        let token = io.network.tokens().and_then(|tokens| tokens.signed()).filter(|_| login.is_none());
+        if token.is_some_and(|token| token.starts_with(JOIN_TOKEN_PREFIX)) {
+            return Err(Failure::usage("the token is a join token, which only `cairn start --role worker` can use"));
+        }
         Ok(self.connect(io, login.as_ref()))
     }
 
@@ -84,6 +96,7 @@ impl Connection {
         let client = Client::over(io, channels, self.command_timeout).with_notice(|why| {
             tell!("no member answers yet; still trying: {why}");
         });
+        let client = client.in_namespace(self.namespace.as_deref().unwrap_or_default());
         match login {
             Some((name, password)) => client.as_user(name, password),
             None => client,
@@ -110,7 +123,7 @@ struct OfEnvironment {
 
 impl Host {
     /// A host of the cluster that the environment names, as it does for the commands of `cairn`: `CAIRN_ENDPOINTS`, `CAIRN_TOKEN`,
-    /// `CAIRN_USER`, and so on; without any, of the one that `cairn dev` runs. It hands its runs over when the process is asked to stop
+    /// `CAIRN_USER`, and so on, which a job with a `role` has; without any, of the one that `cairn dev` runs. It hands its runs over when the process is asked to stop
     /// (SIGINT or SIGTERM). Its warnings go to standard error, unless the program has a `tracing` subscriber.
     ///
     /// # Errors

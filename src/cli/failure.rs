@@ -2,6 +2,7 @@
 
 use crate::client::ClientError;
 use crate::error::{AuthReject, Fault, Reject};
+use crate::io::TOKEN_NEEDED;
 
 /// Why a command failed.
 pub enum Failure {
@@ -42,8 +43,8 @@ impl std::fmt::Display for Failure {
 }
 
 impl Failure {
-    /// Prints the error on standard error and gives the exit status.
-    pub fn report(&self) -> i32 {
+    /// Prints the error on standard error and gives the exit status. `needs` follows a denied permission.
+    pub fn report(&self, needs: &str) -> i32 {
         match self {
             Self::Fault(_) | Self::Refused(_) => tell!("error: {self}"),
             Self::Usage(_) => {
@@ -59,8 +60,13 @@ impl Failure {
             }
             Self::Client(error) => {
                 tell!("error: {error}");
-                if *error == ClientError::Rejected(Reject::Auth(AuthReject::UserMissing)) {
-                    tell!("Log in: --user NAME");
+                match error {
+                    ClientError::Rejected(Reject::Auth(AuthReject::UserMissing)) => tell!("Log in: --user NAME"),
+                    ClientError::Rejected(Reject::Auth(AuthReject::Denied)) => tell!("{needs}"),
+                    ClientError::Invalid(why) if why.contains(TOKEN_NEEDED) => {
+                        tell!("If the cluster has users, you can log in instead: --user NAME");
+                    }
+                    _ => {}
                 }
                 return client_status(error);
             }

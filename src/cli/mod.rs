@@ -33,23 +33,24 @@ mod generate;
 mod job;
 mod node;
 mod output;
+mod parse;
 mod store;
 mod task;
 mod units;
 mod vm;
 mod workflow;
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
-use self::admin::{alarm, auth, cluster, debug, snapshot, volume, worker};
+use self::admin::{alarm, audit, auth, cluster, debug, namespace, snapshot, token, volume, worker};
 use self::connection::Connection;
 use self::failure::Failure;
 use self::job::events;
 use self::node::{credentials, start, stopped};
 use self::output::Output;
+use self::parse::{Parsed, parse};
 use self::store::{bench, kv, lease, lock};
 use self::task::run;
 use crate::os;
@@ -257,6 +258,34 @@ enum Command {
         #[command(subcommand)]
         command: auth::Auth,
     },
+    /// Manage namespaces: the jobs, VMs and volumes of a team, with its permissions and quota
+    #[command(
+        after_help = "Examples:\n  cairn namespace create shop --cpu 8 --memory 16Gi\n  cairn auth role add shop\n  \
+        cairn namespace grant shop shop deploy,exec\n  cairn job run -n shop web.toml\n  cairn namespace list"
+    )]
+    Namespace {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: namespace::NamespaceCommand,
+    },
+    /// Create and revoke tokens for workers and programs
+    #[command(after_help = "Examples:\n  cairn token create --worker --ttl 1h > join-token\n  \
+        cairn token create --role cairn:metrics --name prometheus\n  cairn token list\n  cairn token revoke --worker 4")]
+    Token {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: token::TokenCommand,
+    },
+    /// Show who changed jobs, VMs, users and members, and who opened a console or ran a command in a task
+    #[command(after_help = "Examples:\n  cairn audit\n  cairn audit --after 0 -f -o json >> audit.jsonl")]
+    Audit {
+        #[command(flatten)]
+        audit: audit::AuditCommand,
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// Save, check and restore backups
     #[command(after_help = "Examples:\n  cairn snapshot save monday.backup\n  cairn snapshot status monday.backup\n  \
         cairn snapshot restore monday.backup --data-dir n1")]
@@ -340,22 +369,6 @@ enum Command {
     },
 }
 
-/// A command line in which a negative number is a value, which is taken or refused, and no option.
-fn negatives_are_values(command: clap::Command) -> clap::Command {
-    let takes = |arg: clap::Arg| match arg.get_action().takes_values() {
-        true => arg.allow_negative_numbers(true),
-        false => arg,
-    };
-    command.mut_args(takes).mut_subcommands(negatives_are_values)
-}
-
-fn parse<T: CommandFactory + FromArgMatches>(
-    words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
-) -> Result<T, clap::Error> {
-    let matches = negatives_are_values(T::command()).try_get_matches_from(words)?;
-    T::from_arg_matches(&matches)
-}
-
 /// The name that the program was called by: `cairn` or `node`. Usage lines and `--version` show it.
 fn called_as() -> String {
     let program = std::env::args_os().next().map(PathBuf::from);
@@ -364,8 +377,8 @@ fn called_as() -> String {
 
 /// Runs the command line and gives the exit status.
 pub fn main() -> i32 {
-    let cli: Cli = match parse(std::env::args_os()) {
-        Ok(cli) => cli,
+    let Parsed::<Cli> { cli, needs } = match parse(std::env::args_os()) {
+        Ok(parsed) => parsed,
         Err(error) => {
             // Help and version are no errors; clap knows which stream each belongs to.
             let _ = error.print();
@@ -409,7 +422,7 @@ pub fn main() -> i32 {
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
             Command::Start(start) => start.run().await.map(|()| 0),
             Command::Credentials(credentials) => credentials.run().map(|()| 0),
-            Command::Run { connection, spec } => run::run(&connection, &spec).await,
+            Command::Run { connection, spec } => run::run(&connection, &spec, &needs).await,
             Command::Task { connection, command } => command.run(&connection).await,
             Command::Job { connection, command } => command.run(&connection).await,
             Command::Vm { connection, command } => command.run(&connection).await,
@@ -420,6 +433,9 @@ pub fn main() -> i32 {
             Command::Lease { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Alarm { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Auth { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Namespace { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Token { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Audit { connection, audit } => audit.run(&connection).await.map(|()| 0),
             Command::Lock { connection, lock } => lock.run(&connection).await,
             Command::Elect { connection, elect } => elect.run(&connection).await,
             Command::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),
@@ -433,7 +449,7 @@ pub fn main() -> i32 {
     match result {
         Ok(0) if !goes_on => output::status(),
         Ok(status) => status,
-        Err(failure) => failure.report(),
+        Err(failure) => failure.report(&needs),
     }
 }
 
@@ -447,7 +463,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_sound() {
-        negatives_are_values(Cli::command()).debug_assert();
+        super::parse::negatives_are_values(Cli::command()).debug_assert();
     }
 
     /// The options under a heading, and those of all subcommands, each with the command's name.

@@ -118,9 +118,10 @@ fn role_name(role: MemberRole) -> &'static str {
 /// What each member said of itself; `None` of one that did not answer.
 pub type Each = BTreeMap<NodeId, Option<(bool, StatusReply)>>;
 
-fn health_name(member: &Member, answer: Option<&(bool, StatusReply)>) -> &'static str {
+fn health_name(member: &Member, is_revoked: bool, answer: Option<&(bool, StatusReply)>) -> &'static str {
     match answer {
         _ if matches!(member.role(), MemberRole::Removed | MemberRole::Expected) => "-",
+        _ if is_revoked => "revoked",
         Some((true, _)) => "serving",
         Some((false, _)) => "not serving",
         None => "no answer",
@@ -141,7 +142,7 @@ pub fn status_json(status: &StatusReply, each: &Each, troubles: &[String]) -> Va
             "leader": member.id == status.leader,
             "matched_index": row.matched_index,
             "newest_format": own.and_then(newest_format),
-            "health": health_name(member, answer),
+            "health": health_name(member, row.is_revoked, answer),
             "short_of_space": own.and_then(|own| own.short_of_space),
             "applied_index": own.filter(|_| is_server(member)).map(|own| own.applied_index),
             "version": own.map(|own| &own.version),
@@ -201,7 +202,7 @@ pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles:
             if member.id == status.leader { "yes".into() } else { String::new() },
             match answer {
                 Some((true, own)) if own.short_of_space.is_some() && output == Output::Table => "short of space".into(),
-                answer => health_name(member, answer).to_owned(),
+                answer => health_name(member, row.is_revoked, answer).to_owned(),
             },
             log(|own| own.last_index.to_string()),
             log(|own| own.applied_index.to_string()),

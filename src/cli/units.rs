@@ -137,6 +137,11 @@ pub fn whole<T: TryFrom<u64>>(
     }
 }
 
+/// The name of a namespace.
+pub fn namespace(text: &str) -> Result<String, String> {
+    crate::state::namespace::check_name(text).map(|()| text.into()).map_err(|reject| reject.to_string())
+}
+
 /// A revision of the store.
 pub fn revision(text: &str) -> Result<i64, String> {
     whole("revision", 0..=i64::MAX.cast_unsigned())(text)

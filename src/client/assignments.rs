@@ -16,27 +16,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use http::HeaderValue;
 use prost::Message;
 use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
-use super::Client;
+use super::{Client, ClientError};
 use crate::error::Fault;
-use crate::ids::{Address, Index, TaskId, Token};
-use crate::io::Io;
+use crate::ids::{Address, Index, NodeId, TaskId, Token};
+use crate::io::{Channel, Io, bearer, presenting};
 use crate::limits::{
     MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MIN, REQUEST_TIMEOUT, TASKS_LIVE_MAX, WATCH_PATIENCE, WATCH_PERIOD,
     WORKER_ATTEMPT,
 };
 use crate::proto::v1::work_client::WorkClient;
-use crate::proto::v1::{LookEnd, Task, VolumeWork, WatchRequest, command::Kind, reply, watch_reply};
+use crate::proto::v1::{LookEnd, Task, VolumeWork, WatchRequest, WhoAmIReply, command::Kind, reply, watch_reply};
 use crate::raft::log::Identity;
 use crate::raft::transport::REMOVED;
 use crate::state::task;
 use crate::time::Monotonic;
-use crate::worker::{Desired, Look, Refusal, answer};
+use crate::worker::{Desired, Look, Refusal, answer, transfer};
 
+const REVOKED: &str =
+    "this worker's credential is revoked; restart it with a new join token: cairn token create --worker";
 /// Logs one warning per this many consecutive stream failures.
 const WARN_EVERY: u32 = 32;
 
@@ -70,6 +73,8 @@ struct Known {
     wanted: u64,
     answered: u64,
     removed: bool,
+    /// The last server that answered refused the worker's credential.
+    is_refused: bool,
 }
 
 impl Remote {
@@ -96,6 +101,7 @@ impl Remote {
             wanted: 0,
             answered: 0,
             removed: false,
+            is_refused: false,
         };
         let uuid = uuid.to_vec().into();
         Arc::new(Self { io, identity, uuid, address, seeds, known: Mutex::new(known), changed: Notify::new() })
@@ -110,9 +116,27 @@ impl Remote {
         &self.address
     }
 
-    /// Whether a server is sending this worker its assignments.
-    pub(crate) fn is_connected(&self) -> bool {
-        self.lock().look.as_ref().is_some_and(|look| look.live)
+    /// Why no server is sending this worker its assignments; `None` while one is.
+    pub(crate) fn trouble(&self) -> Option<&'static str> {
+        match &*self.lock() {
+            Known { look: Some(Look { live: true, .. }), .. } => None,
+            Known { is_refused: true, .. } if self.has_credential() => Some(REVOKED),
+            Known { is_refused: true, .. } => Some("the servers refuse this worker's token"),
+            _ => Some("no server answers"),
+        }
+    }
+
+    pub(crate) fn has_credential(&self) -> bool {
+        self.io.has_credential()
+    }
+
+    /// Asks a server who the holder of a token is.
+    pub(crate) async fn identify(&self, token: Option<HeaderValue>) -> Result<WhoAmIReply, ClientError> {
+        let header = token.and_then(|token| bearer(token.to_str().ok()?));
+        let client = self.lock().client.clone();
+        let endpoints =
+            client.endpoints.iter().map(|(at, channel)| (at.clone(), presenting(channel.clone(), header.clone())));
+        Client { endpoints: Arc::new(endpoints.collect()), ..client }.with_timeout(WATCH_PATIENCE).who_am_i().await
     }
 
     /// Waits until `check` returns `Some`.
@@ -172,11 +196,14 @@ impl Remote {
             let looks_before = self.lock().answered;
             let status = self.watch(&server).await;
             let removed = status.metadata().contains_key(REMOVED);
+            let is_refused = status.code() == tonic::Code::Unauthenticated;
             let served = {
                 let mut known = self.lock();
                 known.removed |= removed;
                 known.look.iter_mut().for_each(|look| look.live = false);
-                known.answered > looks_before
+                let served = known.answered > looks_before;
+                known.is_refused = is_refused || known.is_refused && !served;
+                served
             };
             self.changed.notify_waiters();
             if removed {
@@ -187,7 +214,7 @@ impl Remote {
                 (pause, failures) = (RECONNECT_PAUSE_MIN, 0);
             }
             if failures.is_multiple_of(WARN_EVERY) {
-                let why = status.message();
+                let why = if is_refused && self.has_credential() { REVOKED } else { status.message() };
                 tracing::warn!(%server, why, "assignment stream ended; trying the next server");
             }
             failures = failures.wrapping_add(1);
@@ -379,6 +406,13 @@ impl Desired for Remote {
 
     fn servers(&self) -> Vec<Address> {
         self.lock().servers.clone()
+    }
+
+    fn volume_source(&self, io: &Io, _: NodeId, address: &str) -> Option<Channel> {
+        match address.parse().ok().filter(|_| !self.has_credential()) {
+            Some(home) => Some(io.network.connect(&home)),
+            None => Some(transfer::relayed(io.network.connect(&self.lock().server.clone()?))),
+        }
     }
 
     fn execute(&self, kind: Kind, patience: Duration) -> BoxFuture<'_, Result<reply::Kind, Refusal>> {

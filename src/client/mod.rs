@@ -4,6 +4,7 @@
 //! after a failover. If an attempt is interrupted and no retry succeeds before the deadline, the client does not guess
 //! the outcome: it returns [`ClientError::Unknown`].
 
+mod access;
 mod assignments;
 mod auth;
 mod backup;
@@ -29,7 +30,7 @@ use tonic::{Code, Request, Status};
 
 use crate::error::{AuthReject, KvReject, Reject};
 use crate::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
-use crate::io::{Channel, Io};
+use crate::io::{Channel, Io, presenting};
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, health_client::HealthClient};
@@ -100,6 +101,8 @@ pub struct Client {
     state: Arc<Mutex<State>>,
     /// The user's credentials, if any.
     login: Option<Arc<auth::Login>>,
+    /// See [`Client::in_namespace`]; empty without one.
+    namespace: Arc<str>,
     /// The batchers for key-value commands.
     batches: Arc<Batches>,
     timeout: Duration,
@@ -205,8 +208,18 @@ impl Client {
     pub fn over(io: Io, channels: Vec<(Address, Channel)>, timeout: Duration) -> Self {
         assert!(!channels.is_empty(), "a client needs an endpoint");
         let endpoints = Arc::new(channels);
-        let (state, batches) = Default::default();
-        Self { io, endpoints, state, login: None, batches, timeout, attempt_timeout: ATTEMPT_TIMEOUT, notice: None }
+        let (state, batches, namespace) = Default::default();
+        Self {
+            io,
+            endpoints,
+            state,
+            login: None,
+            namespace,
+            batches,
+            timeout,
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            notice: None,
+        }
     }
 
     /// Returns a clone whose calls time out after `timeout`.
@@ -290,7 +303,9 @@ impl Client {
         members: &[v1::Member],
     ) -> BTreeMap<NodeId, Result<(bool, v1::StatusReply), String>> {
         let ask = |member: &v1::Member| {
-            let channel = member.address.parse().ok().map(|address| self.signed(self.io.network.connect(&address)));
+            let channel = member.address.parse().ok().map(|address| self.io.network.connect(&address));
+            // A worker with a credential of its own is not trusted with the client's.
+            let channel = channel.map(|it| if member.credential > 0 { presenting(it, None) } else { self.signed(it) });
             async move {
                 let channel = channel.ok_or_else(|| Status::invalid_argument("invalid address"))?;
                 let health =
@@ -400,7 +415,8 @@ impl Client {
     }
 
     /// Executes a command exactly once, without batching.
-    async fn execute_alone(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
+    async fn execute_alone(&self, mut kind: Kind) -> Result<reply::Kind, ClientError> {
+        self.qualify_command(&mut kind);
         let deadline = self.io.clock.now() + self.timeout;
         loop {
             let (session, seq) = self.begin().await?;
@@ -521,10 +537,16 @@ impl Client {
     }
 
     /// Queries the state machine. With `serializable`, any member answers from its local, possibly stale state.
-    async fn query_any(&self, kind: query_request::Kind, serializable: bool) -> Result<query_reply::Kind, ClientError> {
+    async fn query_any(
+        &self,
+        mut kind: query_request::Kind,
+        serializable: bool,
+    ) -> Result<query_reply::Kind, ClientError> {
+        self.qualify_query(&mut kind);
+        let query = v1::QueryRequest { serializable, namespace: self.namespace.to_string(), kind: Some(kind) };
         let reply = self
             .attempts(|channel, deadline| {
-                let mut request = Request::new(v1::QueryRequest { serializable, kind: Some(kind.clone()) });
+                let mut request = Request::new(query.clone());
                 request.set_timeout(deadline.since(self.io.clock.now()));
                 Box::pin(async move { store(channel).query(request).await })
             })

@@ -48,6 +48,13 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
             "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token."
         ));
     }
+    let revoked = status.members.iter().filter(|row| row.is_revoked).filter_map(|row| row.member.as_ref());
+    for id in revoked.filter(|member| member.role() == MemberRole::Worker).map(|member| member.id).take(SILENT_MAX) {
+        troubles.push(format!(
+            "The credential of worker {id} is revoked, so it gets no tasks. Restart it with a new join token (cairn token \
+             create --worker), or remove it: cairn cluster remove {id}"
+        ));
+    }
     for (id, own) in answers.iter().filter_map(|(id, answer)| Some((id, answer.ok()?))) {
         if own.cluster_id != status.cluster_id {
             troubles.push(format!(

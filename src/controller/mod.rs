@@ -206,7 +206,7 @@ pub fn promote(status: &Status, members: &[Member], voters_max: usize) -> Option
     for member in &mut chosen {
         member.set_role(MemberRole::Voter);
     }
-    (!chosen.is_empty()).then_some(v1::MemberChange { members: chosen })
+    (!chosen.is_empty()).then_some(v1::MemberChange { members: chosen, author: String::new() })
 }
 
 #[cfg(test)]

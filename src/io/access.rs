@@ -26,6 +26,7 @@ use super::network::{BoxError, Channel, Handler, Listener, Network, handler_of};
 use crate::error::Repeats;
 use crate::ids::Address;
 use crate::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
+use crate::proto::v1::IssuedCredential;
 
 /// The metadata of a call that a member makes in its own name, or passes on.
 pub const FORWARDED: &str = "cairn-forwarded";
@@ -72,6 +73,13 @@ pub const AS_JSON: &str = "/v3/";
 /// The JSON gateway's path prefix in older clients.
 pub const AS_JSON_OLDER: &str = "/v3beta/";
 
+/// How the credentials begin that a cluster signs; see `state::credential`.
+pub(crate) const CREDENTIAL_PREFIX: &str = "cairn-";
+/// How a join token begins.
+pub(crate) const JOIN_TOKEN_PREFIX: &str = "cairn-join-";
+/// A worker with a credential answers this call for everybody, so that no client need show it a token.
+pub(crate) const STATUS: &str = "/cairn.v1.Cluster/Status";
+
 /// The error message for a call without a token.
 pub const TOKEN_NEEDED: &str =
     "this cluster answers only to those who have its token; name the file that holds it with --token-file";
@@ -89,6 +97,33 @@ pub(crate) fn user_token(authorization: &HeaderValue) -> Option<HeaderValue> {
     HeaderValue::from_str(token).ok().filter(|_| is_users)
 }
 
+/// The signed credential in an `authorization` header, or in that of a user's token.
+pub(crate) fn credential(header: &HeaderValue) -> Option<&str> {
+    let text = header.to_str().ok()?;
+    let text = text.strip_prefix(BEARER).unwrap_or(text);
+    (text.starts_with(CREDENTIAL_PREFIX) && user_token(header).is_some()).then_some(text)
+}
+
+/// The `authorization` header for a token; `None` if it is not plain text.
+pub(crate) fn bearer(token: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::from_str(&format!("{BEARER}{token}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+/// A request extension: the caller has chosen the `authorization` header, or none.
+#[derive(Clone)]
+struct Presented;
+
+/// A channel whose calls carry this header, or none, instead of the node's or the client's own token.
+pub(crate) fn presenting(channel: Channel, authorization: Option<HeaderValue>) -> Channel {
+    Channel::new(channel.map_request(move |mut request: http::Request<_>| {
+        request.extensions_mut().insert(Presented);
+        request.headers_mut().extend(authorization.clone().map(|value| (AUTHORIZATION, value)));
+        request
+    }))
+}
+
 /// A request extension with the credential that the caller presented. Absent if the cluster has no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
@@ -103,12 +138,21 @@ pub enum Shown {
 pub struct ClientName(pub Arc<str>);
 
 /// A cluster's tokens. The first is sent, and any is accepted. During a rotation, members list both old and new.
+///
+/// A token from `cairn token create` is sent, and never accepted.
 #[derive(Clone)]
-pub struct Tokens(Arc<RwLock<Arc<[HeaderValue]>>>);
+pub struct Tokens(Arc<RwLock<Arc<Held>>>);
+
+#[derive(Clone, Default)]
+struct Held {
+    listed: Vec<HeaderValue>,
+    /// A worker's credential: what it sends, and what it accepts.
+    issued: Option<(HeaderValue, HeaderValue)>,
+}
 
 impl PartialEq for Tokens {
     fn eq(&self, other: &Self) -> bool {
-        self.all() == other.all()
+        self.held().listed == other.held().listed
     }
 }
 
@@ -139,38 +183,68 @@ impl FromStr for Tokens {
             if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
                 return Err(bad("a token may contain only ASCII letters, digits and punctuation".into()));
             }
-            let mut value = HeaderValue::from_str(&format!("{BEARER}{token}")).expect("checked to be plain ASCII");
-            value.set_sensitive(true);
-            tokens.push(value);
+            tokens.push(bearer(token).expect("checked to be plain ASCII"));
         }
         if tokens.is_empty() {
             return Err(TokenError { line: 1, why: "there is none".into() });
         }
-        Ok(Self(Arc::new(RwLock::new(tokens.into()))))
+        Ok(Self(Arc::new(RwLock::new(Held { listed: tokens, issued: None }.into()))))
     }
 }
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} tokens", self.all().len())
+        write!(f, "{} tokens", self.held().listed.len())
     }
 }
 
 impl Tokens {
     /// Replaces the tokens in every clone. Later calls send and accept the new ones.
     pub fn replace(&self, others: &Self) {
-        let others = others.all();
-        *self.0.write().expect("no code panics while it holds the tokens") = others;
+        let listed = others.held().listed.clone();
+        self.change(|held| held.listed = listed);
     }
 
-    fn all(&self) -> Arc<[HeaderValue]> {
+    /// No tokens, for a worker that is about to get its credential.
+    pub(crate) fn empty() -> Self {
+        Self(Arc::default())
+    }
+
+    /// Gives a worker its credential, which takes the place of a join token.
+    pub(crate) fn set_credential(&self, issued: &IssuedCredential) {
+        self.change(|held| held.issued = bearer(&issued.outgoing).zip(bearer(&issued.incoming)));
+    }
+
+    pub(crate) fn has_credential(&self) -> bool {
+        self.held().issued.is_some()
+    }
+
+    /// The first token, if it is one that the cluster has signed.
+    pub(crate) fn signed(&self) -> Option<String> {
+        credential(self.held().listed.first()?).map(String::from)
+    }
+
+    /// The `authorization` header of outgoing calls.
+    pub(crate) fn outgoing(&self) -> Option<HeaderValue> {
+        let Held { listed, issued } = &*self.held();
+        let own = issued.as_ref().filter(|_| listed.first().is_none_or(|first| credential(first).is_some()));
+        own.map(|(outgoing, _)| outgoing).or(listed.first()).cloned()
+    }
+
+    fn held(&self) -> Arc<Held> {
         self.0.read().expect("no code panics while it holds the tokens").clone()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Held)) {
+        change(Arc::make_mut(&mut self.0.write().expect("no code panics while it holds the tokens")));
     }
 
     /// Compares with every token in constant time, to avoid a timing side channel.
     fn take(&self, presented: &HeaderValue) -> bool {
-        let all = self.all();
-        let matches = all.iter().map(|token| token.as_bytes().ct_eq(presented.as_bytes()));
+        let Held { listed, issued } = &*self.held();
+        let shared = listed.iter().filter(|token| credential(token).is_none());
+        let accepted = shared.chain(issued.iter().map(|(_, incoming)| incoming));
+        let matches = accepted.map(|token| token.as_bytes().ct_eq(presented.as_bytes()));
         matches.fold(0.into(), |any: subtle::Choice, one| any | one).into()
     }
 }
@@ -199,9 +273,15 @@ impl Network for Guarded {
     fn connect(&self, address: &Address) -> Channel {
         let tokens = self.tokens.clone();
         Channel::new(self.network.connect(address).map_request(move |mut request: http::Request<_>| {
-            request.headers_mut().insert(AUTHORIZATION, tokens.all()[0].clone());
+            if let Some(token) = tokens.outgoing().filter(|_| request.extensions().get::<Presented>().is_none()) {
+                request.headers_mut().insert(AUTHORIZATION, token);
+            }
             request
         }))
+    }
+
+    fn tokens(&self) -> Option<Tokens> {
+        Some(self.tokens.clone())
     }
 
     fn scheme(&self) -> &'static str {
@@ -269,8 +349,10 @@ impl Guard {
             }
             Some(presented) if self.tokens.take(presented) => (None, Shown::Token),
             Some(presented) if is_users(presented) => (None, Shown::Nothing),
+            Some(_) if self.tokens.has_credential() => (Some("this worker answers only to servers"), Shown::Nothing),
             Some(_) => (Some("the token is not one of this cluster's"), Shown::Nothing),
             None if by_user || request.extensions().get::<ClientName>().is_some() => (None, Shown::Nothing),
+            None if path == STATUS && self.tokens.has_credential() => (None, Shown::Nothing),
             None => (Some(TOKEN_NEEDED), Shown::Nothing),
         };
         let Some(refusal) = refusal else {
@@ -301,7 +383,7 @@ pub async fn hear_out(clock: &dyn Clock, body: impl Body) {
     }
 }
 
-/// Builds the response to an unauthenticated request: `status` for gRPC, otherwise HTTP 401.
+/// Builds the response to a refused request: `status` for gRPC, otherwise HTTP 401.
 pub async fn refused<B: Body, R: Default>(
     clock: &dyn Clock,
     headers: &http::HeaderMap,
@@ -327,6 +409,19 @@ pub fn is_grpc(headers: &http::HeaderMap) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_worker_accepts_neither_its_join_token_nor_its_own_credential() {
+        let signed = |text: &str| format!("{text}.{}", "s".repeat(43));
+        let [join, outgoing, incoming] = ["cairn-join-1", "cairn-worker-4-1", "cairn-server-4-1"].map(signed);
+        let tokens: Tokens = join.parse().unwrap();
+        assert_eq!(tokens.outgoing(), bearer(&join));
+        tokens.set_credential(&IssuedCredential { token: 1, outgoing: outgoing.clone(), incoming: incoming.clone() });
+        // A reload of the file keeps the credential.
+        tokens.replace(&join.parse().unwrap());
+        assert_eq!(tokens.outgoing(), bearer(&outgoing));
+        assert_eq!([join, outgoing, incoming].map(|text| tokens.take(&bearer(&text).unwrap())), [false, false, true]);
+    }
 
     #[test]
     fn tokens_are_read_line_by_line() {

@@ -21,7 +21,9 @@ pub use access::{
     AS_JSON, AS_JSON_OLDER, BEARER, ClientName, DASHBOARD, FORWARDED, HEALTH, LIVEZ, LOG_IN, LOG_IN_JSON, READYZ,
     Shown, TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
 };
-pub(crate) use access::{as_member, user_token};
+pub(crate) use access::{
+    CREDENTIAL_PREFIX, JOIN_TOKEN_PREFIX, STATUS, as_member, bearer, credential, presenting, user_token,
+};
 pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};
@@ -60,6 +62,18 @@ impl Io {
     /// Seconds until this node's certificate expires; negative once it has.
     pub(crate) fn certificate_seconds(&self) -> Option<i64> {
         Some((self.network.certificate_expiry()?.0.cast_signed() - self.clock.wall().0.cast_signed()) / 1_000)
+    }
+
+    /// Whether this is a worker with a credential of its own.
+    pub(crate) fn has_credential(&self) -> bool {
+        self.network.tokens().is_some_and(|tokens| tokens.has_credential())
+    }
+
+    /// A channel on which to ask who is at an address that this node has, or had. Another worker may be there, which
+    /// must not get this one's credential.
+    pub(crate) fn connect_to_self(&self, address: &crate::ids::Address) -> Channel {
+        let channel = self.network.connect(address);
+        if self.has_credential() { presenting(channel, None) } else { channel }
     }
 
     /// Adds token authentication: outgoing calls carry the first token, and incoming calls may carry any of them.

@@ -97,6 +97,11 @@ pub trait Network: Send + Sync + 'static {
         "http"
     }
 
+    /// The tokens that calls carry, after [`Io::with_tokens`](super::Io::with_tokens).
+    fn tokens(&self) -> Option<super::Tokens> {
+        None
+    }
+
     /// When this node's certificate expires, if it has one.
     fn certificate_expiry(&self) -> Option<WallTime> {
         None

@@ -13,7 +13,8 @@ use crate::ids::Index;
 use crate::limits;
 use crate::pool::Pool;
 use crate::server::Server;
-use crate::state::{calendar, member, workflow};
+use crate::state::auth::ROOT;
+use crate::state::{calendar, command, member, workflow};
 use crate::time::Monotonic;
 
 /// Runs the controllers, once in each control period: expiry, compaction, formats, promotion of learners.
@@ -74,6 +75,9 @@ async fn control_once(
         // until that time has really come.
         if !sets_back {
             commands.extend(jobs.schedules.due(&head, &rows, soon)?);
+        }
+        if head.needs_credential_key && head.credential_key.is_empty() {
+            commands.push(command::plain(ROOT, server.draw_credential_key()));
         }
         commands.extend(jobs.services.due(&head, &rows, soon)?);
         (commands, raise, members, Index(head.applied_index))

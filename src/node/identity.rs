@@ -65,13 +65,13 @@ pub(super) async fn establish(
                 uuid: uuid.to_vec().into(),
                 address: address.to_string(),
                 role: MemberRole::Voter.into(),
-                standby: false,
+                ..Member::default()
             };
             let founded = JoinReply {
                 cluster_id: io.rng.stream("cluster").bits() | 1,
                 id: founder.id,
                 members: vec![founder.clone()],
-                role: MemberRole::Unspecified.into(),
+                ..JoinReply::default()
             };
             log.establish(&founded, &[genesis(&founder)])?;
         }

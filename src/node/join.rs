@@ -11,7 +11,7 @@ use crate::api::ClusterService;
 
 use crate::error::Fault;
 use crate::ids::{Address, ClusterId, NodeId};
-use crate::io::Io;
+use crate::io::{Channel, Io};
 use crate::limits::{CONTROL_PERIOD, RECONNECT_PAUSE_MAX, REQUEST_TIMEOUT};
 use crate::proto::v1::cluster_client::ClusterClient;
 use crate::proto::v1::cluster_server::Cluster;
@@ -60,6 +60,17 @@ pub(crate) async fn join(
     address: &Address,
     joins: Joins,
 ) -> Result<JoinReply, Fault> {
+    ask(io, seeds, uuid, address, joins).await?
+}
+
+/// The same, with the cluster's refusal as the inner error. After the outer one, the request may have taken effect.
+pub(super) async fn ask(
+    io: &Io,
+    seeds: &[Address],
+    uuid: &[u8; 16],
+    address: &Address,
+    joins: Joins,
+) -> Result<Result<JoinReply, Fault>, Fault> {
     let (role, standby, format) = match joins {
         Joins::Server { standby, format } => (MemberRole::Unspecified, standby, format),
         // It keeps no state.
@@ -84,14 +95,18 @@ pub(crate) async fn join(
         let mut request = Request::new(JoinRequest { uuid, address, role: role.into(), standby, format });
         request.set_timeout(REQUEST_TIMEOUT);
         match io.clock.timeout(REQUEST_TIMEOUT, client.join(request)).await {
-            Ok(Ok(reply)) => return Ok(reply.into_inner()),
+            Ok(Ok(reply)) => return Ok(Ok(reply.into_inner())),
             Ok(Err(status))
                 if matches!(
                     status.code(),
-                    Code::FailedPrecondition | Code::AlreadyExists | Code::InvalidArgument | Code::Unauthenticated
+                    Code::FailedPrecondition
+                        | Code::AlreadyExists
+                        | Code::InvalidArgument
+                        | Code::Unauthenticated
+                        | Code::PermissionDenied
                 ) =>
             {
-                return Err(Fault::new(format!("the cluster at {target} refused this node: {}", status.message())));
+                return Ok(Err(Fault::new(format!("the cluster at {target} refused this node: {}", status.message()))));
             }
             Ok(Err(status)) => {
                 last = format!("{target}: {}", status.message());
@@ -212,12 +227,12 @@ pub(super) async fn heard(io: &Io, id: NodeId, others: &BTreeSet<Address>) -> BT
 
 /// Who answers at an address.
 async fn who(io: &Io, address: &Address) -> Option<(ClusterId, NodeId)> {
-    status(io, address).await.map(|status| (ClusterId(status.cluster_id), NodeId(status.id)))
+    status(io, io.network.connect(address)).await.map(|status| (ClusterId(status.cluster_id), NodeId(status.id)))
 }
 
 /// What whoever answers at an address says of itself.
-pub(crate) async fn status(io: &Io, address: &Address) -> Option<StatusReply> {
-    let mut client = ClusterClient::new(io.network.connect(address));
+pub(crate) async fn status(io: &Io, channel: Channel) -> Option<StatusReply> {
+    let mut client = ClusterClient::new(channel);
     let reply = io.clock.timeout(OTHERS_TIMEOUT, client.status(StatusRequest {})).await;
     Some(reply.ok()?.ok()?.into_inner())
 }

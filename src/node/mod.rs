@@ -12,6 +12,7 @@
 
 mod builder;
 mod controllers;
+mod enrol;
 mod identity;
 mod join;
 mod observe;
@@ -24,6 +25,7 @@ pub(crate) mod watchdog;
 mod worker_only;
 
 pub use builder::{NodeBuilder, Origin, Role};
+pub(crate) use enrol::has_credential;
 pub(crate) use identity::found;
 pub(crate) use reset::reset;
 pub use restore::restore;

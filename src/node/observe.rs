@@ -78,7 +78,7 @@ impl Node {
         let check = async move {
             let mut request = Request::new(StatusRequest {});
             request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
-            let mut client = ClusterClient::new(io.network.connect(&address));
+            let mut client = ClusterClient::new(io.connect_to_self(&address));
             let why = match io.clock.timeout(NO_LEADER_PATIENCE, client.status(request)).await {
                 Ok(Ok(reply)) => match (ClusterId(reply.get_ref().cluster_id), NodeId(reply.get_ref().id)) {
                     found if found == (identity.cluster, identity.id) => return,

@@ -60,7 +60,7 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
         uuid: uuid.to_vec().into(),
         address: address.to_string(),
         role: MemberRole::Voter.into(),
-        standby: false,
+        ..Member::default()
     };
     let conf_state = |id: u64| codec::conf_state_bytes(&ConfState { voters: vec![id], ..ConfState::default() });
     let mut auth_key = [0; 32];
@@ -71,7 +71,7 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
         cluster_id: restored_id(ClusterId(head.cluster_id), io.rng.stream("cluster").bits()).0,
         id: founder.id,
         members: vec![founder],
-        role: MemberRole::Unspecified.into(),
+        ..JoinReply::default()
     };
     // The commit point: after this write, the directory holds a member.
     log.establish_at(&founded, (index, Term(head.applied_term)))?;

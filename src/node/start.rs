@@ -39,6 +39,7 @@ impl NodeBuilder {
             return worker_only::start(self).await;
         }
         self.check()?;
+        super::enrol::join_token(&self.io, self.role)?;
         let started = self.io.clock.now();
         let (listener, address) = self.bind().await?;
         let bound = listener.address();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Node;
 use crate::client::Client;
 use crate::ids::{Address, ClusterId, Token};
-use crate::io::{Found, Io, Launcher};
+use crate::io::{Found, Io, Launcher, Tokens, presenting};
 use crate::limits::{
     EXIT_MESSAGE_BYTES_MAX, HEALTH_CHANGES_MAX, KEPT_LEASE, WORKER_ATTEMPT, WORKER_AWAY, WORKER_RENEWAL,
 };
@@ -24,13 +24,16 @@ use crate::worker::{Refusal, answer};
 const POLL: Duration = Duration::from_millis(250);
 
 /// What a node leaves to its watchdog.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Watchdog {
     cluster: u64,
     worker: u64,
     life: u64,
     servers: Vec<String>,
     tokens: Vec<u64>,
+    /// The `authorization` header of a worker with a credential.
+    #[serde(default)]
+    authorization: Option<String>,
 }
 
 impl Node {
@@ -39,7 +42,9 @@ impl Node {
     pub(crate) fn leave_watchdog(&self, start: impl FnOnce(Watchdog) -> io::Result<()>) {
         let Some(worker) = &self.worker else { return };
         let Some((life, servers, tokens)) = worker.left_behind(self.keeps_tasks) else { return };
+        let own = self.io.network.tokens().filter(Tokens::has_credential).and_then(|tokens| tokens.outgoing());
         let watchdog = Watchdog {
+            authorization: own.and_then(|header| header.to_str().ok().map(String::from)),
             cluster: self.identity.cluster.0,
             worker: self.identity.id.0,
             life,
@@ -61,7 +66,12 @@ impl Watchdog {
     pub(crate) async fn run(self, io: Io, launcher: &dyn Launcher) {
         let clock = io.clock.clone();
         let servers: Vec<Address> = self.servers.iter().filter_map(|address| address.parse().ok()).collect();
-        let client = Client::new(io, &servers, WORKER_RENEWAL).with_attempt_timeout(WORKER_ATTEMPT);
+        let connect = |address: Address| match (io.network.connect(&address), &self.authorization) {
+            (channel, Some(header)) => (address, presenting(channel, header.parse().ok())),
+            (channel, None) => (address, channel),
+        };
+        let channels = servers.into_iter().map(connect).collect();
+        let client = Client::over(io, channels, WORKER_RENEWAL).with_attempt_timeout(WORKER_ATTEMPT);
         let mut until = clock.now() + WORKER_AWAY.max(KEPT_LEASE);
         let (mut seen, mut reported) = (BTreeMap::<u64, AwayAttempt>::new(), BTreeMap::new());
         let mut gone = BTreeSet::new();

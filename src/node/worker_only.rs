@@ -10,21 +10,22 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::identity::{check_role, draw_uuid};
-use super::{Life, Node, NodeBuilder, Origin, Role, Serving, join, join::Joins, reset};
+use super::enrol::{self, Enrolled};
+use super::{Life, Node, NodeBuilder, Origin, Serving, join};
 use crate::api::{self, Health, WorkerService};
 use crate::client::Remote;
-use crate::error::{Context, Fault};
+use crate::error::Fault;
 use crate::ids::Address;
 use crate::io::{self, Spawn, own};
 use crate::limits;
 use crate::metrics::Metrics;
-use crate::proto::v1::{JoinReply, Member, MemberRole};
+use crate::proto::v1::Member;
 use crate::raft::log::{Identity, Log};
 use crate::worker::{self, Desired, Worker, WorkerConfig};
 
 /// Starts a worker that keeps no state.
-pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
+pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
+    builder.io = enrol::guard(builder.io)?;
     let (listener, address) = builder.bind().await?;
     let bound = listener.address();
     let io = builder.io;
@@ -38,30 +39,8 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
         }
     };
     let outputs = worker::outputs(&io).ok_or_else(|| Fault::new("a worker must be able to run something"))?;
-    let mut log = Log::open(&*io.disk)?;
-    if let Some(joined) = log.joined()?.filter(|joined| joined.role() == MemberRole::Worker)
-        && reset::is_replaced(&io, Identity::of(&joined).cluster, &seeds, &servers(&joined)?).await
-    {
-        tracing::warn!("this worker's cluster was restored from a backup; stopping its tasks, and joining anew");
-        drop(log);
-        reset::reset(&io).await?;
-        log = Log::open(&*io.disk)?;
-    }
-    let uuid = log.uuid(|| draw_uuid(&io))?;
-    let joined = match log.joined()? {
-        Some(joined) => check_role(&io, &joined, Role::Worker).map(|()| joined)?,
-        None if seeds.is_empty() => {
-            let text = "holds no worker of a cluster: to enter one start with --join and the address of a member";
-            return Err(Fault::new(format!("{} {text}", io.disk.describe())));
-        }
-        None => {
-            let joined = join::join(&io, &seeds, &uuid, &address, Joins::Worker).await?;
-            check_taken_in(&joined)?;
-            log.establish(&joined, &[])?;
-            joined
-        }
-    };
-    let (identity, servers) = (Identity::of(&joined), servers(&joined)?);
+    let Enrolled { log, uuid, joined } = enrol::enrol(&io, &seeds, &address).await?;
+    let (identity, servers) = (Identity::of(&joined), enrol::servers(&joined)?);
     let remote = Remote::new(io.clone(), identity, uuid, address.clone(), servers.clone(), seeds);
     let (health, metrics) = (Health::default(), Metrics::new());
     let life = io.rng.stream("life").bits();
@@ -88,25 +67,6 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Fault> {
     Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tracer, tasks })
 }
 
-/// A leader of an older version takes everyone for a learner.
-fn check_taken_in(joined: &JoinReply) -> Result<(), Fault> {
-    match joined.role() {
-        MemberRole::Worker => Ok(()),
-        _ => Err(Fault::new(format!(
-            "the leader does not support stateless workers, and added this node as learner {id}: \
-             upgrade the members, remove it with `cairn cluster remove {id}`, run `cairn reset` on this \
-             data directory, and start again",
-            id = joined.id
-        ))),
-    }
-}
-
-fn servers(joined: &JoinReply) -> Result<Vec<Address>, Fault> {
-    let address =
-        |member: &Member| member.address.parse().context(|| format!("read the address of member {}", member.id));
-    joined.members.iter().map(address).collect()
-}
-
 /// Waits until the worker is up to date, and the cluster knows where it is.
 pub(super) async fn wait_ready(remote: &Remote) {
     // Waits for as long as it takes; there is nobody who could say that it never will be.
@@ -123,7 +83,7 @@ async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
     loop {
         let known = remote.misplaced().await;
         let Identity { cluster, id } = remote.identity;
-        let there = join::status(&io, &known).await;
+        let there = join::status(&io, io.connect_to_self(&known)).await;
         if there.is_some_and(|there| (there.cluster_id, there.id) == (cluster.0, id.0) && there.life != life) {
             io.spawn.fail_stop(Fault::new(format!(
                 "worker {id} runs at {known} already, where it answers; {} is a copy of its data. To move the worker, stop it there \

@@ -969,6 +969,6 @@ pub fn genesis(founder: &v1::Member) -> RaftEntry {
     entry.set_entry_type(EntryType::EntryConfChangeV2);
     (entry.index, entry.term) = (1, 1);
     entry.data = protobuf::Message::write_to_bytes(&change).expect("a message without required fields").into();
-    entry.context = v1::MemberChange { members: vec![founder.clone()] }.encode_to_vec().into();
+    entry.context = v1::MemberChange { members: vec![founder.clone()], ..Default::default() }.encode_to_vec().into();
     entry
 }

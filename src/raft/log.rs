@@ -205,8 +205,13 @@ impl Log {
     /// Before [`Self::establish`].
     pub fn meet(&mut self, members: Vec<v1::Member>) -> Result<(), Fault> {
         let joined = self.joined()?.expect("only who belongs to a cluster meets its members");
+        self.rejoin(&v1::JoinReply { members, ..joined })
+    }
+
+    /// Replaces a worker's record of its cluster, which holds its credential.
+    pub(crate) fn rejoin(&mut self, joined: &v1::JoinReply) -> Result<(), Fault> {
         let mut batch = Batch::default();
-        batch.name(IDENTITY, v1::JoinReply { members, ..joined }.encode_to_vec());
+        batch.name(IDENTITY, joined.encode_to_vec());
         self.journal.commit(&batch).context(|| format!("write the identity to {}", self.place))
     }
 

@@ -13,7 +13,7 @@ use crate::proto::v1::assign_tasks::Assignment;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{Attempt, Exit, Resources, Task, Worker, WorkerStatus};
 use crate::state::service::silent_from;
-use crate::state::task::{current, is_ended, understanding, wanted};
+use crate::state::task::{NAMESPACES, current, is_ended, understanding, wanted};
 use crate::state::vm::is_at_home;
 use crate::state::worker::{self, is_available, remaining_for, taken_port};
 use crate::time::ClusterTime;
@@ -24,6 +24,8 @@ pub const VM: &str = "vm";
 pub(crate) const UEFI: &str = "uefi";
 /// The feature of workers that enforce limits; they find out by themselves.
 pub const LIMITS: &str = "limits";
+/// The feature of workers that run tasks as another user than the node's.
+pub(crate) const TASK_USER: &str = "task-user";
 
 /// What a worker may have too little of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +95,9 @@ impl Unfit {
             Self::Features(missing) if missing.iter().any(|name| name == LIMITS) => {
                 format!("worker {worker} must be started by root, on a system with cgroup v2")
             }
+            Self::Features(missing) if missing.iter().any(|name| name == NAMESPACES) => format!(
+                "start worker {worker} as root, or with --feature {NAMESPACES} to run these tasks as the node's own user"
+            ),
             Self::Features(missing) => {
                 let options = missing.iter().map(|name| match name.contains('=') {
                     true => format!("--label {name}"),
@@ -138,8 +143,7 @@ pub fn unfit(task: &Task, worker: &Worker, now: ClusterTime) -> Option<Unfit> {
     if worker.understands < understanding(task.options.as_ref()) {
         return Some(Unfit::Old);
     }
-    let features = task.spec.as_ref().map(|spec| &spec.features[..]).unwrap_or_default();
-    let missing: Vec<String> = features.iter().filter(|name| !worker.features.contains(name)).cloned().collect();
+    let missing = worker::missing_features(worker, task);
     if !missing.is_empty() {
         return Some(Unfit::Features(missing));
     }

@@ -6,8 +6,10 @@ use tonic::Request;
 
 use crate::error::AuthReject;
 use crate::proto::v1::{self, command::Kind};
-use crate::state::auth::{Auth, ROOT, Rights};
-use crate::state::command;
+use crate::state::auth::{Auth, Principal, ROOT, Rights, principal};
+use crate::state::kv::NoAnswer;
+use crate::state::table::View;
+use crate::state::{command, credential};
 
 /// Who makes a call, as [`api::admission`](crate::api) found out when it let the call through.
 #[derive(Clone, Debug)]
@@ -35,6 +37,13 @@ impl Caller {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
+    /// A request of this caller, for another service of this member.
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(self.clone());
+        request
+    }
+
     /// The caller's rights. While authentication is disabled, a caller that may speak as a member, or has a certificate, may do everything;
     /// others are refused: they must show more than a user's token.
     ///
@@ -42,10 +51,37 @@ impl Caller {
     /// See [`Auth::rights`].
     pub fn rights<'a>(&self, auth: &'a Auth) -> Result<Rights<'a>, AuthReject> {
         match auth.is_enabled() {
+            _ if self.principal().is_some() => auth.rights(&self.user),
             false if self.is_member || self.has_certificate => Ok(Rights::All),
             false => Err(AuthReject::Denied),
             true => auth.check_token(&self.user, self.since).and_then(|()| auth.rights(&self.user)),
         }
+    }
+
+    /// The caller's rights in a view, where its credential may have ended.
+    pub(crate) fn rights_in<'a>(&self, head: &v1::Head, rows: &'a View) -> Result<Rights<'a>, NoAnswer> {
+        match credential::is_valid(head, rows, &self.user)? {
+            true => Ok(self.rights(rows.auth())?),
+            false => Err(AuthReject::TokenInvalid.into()),
+        }
+    }
+
+    /// Who calls, if that is the holder of a credential.
+    pub(crate) fn principal(&self) -> Option<Principal<'_>> {
+        Principal::of(&self.user)
+    }
+
+    /// The id of the worker whose credential the caller has shown.
+    pub(crate) fn worker(&self) -> Option<u64> {
+        match self.principal()? {
+            Principal::Worker { id, .. } => Some(id),
+            Principal::Token { .. } | Principal::Attempt { .. } | Principal::Joining { .. } => None,
+        }
+    }
+
+    /// The caller's name in the audit log.
+    pub(crate) fn label(&self) -> String {
+        principal::label(&self.user, self.since)
     }
 
     /// Whether a command of this caller may go into the log, where apply checks the user's rights. Authentication may be

@@ -8,12 +8,13 @@ use futures_util::future::BoxFuture;
 use super::Server;
 use crate::error::Fault;
 use crate::ids::{Address, Index, NodeId};
+use crate::io::{Channel, Io};
 use crate::proto::v1::{self, TaskPhase, command::Kind, reply};
 use crate::state::auth::ROOT;
 use crate::state::command::{self, Checked};
 use crate::state::kv::Store;
 use crate::state::table::View;
-use crate::state::{member, secret, task, template, volume, worker};
+use crate::state::{credential, member, secret, task, template, volume, worker};
 use crate::worker::{self as workers, Desired, Look, Refusal};
 
 impl Desired for Server {
@@ -41,6 +42,10 @@ impl Desired for Server {
         others.filter_map(|member| member.address.parse().ok()).collect()
     }
 
+    fn volume_source(&self, _: &Io, home: NodeId, _: &str) -> Option<Channel> {
+        self.worker_channel(home).ok()?.map(|(_, channel)| channel)
+    }
+
     fn execute(&self, kind: Kind, patience: Duration) -> BoxFuture<'_, Result<reply::Kind, Refusal>> {
         let deadline = self.io.clock.now() + patience;
         Box::pin(async move {
@@ -60,6 +65,7 @@ pub fn look(head: &v1::Head, rows: &View, worker: NodeId) -> Result<Look, Fault>
     let mut tasks = task::of_worker(rows, worker)?;
     for task in tasks.iter_mut().filter(|task| task.phase() == TaskPhase::Assigned) {
         secret::reveal(&Store::of(head, rows), task)?;
+        credential::supply(head, rows, task)?;
     }
     for task in &mut tasks {
         template::supply(&Store::of(head, rows), task)?;

@@ -3,6 +3,7 @@
 //! | file | owns |
 //! |---|---|
 //! | [`caller`] | who makes a call, and what that caller may do |
+//! | `access` | checks and audit records of calls that are no commands; the channel to a worker |
 //! | `prepare` | what the member fills into a command before it is proposed: drawn ids, secrets, password hashes |
 //! | `propose` | a checked command's way into the log, here or at the leader |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
@@ -10,15 +11,18 @@
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
 //! | `budget` | the bytes that large answers may hold |
 //! | [`query`] | what can be asked of the state, with the rights that it takes |
+//! | `listing` | the queries about namespaces, their contents, tokens and the audit log |
 //! | `startup` | what holds calls back until a member that has just started has caught up |
 //! | [`desired`] | what the state wants of this member's own worker |
 //!
 //! A [`Server`] decides nothing about commands by itself: [`state::kind`](crate::state::kind) has the table.
 
+pub(crate) mod access;
 pub(crate) mod budget;
 pub mod caller;
 pub mod desired;
 pub mod forward;
+mod listing;
 mod prepare;
 mod propose;
 pub mod query;
@@ -121,6 +125,7 @@ pub struct Server {
     pub(crate) readers: Pool,
     pub(crate) budget: Budget,
     logins: prepare::Logins,
+    recorded: access::Recorded,
     /// Hashes passwords.
     hashers: Pool,
 }
@@ -166,6 +171,7 @@ impl Server {
             readers,
             budget: Budget::new(bounds.answer_budget),
             logins: Mutex::default(),
+            recorded: Mutex::default(),
             hashers,
         })
     }

@@ -46,7 +46,7 @@ impl Server {
         std::iter::repeat_with(|| ids.bits() >> 1).find(|id| *id != 0).expect("the stream has no end")
     }
 
-    fn draw<const N: usize>(&self) -> [u8; N] {
+    pub(super) fn draw<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         self.secrets.lock().expect("no code panics while it holds the stream").fill(&mut bytes);
         bytes

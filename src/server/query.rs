@@ -5,6 +5,7 @@ use std::time::Duration;
 use tonic::Status;
 
 use super::budget::Room;
+use super::listing::{Identify, Tokens, Within};
 use super::{Answered, Caller, ReadOptions, Server};
 use crate::error::Reject;
 use crate::ids::{Index, TaskId};
@@ -14,11 +15,12 @@ use crate::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use crate::proto::v1::{self, TaskPhase, get_task::By};
-use crate::state::auth::Rights;
+use crate::proto::v1::{self, NamespacePermission as Permission, TaskPhase, get_task::By};
+use crate::state::auth::{DASHBOARD_ROLE, Rights};
 use crate::state::kv::{NoAnswer, Store, check_txn_within};
+use crate::state::namespace::permit::Deployer;
 use crate::state::table::View;
-use crate::state::{command, event, job, lease, secret, service, task, volume, worker, workflow};
+use crate::state::{calendar, command, job, lease, namespace, secret, service, task, volume, worker, workflow};
 use crate::time::{ClusterTime, Monotonic};
 use crate::{controller, scheduler};
 
@@ -90,15 +92,29 @@ impl Server {
             }
             Kind::LeaseLeases(leases) => told(self.read(options, caller, leases).await?, Answer::LeaseLeases),
             Kind::GetTask(get) => told(self.read(options, caller, get).await?, Answer::GetTask),
-            Kind::ListTasks(list) => told(self.read(options, caller, list).await?, Answer::ListTasks),
+            Kind::ListTasks(list) => {
+                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListTasks)
+            }
             Kind::ListWorkers(list) => told(self.read(options, caller, list).await?, Answer::ListWorkers),
             Kind::GetJob(get) => told(self.read(options, caller, get).await?, Answer::GetJob),
             Kind::PlanJob(plan) => told(self.read(options, caller, plan).await?, Answer::PlanJob),
-            Kind::ListJobs(list) => told(self.read(options, caller, list).await?, Answer::ListJobs),
-            Kind::ListEvents(list) => told(self.read(options, caller, list).await?, Answer::ListEvents),
-            Kind::ListVolumes(list) => told(self.read(options, caller, list).await?, Answer::ListVolumes),
+            Kind::ListJobs(list) => {
+                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListJobs)
+            }
+            Kind::ListEvents(list) => {
+                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListEvents)
+            }
+            Kind::ListVolumes(list) => {
+                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListVolumes)
+            }
             Kind::GetRun(get) => told(self.await_run(options, caller, get).await?, Answer::GetRun),
             Kind::ListRuns(list) => told(self.read(options, caller, list).await?, Answer::ListRuns),
+            Kind::ListNamespaces(list) => told(self.read(options, caller, list).await?, Answer::ListNamespaces),
+            Kind::ListTokens(_) => {
+                told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
+            }
+            Kind::ListAudit(list) => told(self.read(options, caller, list).await?, Answer::ListAudit),
+            Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
         })
     }
 }
@@ -229,12 +245,15 @@ impl Query for v1::GetTask {
     type Answer = v1::GetTaskReply;
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetTaskReply, NoAnswer> {
-        rights.all()?;
         let mut found = match &self.by {
             Some(By::Id(id)) => task::find(rows, TaskId(*id))?,
-            Some(By::Name(name)) => task::find_name(rows, name)?,
+            Some(By::Name(name)) => {
+                rights.in_namespace(Some(namespace::of(name)), Permission::View)?;
+                task::find_name(rows, name)?
+            }
             None => None,
         };
+        rights.in_namespace(found.as_ref().map(namespace::of_task), Permission::View)?;
         if let Some(task) = found.as_mut().filter(|task| task.phase() == TaskPhase::Pending) {
             volume::attach(rows, task)?;
         }
@@ -263,21 +282,19 @@ impl Query for v1::GetTask {
     }
 }
 
-impl Query for v1::ListTasks {
-    type Answer = v1::ListTasksReply;
-
-    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListTasksReply, NoAnswer> {
-        rights.all()?;
-        Ok(task::list(rows, self)?)
-    }
-}
-
 impl Query for v1::ListWorkers {
     type Answer = v1::ListWorkersReply;
 
     fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListWorkersReply, NoAnswer> {
-        rights.all()?;
-        Ok(v1::ListWorkersReply { workers: worker::all(rows)? })
+        rights.in_namespace(None, Permission::View)?;
+        let mut workers = worker::all(rows)?;
+        let is_visible = |namespace: &str| rights.in_namespace(Some(namespace), Permission::View).is_ok();
+        for worker in &mut workers {
+            worker.volumes.retain(|name| is_visible(namespace::of_volume(name)));
+            worker.discard.retain(|name| is_visible(namespace::of_volume(name)));
+            worker.rollback_reserves.retain(|reserve| is_visible(namespace::of(&reserve.job)));
+        }
+        Ok(v1::ListWorkersReply { workers })
     }
 }
 
@@ -285,7 +302,7 @@ impl Query for v1::GetJob {
     type Answer = v1::GetJobReply;
 
     fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetJobReply, NoAnswer> {
-        rights.all()?;
+        rights.in_namespace(Some(namespace::of(&self.name)), Permission::View)?;
         Ok(job::get(rows, &self.name)?)
     }
 }
@@ -294,37 +311,16 @@ impl Query for v1::PlanJob {
     type Answer = v1::PlanJobReply;
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::PlanJobReply, NoAnswer> {
-        rights.all()?;
+        let spec = self.spec.clone().unwrap_or_default();
+        rights.in_namespace(Some(namespace::of(&spec.name)), Permission::Deploy)?;
         let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
-        job::check_put(&put).map_err(NoAnswer::Rejected)?;
-        Ok(controller::plan(head, rows, &put.spec.unwrap_or_default())?)
-    }
-}
-
-impl Query for v1::ListJobs {
-    type Answer = v1::ListJobsReply;
-
-    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListJobsReply, NoAnswer> {
-        rights.all()?;
-        Ok(job::list(rows, self)?)
-    }
-}
-
-impl Query for v1::ListEvents {
-    type Answer = v1::ListEventsReply;
-
-    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListEventsReply, NoAnswer> {
-        rights.all()?;
-        Ok(event::list(rows, self)?)
-    }
-}
-
-impl Query for v1::ListVolumes {
-    type Answer = v1::ListVolumesReply;
-
-    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListVolumesReply, NoAnswer> {
-        rights.all()?;
-        Ok(volume::list(rows)?)
+        job::check_put(&put)?;
+        let deployer = Deployer { rows, auth: rows.auth(), rights, now: calendar::now(head).unwrap_or_default() };
+        Ok(match deployer.check(&v1::command::Kind::PutJob(put))? {
+            Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },
+            Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,
+            Ok(()) => v1::PlanJobReply::default(),
+        })
     }
 }
 
@@ -338,7 +334,9 @@ impl Query for v1::GetRun {
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetRunReply, NoAnswer> {
         // A workflow host reads the journals that it writes.
         let (start, end) = workflow::paths(&self.workflow);
-        rights.read(&workflow::path(&self.workflow, &self.id), b"").or_else(|_| rights.write(&start, &end))?;
+        if !rights.holds(DASHBOARD_ROLE) {
+            rights.read(&workflow::path(&self.workflow, &self.id), b"").or_else(|_| rights.write(&start, &end))?;
+        }
         Ok(workflow::get(head, rows, self)?)
     }
 }
@@ -348,7 +346,9 @@ impl Query for v1::ListRuns {
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::ListRunsReply, NoAnswer> {
         let (start, end) = workflow::paths(&self.workflow);
-        rights.read(&start, &end)?;
+        if !rights.holds(DASHBOARD_ROLE) {
+            rights.read(&start, &end)?;
+        }
         Ok(workflow::list(head, rows, self)?)
     }
 }

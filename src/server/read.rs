@@ -285,7 +285,7 @@ fn look_up<T>(
     answer: impl Fn(&v1::Head, &View, Rights<'_>) -> Result<T, NoAnswer>,
 ) -> Result<Result<Answered<T>, Index>, Fault> {
     let index = head.applied_index;
-    let rights = caller.rights(rows.auth()).map_err(NoAnswer::from);
+    let rights = caller.rights_in(head, rows);
     match rights.and_then(|rights| answer(head, rows, rights)) {
         Ok(answer) => Ok(Ok((index, Ok(answer)))),
         Err(NoAnswer::Rejected(reject)) => {

@@ -5,7 +5,10 @@ use prost::Message;
 
 use super::kind::{Batching, traits};
 use super::machine::Apply;
-use super::{alarm, auth, calendar, format, job, kv, lease, service, session, task, volume, worker, workflow};
+use super::{
+    access, alarm, audit, auth, calendar, credential, format, job, kv, lease, service, session, task, volume, worker,
+    workflow,
+};
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
 use crate::limits::{COMMAND_BYTES_MAX, TXN_OPERATIONS_CEILING};
@@ -91,6 +94,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::LeaseGrant(grant) => lease::check_grant(grant).map_err(Reject::from),
         command::Kind::Alarm(request) => alarm::check(request),
         command::Kind::ChangeAuth(change) => auth::check_change(change),
+        command::Kind::ChangeAccess(change) => access::check(change),
+        command::Kind::SetCredentialKey(set) => credential::check_key(set),
         command::Kind::SubmitTask(submit) => task::check_submitted(submit.spec.as_ref()),
         command::Kind::SubmitWith(submit) => task::check_with(submit),
         command::Kind::RegisterWorker(register) => worker::check_features(&register.features),
@@ -115,7 +120,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::CloseSession(_) | command::Kind::ExpireSessions(_) => Ok(()),
         command::Kind::StopTask(_) | command::Kind::AssignTasks(_) => Ok(()),
         command::Kind::SetWorkerStatus(_) | command::Kind::ExpireWorkers(_) | command::Kind::StopJob(_) => Ok(()),
-        command::Kind::ReportHealth(_) => Ok(()),
+        command::Kind::ReportHealth(_) | command::Kind::RecordAudit(_) => Ok(()),
         command::Kind::RecordRuns(record) => workflow::check_records(record),
         command::Kind::ChangeRun(change) => workflow::check_change(change),
         command::Kind::KeepHost(keep) => workflow::check_host(keep),
@@ -153,8 +158,15 @@ pub(super) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, F
         sometimes!("a command came with a token that was good no more");
         return Ok(refusal(&reject.into()).encode_to_vec().into());
     }
+    if apply.has(format::ACCESS) && !credential::is_valid(&apply.head, &apply.rows, &command.user)? {
+        return Ok(refusal(&AuthReject::TokenInvalid.into()).encode_to_vec().into());
+    }
+    let run_audited = |apply: &mut Apply<'_>| {
+        let reply = run(apply, &command.user, kind)?;
+        audit::on_command(apply, &command, &reply).map(|()| reply)
+    };
     let Some(header) = &command.session else {
-        return Ok(run(apply, &command.user, kind)?.encode_to_vec().into());
+        return Ok(run_audited(apply)?.encode_to_vec().into());
     };
     // What was answered before is not for who may not ask any more.
     if let Err(reject) = apply.auth.rights(&command.user) {
@@ -164,7 +176,7 @@ pub(super) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, F
         session::Begin::Replay(reply) => Ok(reply),
         session::Begin::Refuse(reject) => Ok(refusal(&reject).encode_to_vec().into()),
         session::Begin::Fresh => {
-            let reply = run(apply, &command.user, kind)?;
+            let reply = run_audited(apply)?;
             // What was put off may yet be done.
             if is_put_off(&reply) { Ok(reply.encode_to_vec().into()) } else { session::finish(apply, header, &reply) }
         }
@@ -198,9 +210,9 @@ fn run(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<v1::Re
 }
 
 pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<v1::Reply, Fault> {
-    if let Err(reject) = auth::check(apply, user, kind) {
+    if let Err(reject) = access::admit(apply, user, kind)? {
         sometimes!("a user was refused what it may not do");
-        return Ok(refusal(&reject.into()));
+        return Ok(refusal(&reject));
     }
     if let Some(reject) = alarm::refusal(&apply.head, kind) {
         sometimes!("an alarm kept something from being done");
@@ -223,6 +235,15 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         }
         command::Kind::Alarm(request) => alarm::change(apply, request)?.map(reply::Kind::Alarm),
         command::Kind::ChangeAuth(change) => auth::change(apply, change)?.map(reply::Kind::ChangeAuth),
+        command::Kind::ChangeAccess(change) => access::change(apply, change)?.map(reply::Kind::ChangeAccess),
+        command::Kind::SetCredentialKey(set) => {
+            credential::set_key(apply, set)?;
+            Ok(reply::Kind::SetCredentialKey(v1::SetCredentialKeyReply {}))
+        }
+        command::Kind::RecordAudit(record) => {
+            audit::append(apply, record)?;
+            Ok(reply::Kind::RecordAudit(v1::RecordAuditReply {}))
+        }
         command::Kind::RaiseFormat(raise) => Ok(reply::Kind::RaiseFormat(format::raise(apply, raise)?)),
         command::Kind::SetCalendar(set) => {
             let (reply, back) = calendar::set(apply, set);

@@ -4,9 +4,9 @@ use std::ops::{Bound, ControlFlow};
 
 use prost::Message as _;
 
-use super::calendar;
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
+use super::{calendar, namespace};
 use crate::error::Fault;
 use crate::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT, JOBS_PAGE_MAX};
 use crate::proto::v1::{self, Event};
@@ -66,7 +66,7 @@ fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
 /// The database failed.
 pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsReply, Fault> {
     if asked.worker > 0 || asked.before > 0 || !asked.kind.is_empty() {
-        return search(rows, asked);
+        return list_in(rows, asked, &|_| true);
     }
     let mut events = Vec::new();
     if asked.job.is_empty() {
@@ -91,17 +91,25 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
     Ok(v1::ListEventsReply { events })
 }
 
-/// The newest page of the events that pass all filters. The table is bounded, so it is read whole.
-fn search(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsReply, Fault> {
+/// The newest page of the events of the visible namespaces that pass all filters; the oldest if no more than a
+/// position is given. The table is bounded, so it is read whole.
+pub(crate) fn list_in(
+    rows: &impl Read,
+    asked: &v1::ListEvents,
+    is_visible: &dyn Fn(&str) -> bool,
+) -> Result<v1::ListEventsReply, Fault> {
+    let wants_oldest = *asked == v1::ListEvents { after: asked.after, ..v1::ListEvents::default() };
     let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { JOBS_PAGE_MAX.min(asked.limit as usize) };
     let mut events = std::collections::VecDeque::new();
     let range = (Bound::Excluded(number_key(asked.after).to_vec()), Bound::Unbounded);
     table::each(rows, Table::Events, range, |event: Event| {
-        if asked.before > 0 && event.number >= asked.before {
+        if asked.before > 0 && event.number >= asked.before || wants_oldest && events.len() == limit {
             return Ok(ControlFlow::Break(()));
         }
         let is = |asked: &str, found: &str| asked.is_empty() || asked == found;
-        if is(&asked.job, &event.job) && is(&asked.kind, &event.kind) && [0, event.worker].contains(&asked.worker) {
+        let passes =
+            is(&asked.job, &event.job) && is(&asked.kind, &event.kind) && [0, event.worker].contains(&asked.worker);
+        if passes && is_visible(namespace::of(&event.job)) {
             events.push_back(event);
             events.drain(..events.len().saturating_sub(limit));
         }

@@ -18,7 +18,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeRun, ControlJob, HealthCheck, PutJob, RecordRuns, RunRecord, SubmitWith, change_run, control_job,
+    ChangeRun, ControlJob, HealthCheck, PutJob, RecordRuns, RunRecord, SubmitWith, TaskSpec, change_run, control_job,
 };
 
 /// Who may have a command carried out.
@@ -28,7 +28,8 @@ pub enum Sender<'a> {
     Leader,
     /// Members and workers, for their own work. Apply checks no rights.
     Member,
-    /// Every user.
+    /// Every user, unless apply asks for more: jobs, tasks and volumes need a permission in their namespace
+    /// (`namespace::permit`), and workflows one on their keys.
     User,
     /// Users with permissions on the keys that it names.
     KeyUser(KeyRequest<'a>),
@@ -138,12 +139,15 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::LeaseKeepAlive(_)  => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
         Kind::Alarm(_)           => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::ChangeAuth(_)      => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
+        Kind::ChangeAccess(_)    => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 7),
+        Kind::SetCredentialKey(_) => row(Member,                                   Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::RecordAudit(_)     => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::OpenSession(_)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
         Kind::KeepSession(_)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
         Kind::CloseSession(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
-        Kind::SubmitTask(_)      => row(Root,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 1),
-        Kind::SubmitWith(it)     => row(Root,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_options(it)),
-        Kind::StopTask(_)        => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
+        Kind::SubmitTask(it)     => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_task(it.spec.as_ref())),
+        Kind::SubmitWith(it)     => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_options(it)),
+        Kind::StopTask(_)        => row(User,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::SetWorkerStatus(_) => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::RegisterWorker(_)  => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::RenewWorker(_)     => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
@@ -155,15 +159,15 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ExpireWorkers(_)   => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::RaiseFormat(_)     => row(Leader,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::SetCalendar(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
-        Kind::PutJob(put)        => row(Root,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_job(put)),
-        Kind::StopJob(_)         => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 4),
+        Kind::PutJob(put)        => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_job(put)),
+        Kind::StopJob(_)         => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 4),
         Kind::StartJobRun(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::ReportHealth(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
-        Kind::OrderVolume(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::OrderVolume(_)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::DecideCopy(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
-        Kind::DeleteVolume(_)    => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
-        Kind::ControlJob(it)     => row(Root,                                      of_verb(it),   Applied, Single,  SHORT,           Visible, 7),
+        Kind::DeleteVolume(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::ControlJob(it)     => row(User,                                      of_verb(it),   Applied, Single,  SHORT,           Visible, 7),
         Kind::ReportAway(_)      => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ReportVolumes(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::Batch(batch) => {
@@ -189,6 +193,7 @@ fn of_job(put: &PutJob) -> u32 {
     let is_newest = options().any(|it| task::understanding(Some(it)) >= task::VOLUMES)
         || options().filter_map(|it| it.health.as_ref()).any(is_for_leader)
         || spec.service.as_ref().is_some_and(service::needs_rollouts)
+        || spec.name.contains(':')
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
@@ -198,8 +203,14 @@ fn of_job(put: &PutJob) -> u32 {
     }
 }
 
+/// Earlier formats have no names with a namespace.
+fn of_task(spec: Option<&TaskSpec>) -> u32 {
+    if spec.is_some_and(|spec| spec.name.contains(':')) { format::ACCESS } else { format::FIRST }
+}
+
 fn of_options(submit: &SubmitWith) -> u32 {
     match task::understanding(submit.options.as_ref()) {
+        _ if of_task(submit.spec.as_ref()) == format::ACCESS => format::ACCESS,
         task::VOLUMES.. => format::ROLLOUTS,
         task::SERVICES => format::SERVICES,
         _ => format::CALENDAR,

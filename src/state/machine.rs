@@ -509,10 +509,15 @@ fn apply_one(apply: &mut Apply<'_>, body: &Body, bytes: &mut u64) -> Result<Vec<
 
 /// The digest of the state with this head, but for what is secret: a backup does without that.
 pub fn head_digest(head: &v1::Head) -> u64 {
-    match head.auth_key.is_empty() {
+    match head.auth_key.is_empty() && head.credential_key.is_empty() {
         true => xxh3_64(&head.encode_to_vec()),
-        false => xxh3_64(&v1::Head { auth_key: Bytes::new(), ..head.clone() }.encode_to_vec()),
+        false => xxh3_64(&without_keys(head.clone()).encode_to_vec()),
     }
+}
+
+/// A head without the keys that sign tokens.
+pub(crate) fn without_keys(head: v1::Head) -> v1::Head {
+    v1::Head { auth_key: Bytes::new(), credential_key: Bytes::new(), ..head }
 }
 
 /// Reads the state as of its last applied batch.

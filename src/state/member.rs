@@ -52,14 +52,14 @@ pub fn is_server(member: &v1::Member) -> bool {
 pub(super) fn change(apply: &mut Apply<'_>, change: &v1::MemberChange) -> Result<(), Fault> {
     for member in &change.members {
         let id = NodeId(member.id);
-        let before = apply.rows.get(Table::Members, &key(id))?;
-        let before = before.map(|row| v1::Member::decode(&*row).context(|| format!("decode the member {id}")));
-        let before = before.transpose()?.map(|row| row.role());
+        let row = find(&apply.rows, id)?;
+        let before = row.as_ref().map(v1::Member::role);
         if !is_legal(before, member.role()) {
             return Err(Fault::new(format!("member {id} cannot go from {before:?} to {:?}", member.role())));
         }
         apply.head.members_added = apply.head.members_added.max(id.0);
         apply.rows.put(Table::Members, &key(id), &member.encode_to_vec())?;
+        super::audit::on_member(apply, &change.author, row.as_ref(), member)?;
         if member.role() == MemberRole::Removed {
             super::volume::on_member_removed(apply, id)?;
         }

@@ -4,12 +4,15 @@
 //! the state and the entry. No clock, no randomness, no float, no hash order. One file per kind holds its commands,
 //! its rules and its tables; [`table`] is the only way to a row.
 
+mod access;
 pub mod alarm;
+pub(crate) mod audit;
 pub mod auth;
 pub mod backup;
 mod budget;
 pub mod calendar;
 pub mod command;
+pub(crate) mod credential;
 pub mod defragment;
 pub mod event;
 pub mod format;
@@ -19,6 +22,7 @@ pub mod kv;
 pub mod lease;
 pub mod machine;
 pub mod member;
+pub(crate) mod namespace;
 pub(crate) mod publish;
 pub mod schedule;
 pub mod secret;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::kv::{NoAnswer, Store};
 use super::machine::Apply;
 use super::table::{Read, View};
-use super::{kv, member, task};
+use super::{kv, member, namespace, task};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -17,6 +17,9 @@ use crate::proto::v1::{Head, Instance, JobSpec, Service, Task, TaskPhase};
 pub const DNS: &str = "dns";
 /// For Traefik.
 pub const TRAEFIK: &str = "traefik";
+
+/// How the keys begin that scripts and templates read.
+pub(crate) const SERVICES: &str = "/services/";
 
 /// Where an instance can be reached.
 struct Address {
@@ -29,16 +32,34 @@ struct Address {
 /// What all keys of a job begin with that are published for `kind`; empty: for scripts.
 fn prefixes(job: &str, kind: &str) -> Vec<String> {
     match kind {
-        DNS => vec![format!("/skydns/local/cairn/{job}/")],
-        // No slash at the beginning: so Traefik looks for them.
-        TRAEFIK => vec![format!("traefik/http/services/{job}/"), format!("traefik/http/routers/{job}/")],
+        DNS => vec![dns_prefix(job)],
+        TRAEFIK => ["services", "routers"].map(|part| traefik_prefix(part, job)).into(),
         _ => vec![prefix(job)],
     }
 }
 
+/// `team:web` is `web.team.cairn.local`.
+fn dns_prefix(job: &str) -> String {
+    format!("/skydns/local/cairn/{}/", job.replacen(':', "/", 1))
+}
+
+/// Traefik looks for its keys without a slash at the beginning.
+fn traefik_prefix(part: &str, job: &str) -> String {
+    format!("traefik/http/{part}/{}/", namespace::flat(job))
+}
+
+pub(super) fn has_dns(spec: &JobSpec) -> bool {
+    kinds(spec).contains(&DNS)
+}
+
+/// The prefix of a job's router, if it is published for Traefik.
+pub(super) fn router_prefix(spec: &JobSpec) -> Option<String> {
+    kinds(spec).contains(&TRAEFIK).then(|| traefik_prefix("routers", &spec.name))
+}
+
 /// The prefix of the keys that scripts and templates read.
 pub(crate) fn prefix(job: &str) -> String {
-    format!("/services/{job}/")
+    format!("{SERVICES}{job}/")
 }
 
 /// The kinds for which a job is published, scripts first.
@@ -85,15 +106,15 @@ fn of_place(job: &str, place: u32, kind: &str, address: Option<&Address>) -> (By
     let port = address.map_or(0, |address| address.port);
     let (key, value) = match kind {
         DNS => (
-            format!("/skydns/local/cairn/{job}/{place}"),
+            format!("{}{place}", dns_prefix(job)),
             address.map(|_| format!(r#"{{"host":{host:?},"port":{port},"ttl":5}}"#)),
         ),
-        TRAEFIK => (format!("traefik/http/services/{job}/loadBalancer/servers/{place}/url"), {
+        TRAEFIK => (format!("{}loadBalancer/servers/{place}/url", traefik_prefix("services", job)), {
             let host = if host.contains(':') { format!("[{host}]") } else { host.into() };
             address.map(|_| format!("http://{host}:{port}"))
         }),
         _ => (
-            format!("/services/{job}/{place}"),
+            format!("{}{place}", prefix(job)),
             address.map(|Address { worker, ports, .. }| {
                 format!(r#"{{"host":{host:?},"port":{port},"worker":{worker}{ports}}}"#)
             }),
@@ -105,10 +126,8 @@ fn of_place(job: &str, place: u32, kind: &str, address: Option<&Address>) -> (By
 /// What Traefik has to know of a job that has an address.
 fn router(job: &str, service: &Service, is_there: bool) -> [(Bytes, Option<Bytes>); 2] {
     let value = |text: &str| is_there.then(|| Bytes::from(text.to_owned()));
-    [
-        (format!("traefik/http/routers/{job}/rule").into(), value(&service.rule)),
-        (format!("traefik/http/routers/{job}/service").into(), value(job)),
-    ]
+    let key = |name: &str| (traefik_prefix("routers", job) + name).into();
+    [(key("rule"), value(&service.rule)), (key("service"), value(&namespace::flat(job)))]
 }
 
 fn address(rows: &impl Read, task: &Task) -> Result<Option<Address>, Fault> {

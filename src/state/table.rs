@@ -95,10 +95,18 @@ pub enum Table {
     Workflows,
     /// Small indexes of runs, each under its own first byte; see `workflow::index`.
     RunIndexes,
+    /// Name to [`crate::proto::v1::Namespace`].
+    Namespaces,
+    /// Id to [`crate::proto::v1::TokenRow`].
+    Tokens,
+    /// Worker to the join token whose credential was revoked.
+    Revoked,
+    /// Number to [`crate::proto::v1::AuditRecord`].
+    Audit,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 37] = [
+pub const TABLES: [Table; 41] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -136,6 +144,10 @@ pub const TABLES: [Table; 37] = [
     Table::VolumeWork,
     Table::Workflows,
     Table::RunIndexes,
+    Table::Namespaces,
+    Table::Tokens,
+    Table::Revoked,
+    Table::Audit,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -180,6 +192,10 @@ impl Table {
             Self::VolumeWork => "volume work",
             Self::Workflows => "workflows",
             Self::RunIndexes => "run indexes",
+            Self::Namespaces => "namespaces",
+            Self::Tokens => "tokens",
+            Self::Revoked => "revoked",
+            Self::Audit => "audit",
         }
     }
 
@@ -250,6 +266,16 @@ pub fn each<M: Message + Default>(
     mut each: impl FnMut(M) -> Result<ControlFlow<()>, Fault>,
 ) -> Result<(), Fault> {
     rows.scan(table, range, &mut |_, row| each(M::decode(row).context(|| failed("decode a row of", table))?))
+}
+
+/// All rows of a range, for tables with a small bound.
+pub(super) fn collect<M: Message + Default>(rows: &impl Read, table: Table, range: KeyRange) -> Result<Vec<M>, Fault> {
+    let mut all = Vec::new();
+    each(rows, table, range, |row| {
+        all.push(row);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(all)
 }
 
 /// A key that is a number: keys are in the order of their numbers.

@@ -21,17 +21,17 @@ use prost::Message;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, format, job, service, template, vm, volume, worker};
+use super::{calendar, credential, format, job, namespace, service, template, vm, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{
-    ASSIGN_TASKS_MAX, ATTEMPTS_KEPT, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, INPUTS_BYTES_MAX, KILL_GRACE_MAX,
-    MEMORY_MAX_MIN, ONCE_KEPT, ONCE_KEY_BYTES_MAX, ONCE_KEYS_MAX, PORTS_MAX, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN,
-    TASK_LOSSES_APART, TASK_LOSSES_MAX, TASK_NAME_BYTES_MAX, TASK_RETRIES_MAX, TASK_SPEC_BYTES_MAX, TASK_TIMEOUT_MAX,
-    TASK_WORDS_MAX, TASKS_ENDED_KEPT, TASKS_LIVE_MAX, TASKS_PAGE_MAX,
+    ASSIGN_TASKS_MAX, ATTEMPTS_KEPT, AUTH_NAME_BYTES_MAX, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, INPUTS_BYTES_MAX,
+    KILL_GRACE_MAX, MEMORY_MAX_MIN, ONCE_KEPT, ONCE_KEY_BYTES_MAX, ONCE_KEYS_MAX, PORTS_MAX, RETRY_PAUSE_MAX,
+    RETRY_PAUSE_MIN, TASK_LOSSES_APART, TASK_LOSSES_MAX, TASK_NAME_BYTES_MAX, TASK_RETRIES_MAX, TASK_SPEC_BYTES_MAX,
+    TASK_TIMEOUT_MAX, TASK_WORDS_MAX, TASKS_ENDED_KEPT, TASKS_LIVE_MAX, TASKS_PAGE_MAX,
 };
 use crate::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec, exit::Reason};
-use crate::time::ClusterTime;
+use crate::time::{ClusterTime, WallTime};
 
 /// The variable of a specification with the span of the call that submitted it. Specifications that differ only there are the same.
 pub(crate) const SUBMITTED_IN: &str = "CAIRN_TRACEPARENT";
@@ -84,6 +84,7 @@ fn is_of_format_7(options: &v1::TaskOptions) -> bool {
         || !options.kill_signal.is_empty()
         || !options.volumes.is_empty()
         || !options.templates.is_empty()
+        || !options.role.is_empty()
 }
 
 /// The signals that a specification may name.
@@ -104,6 +105,20 @@ pub fn current(task: &Task) -> Option<&Attempt> {
     task.attempts.last().filter(|_| under_way)
 }
 
+/// A task's name, which begins with its namespace.
+pub(crate) fn name(task: &Task) -> &str {
+    task.spec.as_ref().map_or("", |spec| &spec.name)
+}
+
+/// The features that a task's worker must have.
+pub(crate) fn features(task: &Task) -> impl Iterator<Item = &str> {
+    let asked = task.spec.iter().flat_map(|spec| &spec.features).map(String::as_str);
+    asked.chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
+}
+
+/// The feature of workers that take the tasks of namespaces other than `default`.
+pub(crate) const NAMESPACES: &str = "namespaces";
+
 /// What a task wants reserved.
 pub fn wanted(task: &Task) -> v1::Resources {
     task.spec.as_ref().and_then(|spec| spec.resources).unwrap_or_default()
@@ -117,15 +132,16 @@ pub fn check_spec(spec: Option<&TaskSpec>) -> Result<(), Reject> {
     let invalid = |field: &str, why: String| Err(Reject::Invalid { field: field.into(), why });
     let Some(spec) = spec else { return invalid("spec", "missing".into()) };
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if spec.name.len() > TASK_NAME_BYTES_MAX || !spec.name.bytes().all(plain) || spec.name.starts_with(['-', '.']) {
+    let name = namespace::check_prefix(&spec.name)?;
+    if name.len() > TASK_NAME_BYTES_MAX || !name.bytes().all(plain) || name.starts_with(['-', '.']) {
         let rule =
             format!("at most {TASK_NAME_BYTES_MAX} letters, digits, or any of - _ . (and neither - nor . first)");
         return invalid("name", format!("{:?}; a name has {rule}", spec.name));
     }
-    if !spec.name.is_empty() && spec.name.bytes().all(|byte| byte.is_ascii_digit()) {
+    if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
         return invalid("name", format!("{:?}; a name of digits only would be taken for an id", spec.name));
     }
-    if given_name_number(&spec.name).is_some() {
+    if given_name_number(name).is_some() {
         return invalid("name", format!("{:?}; names of this form are given by the cluster", spec.name));
     }
     if spec.command.first().is_none_or(String::is_empty) {
@@ -203,8 +219,13 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     if !options.dir.is_empty() && !options.dir.starts_with('/') || options.dir.contains('\0') {
         return invalid("dir", format!("{:?}; write a path from / on, the same on each worker", options.dir));
     }
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.$".contains(&byte);
-    if !options.run_as.bytes().all(plain) || options.run_as.starts_with('-') {
+    if options.role.len() > AUTH_NAME_BYTES_MAX {
+        return invalid("role", format!("{} bytes; at most {AUTH_NAME_BYTES_MAX}", options.role.len()));
+    }
+    if !options.role.is_empty() && options.guest.is_some() {
+        return invalid("role", "a virtual machine gets no token; give its guest one from `cairn token create`".into());
+    }
+    if !is_user_name(&options.run_as) {
         return invalid("run_as", format!("{:?}; that is no name of a user", options.run_as));
     }
     let bad = |secret: &&v1::Secret| {
@@ -224,6 +245,10 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     }
     template::check(&options.templates)?;
     service::check_ports(&options.ports)
+}
+
+pub(super) fn is_user_name(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.$".contains(&byte)) && !name.starts_with('-')
 }
 
 /// As much of a text as has so many bytes.
@@ -290,6 +315,15 @@ pub fn find_name(rows: &impl Read, name: &str) -> Result<Option<Task>, Fault> {
 /// # Errors
 /// The database failed.
 pub fn list(rows: &impl Read, request: &v1::ListTasks) -> Result<v1::ListTasksReply, Fault> {
+    list_in(rows, request, &|_| true)
+}
+
+/// The same, of the namespaces that are visible.
+pub(crate) fn list_in(
+    rows: &impl Read,
+    request: &v1::ListTasks,
+    is_visible: &dyn Fn(&str) -> bool,
+) -> Result<v1::ListTasksReply, Fault> {
     let limit = match request.limit as usize {
         0 => TASKS_PAGE_MAX,
         limit => limit.min(TASKS_PAGE_MAX),
@@ -297,6 +331,9 @@ pub fn list(rows: &impl Read, request: &v1::ListTasks) -> Result<v1::ListTasksRe
     let mut reply = v1::ListTasksReply::default();
     let range = (Bound::Excluded(number_key(request.after).to_vec()), Bound::Unbounded);
     table::each(rows, Table::Tasks, range, |task| {
+        if !is_visible(namespace::of_task(&task)) {
+            return Ok(ControlFlow::Continue(()));
+        }
         if reply.tasks.len() == limit {
             reply.more = true;
             return Ok(ControlFlow::Break(()));
@@ -305,6 +342,22 @@ pub fn list(rows: &impl Read, request: &v1::ListTasks) -> Result<v1::ListTasksRe
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(reply)
+}
+
+/// All tasks that have not ended, without their commands, variables and options.
+pub(super) fn live(rows: &impl Read) -> Result<Vec<Task>, Fault> {
+    let mut tasks = Vec::new();
+    for index in [Table::Pending, Table::Assigned] {
+        rows.scan(index, table::ALL, &mut |key, _| {
+            // The keys of both end with the task's id.
+            let task = find(rows, TaskId(key_number(&key[key.len().saturating_sub(8)..])?))?.unwrap_or_default();
+            let TaskSpec { name, resources, .. } = task.spec.unwrap_or_default();
+            let spec = Some(TaskSpec { name, resources, ..TaskSpec::default() });
+            tasks.push(Task { spec, job: task.job, ..Task::default() });
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    Ok(tasks)
 }
 
 /// The tasks that wait for a worker and whose pause is over, the oldest first: all that placing them takes, and not what they run.
@@ -455,8 +508,8 @@ pub(super) fn submit(
     if apply.head.tasks_live >= TASKS_LIVE_MAX {
         return Ok(Err(Reject::LimitReached { what: "tasks that have not ended".into(), limit: TASKS_LIVE_MAX }));
     }
-    if spec.name.is_empty() {
-        spec.name = given_name(next_id(apply));
+    if namespace::split(&spec.name).1.is_empty() {
+        spec.name += &given_name(next_id(apply));
     }
     let name = spec.name.clone();
     let id = create(apply, Task { spec: Some(spec), ..Task::default() })?;
@@ -471,10 +524,8 @@ pub(super) fn submit_with(
         return Ok(Err(reject));
     }
     let now = calendar::now(&apply.head).unwrap_or_default().0;
-    if !request.once.is_empty()
-        && let Some(row) = table::find::<v1::OnceRow>(&apply.rows, Table::Once, request.once.as_bytes())?
-        && u128::from(now.saturating_sub(row.at_ms)) < ONCE_KEPT.as_millis()
-    {
+    let once = once_key(request.spec.as_ref().map_or("", |spec| &spec.name), &request.once);
+    if let Some(row) = find_once(&apply.rows, &once, WallTime(now))? {
         return Ok(Ok(v1::SubmitTaskReply { id: row.task, name: row.name, created: false }));
     }
     let bytes = request.input.len() as u64;
@@ -495,9 +546,28 @@ pub(super) fn submit_with(
         }
     }
     if !request.once.is_empty() {
-        note_once(apply, &request.once, &reply, now)?;
+        note_once(apply, &once, &reply, now)?;
     }
     Ok(Ok(reply))
+}
+
+/// An idempotency key as it is stored: each namespace has its own.
+fn once_key(name: &str, once: &str) -> String {
+    match namespace::of(name) {
+        namespace if namespace == namespace::DEFAULT || once.is_empty() => once.into(),
+        namespace => format!("{namespace}\0{once}"),
+    }
+}
+
+fn find_once(rows: &impl Read, key: &str, now: WallTime) -> Result<Option<v1::OnceRow>, Fault> {
+    let row = if key.is_empty() { None } else { table::find::<v1::OnceRow>(rows, Table::Once, key.as_bytes())? };
+    Ok(row.filter(|row| u128::from(now.0.saturating_sub(row.at_ms)) < ONCE_KEPT.as_millis()))
+}
+
+/// Whether a submission at `now` meets an earlier task, and so creates none.
+pub(super) fn is_repeat(rows: &impl Read, name: &str, once: &str, now: WallTime) -> Result<bool, Fault> {
+    Ok(find_once(rows, &once_key(name, once), now)?.is_some()
+        || find_name(rows, name)?.is_some_and(|it| !is_ended(&it)))
 }
 
 /// Remembers what was submitted under a key, and forgets the keys that are too old, or too many.
@@ -533,6 +603,7 @@ pub(super) fn next_id(apply: &Apply<'_>) -> TaskId {
 pub(super) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault> {
     apply.head.tasks_submitted += 1;
     apply.head.tasks_live += 1;
+    apply.head.needs_credential_key |= !credential::role_of(&task).is_empty();
     let id = TaskId(apply.head.tasks_submitted);
     let name = task.spec.as_ref().map(|spec| spec.name.as_bytes()).unwrap_or_default();
     apply.rows.put(Table::TaskNames, name, &number_key(id.0))?;
@@ -573,8 +644,7 @@ pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result
             && (!apply.has(format::ROLLOUTS) || service::predecessor(&apply.rows, &task)?.is_none());
         let id = NodeId(assignment.worker);
         let usable = worker::find(&apply.rows, id)?.is_some_and(|worker| {
-            let spec = task.spec.as_ref();
-            let features = spec.is_some_and(|spec| spec.features.iter().all(|name| worker.features.contains(name)));
+            let features = worker::missing_features(&worker, &task).is_empty();
             let understands = worker.understands >= understanding(task.options.as_ref());
             let is_at_home = vm::is_at_home(&task, &worker);
             worker.epoch == assignment.epoch

@@ -6,7 +6,7 @@ use prost::Message as _;
 
 use super::kv::{NoAnswer, Store};
 use super::table::{Read, View};
-use super::{job, publish, task};
+use super::{job, namespace, publish, task};
 use crate::error::{Fault, Reject};
 use crate::limits::{
     INSTANCES_MAX, JOB_NAME_BYTES_MAX, RENDERED_BYTES_MAX, TEMPLATE_INPUTS_MAX, TEMPLATES_BYTES_MAX, TEMPLATES_MAX,
@@ -52,7 +52,9 @@ pub(super) fn check(templates: &[Template]) -> Result<(), Reject> {
         if template.keys.iter().chain(&template.optional_keys).any(String::is_empty) {
             return invalid(format!("{name:?} reads a key without a name"));
         }
-        template.services.iter().try_for_each(|service| job::check_name("template: service", service))?;
+        for (namespace, service) in template.services.iter().map(|service| namespace::split(service)) {
+            namespace::check_name(namespace).and_then(|()| job::check_name("template: service", service))?;
+        }
         if template.on_change() == OnChange::Signal {
             task::check_signal("template: on_change", &template.signal)?;
             if reload_signal(templates) != Some(&template.signal) {
@@ -67,7 +69,8 @@ pub(super) fn check(templates: &[Template]) -> Result<(), Reject> {
 fn restarted_by(spec: &JobSpec) -> Vec<String> {
     let options = spec.steps.iter().filter(|_| spec.service.is_some()).filter_map(|step| step.options.as_ref());
     let templates = options.flat_map(|options| &options.templates).filter(|it| it.on_change() == OnChange::Restart);
-    templates.flat_map(|template| template.services.clone()).collect()
+    let qualified = |service: &String| namespace::qualify(namespace::of(&spec.name), service);
+    templates.flat_map(|template| &template.services).map(qualified).collect()
 }
 
 /// Refuses a service whose restarts would cause further restarts of itself, directly or through other services.
@@ -99,7 +102,7 @@ pub(crate) fn supply(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fau
     if of(task).is_empty() || task.instance.is_none() && task.phase() == TaskPhase::Running {
         return Ok(());
     }
-    task.inputs = match read(store, of(task)) {
+    task.inputs = match read(store, namespace::of_task(task), of(task)) {
         Ok(inputs) => Some(inputs),
         Err(NoAnswer::Fault(fault)) => return Err(fault),
         Err(NoAnswer::Rejected(reject)) => Some(TemplateInputs { keys: Vec::new(), error: reject.to_string() }),
@@ -108,9 +111,10 @@ pub(crate) fn supply(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fau
     Ok(())
 }
 
-fn read(store: &Store<'_, View>, templates: &[Template]) -> Result<TemplateInputs, NoAnswer> {
+fn read(store: &Store<'_, View>, namespace: &str, templates: &[Template]) -> Result<TemplateInputs, NoAnswer> {
     let keys = templates.iter().flat_map(|one| one.keys.iter().chain(&one.optional_keys));
-    let prefixes = templates.iter().flat_map(|one| &one.services).map(|service| publish::prefix(service));
+    let services = templates.iter().flat_map(|one| &one.services);
+    let prefixes = services.map(|service| publish::prefix(&namespace::qualify(namespace, service)));
     // The prefix ends with a slash, which 0 follows.
     let ranges = prefixes.map(|prefix| (prefix.clone(), format!("{}0", &prefix[..prefix.len() - 1])));
     let ranges: BTreeSet<_> = keys.map(|key| (key.clone(), String::new())).chain(ranges).collect();

@@ -18,6 +18,10 @@ use crate::limits::{
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, File, Guest, Job, JobSpec, RegisterWorker, Task, TaskOptions, TaskSpec, Worker};
 
+/// The driver of VMs, and their default command.
+pub(crate) const DRIVER: &str = "qemu";
+pub(crate) const EMULATOR: &str = "qemu-system-x86_64";
+
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })
 }

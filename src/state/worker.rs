@@ -138,6 +138,11 @@ pub(crate) fn subtract(worker: &mut Worker, task: &Task) {
     worker.holds.iter_mut().filter(|hold| hold.predecessor == task.id).for_each(|hold| hold.shared = None);
 }
 
+/// The features that a task needs, and a worker lacks.
+pub(crate) fn missing_features(worker: &Worker, task: &Task) -> Vec<String> {
+    task::features(task).filter(|name| !worker.features.iter().any(|has| has == name)).map(String::from).collect()
+}
+
 fn has_room(worker: &Worker, task: &Task) -> bool {
     fits(&task::wanted(task), &remaining_for(worker, task)) && taken_port(worker, task).is_none()
 }

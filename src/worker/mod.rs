@@ -15,6 +15,8 @@
 
 pub(crate) mod blobs;
 mod executor;
+mod launch;
+pub(crate) mod mask;
 mod offload;
 pub(crate) mod resolve;
 pub(crate) mod template;
@@ -36,21 +38,24 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::blobs::{BlobStore, Fetches};
 use self::executor::{Executor, Job, Observed, Wanted};
+pub(crate) use self::launch::TOKEN_VARIABLE;
+use self::launch::launch;
+use self::mask::Masks;
 use self::transfer::VolumeStore;
 use crate::error::{Fault, Reject};
-use crate::ids::{Address, Index, NodeId, TaskId, Token};
-use crate::io::{Clock, Found, Io, Launch, LaunchRequest, LogPiece, SnapshotOrder, TaskHandle, own};
+use crate::ids::{Address, Index, NodeId, Token};
+use crate::io::{Channel, Clock, Found, Io, Launch, LaunchRequest, LogPiece, SnapshotOrder, TaskHandle, own};
 use crate::limits::{
-    CONTROL_PERIOD, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE, KILL_GRACE, REQUEST_TIMEOUT, TICK, WORKER_AWAY,
-    WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD, WORKER_RENEWAL,
+    CONTROL_PERIOD, EXIT_MESSAGE_BYTES_MAX, FEATURES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE,
+    REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD, WORKER_RENEWAL,
 };
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
-    HealthChange, HealthCheck, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
+    Exit, HealthChange, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
     SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
     command::Kind, exit::Reason, reply,
 };
-use crate::state::{self, command, service, task};
+use crate::state::{self, command, credential, service, task};
 use crate::time::Monotonic;
 
 /// What workers of this version can do, if their launcher has a volume store.
@@ -134,6 +139,12 @@ pub trait Desired: Send + Sync + 'static {
     /// Where files may be that this worker lacks.
     fn servers(&self) -> Vec<Address> {
         Vec::new()
+    }
+
+    /// The channel on which to read a volume that moves here from `home`. `address` is that worker's, or empty if a
+    /// server must relay.
+    fn volume_source(&self, io: &Io, _home: NodeId, address: &str) -> Option<Channel> {
+        Some(io.network.connect(&address.parse().ok()?))
     }
 
     /// Carries out a command, within `patience`.
@@ -461,7 +472,8 @@ impl Shared {
         let worker = self.id.0;
         let (launcher, mut features) = (self.io.launcher.as_ref(), self.config.features.clone());
         let found = launcher.map(|launcher| launcher.features()).unwrap_or_default();
-        features.extend(found.into_iter().filter(|name| !self.config.features.contains(name)));
+        let room = FEATURES_MAX.saturating_sub(features.len());
+        features.extend(found.into_iter().filter(|name| !self.config.features.contains(name)).take(room));
         let volumes = launcher.map(|launcher| launcher.volumes()).unwrap_or_default();
         let (capacity, life) = (Some(self.capacity()), self.life);
         let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
@@ -535,7 +547,8 @@ impl Shared {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
             let span = self.tracer.as_ref().and_then(|_| trace::context(task));
             launch.env.extend(span.map(|span| (spans::VARIABLE.into(), span.to_string())));
-            let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len());
+            let has_role = !credential::role_of(task).is_empty();
+            let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len()) + usize::from(has_role);
             let lacks = match &*task.missing_key {
                 "" if task.inputs.is_none() && !state::template::of(task).is_empty() => Some(String::new()),
                 "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| files.remove(&task.id)),
@@ -589,8 +602,11 @@ impl Shared {
     async fn report(&self, epoch: u64, task: &Task, found: Found) -> bool {
         let ports = found.ports.into_iter().map(|(name, number)| Port { name, number: number.into() }).collect();
         let lacks_volume = found.exit.is_some() && volumes::is_uncreated(self, task).await;
-        let report =
-            ReportAttempt { task: task.id, token: found.token.0, exit: found.exit, epoch, ports, lacks_volume };
+        // The shim knows the values of its start; a template may have read others since.
+        let masks = Masks::of_inputs(task.inputs.as_ref());
+        let mask = |text: &str| task::cut(&masks.apply(text), EXIT_MESSAGE_BYTES_MAX).to_owned();
+        let exit = found.exit.map(|exit| Exit { message: mask(&exit.message), ..exit });
+        let report = ReportAttempt { task: task.id, token: found.token.0, exit, epoch, ports, lacks_volume };
         // Briefly: meanwhile nothing is extended.
         match self.desired.execute(Kind::ReportAttempt(report), WORKER_RENEWAL).await {
             // It has another epoch since: what is seen in that is said again.
@@ -603,41 +619,6 @@ impl Shared {
             }
         }
     }
-}
-
-fn launch(task: &Task) -> Option<Launch> {
-    let (spec, attempt) = (task.spec.clone()?, task::current(task)?);
-    let options = task.options.clone().unwrap_or_default();
-    let millis = |millis: u64| (millis > 0).then(|| Duration::from_millis(millis));
-    let told = [
-        ("CAIRN_TASK_ID", task.id.to_string()),
-        ("CAIRN_TASK_NAME", spec.name.clone()),
-        ("CAIRN_TASK_TOKEN", attempt.token.to_string()),
-        ("CAIRN_WORKER", attempt.worker.to_string()),
-    ];
-    let told = told.into_iter().map(|(name, value)| (name.to_owned(), value));
-    Some(Launch {
-        token: Token(attempt.token),
-        task: TaskId(task.id),
-        name: spec.name,
-        command: spec.command,
-        env: spec.env.into_iter().map(|var| (var.name, var.value)).chain(told).collect(),
-        resources: spec.resources.unwrap_or_default(),
-        timeout: millis(spec.timeout_ms),
-        kill_grace: millis(spec.kill_grace_ms).unwrap_or(KILL_GRACE),
-        dir: options.dir,
-        run_as: options.run_as,
-        input: task.input.clone(),
-        is_read: options.is_read,
-        secrets: task.secrets.iter().map(|var| (var.name.clone(), var.value.clone())).collect(),
-        ports: options.ports.into_iter().map(|port| (port.name, port.number as u16)).collect(),
-        health: options.health.or_else(|| task.instance.is_some().then(HealthCheck::default)),
-        host: String::new(),
-        lasts: options.lasts,
-        limits: options.limits,
-        guest: options.guest,
-        volume: task.instance.as_ref().map(|instance| instance.volume.clone()).unwrap_or_default(),
-    })
 }
 
 /// Keeps the lease for as long as the worker lives.

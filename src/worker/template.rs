@@ -10,11 +10,12 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Va
 use prost::Message as _;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::mask::Masks;
 use crate::io::{LaunchRequest, Launcher, Rendered};
 use crate::limits::{RENDERED_BYTES_MAX, TROUBLE_BYTES_MAX};
 use crate::proto::v1::template::OnChange;
 use crate::proto::v1::{Template, TemplateStatus};
-use crate::state::{publish, task};
+use crate::state::{namespace, publish, task};
 
 /// Instructions that one template may execute. Rendering shares a thread with the extension of deadlines.
 const FUEL: u64 = 500_000;
@@ -32,7 +33,8 @@ pub(super) fn render(request: &LaunchRequest, env: &[(String, String)]) -> Resul
     let is_strict = request.launch.health.is_some() || !request.launch.name.ends_with("/before");
     let (mut rendered, mut signalled, mut fixed) = (Rendered::default(), Xxh3::new(), Xxh3::new());
     for template in &request.options.templates {
-        let text = render_one(template, &keys, env, is_strict)?;
+        let text = render_one(template, &keys, (namespace::of(&request.launch.name), env), is_strict);
+        let text = text.map_err(|why| Masks::of_inputs(request.inputs.as_ref()).apply(&why))?;
         let hash = xxh3_64(text.as_bytes()).to_be_bytes();
         match template.on_change() {
             OnChange::Restart => fixed.update(&hash),
@@ -63,7 +65,12 @@ pub(crate) fn check_syntax(name: &str, text: &str) -> Result<BTreeSet<String>, S
     Ok(template.undeclared_variables(false).into_iter().filter(|name| !is_known(name)).collect())
 }
 
-fn render_one(template: &Template, keys: &Keys, env: &[(String, String)], is_strict: bool) -> Result<String, String> {
+fn render_one(
+    template: &Template,
+    keys: &Keys,
+    (within, env): (&str, &[(String, String)]),
+    is_strict: bool,
+) -> Result<String, String> {
     let mut engine = engine();
     engine.set_undefined_behavior(if is_strict { UndefinedBehavior::SemiStrict } else { UndefinedBehavior::Lenient });
     let failed = |why: String| Error::new(ErrorKind::InvalidOperation, why);
@@ -75,9 +82,9 @@ fn render_one(template: &Template, keys: &Keys, env: &[(String, String)], is_str
         Some(value) => Ok(Value::from(value.as_str())),
         None => default.first().cloned().ok_or_else(|| failed(format!("the key {name} does not exist"))),
     });
-    let (values, listed) = (keys.clone(), template.services.clone());
+    let (values, listed, within) = (keys.clone(), template.services.clone(), within.to_owned());
     engine.add_function("service", move |name: String| match listed.contains(&name) {
-        true => Ok(instances(&values, &name)),
+        true => Ok(instances(&values, &namespace::qualify(&within, &name))),
         false => Err(unlisted(format!("service({name:?})"))),
     });
     let env = Value::from_pairs(env.iter().map(|(name, value)| (name.as_str(), value.as_str())));
@@ -179,7 +186,7 @@ mod tests {
             ("/services/web/2", r#"{"host":"h","port":80,"worker":1,"ports":{"admin":90}}"#),
         ];
         let keys = Arc::new(keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
-        render_one(&template, &keys, &[("PORT_HTTP".into(), "8".into())], true)
+        render_one(&template, &keys, (namespace::DEFAULT, &[("PORT_HTTP".into(), "8".into())]), true)
     }
 
     #[test]

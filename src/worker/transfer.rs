@@ -8,10 +8,12 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use ring::digest::{Context, SHA256};
 use tonic::{Status, Streaming};
+use tower::ServiceExt as _;
 
+use super::Desired;
 use super::offload::Offload;
-use crate::ids::Address;
-use crate::io::{Clock, Io, Position, Volumes, as_member};
+use crate::ids::NodeId;
+use crate::io::{Channel, Clock, Io, Position, Volumes, as_member};
 use crate::limits::{FILE_PIECE_BYTES, MESSAGE_BYTES_MAX};
 use crate::proto::v1::volumes_client::VolumesClient;
 use crate::proto::v1::{
@@ -22,6 +24,17 @@ use crate::proto::v1::{
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pieces between two checkpoints: 64 MiB.
 const CHECKPOINT_PIECES: u64 = 128;
+
+/// The metadata of a worker's call that a server is to pass on to another worker.
+pub(crate) const RELAY: &str = "cairn-relay";
+
+/// Marks the calls on a channel to a server with [`RELAY`].
+pub(crate) fn relayed(server: Channel) -> Channel {
+    Channel::new(server.map_request(|mut request: http::Request<_>| {
+        request.headers_mut().insert(RELAY, http::HeaderValue::from_static("1"));
+        request
+    }))
+}
 
 /// A handle to this node's volumes.
 pub(crate) type VolumeStore = Offload<dyn Volumes>;
@@ -98,7 +111,9 @@ pub(super) struct Pull {
     pub(super) name: String,
     /// The move's token.
     pub(super) generation: u64,
-    pub(super) source: (u64, Address),
+    /// The volume's home, and its address as the state gives it.
+    pub(super) source: (u64, String),
+    pub(super) desired: Arc<dyn Desired>,
     pub(super) progress: Arc<Mutex<Progress>>,
 }
 
@@ -150,8 +165,9 @@ impl Pull {
             self.local(move |volumes, _| volumes.remove(&copy)).await?;
         }
         let (worker, address) = &self.source;
-        let mut client =
-            VolumesClient::new(self.io.network.connect(address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let channel = self.desired.volume_source(&self.io, NodeId(*worker), address);
+        let channel = channel.ok_or_else(|| Status::unavailable("its address is not known"))?;
+        let mut client = VolumesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let late = |_| Status::unavailable(format!("no answer within {PIECE_TIMEOUT:?}"));
         let asked = client.describe(as_member(DescribeVolume { worker: *worker, name: self.name.clone() }));
         let contents = self.io.clock.timeout(PIECE_TIMEOUT, asked).await.map_err(late)??.into_inner();

@@ -171,7 +171,7 @@ impl Keeper {
         let is_home = volume.home == self.shared.id.0;
         let outcome = match (is_home, volume.attempt) {
             (false, _) if volume.is_outgoing() => {
-                let pulling = self.pull(volume, token, home)?;
+                let pulling = self.pull(volume, token, home);
                 report.progress = Some(pulling.progress.lock().expect("no code panics while it holds it").clone());
                 Ok(pulling.result.lock().expect("no code panics while it holds it").clone())
             }
@@ -224,11 +224,11 @@ impl Keeper {
     }
 
     /// The pull of a move, which starts with the first call.
-    fn pull(&mut self, volume: &Volume, generation: u64, home: &str) -> Option<&Pulling> {
-        let source = (volume.home, home.parse().ok()?);
+    fn pull(&mut self, volume: &Volume, generation: u64, home: &str) -> &Pulling {
+        let (source, desired) = ((volume.home, home.to_owned()), self.shared.desired.clone());
         let (io, store, name) = (self.shared.io.clone(), self.store.clone(), volume.name.clone());
-        Some(self.pulls.entry(generation).or_insert_with(|| {
-            let pull = Pull { io: io.clone(), store, name, generation, source, progress: Arc::default() };
+        self.pulls.entry(generation).or_insert_with(|| {
+            let pull = Pull { io: io.clone(), store, name, generation, source, desired, progress: Arc::default() };
             let (progress, result) = (pull.progress.clone(), Arc::<Mutex<Option<String>>>::default());
             let ended = result.clone();
             let pulls = async move {
@@ -245,7 +245,7 @@ impl Keeper {
                 *ended.lock().expect("no code panics while it holds it") = Some(error);
             };
             Pulling { progress, result, _task: io.spawn.spawn("pull", Box::pin(pulls)) }
-        }))
+        })
     }
 }
 

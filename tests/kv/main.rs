@@ -420,7 +420,8 @@ impl Real {
         let disk = SimDisk::new("disk".into());
         let mut state = State::open(disk.boot(), Index(0)).unwrap();
         let member = |id| v1::Member { id, role: v1::MemberRole::Voter.into(), ..v1::Member::default() };
-        let change = v1::MemberChange { members: vec![member(1), member(2)] }.encode_to_vec().into();
+        let change =
+            v1::MemberChange { members: vec![member(1), member(2)], author: String::new() }.encode_to_vec().into();
         let body = Body::Members { conf_state: Bytes::new(), change };
         state.apply(&[Entry { index: Index(1), term: Term(1), body }]).unwrap();
         Self { disk, state, index: 1, time: 0, term: 1 }

@@ -156,7 +156,7 @@ impl Auth for AuthService {
         let (auth, revision) = self.look(self.0.deadline(&request)).await?;
         let role = request.into_inner().role;
         let rights = caller.rights(&auth).map_err(refused)?;
-        if !auth.user(&caller.user).is_some_and(|row| row.roles.contains(&role)) {
+        if !rights.holds(&role) {
             rights.all().map_err(refused)?;
         }
         let row = auth.role(&role).ok_or_else(|| refused(AuthReject::RoleNotFound))?;

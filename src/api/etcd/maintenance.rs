@@ -95,8 +95,7 @@ impl Reading {
         let chunk = copied.chunk(0)?.unwrap_or_default();
         let whole = chunk.len() as u64;
         let mut first = v1::SnapshotPart::decode(chunk).context(|| "read a copy of the state".into())?;
-        let mut state = first.head.take().unwrap_or_default();
-        state.auth_key = Bytes::new();
+        let state = crate::state::machine::without_keys(first.head.take().unwrap_or_default());
         let body = copied.of.body.unwrap_or_default();
         let head = backup::head(BackupHead {
             cluster_id: server.identity.cluster.0,

@@ -14,7 +14,7 @@ use crate::proto::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
 use crate::proto::v1::{self, MemberRole, cluster_server::Cluster as _};
-use crate::server::{ReadOptions, Server, internal};
+use crate::server::{Caller, ReadOptions, Server, internal};
 use crate::state::member;
 use crate::state::table::View;
 use crate::time::Monotonic;
@@ -82,7 +82,7 @@ impl MembersService {
     /// Has a change of members made, again and again while another is under way, or the leader hands over.
     async fn change<T, R>(
         &self,
-        message: T,
+        (caller, message): (&Caller, T),
         deadline: Monotonic,
         call: impl AsyncFn(&ClusterService, Request<T>) -> Result<Response<R>, Status>,
     ) -> Result<R, Status>
@@ -92,7 +92,7 @@ impl MembersService {
         let clock = &self.0.io.clock;
         let service = ClusterService(self.0.clone());
         loop {
-            let mut request = Request::new(message.clone());
+            let mut request = caller.request(message.clone());
             request.set_timeout(deadline.since(clock.now()));
             match call(&service, request).await {
                 Ok(reply) => return Ok(reply.into_inner()),
@@ -116,14 +116,15 @@ impl Cluster for MembersService {
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        let deadline = self.0.deadline(&request);
+        let (caller, deadline) = (Caller::of(&request), self.0.deadline(&request));
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let address = address(&peer_ur_ls)?.to_string();
         if self.members(deadline).await?.iter().any(|member| member.peer_ur_ls == peer_ur_ls) {
             return Err(url_exists());
         }
         let expect = v1::ExpectRequest { address, standby: is_learner };
-        let added = self.change(expect, deadline, async |cluster, request| cluster.expect(request).await).await;
+        let added =
+            self.change((&caller, expect), deadline, async |cluster, request| cluster.expect(request).await).await;
         let id = added.map_err(|status| match status.code() {
             Code::AlreadyExists => url_exists(),
             Code::FailedPrecondition => Status::failed_precondition(format!("etcdserver: {}", status.message())),
@@ -139,7 +140,7 @@ impl Cluster for MembersService {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let deadline = self.0.deadline(&request);
+        let (caller, deadline) = (Caller::of(&request), self.0.deadline(&request));
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let address = address(&peer_ur_ls)?.to_string();
         let members = self.members(deadline).await?;
@@ -156,7 +157,8 @@ impl Cluster for MembersService {
             }
             // One that has not joined has no uuid.
             let to = v1::MoveRequest { id, address, ..v1::MoveRequest::default() };
-            let moved = self.change(to, deadline, async |cluster, request| cluster.r#move(request).await).await;
+            let moved =
+                self.change((&caller, to), deadline, async |cluster, request| cluster.r#move(request).await).await;
             moved.map_err(|status| if status.code() == Code::NotFound { not_found() } else { unread(status) })?;
         }
         let members = self.members(deadline).await?;
@@ -167,7 +169,7 @@ impl Cluster for MembersService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let deadline = self.0.deadline(&request);
+        let (caller, deadline) = (Caller::of(&request), self.0.deadline(&request));
         let id = request.into_inner().id;
         let members = self.members(deadline).await?;
         let Some(member) = members.iter().find(|member| member.id == id) else { return Err(not_found()) };
@@ -175,7 +177,8 @@ impl Cluster for MembersService {
             return Err(Status::failed_precondition("etcdserver: can only promote a learner member"));
         }
         let promote = v1::PromoteRequest { id };
-        let promoted = self.change(promote, deadline, async |cluster, request| cluster.promote(request).await).await;
+        let promoted =
+            self.change((&caller, promote), deadline, async |cluster, request| cluster.promote(request).await).await;
         let refused = "etcdserver: can only promote a learner member which is in sync with leader";
         promoted.map_err(|status| unchanged(status, refused))?;
         let members = self.members(deadline).await?;
@@ -186,14 +189,15 @@ impl Cluster for MembersService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let deadline = self.0.deadline(&request);
+        let (caller, deadline) = (Caller::of(&request), self.0.deadline(&request));
         let id = request.into_inner().id;
         let mut members = self.members(deadline).await?;
         if !members.iter().any(|member| member.id == id) {
             return Err(not_found());
         }
         let remove = v1::RemoveRequest { id };
-        let removed = self.change(remove, deadline, async |cluster, request| cluster.remove(request).await).await;
+        let removed =
+            self.change((&caller, remove), deadline, async |cluster, request| cluster.remove(request).await).await;
         let refused = "etcdserver: re-configuration failed due to not enough started members";
         removed.map_err(|status| unchanged(status, refused))?;
         // Whoever removes itself can ask nobody any more.

@@ -29,8 +29,10 @@ use crate::proto::etcdserverpb::watch_server::Watch as WatchRpc;
 use crate::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
+use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::{Caller, REQUIRES_LEADER, Server, internal};
 use crate::state::auth::Auth;
+use crate::state::credential;
 use crate::state::kv::{self, Change, Store};
 use crate::state::table::View;
 use crate::time::Monotonic;
@@ -290,6 +292,9 @@ impl Watching {
         let (head, rows) = &*view;
         let store = Store::of(head, rows);
         self.seen = applied.max(Index(head.applied_index));
+        if !credential::is_valid(head, rows, &self.caller.user).map_err(internal)? {
+            return Err(Status::unauthenticated(CREDENTIAL_INVALID));
+        }
         self.cancel_compacted(&store);
         self.cancel_forbidden(rows.auth(), store.revision());
         let first = self.watches.values().map(|watch| watch.next).min().unwrap_or(u64::MAX);

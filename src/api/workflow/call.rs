@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
+use crate::api::origin::check_host;
 use crate::error::{AuthReject, Reject};
 use crate::limits::RUN_VALUE_BYTES_MAX;
 use crate::metrics::spans::{self, Context};
@@ -92,6 +93,7 @@ impl FromRequest<Arc<Server>> for Call {
         {
             return Err(Status::permission_denied("requests from web pages are refused").into());
         }
+        check_host(&parts, || server.address_of(server.identity.id))?;
         let path = Path::from_request_parts(&mut parts, server).await.map_err(|error| invalid(error.body_text()))?.0;
         let query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
         // A value that is somewhat too large gets the error that names its size.
@@ -165,7 +167,7 @@ impl Call {
     }
 
     pub(super) async fn query(&self, kind: query_request::Kind) -> Result<query_reply::Kind, Refusal> {
-        let query = QueryRequest { serializable: false, kind: Some(kind) };
+        let query = QueryRequest { kind: Some(kind), ..QueryRequest::default() };
         match self.server.query(query, &self.caller, self.server.deadline_in(None)).await?.kind {
             Some(query_reply::Kind::Rejection(rejection)) => Err(rejected(&rejection)),
             kind => kind.ok_or_else(unexpected),

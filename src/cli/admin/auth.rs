@@ -17,6 +17,7 @@ use crate::proto::etcdserverpb::{
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
+use crate::proto::v1::JobSpec;
 use crate::proto::v1::change_auth::Change;
 use crate::state::kv::prefix_end;
 
@@ -32,6 +33,8 @@ pub enum Auth {
     Disable,
     /// Show whether authentication is enabled
     Status,
+    /// Show who the cluster takes you for, and your roles
+    Whoami,
     /// Manage users
     User {
         #[command(subcommand)]
@@ -232,6 +235,14 @@ impl Auth {
                 }
                 return Ok(());
             }
+            Self::Whoami => {
+                let caller = client.who_am_i().await?;
+                let (user, roles) = (&caller.user, caller.roles.join(","));
+                let document = json!({ "user": user, "roles": caller.roles });
+                let listed = if roles.is_empty() { "none" } else { &roles };
+                output::told(connection.output, &document, &[user, &roles], format_args!("{user}; roles: {listed}"));
+                return Ok(());
+            }
             Self::User { command: User::List } => return names(connection, "user", &client.users().await?),
             Self::Role { command: Role::List } => return names(connection, "role", &client.roles().await?),
             Self::User { command: User::Get(Named { name }) } => {
@@ -270,6 +281,13 @@ impl Auth {
             Output::Json => output::json(&json!({ "done": true })),
             _ => say!("done"),
         }
+        if let Self::Role { command: Role::Delete(Named { name }) } = self {
+            let has_role = |spec: &JobSpec| spec.steps.iter().flat_map(|step| &step.options).any(|it| it.role == *name);
+            let jobs = crate::cli::job::all(&client).await.unwrap_or_default();
+            for spec in jobs.into_iter().filter_map(|summary| summary.spec).filter(has_role) {
+                tell!("warning: the job {} has this role, so its attempts have no permissions any more", spec.name);
+            }
+        }
         if matches!(self, Self::Enable) && connection.access.token_file.is_none() {
             tell!(
                 "No token was given. If the cluster has none, any client that reaches it can still act \
@@ -292,7 +310,7 @@ impl Auth {
                 Role::Grant { role, .. } | Role::Revoke { role, .. } => ("", &role.name),
                 Role::List => ("", ""),
             },
-            Self::Enable | Self::Disable | Self::Status => ("", ""),
+            Self::Enable | Self::Disable | Self::Status | Self::Whoami => ("", ""),
         }
     }
 

@@ -20,8 +20,8 @@ pub enum Debug {
     /// Write an archive for a bug report: versions, configuration, status, metrics, log lines, events and Raft's state
     /// of each member
     ///
-    /// It has no keys, values, tokens or passwords. Events quote the last line that a failed program wrote: read them
-    /// before you share it.
+    /// It has no keys, values, tokens or passwords. Events quote the last line that a failed program wrote, with its
+    /// secrets masked unless it has encoded them: read the events before you share the archive.
     Bundle {
         /// File to write
         #[arg(default_value = "cairn-debug.tar.gz")]

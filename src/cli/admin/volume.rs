@@ -139,8 +139,8 @@ async fn delete(
     name: &str,
     force: bool,
 ) -> Result<(), Failure> {
-    let is_meant =
-        |volume: &&Volume| !volume.is_deleted && (volume.name == name || instance(volume).as_deref() == Some(name));
+    let owner = Some(client.qualified(name));
+    let is_meant = |volume: &&Volume| !volume.is_deleted && (volume.name == name || instance(volume) == owner);
     let Some(Volume { name, .. }) = all.volumes.iter().find(is_meant) else {
         let copy = all.copies.iter().find(|one| one.copy.as_ref().is_some_and(|copy| copy.name == name));
         return Err(Failure::Refused(match copy {

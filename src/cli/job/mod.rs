@@ -24,9 +24,10 @@ use super::{Connection, Failure, Output};
 use crate::client::Client;
 use crate::limits::INSTANCES_MAX;
 use crate::proto::v1::{
-    GetJobReply, Job, JobRun, JobSpec, JobSummary, PutJob, PutJobReply, RunPhase, control_job::Verb,
+    GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, PutJob, PutJobReply, RunPhase, control_job::Verb,
 };
 use crate::state::job::check_put;
+use crate::state::namespace;
 use crate::state::schedule::Schedule;
 use crate::state::service::{volume_names, wanted};
 use crate::time::WallTime;
@@ -157,7 +158,7 @@ impl JobCommand {
                 let (spec, sources) = file.read()?;
                 return run(connection, spec, None, &sources).await;
             }
-            Self::Plan { file } => plan::plan(connection, &file.read()?.0).await?,
+            Self::Plan { file } => plan::plan(connection, file.read()?.0).await?,
             Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
             Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
             Self::Start { job } => {
@@ -233,14 +234,21 @@ pub(super) fn newest(reply: &GetJobReply) -> JobSpec {
     reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
 }
 
+/// Gives a job's name its stored form, and returns a client in its namespace.
+fn client_for(connection: &Connection, spec: &mut JobSpec) -> Result<Client, Failure> {
+    let client = connection.client()?;
+    spec.name = client.qualified(&spec.name);
+    Ok(client.in_namespace(namespace::of(&spec.name)))
+}
+
 /// Puts a job, and waits for what there is to be waited for.
 pub(super) async fn run(
     connection: &Connection,
-    spec: JobSpec,
+    mut spec: JobSpec,
     replaces: Option<u64>,
     sources: &Sources,
 ) -> Result<i32, Failure> {
-    let client = connection.client()?;
+    let client = client_for(connection, &mut spec)?;
     // Before anything is sent.
     check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
     crate::cli::vm::spec::send(&client, sources).await?;
@@ -353,12 +361,23 @@ fn halt(job: &Job) -> Option<&'static str> {
     job.stopped.then_some("stopped").or(job.paused.then_some("paused"))
 }
 
+fn role(step: &JobStep) -> Option<&str> {
+    Some(&*step.options.as_ref()?.role).filter(|role| !role.is_empty())
+}
+
 fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
     let steps = spec.steps.iter().map(|step| {
         let task = step.task.clone().unwrap_or_default();
         let when = if step.when_failed { "failed" } else { "done" };
         let workflow = step.workflow.as_ref().map(|workflow| &workflow.name);
-        json!({ "name": step.name, "command": task.command, "after": step.after, "when": when, "workflow": workflow })
+        json!({
+            "name": step.name,
+            "command": task.command,
+            "after": step.after,
+            "when": when,
+            "workflow": workflow,
+            "role": role(step),
+        })
     });
     json!({
         "name": job.name,
@@ -407,7 +426,8 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
                 after => format!("  (when {} {when})", after.join(", ")),
             };
             let workflow = step.workflow.as_ref().map(|it| format!("workflow {} with {}", it.name, it.input));
-            say!("{name}: {}{after}", workflow.unwrap_or_else(|| task.command.join(" ")));
+            let role = role(step).map(|role| format!("  (role {role})")).unwrap_or_default();
+            say!("{name}: {}{after}{role}", workflow.unwrap_or_else(|| task.command.join(" ")));
         }
         if !runs.is_empty() {
             say!("");

@@ -15,11 +15,9 @@ use crate::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, Un
 use crate::state::service::{check_change, hook_command, is_alike};
 use crate::state::task::is_ended;
 
-/// How a service's instances would be placed; `None` for other jobs, and from a server that is too old to say.
+/// Whether a job would be refused, and how a service's instances would be placed; `None` from a server that is too old
+/// to say.
 pub(in crate::cli) async fn placement(client: &Client, spec: &JobSpec) -> Result<Option<PlanJobReply>, Failure> {
-    if spec.service.is_none() {
-        return Ok(None);
-    }
     match client.plan_job(spec.clone()).await {
         Err(ClientError::Invalid(_)) => Ok(None),
         reply => Ok(Some(reply?)),
@@ -53,10 +51,14 @@ pub(super) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
             tell!("warning: {reject}; until one does, the job's runs fail");
         }
     }
+    for step in &spec.steps {
+        crate::cli::task::warn_of_limits(client, step.task.as_ref(), step.options.as_ref()).await;
+    }
     let templates = spec.steps.iter().flat_map(|step| &step.options).flat_map(|options| &options.templates);
     let read: BTreeSet<&String> = templates.flat_map(|template| &template.services).collect();
-    for service in read.into_iter().filter(|service| **service != spec.name) {
-        if client.get_job(service).await?.job.is_none() {
+    for service in read.into_iter().filter(|service| client.qualified(service) != spec.name) {
+        // A deployer may read the addresses of a job that it may not view.
+        if client.get_job(service).await.is_ok_and(|reply| reply.job.is_none()) {
             tell!("warning: a template reads the service {service}, and there is no such job yet");
         }
     }
@@ -98,10 +100,11 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
 }
 
 /// Says what would change if this specification were put.
-pub(super) async fn plan(connection: &Connection, spec: &JobSpec) -> Result<(), Failure> {
+pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(), Failure> {
+    let client = super::client_for(connection, &mut spec)?;
+    let spec = &spec;
     crate::state::job::check_put(&crate::proto::v1::PutJob { spec: Some(spec.clone()), replaces: None })
         .map_err(|reject| Failure::Refused(reject.to_string()))?;
-    let client = connection.client()?;
     let reply = client.get_job(&spec.name).await?;
     let before = reply.job.is_some().then(|| newest(&reply));
     let (old, new) = (before.as_ref().map(flat).unwrap_or_default(), flat(spec));

@@ -142,6 +142,9 @@ pub(super) async fn status(
         say!("job {}  version {} of {}  {state}", job.name, job.version, time_text(job.updated_ms));
         let command = spec.steps.first().and_then(|step| step.task.as_ref()).map(|task| task.command.join(" "));
         say!("command: {}", command.unwrap_or_default());
+        for role in spec.steps.iter().filter_map(super::role) {
+            say!("role: {role}");
+        }
         say!("instances: {}", wanted(job, spec));
         if !blocked.is_empty() {
             say!("blocked: {blocked}");

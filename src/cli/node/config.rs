@@ -70,6 +70,8 @@ pub struct Config {
     pub disk: Option<Amount>,
     /// Leave tasks running when the node stops.
     pub keep_tasks: Option<bool>,
+    /// Unix user that tasks run as.
+    pub task_user: Option<String>,
     /// Features that tasks may require.
     pub features: Option<Vec<String>>,
     /// Labels, such as `zone=a`.

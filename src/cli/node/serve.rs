@@ -39,6 +39,7 @@ pub struct Options {
     pub retention: Retention,
     pub role: node::Role,
     pub worker: WorkerConfig,
+    pub task_user: Option<String>,
     pub keep_tasks: bool,
     /// What the data directory remembers for the next start.
     pub remembered: Option<Remembered>,
@@ -68,7 +69,10 @@ pub(in crate::cli) async fn serve(
 ) -> Result<(), Failure> {
     os::start_logging();
     os::raise_file_limit();
-    check_exposure(&options).map_err(Failure::usage)?;
+    // A worker's credential takes the place of its token.
+    let has_token = options.access.token_file.is_some()
+        || options.role == node::Role::Worker && data_dir.exists() && node::has_credential(&os::io(data_dir, None)?)?;
+    check_exposure(&options, has_token).map_err(Failure::usage)?;
     os::terminal::log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
     let mut reloader = Reloader::default();
     let host = options.advertise.as_ref().unwrap_or(&options.listen).host();
@@ -84,7 +88,12 @@ pub(in crate::cli) async fn serve(
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
     // A server runs no tasks, but keeps blobs.
-    let shims = options.service_ports.into_iter().fold(os::shims(data_dir)?, Shims::with_port_range);
+    let shims = options.service_ports.clone().into_iter().fold(os::shims(data_dir)?, Shims::with_port_range);
+    let mut shims = options.access.tls_ca.clone().into_iter().fold(shims, Shims::with_authority);
+    if let Some(user) = options.task_user.as_ref().filter(|_| options.role != node::Role::Server) {
+        shims = shims.with_task_user(user).map_err(|why| Failure::usage(format!("task_user {user:?}: {why}")))?;
+    }
+    warn_of_tasks(&options, has_token);
     if options.role == node::Role::Server {
         check_no_tasks(&shims, data_dir).map_err(Failure::usage)?;
     }
@@ -204,15 +213,39 @@ fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {
     Ok(Program { pages, diagnostics: Some(Arc::new(diagnostics)) })
 }
 
+/// Warns if a task could act as this node.
+fn warn_of_tasks(options: &Options, has_token: bool) {
+    if options.role == node::Role::Server {
+        return;
+    }
+    match (&options.task_user, has_token) {
+        // `cairn dev` runs its user's own tasks.
+        (None, _) if !options.reloads => {}
+        (None, _) => tracing::warn!(
+            "tasks run as this node's user, and can read its credentials and change its data; to separate them, start it \
+             as root with --task-user"
+        ),
+        (Some(_), false) => {
+            tracing::warn!("this node has no token, so a task can use its port as root; set --token-file")
+        }
+        (Some(_), true) => {
+            let secrets = options.access.token_file.iter().chain(options.server_tls.as_ref().map(|tls| &tls.key));
+            for file in secrets.filter(|file| os::storage::text::is_world_readable(file)) {
+                tracing::warn!("tasks can read {0}; run: chmod 600 {0}", file.display());
+            }
+        }
+    }
+}
+
 /// Refuses an address beyond this machine without TLS and a token: a client that reaches a node can have it run any
 /// command.
-fn check_exposure(options: &Options) -> Result<(), Fault> {
+fn check_exposure(options: &Options, has_token: bool) -> Result<(), Fault> {
     let Options { listen, advertise, access, .. } = options;
-    let missing = match (&access.tls_ca, &access.token_file) {
-        (None, None) => "connections are not encrypted, and no token is required",
-        (None, Some(_)) => "connections are not encrypted",
-        (Some(_), None) => "no token is required",
-        (Some(_), Some(_)) => return Ok(()),
+    let missing = match (access.tls_ca.is_some(), has_token) {
+        (false, false) => "connections are not encrypted, and no token is required",
+        (false, true) => "connections are not encrypted",
+        (true, false) => "no token is required",
+        (true, true) => return Ok(()),
     };
     let exposed = [Some(listen), advertise.as_ref()].into_iter().flatten().find(|address| !address.is_loopback());
     match exposed {

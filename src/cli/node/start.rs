@@ -25,6 +25,7 @@ use crate::os;
 use crate::raft::log::{LOG_FILE, RETIRED};
 use crate::raft::tail::Retention;
 use crate::state::format;
+use crate::state::task::NAMESPACES;
 use crate::worker::WorkerConfig;
 
 /// Headings of the options of `cairn start`.
@@ -231,6 +232,11 @@ pub struct Start {
     /// upgrade
     #[arg(long, help_heading = TASKS)]
     keep_tasks: bool,
+    /// Unix user that tasks run as, so that they cannot read or write the node's files; the node must run as root
+    ///
+    /// Tasks of a namespace other than default run as that namespace's own user.
+    #[arg(long, env = "CAIRN_TASK_USER", help_heading = TASKS, value_name = "USER")]
+    task_user: Option<String>,
     /// Feature that tasks may require, such as gpu; repeatable
     #[arg(long = "feature", help_heading = TASKS)]
     features: Vec<String>,
@@ -271,7 +277,8 @@ impl Dev {
             election_timeout: ELECTION_TIMEOUT,
             retention: Retention::default(),
             role: node::Role::Both,
-            worker: WorkerConfig { ends_services: true, ..WorkerConfig::default() },
+            worker: WorkerConfig { ends_services: true, features: vec![NAMESPACES.into()], ..WorkerConfig::default() },
+            task_user: None,
             keep_tasks: false,
             remembered: None,
             service_ports: self.service_ports,
@@ -458,6 +465,7 @@ impl Start {
             retention: Retention { entries: log_entries, ..Retention::default() },
             role: role.into(),
             worker: WorkerConfig { capacity, features, ..WorkerConfig::default() },
+            task_user: self.task_user.or(config.task_user),
             keep_tasks: self.keep_tasks || config.keep_tasks == Some(true),
             remembered: Some(remembered),
             service_ports: offered.service_ports,

@@ -180,7 +180,7 @@ impl Kv {
         let denied = ClientError::Rejected(AuthReject::Denied.into());
         match (self.carry_out(connection).await, self.what()) {
             (Err(Failure::Client(error)), Some((verb, key))) if error == denied => {
-                let user = connection.user_name().unwrap_or("the user of this certificate");
+                let user = connection.user_name().unwrap_or("this client");
                 Err(Failure::Refused(format!("{error}: {user} may not {verb} {:?}", printable(key))))
             }
             (result, _) => result,

@@ -3,12 +3,13 @@
 use std::io::Read as _;
 
 use bytes::Bytes;
-use clap::{Args, Parser};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser};
 use serde_json::{Value, json};
 
 use super::kv::{key_json, print};
 use crate::cli::output;
-use crate::cli::{Connection, Failure, Output, parse};
+use crate::cli::parse::negatives_are_values;
+use crate::cli::{Connection, Failure, Output};
 use crate::client::{revision, with_prefix};
 use crate::error::Context as _;
 use crate::ids::LeaseId;
@@ -170,7 +171,8 @@ fn comparison(line: &str) -> Result<Compare, String> {
 }
 
 fn operation(line: &str) -> Result<RequestOp, String> {
-    let parsed: Operation = parse(words(line)?).map_err(|error| {
+    let matches = negatives_are_values(Operation::command()).try_get_matches_from(words(line)?);
+    let parsed = matches.and_then(|matches| Operation::from_arg_matches(&matches)).map_err(|error| {
         let text = error.to_string();
         // clap lists missing arguments on separate lines.
         let lines = text.lines().take_while(|line| !line.is_empty()).map(str::trim);

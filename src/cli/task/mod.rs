@@ -21,8 +21,10 @@ use crate::client::Client;
 use crate::ids::TaskId;
 use crate::os;
 use crate::proto::v1::{
-    Attempt, Exit, Resources, SubmitTaskReply, Task, TaskPhase, WorkerAnswer, exit::Reason, get_task::By,
+    Attempt, Exit, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec, WorkerAnswer, exit::Reason,
+    get_task::By,
 };
+use crate::scheduler::LIMITS;
 use crate::state::task::{OUT_OF_MEMORY, current, is_ended};
 
 /// Interval between polls for the end of a task.
@@ -123,6 +125,24 @@ fn matches_name(pattern: &str, name: &str) -> bool {
     }
 }
 
+/// Warns if a task has limits, and may be placed on a worker that cannot enforce them.
+pub(super) async fn warn_of_limits(client: &Client, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
+    let Some(spec) = spec.filter(|_| options.is_some_and(|options| options.limits.is_some())) else { return };
+    let Ok(mut workers) = client.list_workers().await else { return };
+    workers.retain(|worker| {
+        spec.features.iter().all(|name| worker.features.contains(name))
+            && !worker.features.iter().any(|it| it == LIMITS)
+    });
+    if let Some(first) = workers.first() {
+        let others = if workers.len() > 1 { format!(" and {} more", workers.len() - 1) } else { String::new() };
+        tell!(
+            "warning: worker {}{others} cannot enforce memory_max, cpu_max or pids_max, which need root and cgroup v2; to \
+             avoid such workers, require the feature {LIMITS}",
+            first.id
+        );
+    }
+}
+
 fn by(text: &str) -> By {
     text.parse().map_or_else(|_| By::Name(text.to_owned()), By::Id)
 }
@@ -141,6 +161,7 @@ impl TaskCommand {
         match self {
             Self::Submit(spec) => {
                 let submission = spec.submission()?;
+                warn_of_limits(&client, submission.spec.as_ref(), submission.options.as_ref()).await;
                 let is_plain =
                     submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
                 let SubmitTaskReply { id, name, created } = match is_plain {
@@ -467,6 +488,7 @@ fn task_json(task: &Task) -> Value {
         "retries": spec.retries,
         "dir": options.dir,
         "run_as": options.run_as,
+        "role": options.role,
         "no_rerun": options.no_rerun,
         "kill_grace_ms": spec.kill_grace_ms,
         "failures": task.failures,

@@ -36,8 +36,8 @@ const READER_GONE: i32 = 141;
 /// Timeout of the request that stops the task.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Runs a task and returns its exit status.
-pub(in crate::cli) async fn run(connection: &Connection, spec: &Spec) -> Result<i32, Failure> {
+/// Runs a task and returns its exit status. `needs` is for [`Failure::report`].
+pub(in crate::cli) async fn run(connection: &Connection, spec: &Spec, needs: &str) -> Result<i32, Failure> {
     let mut submitted = None;
     let result = run_task(connection, spec, &mut submitted).await;
     match result {
@@ -48,7 +48,7 @@ pub(in crate::cli) async fn run(connection: &Connection, spec: &Spec) -> Result<
                 (Failure::Client(ClientError::Unknown(_)), _) | (_, Some(_)) => MAY_HAVE_RUN,
                 (_, None) => NOT_BEGUN,
             };
-            failure.report();
+            failure.report(needs);
             Ok(status)
         }
         result => result,
@@ -74,6 +74,7 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
         tell!("standard input is not read; --stdin passes it to the task");
     }
     let submission = spec.submission()?;
+    super::warn_of_limits(&client, submission.spec.as_ref(), submission.options.as_ref()).await;
     let mut output = Output::open(submission.spec.as_ref().is_some_and(|spec| spec.retries > 0))?;
     let SubmitTaskReply { id, created, .. } = submit(&client, submission).await?;
     let id = TaskId(id);

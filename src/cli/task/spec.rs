@@ -62,6 +62,9 @@ pub struct Spec {
     /// User to run as, on workers that run as root
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
+    /// Give each attempt a token with this role in CAIRN_TOKEN, and CAIRN_ENDPOINTS; you must hold the role
+    #[arg(long)]
+    role: Option<String>,
     /// Pass standard input to the task, at most 1 MiB
     #[arg(long)]
     stdin: bool,
@@ -102,6 +105,7 @@ pub struct SpecFile {
     kill_signal: Option<String>,
     dir: Option<String>,
     run_as: Option<String>,
+    role: Option<String>,
     no_rerun: bool,
     memory_max: Option<Amount>,
     cpu_max: Option<Amount>,
@@ -137,6 +141,7 @@ impl SpecFile {
         let options = TaskOptions {
             dir,
             run_as,
+            role: self.role.clone().unwrap_or_default(),
             no_rerun: self.no_rerun,
             limits,
             secrets,
@@ -172,6 +177,7 @@ impl Spec {
         let mut file = self.file.as_deref().map(read_file).transpose()?.unwrap_or_default();
         file.dir = self.dir.clone().or(file.dir);
         file.run_as = self.run_as.clone().or(file.run_as);
+        file.role = self.role.clone().or(file.role);
         file.no_rerun |= self.no_rerun;
         file.memory_max = self.memory_max.map(Amount::Whole).or(file.memory_max);
         file.cpu_max = self.cpu_max.map(|milli| Amount::Text(format!("{milli}m"))).or(file.cpu_max);

@@ -10,11 +10,12 @@ use crate::cli::units::{Amount, bytes};
 use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::limits::{EMULATOR_BYTES, FILE_PIECE_BYTES, POWER_OFF_GRACE};
-use crate::os::driver::qemu::{EMULATOR, image};
+use crate::os::driver::qemu::image;
 use crate::os::storage::user_files::{WHOLE, digest, pieces_of_part};
 use crate::os::terminal::progress::Bar;
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
 use crate::scheduler::{UEFI, VM};
+use crate::state::vm::EMULATOR;
 
 /// Memory of a VM whose specification sets none.
 pub(in crate::cli) const DEFAULT_MEMORY: u64 = 512 << 20;

@@ -39,7 +39,7 @@ fn hash(text: &str) -> String {
 }
 
 /// Writes a file that only the owner of the working directory can read: it may hold secrets.
-fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub(in crate::os) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let work = fs::metadata(dir.join(WORK))?;
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(NEXT))?;
     file.write_all(text.as_bytes())?;

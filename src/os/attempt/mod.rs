@@ -11,6 +11,7 @@ pub(super) mod health;
 pub(super) mod output;
 pub(super) mod processes;
 pub(super) mod snapshots;
+pub(super) mod user;
 pub(super) mod vm;
 
 use std::fs::{self, File};
@@ -40,6 +41,10 @@ pub(super) const WORK: &str = "work";
 /// [`MOUNTED_VOLUMES`].
 pub(super) const MOUNT_POINT: &str = "/run/cairn-task";
 pub(super) const MOUNTED_VOLUMES: &str = "volumes";
+/// The variable that holds the attempt's directory, and so identifies its processes.
+pub(super) const MARK: &str = "CAIRN_TASK_DIR";
+/// The variable that gives the shim the attempt's [`Masks`](crate::worker::mask::Masks), as JSON.
+pub(super) const MASKS: &str = "CAIRN_MASKS";
 const LAUNCH: &str = "launch.json";
 const DEADLINE: &str = "deadline";
 const STOP: &str = "stop";
@@ -92,6 +97,8 @@ pub(super) struct LaunchFile {
     /// The names of the variables that the shim inherits for the program.
     #[serde(default)]
     pub(super) secrets: Vec<String>,
+    #[serde(default)]
+    pub(super) confinement: Option<user::Confinement>,
 }
 
 /// The volume of a service's instance.
@@ -191,7 +198,11 @@ pub(super) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
 
 /// Removes a directory tree, including read-only directories.
 pub(super) fn remove_all(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(|_| {
+    fs::remove_dir_all(dir).or_else(|error| {
+        // Root needs no permission, and must not follow a link that the files' owner has swapped in.
+        if nix::unistd::Uid::effective().is_root() {
+            return Err(error);
+        }
         let mut all = vec![dir.to_owned()];
         while let Some(dir) = all.pop() {
             fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;

@@ -15,6 +15,7 @@ use crate::io::{Clock, LogPiece};
 use crate::limits::OUTPUT_BYTES_KEPT;
 use crate::os::SystemClock;
 use crate::supervisor::POLL;
+use crate::worker::mask::Masks;
 
 pub(in crate::os) const STDOUT: u8 = 1;
 pub(in crate::os) const STDERR: u8 = 2;
@@ -71,8 +72,8 @@ impl Writer {
     }
 
     /// The last non-empty line of standard error, or the tail of a long one.
-    pub(in crate::os) fn last_error_line(&self) -> Option<String> {
-        let text = String::from_utf8_lossy(&self.errors);
+    pub(in crate::os) fn last_error_line(&self, masks: &Masks) -> Option<String> {
+        let text = masks.apply(&String::from_utf8_lossy(&self.errors));
         let line = text.lines().map(str::trim).rfind(|line| !line.is_empty())?;
         Some(line.chars().filter(|char| !char.is_control()).collect())
     }

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nix::unistd::Gid;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -41,6 +42,16 @@ pub(super) trait Driver: Sync {
     /// In the child: prepares what the task's `command` needs, and returns what to execute. It may take long, and may
     /// be killed at any point. An error fails the attempt as not started.
     fn prepare(&self, attempt: &Attempt, command: &[String]) -> Result<Command, String>;
+
+    /// In the child: whether that process gets the task's variables. A hypervisor must not: they could replace it.
+    fn takes_variables(&self) -> bool {
+        true
+    }
+
+    /// In the child: the group of a device that it needs, if it runs as another user than the node's.
+    fn device_group(&self) -> Option<Gid> {
+        None
+    }
 
     /// In the child: what to execute for the `command` of a health check or of `task exec`. By default it runs on the worker itself.
     fn probe(&self, _attempt: &Attempt, command: &[String]) -> Command {

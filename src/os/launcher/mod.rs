@@ -4,6 +4,7 @@
 mod orphans;
 mod ports;
 mod resources;
+mod users;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -16,14 +17,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use futures_util::stream::BoxStream;
-use nix::unistd::{Uid, User};
 
-use self::orphans::MARK;
 use self::ports::Ports;
+use self::users::{Chosen, Users};
 use super::attempt::health::{self, Check};
+use super::attempt::user::{self, Confinement};
 use super::attempt::{
-    self, ALIVE, CONSOLE, DirectoryVolume, LaunchFile, MOUNT_POINT, MOUNTED_VOLUMES, WORK, files, output, read_exit,
-    read_launch, snapshots, write_exit,
+    self, ALIVE, CONSOLE, DirectoryVolume, LaunchFile, MARK, MASKS, MOUNT_POINT, MOUNTED_VOLUMES, WORK, files, output,
+    read_exit, read_launch, snapshots, write_exit,
 };
 use super::shim::cgroup::{self, Bounds};
 use super::storage::blobs::BlobDir;
@@ -40,10 +41,14 @@ use crate::proto::v1::{
 use crate::scheduler::LIMITS;
 use crate::state::template;
 use crate::time::Monotonic;
+use crate::worker::mask::Masks;
 use crate::worker::resolve::{Directories, resolve};
 
 /// The extension of a directory that is being removed.
 const REMOVED: &str = "removed";
+/// The file in the working directory of an attempt with a role, and the variable that names it: the cluster's authority.
+const AUTHORITY_FILE: &str = ".cairn-ca.pem";
+const AUTHORITY_VARIABLE: &str = "CAIRN_TLS_CA";
 
 /// The real [`Launcher`]: runs each attempt under a shim process.
 pub struct Shims {
@@ -51,6 +56,9 @@ pub struct Shims {
     binary: fn() -> PathBuf,
     /// Overrides `binary`.
     installed: Option<PathBuf>,
+    users: Users,
+    /// The file with the certificates that the node trusts.
+    authority: Option<PathBuf>,
     blobs: Arc<BlobDir>,
     volumes: Arc<VolumeDir>,
     inner: Mutex<Inner>,
@@ -89,7 +97,8 @@ impl Shims {
         }
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
         let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
-        let shims = Self { dir, binary, installed: None, blobs, volumes, inner: Mutex::default() };
+        let (installed, users, authority, inner) = Default::default();
+        let shims = Self { dir, binary, installed, users, authority, blobs, volumes, inner };
         // Removals that the last stop of the node interrupted.
         let names = fs::read_dir(&shims.dir)?.flatten().map(|entry| entry.path());
         names.filter(|path| path.extension().is_some_and(|end| end == REMOVED)).for_each(remove_in_background);
@@ -107,6 +116,21 @@ impl Shims {
     #[must_use]
     pub fn with_binary(self, binary: PathBuf) -> Self {
         Self { installed: Some(binary), ..self }
+    }
+
+    /// Runs tasks as this Unix user, unless they have a namespace or a `run_as` of their own.
+    ///
+    /// # Errors
+    /// The user does not exist, is root or owns the data directory; or this process is not root.
+    pub fn with_task_user(self, name: &str) -> io::Result<Self> {
+        let users = Users::with_task_user(name, self.dir.parent().unwrap_or(&self.dir));
+        Ok(Self { users: users.map_err(io::Error::other)?, ..self })
+    }
+
+    /// Gives attempts with a role a copy of this PEM file, so that they can reach servers that use TLS.
+    #[must_use]
+    pub fn with_authority(self, file: PathBuf) -> Self {
+        Self { authority: Some(file), ..self }
     }
 
     fn dir_of(&self, token: Token) -> PathBuf {
@@ -129,17 +153,30 @@ impl Shims {
     fn launch_with(&self, request: &LaunchRequest, ports: Vec<NamedPort>, deadline: Monotonic) -> io::Result<()> {
         let launch = &request.launch;
         let dir = self.dir_of(launch.token);
-        let owner = other_owner(request);
-        let (volumes, templates) = match owner {
+        let options = &request.options;
+        let is_unset = || launch.env.iter().chain(&launch.secrets).all(|(name, _)| name != AUTHORITY_VARIABLE);
+        let authority = self.authority.as_ref().filter(|_| !options.role.is_empty() && is_unset());
+        let authority = authority.map(fs::read_to_string).transpose()?;
+        let needs_directories = !options.volumes.is_empty() || !options.templates.is_empty() || authority.is_some();
+        let user = self.users.choose(launch, needs_directories);
+        // Before secrets are joined into longer values.
+        let masks = Masks::of(request);
+        let (volumes, templates) = match user.owner {
             Some(_) => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
             None => (self.volumes.0.join(&launch.volume).join(DATA), dir.join(WORK)),
         };
         let directories =
             Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
-        let (request, rendered) = &resolve(request, ports, &directories)?;
+        let (mut request, rendered) = resolve(request, ports, &directories)?;
+        let named = templates.join(AUTHORITY_FILE).display().to_string();
+        request.launch.env.extend(authority.as_ref().map(|_| (AUTHORITY_VARIABLE.into(), named)));
         let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
         fs::create_dir(&dir).map_err(at)?;
-        match self.start_shim(&dir, request, rendered, owner, deadline) {
+        let started = self.fill(&dir, &request, &rendered, &user, deadline).and_then(|()| {
+            authority.iter().try_for_each(|text| files::write(&dir, AUTHORITY_FILE, text))?;
+            self.start_shim(&dir, &request.launch, &user, &masks)
+        });
+        match started {
             Ok(child) => {
                 self.lock().children.push(child);
                 Ok(())
@@ -151,14 +188,15 @@ impl Shims {
         }
     }
 
-    fn start_shim(
+    /// Writes the files of a new attempt.
+    fn fill(
         &self,
         dir: &Path,
         request: &LaunchRequest,
         rendered: &Rendered,
-        owner: Option<User>,
+        Chosen { run_as, confinement, owner }: &Chosen,
         deadline: Monotonic,
-    ) -> io::Result<Child> {
+    ) -> io::Result<()> {
         let LaunchRequest { launch, options, .. } = request;
         let (driver, settings) = driver::select(request, &self.blobs)?;
         let file = LaunchFile {
@@ -167,7 +205,8 @@ impl Shims {
             timeout_ms: launch.timeout.map(|timeout| timeout.as_millis() as u64),
             kill_grace_ms: launch.kill_grace.as_millis() as u64,
             dir: launch.dir.clone(),
-            run_as: launch.run_as.clone(),
+            run_as: run_as.clone(),
+            confinement: *confinement,
             check: Check::of(launch),
             ports: launch.ports.clone(),
             lasts: launch.lasts,
@@ -191,10 +230,17 @@ impl Shims {
         attempt::create(dir, launch, &file, deadline)?;
         if let Some(owner) = owner {
             chown(dir.join(WORK), Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
+            if let Some(Confinement::Namespace(_)) = confinement {
+                user::write_accounts(dir, owner)?;
+            }
         }
         if !options.templates.is_empty() {
             files::create(dir, rendered)?;
         }
+        Ok(())
+    }
+
+    fn start_shim(&self, dir: &Path, launch: &Launch, user: &Chosen, masks: &Masks) -> io::Result<Child> {
         // An attempt that a power cut erased would start again under the same token.
         File::open(&self.dir)?.sync_all()?;
         let alive = File::create(dir.join(ALIVE))?;
@@ -203,7 +249,10 @@ impl Shims {
         // Its own process group keeps a Ctrl-C on the node's terminal away.
         command.arg("shim").arg(dir).process_group(0);
         // Secrets travel in the environment, so that they never reach the disk.
-        command.envs(launch.secrets.iter().map(|(name, value)| (name, value)));
+        for (index, (name, value)) in launch.secrets.iter().enumerate() {
+            command.env(user.confinement.map_or_else(|| name.clone(), |_| user::secret_variable(index)), value);
+        }
+        command.env(MASKS, serde_json::to_string(masks)?);
         command.stdin(alive).stdout(Stdio::null()).stderr(Stdio::null());
         command.spawn()
     }
@@ -277,7 +326,11 @@ impl Launcher for Shims {
     }
 
     fn features(&self) -> Vec<String> {
-        driver::features().chain(cgroup::top().map(|_| LIMITS)).map(str::to_owned).collect()
+        driver::features()
+            .chain(cgroup::top().map(|_| LIMITS))
+            .chain(self.users.features())
+            .map(str::to_owned)
+            .collect()
     }
 
     fn files(&self) -> Option<Arc<dyn Blobs>> {
@@ -435,14 +488,6 @@ impl Launcher for Shims {
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece> {
         output::read(&self.dir_of(token), offset, bytes)
     }
-}
-
-/// The user that a task runs as, if that is not the node's and needs directories that the node has made.
-fn other_owner(LaunchRequest { launch, options, .. }: &LaunchRequest) -> Option<User> {
-    let needs_directories = !options.volumes.is_empty() || !options.templates.is_empty();
-    let is_wanted = needs_directories && !launch.run_as.is_empty() && Uid::effective().is_root();
-    // The attempt itself reports a user that does not exist.
-    is_wanted.then(|| User::from_name(&launch.run_as).ok()?).flatten().filter(|user| !user.uid.is_root())
 }
 
 /// Removes a directory on another thread: it may be large, and deadlines must be extended meanwhile.

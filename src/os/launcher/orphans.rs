@@ -10,11 +10,8 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::os::attempt::processes;
+use crate::os::attempt::{MARK, processes};
 use crate::os::shim::{cgroup, descendants};
-
-/// The variable that holds the attempt's directory, and so identifies its processes.
-pub(super) const MARK: &str = "CAIRN_TASK_DIR";
 
 /// Kills every process of the attempt in `dir`, and returns whether all have exited.
 pub(super) fn kill_all(dir: &Path) -> bool {

@@ -2,7 +2,6 @@
 //!
 //! Slow preparation, such as creating a disk, happens here, where the shim can kill it at any time.
 
-use std::ffi::CString;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -11,13 +10,12 @@ use std::process::Command;
 
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
-use nix::unistd::{Uid, User, getppid, initgroups, setgid, setsid, setuid};
+use nix::unistd::{getppid, setsid};
 
 use super::cgroup::{self, GROUP};
-use super::directories;
-use crate::os::attempt::{LaunchFile, MOUNT_POINT, NOT_STARTED, WORK};
+use super::{directories, surroundings};
+use crate::os::attempt::{MARK, MASKS, NOT_STARTED, WORK};
 use crate::os::driver::Attempt;
-use crate::os::process::notify::NOTIFY_SOCKET;
 use crate::os::process::own_binary;
 use crate::os::process::signals::signal_mask;
 use crate::os::terminal::stderr::tell;
@@ -28,8 +26,6 @@ pub(super) const EXEC_FAILED: i32 = 127;
 const BESIDE: &str = "CAIRN_SHIM_PROBE";
 /// Its value if the child's standard input is to be its controlling terminal.
 const WITH_TERMINAL: &str = "terminal";
-/// Variables that are the node's own, or may hold the credentials of the user who started it.
-const NOT_INHERITED: [&str; 4] = ["CAIRN_USER", "CAIRN_PASSWORD", "CAIRN_TOKEN_FILE", NOTIFY_SOCKET];
 
 /// The command that starts the attempt's program, in a new process group.
 pub(super) fn program(attempt: &Attempt, cgroup: Option<&Path>) -> Command {
@@ -52,7 +48,9 @@ pub(super) fn beside(attempt: &Attempt, cgroup: Option<&Path>, words: &[String],
 fn command(Attempt { dir, launch, .. }: &Attempt, cgroup: Option<&Path>, words: &[String]) -> Command {
     let mut command = Command::new(own_binary());
     command.arg("shim-exec").arg(dir).arg(std::process::id().to_string()).arg("--").args(words);
-    command.envs(launch.env.iter().map(|(name, value)| (name, value))).current_dir(dir.join(WORK));
+    // The child of a confined attempt is root until it executes the program.
+    let env = launch.env.iter().filter(|(name, _)| launch.confinement.is_none() || name == MARK);
+    command.env_remove(MASKS).envs(env.map(|(name, value)| (name, value))).current_dir(dir.join(WORK));
     command.env_remove(GROUP).envs(cgroup.map(|path| (GROUP, path)));
     command
 }
@@ -94,7 +92,7 @@ fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, St
     if attempt.launch.has_mounts {
         directories::mount_for_user(&attempt).map_err(|error| {
             let user = &attempt.launch.run_as;
-            format!("show {user} its volumes and templates: {error}; the node needs CAP_SYS_ADMIN for that")
+            format!("show {user} its directories: {error}; the node needs CAP_SYS_ADMIN for that")
         })?;
     }
     let mut program = match is_probe {
@@ -102,7 +100,7 @@ fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, St
         false => attempt.driver.prepare(&attempt, command)?,
     };
     program.env_remove(GROUP).env_remove(BESIDE);
-    set_user_and_directory(&mut program, dir, &attempt.launch)?;
+    surroundings::enter(&mut program, &attempt, is_probe)?;
     Ok(program)
 }
 
@@ -122,52 +120,4 @@ fn restore_ignored_signals() {
         // Some signals cannot be handled.
         let _ = signal(SignalKind::from_raw(number));
     }
-}
-
-/// Gives a program its user, directory and environment, as cron does.
-fn set_user_and_directory(program: &mut Command, dir: &Path, launch: &LaunchFile) -> Result<(), String> {
-    let user = match &*launch.run_as {
-        // A small container may have no user database.
-        "" => Ok(User::from_uid(Uid::effective()).unwrap_or_default()),
-        name => User::from_name(name),
-    };
-    let user = user.map_err(|error| format!("find user {:?}: {error}", launch.run_as))?;
-    let is_set = |name: &str| launch.env.iter().map(|(other, _)| other).chain(&launch.secrets).any(|it| it == name);
-    for name in NOT_INHERITED.iter().filter(|name| !is_set(name)) {
-        program.env_remove(name);
-    }
-    if user.is_none() && !launch.run_as.is_empty() {
-        return Err(format!("there is no user {:?} on this worker", launch.run_as));
-    }
-    let mut work = dir.join(WORK);
-    if let Some(user) = user {
-        let (home, shell) = (user.dir.display().to_string(), user.shell.display().to_string());
-        for (name, value) in [("HOME", &home), ("USER", &user.name), ("LOGNAME", &user.name), ("SHELL", &shell)] {
-            if !is_set(name) {
-                program.env(name, value);
-            }
-        }
-        if !launch.run_as.is_empty() && user.uid != Uid::effective() {
-            // Other users cannot enter the attempt's directory. System users often have no home.
-            work = match launch.has_mounts {
-                true => Path::new(MOUNT_POINT).join(WORK),
-                false if user.dir.is_dir() => user.dir.clone(),
-                false => "/".into(),
-            };
-            let groups = CString::new(user.name.clone()).map_err(|error| error.to_string())?;
-            let become_user =
-                initgroups(&groups, user.gid).and_then(|()| setgid(user.gid)).and_then(|()| setuid(user.uid));
-            become_user.map_err(|error| format!("run as {}: {error}; the node must run as root", user.name))?;
-            // A change of user clears the parent-death signal.
-            let _ = prctl::set_pdeathsig(Signal::SIGKILL);
-        }
-    }
-    if !launch.dir.is_empty() {
-        work = launch.dir.clone().into();
-    }
-    std::env::set_current_dir(&work).map_err(|error| format!("run in {}: {error}", work.display()))?;
-    if !is_set("PWD") {
-        program.env("PWD", work);
-    }
-    Ok(())
 }

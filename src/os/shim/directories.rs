@@ -9,6 +9,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::limits::VOLUMES_MAX;
+use crate::os::attempt::user::ACCOUNT_FILES;
 use crate::os::attempt::{DirectoryVolume, MOUNT_POINT, MOUNTED_VOLUMES, WORK};
 use crate::os::driver::Attempt;
 use crate::os::storage::volumes::{DATA, NEW, create_parent, publish, read_manifest, store_manifest, sync_dir};
@@ -71,6 +72,9 @@ pub(super) fn mount_for_user(attempt: &Attempt) -> io::Result<()> {
     for (from, name) in volumes.into_iter().chain([(attempt.dir.join(WORK), WORK)]) {
         fs::create_dir(point.join(name))?;
         mount(Some(&from), &point.join(name), NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+    }
+    for name in ACCOUNT_FILES.into_iter().filter(|name| attempt.dir.join(name).exists()) {
+        mount(Some(&attempt.dir.join(name)), &Path::new("/etc").join(name), NONE, MsFlags::MS_BIND, NONE)?;
     }
     Ok(())
 }

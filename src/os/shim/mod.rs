@@ -12,6 +12,7 @@ mod exec;
 mod probe;
 mod program;
 mod reap;
+mod surroundings;
 mod vm;
 
 use std::fs::{self, File};
@@ -39,6 +40,7 @@ use super::terminal::stderr::tell;
 use crate::io::Clock;
 use crate::proto::v1::{Exit, exit::Reason};
 use crate::supervisor::{Config, Effect, Event, Orders, POLL, Supervisor};
+use crate::worker::mask::Masks;
 
 /// What the other threads send to the main thread.
 enum Message {
@@ -143,6 +145,11 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
             },
         };
     }
+}
+
+/// What must not appear in the messages about this attempt.
+fn masks() -> Masks {
+    std::env::var(attempt::MASKS).ok().and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
 }
 
 /// Whether all processes of a program have exited.

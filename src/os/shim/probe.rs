@@ -34,10 +34,12 @@ pub(super) fn spawn(attempt: Attempt, cgroup: Option<PathBuf>, inbox: Sender<Mes
     let (sender, jobs) = mpsc::channel();
     std::thread::spawn(move || {
         let mut published = None;
+        let masks = super::masks();
         for job in jobs {
             match job {
                 Job::Probe => {
-                    let result = check.probe(&attempt, cgroup.as_deref()).map_err(|error| error.to_string());
+                    let result =
+                        check.probe(&attempt, cgroup.as_deref()).map_err(|error| masks.apply(&error.to_string()));
                     let _ = inbox.send(Message::Event(Event::Probed(result)));
                 }
                 Job::Publish(status) if published.as_ref() == Some(&status) => {}

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, fchown};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -18,9 +17,9 @@ use super::cgroup::Group;
 use super::vm::VmThread;
 use super::{Message, child, directories, exec, probe, reap};
 use crate::limits::OUTPUT_PIECE_BYTES;
+use crate::os::attempt::NOT_STARTED;
 use crate::os::attempt::output::{STDERR, STDOUT, Writer};
 use crate::os::attempt::processes::{self, Marks};
-use crate::os::attempt::{NOT_STARTED, WORK};
 use crate::os::driver::Attempt;
 use crate::os::process::signals::is_pending;
 use crate::supervisor::{Termination, vm};
@@ -53,11 +52,6 @@ impl Program {
         let ((stdout, child_stdout), (stderr, child_stderr)) = (io::pipe()?, io::pipe()?);
         let pipes = vec![fstat(stdout.as_fd())?.st_ino, fstat(stderr.as_fd())?.st_ino];
         processes::write(&attempt.dir, &Marks { cgroup: cgroup_path.clone(), pipes });
-        if attempt.launch.has_mounts {
-            // nginx and others open /dev/stderr, which takes permission on the pipe.
-            let owner = fs::metadata(attempt.dir.join(WORK))?.uid();
-            [&child_stdout, &child_stderr].into_iter().try_for_each(|pipe| fchown(pipe, Some(owner), None))?;
-        }
         let mut command = child::program(attempt, cgroup_path.as_deref());
         let hypervisor = attempt.driver.attach(attempt, &mut command)?;
         let mut child = command.stdout(child_stdout).stderr(child_stderr).spawn()?;
@@ -136,7 +130,7 @@ impl Program {
             was_shim_signalled: was_shim_signalled(status),
             exec_error: exec_error.filter(|error| !error.is_empty() && status.code() == Some(child::EXEC_FAILED)),
             exceeded_limit: self.cgroup.as_ref().and_then(Group::exceeded_limit),
-            last_error_line: output.last_error_line(),
+            last_error_line: output.last_error_line(&super::masks()),
             warnings: warnings.into_iter().flatten().collect(),
         }
     }

@@ -30,10 +30,10 @@ pub(in crate::os) struct BlobDir {
     parts: AtomicU64,
 }
 
-/// Checks that a name from outside is safe as a file name.
+/// Checks that a hash or a volume's name is safe as a file name. The rule is the state's, so no volume is overlooked.
 pub(super) fn plain(name: &str) -> io::Result<&str> {
-    let is_plain = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if is_plain { Ok(name) } else { Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid name {name:?}"))) }
+    let invalid = |_| io::Error::new(io::ErrorKind::InvalidInput, format!("invalid name {name:?}"));
+    crate::state::volume::check_name(name).map(|()| name).map_err(invalid)
 }
 
 /// Checks that the file system of `dir` has room for `bytes` more.

@@ -5,6 +5,6 @@ pub(super) mod blobs;
 pub(crate) mod data_dir;
 pub(crate) mod encrypted;
 pub(super) mod scratch;
-pub(super) mod text;
+pub(crate) mod text;
 pub mod user_files;
 pub(crate) mod volumes;

@@ -56,6 +56,13 @@ pub fn write_new(path: &Path, text: &str, secret: bool) -> std::io::Result<()> {
     file.sync_all()
 }
 
+/// Whether a file's mode, and that of each directory above it, lets every user read it.
+pub(crate) fn is_world_readable(path: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    let allows = |path: &Path, bit: u32| path.metadata().is_ok_and(|found| found.mode() & bit != 0);
+    path.canonicalize().is_ok_and(|path| allows(&path, 0o004) && path.ancestors().skip(1).all(|dir| allows(dir, 0o001)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,16 +2,16 @@
 
 use prost::Message;
 
-use super::super::format;
 use super::super::machine::Apply;
 use super::super::table::Table;
-use super::{Auth, ROOT, span};
+use super::super::{credential, format};
+use super::{Auth, ROOT, principal, span};
 use crate::error::{AuthReject, Fault, Reject};
 use crate::limits::{
     AUTH_NAME_BYTES_MAX, PERMISSIONS_BYTES_MAX, PERMISSIONS_MAX, ROLES_MAX, ROLES_OF_USER_MAX, USERS_MAX,
 };
 use crate::proto::authpb::permission::Type;
-use crate::proto::v1::{ChangeAuth, ChangeAuthReply, RoleRow, UserRow, change_auth::Change};
+use crate::proto::v1::{ChangeAuth, ChangeAuthReply, NamespaceGrant, RoleRow, UserRow, change_auth::Change};
 
 /// Bytes of a key that tokens are signed with.
 const KEY_BYTES: usize = 32;
@@ -40,6 +40,9 @@ pub fn check_change(change: &ChangeAuth) -> Result<(), Reject> {
             invalid("key", format!("{} bytes; it has {KEY_BYTES}", change.key.len()))
         }
         Some(Change::Enable(_) | Change::Disable(_)) => Ok(()),
+        Some(Change::AddUser(add)) if principal::is_reserved(&add.name) => {
+            invalid("name", "it begins with a zero byte".into())
+        }
         Some(Change::AddUser(add)) => {
             let can_log_in = !add.options.as_ref().is_some_and(|options| options.no_password);
             user(&add.name).and_then(|()| known(&add.hashed_password, can_log_in))
@@ -126,13 +129,10 @@ pub(in super::super) fn change(
             (row.password, row.since) = (change.hashed_password.clone(), auth.revision + 1);
             Ok(())
         })?,
-        // Root's need not be there: it means everything by its name.
-        Change::GrantRole(grant) if grant.role != ROOT && auth.role(&grant.role).is_none() => {
-            match auth.user(&grant.user) {
-                Some(_) => Err(AuthReject::RoleNotFound.into()),
-                None => Err(AuthReject::UserNotFound.into()),
-            }
-        }
+        Change::GrantRole(grant) if !can_be_granted(apply, &grant.role) => match auth.user(&grant.user) {
+            Some(_) => Err(AuthReject::RoleNotFound.into()),
+            None => Err(AuthReject::UserNotFound.into()),
+        },
         Change::GrantRole(grant) => {
             with_user(apply, &auth, &grant.user, |row| match row.roles.binary_search(&grant.role) {
                 Ok(_) => Ok(()),
@@ -165,6 +165,7 @@ pub(in super::super) fn change(
         Change::DeleteRole(delete) if auth.role(&delete.role).is_none() => Err(AuthReject::RoleNotFound.into()),
         Change::DeleteRole(delete) => {
             apply.rows.remove(Table::Roles, delete.role.as_bytes())?;
+            credential::revoke_role(apply, &delete.role)?;
             for (name, user) in &auth.users {
                 let mut row = user.row.clone();
                 row.roles.retain(|role| *role != delete.role);
@@ -198,9 +199,60 @@ pub(in super::super) fn change(
     if let Err(reject) = done {
         return Ok(Err(reject));
     }
+    reload(apply)?;
+    Ok(Ok(reply(apply)))
+}
+
+fn can_be_granted(apply: &Apply<'_>, role: &str) -> bool {
+    let auth = &apply.auth;
+    role == ROOT || auth.role(role).is_some() || apply.has(format::ACCESS) && auth.has_role(role)
+}
+
+fn reload(apply: &mut Apply<'_>) -> Result<(), Fault> {
     apply.head.auth_revision += 1;
     apply.auth = Auth::load(&apply.rows, &apply.head)?.into();
-    Ok(Ok(reply(apply)))
+    Ok(())
+}
+
+/// Adds permissions in a namespace to a role, or takes them away.
+pub(in super::super) fn change_grants(
+    apply: &mut Apply<'_>,
+    NamespaceGrant { namespace, role, permissions }: &NamespaceGrant,
+    adds: bool,
+) -> Result<Result<(), Reject>, Fault> {
+    let mut row = match apply.auth.role(role) {
+        _ if super::BUILT_IN.contains(&&**role) => return Ok(invalid("role", format!("{role:?} is built in"))),
+        Some(row) => row.clone(),
+        None => return Ok(Err(Reject::NotFound(format!("role {role:?}")))),
+    };
+    let at = row.namespaces.binary_search_by(|grant| grant.namespace.cmp(namespace)).unwrap_or_else(|at| {
+        row.namespaces.insert(at, NamespaceGrant { namespace: namespace.clone(), ..NamespaceGrant::default() });
+        at
+    });
+    let held = &mut row.namespaces[at].permissions;
+    if !adds && !permissions.iter().any(|permission| held.contains(permission)) {
+        let text = format!("role {role:?} has no such permission in namespace {namespace}");
+        return Ok(Err(Reject::Conflict(text)));
+    }
+    held.retain(|permission| !permissions.contains(permission));
+    held.extend(permissions.iter().filter(|_| adds));
+    held.sort_unstable();
+    held.dedup();
+    row.namespaces.retain(|grant| !grant.permissions.is_empty());
+    put_role(apply, role, &row)?;
+    reload(apply).map(Ok)
+}
+
+/// Takes a deleted namespace out of all roles, so that a later one of its name starts without permissions.
+pub(in super::super) fn forget_namespace(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
+    for (name, role) in &apply.auth.clone().roles {
+        let mut row = role.row.clone();
+        row.namespaces.retain(|grant| grant.namespace != namespace);
+        if row != role.row {
+            put_role(apply, name, &row)?;
+        }
+    }
+    reload(apply)
 }
 
 fn reply(apply: &Apply<'_>) -> ChangeAuthReply {

@@ -2,17 +2,21 @@
 //!
 //! ```text
 //!   user ──has──► roles ──each──► permissions: read, write, or both, of the keys of a range
+//!                          └─► in namespaces: view, deploy, exec
 //!   a user that has the role root may do everything
+//!   a token or an attempt has one role; see `principal`
 //! ```
 //!
 //! A command carries the name of who asks for it, and the state itself refuses what that user may not do: all members alike, and
 //! whatever was changed while the command was on its way. Who is not among the users may do nothing.
 
 mod change;
+pub(crate) mod principal;
 mod secret;
 
-pub(super) use change::change;
 pub use change::check_change;
+pub(super) use change::{change, change_grants, forget_namespace};
+pub(crate) use principal::Principal;
 pub use secret::{Password, read_token, sign_token};
 
 use std::collections::BTreeMap;
@@ -32,10 +36,16 @@ use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
-use crate::proto::v1::{self, RoleRow, UserRow, command::Kind};
+use crate::proto::v1::{self, NamespaceGrant, NamespacePermission, RoleRow, UserRow, command::Kind};
 
 /// The user that there must be, and the role that may do everything.
 pub const ROOT: &str = "root";
+/// The built-in role that reads `/metrics`.
+pub(crate) const METRICS_ROLE: &str = "cairn:metrics";
+/// The built-in role that reads all that the dashboard shows, except keys.
+pub(crate) const DASHBOARD_ROLE: &str = "cairn:dashboard";
+/// The roles that have their meaning by their name, and need no row.
+const BUILT_IN: [&str; 3] = [ROOT, METRICS_ROLE, DASHBOARD_ROLE];
 
 /// The users and what they may do, in memory.
 #[derive(Default)]
@@ -45,6 +55,8 @@ pub struct Auth {
     key: Bytes,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
+    /// For each role, a user who has that role alone: what a token or an attempt may do.
+    holders: BTreeMap<String, User>,
 }
 
 /// A user.
@@ -59,11 +71,12 @@ struct Role {
     ranges: Arc<Ranges>,
 }
 
-/// What a role may read and write.
+/// What a role may read and write, and do in namespaces.
 #[derive(Default)]
 struct Ranges {
     read: Spans,
     write: Spans,
+    namespaces: Vec<NamespaceGrant>,
 }
 
 /// Ranges of keys, in order and apart from each other: the first key, and the end, if there is one.
@@ -116,6 +129,7 @@ impl Ranges {
         Self {
             read: Spans::of(only([Type::Read, Type::Readwrite])),
             write: Spans::of(only([Type::Write, Type::Readwrite])),
+            namespaces: role.namespaces.clone(),
         }
     }
 }
@@ -127,6 +141,13 @@ pub enum Rights<'a> {
     All,
     /// What the roles say.
     Of(&'a User),
+}
+
+impl User {
+    fn new(row: UserRow, roles: &BTreeMap<String, Role>) -> Self {
+        let has = row.roles.iter().filter_map(|role| roles.get(role)).map(|role| role.ranges.clone()).collect();
+        Self { is_root: row.roles.iter().any(|role| role == ROOT), roles: has, row }
+    }
 }
 
 impl Auth {
@@ -144,12 +165,19 @@ impl Auth {
         })?;
         rows.scan(Table::Users, ALL, &mut |name, row| {
             let row = UserRow::decode(row).context(|| "decode a user".into())?;
-            let has = row.roles.iter().filter_map(|role| roles.get(role)).map(|role| role.ranges.clone()).collect();
-            let is_root = row.roles.iter().any(|role| role == ROOT);
-            users.insert(text(name)?, User { row, is_root, roles: has });
+            users.insert(text(name)?, User::new(row, &roles));
             Ok(ControlFlow::Continue(()))
         })?;
-        Ok(Self { revision: head.auth_revision, enabled: head.auth_enabled, key: head.auth_key.clone(), users, roles })
+        let holder =
+            |role: String| (role.clone(), User::new(UserRow { roles: vec![role], ..Default::default() }, &roles));
+        let holders = roles.keys().cloned().chain(BUILT_IN.map(String::from)).map(holder).collect();
+        let (revision, enabled, key) = (head.auth_revision, head.auth_enabled, head.auth_key.clone());
+        Ok(Self { revision, enabled, key, users, roles, holders })
+    }
+
+    /// Whether a role has a row, or is built in.
+    pub(crate) fn has_role(&self, name: &str) -> bool {
+        self.holders.contains_key(name)
     }
 
     /// Grows with each change.
@@ -203,6 +231,11 @@ impl Auth {
     /// It is looked at what users may do, and this is none.
     pub fn rights(&self, user: &str) -> Result<Rights<'_>, AuthReject> {
         match self.users.get(user) {
+            // A credential limits its holder whether users are enabled or not.
+            None if let Some(principal) = Principal::of(user) => {
+                let holder = principal.role().and_then(|role| self.holders.get(role)).ok_or(AuthReject::Denied)?;
+                Ok(if holder.is_root { Rights::All } else { Rights::Of(holder) })
+            }
             // Whoever has no name here may speak as a member. Who logged in before it was disabled is to call anew.
             _ if !self.enabled && [ROOT, ""].contains(&user) => Ok(Rights::All),
             _ if !self.enabled => Err(AuthReject::Denied),
@@ -228,6 +261,46 @@ impl Rights<'_> {
             Self::All => Ok(()),
             Self::Of(_) => Err(AuthReject::Denied),
         }
+    }
+
+    /// Whether the caller holds a role. Root holds all.
+    pub(crate) fn holds(self, role: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Of(user) => user.row.roles.iter().any(|own| own == role),
+        }
+    }
+
+    /// The names of the caller's roles.
+    pub(crate) fn roles(self) -> Vec<String> {
+        match self {
+            Self::All => vec![ROOT.into()],
+            Self::Of(user) => user.row.roles.clone(),
+        }
+    }
+
+    pub(crate) fn reads_metrics(self) -> bool {
+        self.holds(METRICS_ROLE) || self.holds(DASHBOARD_ROLE)
+    }
+
+    /// Checks a permission in a namespace, or with `None` in at least one.
+    pub(crate) fn in_namespace(self, namespace: Option<&str>, wanted: NamespacePermission) -> Result<(), AuthReject> {
+        let Self::Of(user) = self else { return Ok(()) };
+        let is_view = wanted == NamespacePermission::View;
+        let allows = |grant: &NamespaceGrant| {
+            namespace.is_none_or(|name| grant.namespace == name)
+                && grant.permissions().any(|it| is_view || it == wanted)
+        };
+        match is_view && self.holds(DASHBOARD_ROLE) || user.roles.iter().flat_map(|role| &role.namespaces).any(allows) {
+            true => Ok(()),
+            false => Err(AuthReject::Denied),
+        }
+    }
+
+    /// Whether the caller has the read-only roles and no other. It may not even grant a lease.
+    fn is_read_only(self) -> bool {
+        let Self::Of(User { row, .. }) = self else { return false };
+        !row.roles.is_empty() && row.roles.iter().all(|role| BUILT_IN.contains(&&**role))
     }
 
     /// Whether the keys of a range may be read.
@@ -285,6 +358,7 @@ impl Rights<'_> {
     /// Whether a command may be carried out; `leased` says whether all keys under a lease may be set.
     fn command(self, kind: &Kind, leased: &dyn Fn(i64) -> Result<(), AuthReject>) -> Result<(), AuthReject> {
         match traits(kind).sender {
+            _ if self.is_read_only() => Err(AuthReject::Denied),
             Sender::Leader | Sender::Member | Sender::User => Ok(()),
             Sender::KeyUser(KeyRequest::Put(put)) => self.put(put, leased),
             Sender::KeyUser(KeyRequest::Delete(delete)) => self.delete(delete),
@@ -344,9 +418,6 @@ pub fn check_command(auth: &Auth, asked: &v1::Command, kind: &Kind) -> Result<()
 
 /// Whether a user may have a command carried out.
 pub(super) fn check(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<(), AuthReject> {
-    if traits(kind).sender.is_member() {
-        return Ok(());
-    }
     let rights = apply.auth.rights(user)?;
     let leased = |lease: i64| {
         let index = apply.index.read().expect("no code panics while it holds the index");
@@ -364,7 +435,9 @@ mod tests {
     }
 
     fn user(roles: &[&[Permission]]) -> User {
-        let ranges = |permissions: &&[Permission]| Arc::new(Ranges::of(&RoleRow { permissions: permissions.to_vec() }));
+        let ranges = |permissions: &&[Permission]| {
+            Arc::new(Ranges::of(&RoleRow { permissions: permissions.to_vec(), namespaces: Vec::new() }))
+        };
         User { row: UserRow::default(), is_root: false, roles: roles.iter().map(ranges).collect() }
     }
 

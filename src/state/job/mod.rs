@@ -19,13 +19,14 @@ use std::collections::BTreeSet;
 use prost::Message as _;
 
 pub(super) use self::control::control;
+pub(super) use self::runs::live as live_runs;
 use self::runs::{as_now, live, run_of};
 pub(super) use self::runs::{go_back, on_task_ended, on_workflow_ended, start_run};
 use super::event::{self, job_key, job_prefix, numbers_of_job};
 use super::machine::Apply;
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
-use super::{calendar, format, publish, service, task, template, vm, volume, workflow};
+use super::{calendar, format, namespace, publish, service, task, template, vm, volume, workflow};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{
@@ -53,7 +54,7 @@ pub(super) fn check_name(field: &str, name: &str) -> Result<(), Reject> {
 /// Checks a specification without looking at the state, the clock or the time zones.
 fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
     let Some(spec) = spec else { return invalid("spec", "missing".into()) };
-    check_name("name", &spec.name)?;
+    check_name("name", namespace::check_prefix(&spec.name)?)?;
     if spec.encoded_len() > JOB_SPEC_BYTES_MAX {
         return invalid("spec", format!("{} bytes; at most {JOB_SPEC_BYTES_MAX}", spec.encoded_len()));
     }
@@ -152,12 +153,7 @@ pub fn version(rows: &impl Read, name: &str, number: u64) -> Result<Option<JobSp
 }
 
 fn all_of<M: prost::Message + Default>(rows: &impl Read, table: Table, job: &str) -> Result<Vec<M>, Fault> {
-    let mut all = Vec::new();
-    table::each(rows, table, table::prefix_range(&job_prefix(job)), |one| {
-        all.push(one);
-        Ok(std::ops::ControlFlow::Continue(()))
-    })?;
-    Ok(all)
+    table::collect(rows, table, table::prefix_range(&job_prefix(job)))
 }
 
 /// A job with its versions and runs.
@@ -179,10 +175,19 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
 /// # Errors
 /// The database failed.
 pub fn list(rows: &impl Read, asked: &v1::ListJobs) -> Result<v1::ListJobsReply, Fault> {
+    list_in(rows, asked, &|_| true)
+}
+
+/// The same, of the namespaces that are visible.
+pub(crate) fn list_in(
+    rows: &impl Read,
+    asked: &v1::ListJobs,
+    is_visible: &dyn Fn(&str) -> bool,
+) -> Result<v1::ListJobsReply, Fault> {
     let after = std::ops::Bound::Excluded(asked.after.as_bytes().to_vec());
     let mut found: Vec<Job> = Vec::new();
-    table::each(rows, Table::Jobs, (after, std::ops::Bound::Unbounded), |job| {
-        found.push(job);
+    table::each(rows, Table::Jobs, (after, std::ops::Bound::Unbounded), |job: Job| {
+        found.extend(Some(job).filter(|job| is_visible(namespace::of(&job.name))));
         let is_full = found.len() > JOBS_PAGE_MAX;
         Ok(if is_full { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) })
     })?;
@@ -206,12 +211,7 @@ pub fn list(rows: &impl Read, asked: &v1::ListJobs) -> Result<v1::ListJobsReply,
 /// # Errors
 /// The database failed.
 pub fn all(rows: &impl Read) -> Result<Vec<Job>, Fault> {
-    let mut jobs = Vec::new();
-    table::each(rows, Table::Jobs, table::ALL, |job| {
-        jobs.push(job);
-        Ok(std::ops::ControlFlow::Continue(()))
-    })?;
-    Ok(jobs)
+    table::collect(rows, Table::Jobs, table::ALL)
 }
 
 pub(super) fn write(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
@@ -285,7 +285,11 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     }
     if let Some(guest) = vm::of(spec).filter(|_| job.volume.is_empty()) {
         // Another of the same name, later, has another disk.
-        job.volume = if guest.volume.is_empty() { format!("{}-{}", job.name, now.0) } else { guest.volume.clone() };
+        job.volume = if guest.volume.is_empty() {
+            format!("{}-{}", namespace::flat(&job.name), now.0)
+        } else {
+            guest.volume.clone()
+        };
     }
     if !is_same {
         job.gone_back_from = 0;

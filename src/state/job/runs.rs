@@ -39,7 +39,7 @@ fn write_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(), Fault
 }
 
 /// The runs of a job that have not ended.
-pub(super) fn live(rows: &impl Read, job: &str) -> Result<Vec<JobRun>, Fault> {
+pub(in crate::state) fn live(rows: &impl Read, job: &str) -> Result<Vec<JobRun>, Fault> {
     let mut runs: Vec<JobRun> = all_of(rows, Table::JobRuns, job)?;
     runs.retain(|run| run.phase() == RunPhase::Running);
     Ok(runs)

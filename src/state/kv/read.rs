@@ -38,6 +38,12 @@ impl From<Fault> for NoAnswer {
     }
 }
 
+impl From<Reject> for NoAnswer {
+    fn from(reject: Reject) -> Self {
+        Self::Rejected(reject)
+    }
+}
+
 impl From<KvReject> for NoAnswer {
     fn from(reject: KvReject) -> Self {
         Self::Rejected(reject.into())

@@ -42,6 +42,7 @@ pub use self::spec::{is_alike, is_needed};
 use super::event::{self, job_prefix};
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key};
+use super::task::name;
 use super::{calendar, format, job, publish, task, vm, worker};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
@@ -143,10 +144,6 @@ fn note(apply: &mut Apply<'_>, task: &Task, kind: &str, text: String) -> Result<
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let event = Event { kind: kind.into(), job: task.job.clone(), task: task.id, worker, text, ..Event::default() };
     event::note(apply, event)
-}
-
-fn name(task: &Task) -> &str {
-    task.spec.as_ref().map(|spec| &*spec.name).unwrap_or_default()
 }
 
 /// Writes an instance whose phase stays what it is.

@@ -3,7 +3,7 @@
 //! A copy is discarded only if a row says that its volume is deleted, if it is left over from a move, or if an operator
 //! says so. Every discard names a generation, and spares a newer copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use prost::Message;
@@ -20,7 +20,7 @@ use crate::proto::v1::{
 };
 use crate::state::machine::Apply;
 use crate::state::table::{self, Read, Table, key_number, number_key};
-use crate::state::{format, job, member, service, task, worker};
+use crate::state::{format, job, member, namespace, service, task, worker};
 
 /// The greatest generation that a worker may report. It leaves the counter of tokens room to grow.
 const GENERATION_MAX: u64 = 1 << 62;
@@ -60,12 +60,17 @@ pub(super) fn of_volume(rows: &impl Read, name: &str) -> Result<Vec<(u64, Volume
     Ok(everywhere(rows)?.into_iter().filter(|(_, copy)| copy.name == name).collect())
 }
 
-/// All volumes and their copies. A deleted volume is listed while it has a copy.
-pub(crate) fn list(rows: &impl Read) -> Result<ListVolumesReply, Fault> {
-    let copies: Vec<_> = everywhere(rows)?.into_iter().take(COPIES_LISTED_MAX).collect();
+/// The volumes of the visible namespaces, and their copies. A deleted volume is listed while it has a copy.
+pub(crate) fn list(rows: &impl Read, is_visible: &dyn Fn(&str) -> bool) -> Result<ListVolumesReply, Fault> {
+    let volumes = all(rows)?;
+    let jobs: BTreeMap<&String, &String> = volumes.iter().map(|volume| (&volume.name, &volume.job)).collect();
+    let is_shown =
+        |name: &String| is_visible(jobs.get(name).map_or(namespace::of_volume(name), |job| namespace::of(job)));
+    let copies = everywhere(rows)?.into_iter().filter(|(_, copy)| is_shown(&copy.name));
+    let copies: Vec<_> = copies.take(COPIES_LISTED_MAX).collect();
     let names: BTreeSet<&String> = copies.iter().map(|(_, copy)| &copy.name).collect();
-    let is_listed = |volume: &Volume| !volume.is_deleted || names.contains(&volume.name);
-    let volumes = all(rows)?.into_iter().filter(is_listed).map(outline).collect();
+    let is_listed = |volume: &&Volume| is_shown(&volume.name) && (!volume.is_deleted || names.contains(&volume.name));
+    let volumes = volumes.iter().filter(is_listed).cloned().map(outline).collect();
     Ok(ListVolumesReply {
         volumes,
         copies: copies.into_iter().map(|(worker, copy)| WorkerCopy { worker, copy: Some(copy) }).collect(),
@@ -98,7 +103,9 @@ pub(crate) fn work(head: &Head, rows: &impl Read, worker: NodeId) -> Result<Opti
     let mut work = work_row(rows, worker.0)?;
     for name in std::mem::take(&mut work.ordered) {
         let Some(volume) = find(rows, &name)? else { continue };
-        work.homes.push(member::find(rows, NodeId(volume.home))?.unwrap_or_default().address);
+        // A worker with a credential must not see the cluster's token, and accepts calls from servers alone.
+        let home = member::find(rows, NodeId(volume.home))?.filter(|home| home.credential == 0);
+        work.homes.push(home.unwrap_or_default().address);
         work.volumes.push(outline(volume));
     }
     Ok(Some(work))

@@ -22,8 +22,6 @@ pub(crate) mod manifest;
 mod orders;
 mod places;
 
-use std::ops::ControlFlow;
-
 use prost::Message;
 
 pub(super) use self::copies::{check_report, decide, on_heard, on_member_removed, report};
@@ -47,12 +45,12 @@ fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
 
 /// Checks that a name is safe as a file name.
 pub(crate) fn check_name(name: &str) -> Result<(), Reject> {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if is_plain && (1..=VOLUME_NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(());
     }
     let name = task::cut(name, VOLUME_NAME_BYTES_MAX);
-    invalid("volume", format!("{name:?}; its name has 1 to {VOLUME_NAME_BYTES_MAX} letters, digits or -"))
+    invalid("volume", format!("{name:?}; its name has 1 to {VOLUME_NAME_BYTES_MAX} letters, digits, - or _"))
 }
 
 pub(crate) fn check_manifest(manifest: &Manifest) -> Result<(), Reject> {
@@ -72,13 +70,8 @@ fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
 }
 
 /// All rows, those of deleted volumes included.
-fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
-    let mut volumes = Vec::new();
-    table::each(rows, Table::Volumes, table::ALL, |volume| {
-        volumes.push(volume);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(volumes)
+pub(super) fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
+    table::collect(rows, Table::Volumes, table::ALL)
 }
 
 fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {

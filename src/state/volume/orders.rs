@@ -17,8 +17,8 @@ use crate::ids::{NodeId, TaskId};
 use crate::limits::{MOVE_PATIENCE, ORDERS_KEPT, ORDERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
-    CopyRole, JobSpec, OrderVolume, OrderVolumeReply, Progress, Resources, Shape, StopJob, Task, Volume, VolumeOrder,
-    VolumeReport, Worker, WorkerStatus,
+    CopyRole, JobSpec, OrderVolume, OrderVolumeReply, Progress, Resources, Shape, StopJob, Task, TaskSpec, Volume,
+    VolumeOrder, VolumeReport, Worker, WorkerStatus,
 };
 use crate::state::machine::Apply;
 use crate::state::table::Read;
@@ -160,14 +160,13 @@ fn choose_target(
     let copies = copies::of_volume(&apply.rows, &volume.name)?;
     let used = volume.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes);
     let lacks = |worker: &Worker| {
-        let features = task.spec.iter().flat_map(|spec| &spec.features);
         let free = worker.capacity.unwrap_or_default().disk_bytes;
         let has_copy = copies.iter().any(|(id, copy)| *id == worker.id && !copy.is_of_move());
         if !worker::is_available(worker, now) {
             Some("is offline or draining".to_owned())
         } else if worker.understands < task::VOLUMES {
             Some("must be upgraded for this".into())
-        } else if let Some(feature) = features.into_iter().find(|name| !worker.features.contains(name)) {
+        } else if let Some(feature) = worker::missing_features(worker, &task).first() {
             Some(format!("lacks the feature {feature}"))
         } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
             Some("has too little CPU or memory left".into())
@@ -193,7 +192,11 @@ fn choose_target(
 
 fn task_of(spec: &JobSpec) -> Task {
     let step = spec.steps.first().cloned().unwrap_or_default();
-    Task { spec: step.task, options: step.options, ..Task::default() }
+    Task {
+        spec: step.task.map(|task| TaskSpec { name: spec.name.clone(), ..task }),
+        options: step.options,
+        ..Task::default()
+    }
 }
 
 /// Counts as used what other VMs will need of these workers: those that are moving there, or are about to start there.

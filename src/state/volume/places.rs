@@ -11,12 +11,12 @@ use crate::limits::SERVICE_VOLUMES_MAX;
 use crate::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
 use crate::state::machine::Apply;
 use crate::state::table::{self, Read, Table};
-use crate::state::{calendar, job, service, task};
+use crate::state::{calendar, job, namespace, service, task};
 
 /// The volume of a service's place.
 pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option<Volume>, Fault> {
     let mut found = None;
-    table::each(rows, Table::Volumes, table::prefix_range(format!("{job}-{place}-").as_bytes()), |volume: Volume| {
+    table::each(rows, Table::Volumes, table::prefix_range(prefix(job, place).as_bytes()), |volume: Volume| {
         if !volume.is_deleted && volume.job == job && volume.place == Some(place) {
             found = Some(volume);
         }
@@ -25,10 +25,15 @@ pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option
     Ok(found)
 }
 
+/// How the names of a place's volumes begin. A number follows.
+fn prefix(job: &str, place: u32) -> String {
+    format!("{}-{place}-", namespace::flat(job))
+}
+
 /// The job and the place that a volume of this name was made for.
-fn owner(name: &str) -> Option<(&str, u32)> {
+fn owner(name: &str) -> Option<(String, u32)> {
     let (job, place) = name.rsplit_once('-')?.0.rsplit_once('-')?;
-    Some((job, place.parse().ok()?))
+    Some((job.replacen('_', ":", 1), place.parse().ok()?))
 }
 
 /// Gives a place a volume unless it has one. Returns false if there are too many.
@@ -41,10 +46,11 @@ pub(in crate::state) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> 
     }
     // No name is used twice, so that the data of a deleted volume never comes back.
     let mut number = calendar::now(&apply.head).unwrap_or_default().0;
-    while apply.rows.get(Table::Volumes, format!("{job}-{place}-{number}").as_bytes())?.is_some() {
+    let prefix = prefix(job, place);
+    while apply.rows.get(Table::Volumes, format!("{prefix}{number}").as_bytes())?.is_some() {
         number += 1;
     }
-    let name = format!("{job}-{place}-{number}");
+    let name = format!("{prefix}{number}");
     write(apply, &Volume { name, job: job.into(), place: Some(place), ..Volume::default() })?;
     Ok(true)
 }
@@ -62,12 +68,13 @@ pub(crate) fn is_full(rows: &impl Read) -> Result<bool, Fault> {
 
 /// The row for a copy that belongs to nothing, if the place that it was made for has no other volume.
 pub(super) fn for_orphan(rows: &impl Read, name: &str) -> Result<Result<Volume, String>, Fault> {
-    let Some((job, place)) = owner(name).filter(|(job, _)| job::check_name("job", job).is_ok()) else {
+    let is_job = |job: &str| namespace::check_prefix(job).and_then(|name| job::check_name("job", name)).is_ok();
+    let Some((job, place)) = owner(name).filter(|(job, _)| is_job(job)) else {
         return Ok(Err("its name is not that of a service's volume, JOB-PLACE-NUMBER".into()));
     };
-    Ok(match of_place(rows, job, place)? {
+    Ok(match of_place(rows, &job, place)? {
         Some(other) => Err(format!("{job}/{place} has the volume {0}; first: cairn volume delete {0}", other.name)),
-        None => Ok(Volume { name: name.into(), job: job.into(), place: Some(place), ..Volume::default() }),
+        None => Ok(Volume { name: name.into(), job, place: Some(place), ..Volume::default() }),
     })
 }
 

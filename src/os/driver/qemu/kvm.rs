@@ -1,6 +1,5 @@
 //! Detects whether KVM works on this machine.
 
-use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
@@ -8,10 +7,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use nix::unistd::{User, getgrouplist};
+use nix::unistd::Gid;
 
 use crate::os::storage::atomic::replace;
 
+const DEVICE: &str = "/dev/kvm";
 /// How long the firmware may take under KVM. Where KVM is itself emulated, it takes minutes, and guests hang.
 const PROBE: Duration = Duration::from_secs(2);
 /// The firmware's last message.
@@ -25,7 +25,7 @@ pub(super) fn accelerator(volumes: &Path, emulator: &str) -> &'static str {
     let runs = match cached.split_once(' ') {
         Some((word, at)) if at == boot => word == "kvm",
         _ => {
-            let runs = File::options().read(true).write(true).open("/dev/kvm").is_ok() && has_kvm(emulator);
+            let runs = File::options().read(true).write(true).open(DEVICE).is_ok() && has_kvm(emulator);
             let _ = replace(volumes, CACHE, format!("{} {boot}", if runs { "kvm" } else { "tcg" }).as_bytes(), false);
             runs
         }
@@ -33,12 +33,15 @@ pub(super) fn accelerator(volumes: &Path, emulator: &str) -> &'static str {
     if runs { "kvm" } else { "tcg" }
 }
 
-/// Whether a user may open `/dev/kvm`.
-pub(super) fn is_open_to(user: &User) -> bool {
-    let Ok(device) = fs::metadata("/dev/kvm") else { return false };
-    let groups = CString::new(&*user.name).ok().and_then(|name| getgrouplist(&name, user.gid).ok()).unwrap_or_default();
-    let is_in_group = groups.iter().any(|group| group.as_raw() == device.gid());
-    device.mode() & 0o006 == 0o006 || is_in_group && device.mode() & 0o060 == 0o060
+/// The group that may open the device, unless that is root's.
+pub(super) fn group() -> Option<Gid> {
+    let device = fs::metadata(DEVICE).ok()?;
+    (device.gid() != 0 && device.mode() & 0o060 == 0o060).then(|| device.gid().into())
+}
+
+/// Whether another user can open the device, as a member of its [`group`].
+pub(super) fn is_open_to_others() -> bool {
+    group().is_some() || fs::metadata(DEVICE).is_ok_and(|device| device.mode() & 0o006 == 0o006)
 }
 
 /// The CPU that a guest sees with `-cpu max`. Its saved memory depends on that CPU's features.

@@ -20,7 +20,7 @@ use std::process::Command;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
-use nix::unistd::{Uid, User, mkfifo};
+use nix::unistd::{Gid, Uid, mkfifo};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -32,10 +32,10 @@ use crate::os::storage::blobs::BlobDir;
 use crate::os::storage::volumes::{DISK, create_parent, read_manifest, store_manifest};
 use crate::proto::v1::{self, Manifest, Placement, Shape, VmStatus};
 use crate::scheduler::{UEFI, VM};
+use crate::state::namespace;
+use crate::state::vm::{DRIVER, EMULATOR};
 use crate::supervisor::vm;
 
-/// The default command of a VM.
-pub(crate) const EMULATOR: &str = "qemu-system-x86_64";
 /// The variable that gives the child the descriptor of the QMP socket.
 const QMP_SOCKET: &str = "CAIRN_ORDERS";
 /// The variables with the descriptors on which frames go to the firewall, and come back.
@@ -81,7 +81,7 @@ impl Settings {
 
 impl Driver for Qemu {
     fn name(&self) -> &'static str {
-        "qemu"
+        DRIVER
     }
 
     fn features(&self) -> Vec<&'static str> {
@@ -100,7 +100,7 @@ impl Driver for Qemu {
         let inner = |name: &str| guest.ports.iter().find(|port| port.name == name).map(|port| port.number as u16);
         let forwards = launch.ports.iter().filter_map(|(name, number)| Some((*number, inner(name)?))).collect();
         Some(serde_json::to_value(Settings {
-            name: launch.name.split('/').next().unwrap_or_default().to_owned(),
+            name: namespace::split(&launch.name).1.split('/').next().unwrap_or_default().to_owned(),
             files: blobs.files.clone(),
             volumes: blobs.volumes.clone(),
             volume: launch.volume.clone(),
@@ -151,10 +151,9 @@ impl Driver for Qemu {
         let vm: Settings = attempt.settings().map_err(|error| format!("read the VM's settings: {error}"))?;
         let failed = |error: io::Error| format!("prepare the VM: {error}");
         let (emulator, extra) = command.split_first().ok_or("the command is empty")?;
-        let other_user =
-            User::from_name(&attempt.launch.run_as).ok().flatten().filter(|user| user.uid != Uid::effective());
+        let other_user = attempt.launch.user()?.filter(|user| user.uid != Uid::effective());
         create_parent(&vm.volumes).map_err(failed)?;
-        let accelerator = match other_user.as_ref().is_none_or(kvm::is_open_to) {
+        let accelerator = match other_user.is_none() || kvm::is_open_to_others() {
             true => kvm::accelerator(&vm.volumes, emulator),
             false => "tcg",
         };
@@ -183,6 +182,14 @@ impl Driver for Qemu {
         let mut qemu = Command::new(emulator);
         qemu.args(arguments::build(&vm, &run).map_err(failed)?);
         Ok(qemu)
+    }
+
+    fn takes_variables(&self) -> bool {
+        false
+    }
+
+    fn device_group(&self) -> Option<Gid> {
+        kvm::group()
     }
 }
 

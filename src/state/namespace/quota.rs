@@ -1,0 +1,206 @@
+//! Quotas. They count what jobs and tasks ask for, and refuse at submission, so a deployed service never waits for
+//! quota. Usage is computed from the rows, so it cannot drift.
+
+use std::collections::BTreeMap;
+
+use super::invalid;
+use crate::error::{Fault, Reject};
+use crate::proto::v1::{Job, JobSpec, Namespace, Resources, TaskSpec, Usage};
+use crate::state::table::Read;
+use crate::state::{job, service, task, vm, volume, worker};
+
+/// An amount in each of [`DIMENSIONS`].
+#[derive(Clone, Copy, Default)]
+struct Amounts([u64; 5]);
+
+pub(super) struct Dimension {
+    pub(super) name: &'static str,
+    pub(super) text: fn(u64) -> String,
+}
+
+const DIMENSIONS: [Dimension; 5] = [
+    Dimension { name: "cpu", text: |milli| format!("{milli}m") },
+    Dimension { name: "memory", text: mebibytes },
+    Dimension { name: "disk", text: mebibytes },
+    Dimension { name: "instances", text: |count| count.to_string() },
+    Dimension { name: "vms", text: |count| count.to_string() },
+];
+
+fn mebibytes(bytes: u64) -> String {
+    format!("{}Mi", bytes.div_ceil(1 << 20))
+}
+
+/// Each dimension with its limit.
+pub(super) fn limits(namespace: &Namespace) -> Vec<(Dimension, Option<u64>)> {
+    let it = namespace.quota.unwrap_or_default();
+    DIMENSIONS.into_iter().zip([it.cpu_milli, it.memory_bytes, it.disk_bytes, it.instances, it.vms]).collect()
+}
+
+fn is_limited(namespace: &Namespace) -> bool {
+    limits(namespace).iter().any(|(_, max)| max.is_some())
+}
+
+impl Amounts {
+    fn of_task(Resources { cpu_milli, memory_bytes, disk_bytes }: Resources) -> Self {
+        Self([cpu_milli, memory_bytes, disk_bytes, 1, 0])
+    }
+
+    fn with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        Self(std::array::from_fn(|at| combine(self.0[at], other.0[at])))
+    }
+
+    fn plus(self, other: Self) -> Self {
+        self.with(other, u64::saturating_add)
+    }
+
+    fn max(self, other: Self) -> Self {
+        self.with(other, u64::max)
+    }
+}
+
+/// What a VM takes while it is off.
+fn of_disk(spec: &JobSpec, known_bytes: u64) -> Amounts {
+    let Some(guest) = vm::of(spec) else { return Amounts::default() };
+    Amounts([0, 0, guest.disk_bytes.max(vm::origin(guest).map_or(0, |image| image.bytes)).max(known_bytes), 0, 1])
+}
+
+/// What all instances of a service reserve, or all steps of one run.
+fn of_spec(rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fault> {
+    let count = match &spec.service {
+        Some(service) if service.on_all_workers => worker::of_members(rows)?.len().max(1) as u64,
+        Some(service) => service.count.into(),
+        None => 1,
+    };
+    let steps = spec.steps.iter().filter_map(|step| step.task.as_ref());
+    let each = steps.map(|task| Amounts::of_task(task.resources.unwrap_or_default()));
+    let tasks = each.fold(Amounts::default(), Amounts::plus).with(Amounts([count; 5]), u64::saturating_mul);
+    Ok(tasks.plus(of_disk(spec, 0)))
+}
+
+/// What a job counts for: the most that it can come to without another command.
+fn of_job(rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
+    let spec = job::spec(rows, job)?;
+    let of_version =
+        |number| job::version(rows, &job.name, number)?.map_or(Ok(Amounts::default()), |it| of_spec(rows, &it));
+    let mut running = Amounts::default();
+    for run in job::live_runs(rows, &job.name)? {
+        running = running.plus(of_version(run.version)?);
+    }
+    // An instance and its successor count once.
+    let mut places: BTreeMap<u32, Amounts> = BTreeMap::new();
+    for task in service::instances(rows, &job.name)?.iter().filter(|task| !task::is_ended(task)) {
+        let place = places.entry(task.instance.as_ref().map_or(0, |instance| instance.place)).or_default();
+        *place = place.max(Amounts::of_task(task::wanted(task)));
+    }
+    let manifest = volume::find(rows, &job.volume)?.and_then(|volume| volume.manifest);
+    let disk = of_disk(&spec, manifest.map_or(0, |manifest| manifest.disk_bytes));
+    let running = places.into_values().fold(running.plus(disk), Amounts::plus);
+    Ok(match (job.stopped, spec.service.is_some()) {
+        // An update may roll back.
+        (false, true) => running.max(of_spec(rows, &spec)?).max(of_version(job.good_version)?),
+        (false, false) if !spec.schedule.is_empty() => running.max(of_spec(rows, &spec)?),
+        _ => running,
+    })
+}
+
+fn amounts(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
+    let mut all: BTreeMap<String, Amounts> = BTreeMap::new();
+    let is_wanted = |name: &str| only.is_none_or(|only| super::of(name) == only);
+    let mut add = |name: &str, amounts| {
+        let sum = all.entry(super::of(name).into()).or_default();
+        *sum = sum.plus(amounts);
+    };
+    for job in job::all(rows)?.iter().filter(|job| is_wanted(&job.name)) {
+        add(&job.name, of_job(rows, job)?);
+    }
+    for task in task::live(rows)?.iter().filter(|task| task.job.is_empty() && is_wanted(task::name(task))) {
+        add(task::name(task), Amounts::of_task(task::wanted(task)));
+    }
+    Ok(all)
+}
+
+/// What one namespace uses, or each.
+pub(super) fn usage(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Usage>, Fault> {
+    let usage = |Amounts([cpu_milli, memory_bytes, disk_bytes, instances, vms])| Usage {
+        cpu_milli,
+        memory_bytes,
+        disk_bytes,
+        instances,
+        vms,
+    };
+    Ok(amounts(rows, only)?.into_iter().map(|(name, amounts)| (name, usage(amounts))).collect())
+}
+
+/// Refuses growth beyond the quota. What adds nothing passes, also in a namespace that is above it.
+fn check(rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<Result<(), Reject>, Fault> {
+    let used = amounts(rows, Some(&namespace.name))?.into_values().next().unwrap_or_default();
+    for ((Dimension { name, text }, max), (used, more)) in
+        limits(namespace).into_iter().zip(used.0.into_iter().zip(more.0))
+    {
+        if let Some(max) = max.filter(|max| more > 0 && used.saturating_add(more) > *max) {
+            sometimes!("a namespace's quota refused a deployment");
+            return Ok(Err(Reject::Conflict(format!(
+                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. Stop something, or have \
+                 root raise it: cairn namespace update {0} --{name}",
+                namespace.name,
+                text(max),
+                text(used),
+                text(more)
+            ))));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// A task that reserves nothing would pass any quota.
+fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), Reject> {
+    let (quota, wanted) = (namespace.quota.unwrap_or_default(), task.resources.unwrap_or_default());
+    for (field, max, amount) in
+        [("cpu", quota.cpu_milli, wanted.cpu_milli), ("memory", quota.memory_bytes, wanted.memory_bytes)]
+    {
+        if max.is_some() && amount == 0 {
+            return invalid(field, format!("0; the namespace {} has a quota for it, so reserve some", namespace.name));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_task(
+    rows: &impl Read,
+    namespace: &Namespace,
+    task: &TaskSpec,
+) -> Result<Result<(), Reject>, Fault> {
+    if !is_limited(namespace) {
+        return Ok(Ok(()));
+    }
+    match check_reserves(namespace, task) {
+        Ok(()) => check(rows, namespace, Amounts::of_task(task.resources.unwrap_or_default())),
+        Err(reject) => Ok(Err(reject)),
+    }
+}
+
+pub(super) fn check_job(
+    rows: &impl Read,
+    namespace: &Namespace,
+    before: Option<&Job>,
+    spec: &JobSpec,
+) -> Result<Result<(), Reject>, Fault> {
+    if !is_limited(namespace) {
+        return Ok(Ok(()));
+    }
+    if spec.overlap && !spec.schedule.is_empty() {
+        let why = format!("\"allow\"; runs that pile up would pass the quota of the namespace {}", namespace.name);
+        return Ok(invalid("overlap", why));
+    }
+    if let Err(reject) = spec.steps.iter().flat_map(|step| &step.task).try_for_each(|it| check_reserves(namespace, it))
+    {
+        return Ok(Err(reject));
+    }
+    // A new version takes over what the job has, unless it runs beside the earlier runs.
+    let had = before.filter(|_| !spec.overlap).map(|job| of_job(rows, job)).transpose()?.unwrap_or_default();
+    check(rows, namespace, of_spec(rows, spec)?.with(had, u64::saturating_sub))
+}
+
+pub(super) fn check_trigger(rows: &impl Read, namespace: &Namespace, job: &Job) -> Result<Result<(), Reject>, Fault> {
+    check_job(rows, namespace, Some(job), &job::spec(rows, job)?)
+}
