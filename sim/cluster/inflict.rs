@@ -215,6 +215,7 @@ impl Cluster {
                 sleep(span).await;
                 host(node).clock.set_speed(None);
             }
+            Fault::Revoke { node, span } => self.revoke(node, span).await,
             Fault::Tidy { node } => host(node).tidy(),
             Fault::WallStep { node, millis } => host(node).clock.step_wall(millis),
             Fault::Transfer { to } => self.transfer(to).await,

@@ -1,5 +1,6 @@
 //! The members of a simulated cluster and everything that is done to them.
 
+mod credentials;
 mod inflict;
 mod links;
 mod losses;
@@ -68,6 +69,8 @@ pub struct Cluster {
     /// A host has another's disk, or had lately.
     pub(super) misleading: AtomicBool,
     full_disks: Mutex<Vec<Interval>>,
+    /// The join token in the token file of each worker that has no cluster's token.
+    join_tokens: Mutex<BTreeMap<Place, String>>,
     /// The host of the client that counts on having a lock.
     pub(super) holding: Mutex<Option<HostId>>,
     /// Members are upgraded, many at once, or one goes back, alone.
@@ -103,6 +106,7 @@ impl Cluster {
             condemned: Mutex::default(),
             misleading: AtomicBool::new(false),
             full_disks: Mutex::default(),
+            join_tokens: Mutex::default(),
             holding: Mutex::default(),
             upgrading: RwLock::default(),
         })
@@ -162,7 +166,7 @@ impl Cluster {
         if !member.doubtful.load(Ordering::Relaxed) && !misled {
             self.watch.on_boot(&member.host);
         }
-        let io = self.plan.admit(member.host.boot().0);
+        let io = self.admit(place, member.host.boot().0);
         let address = member.address();
         let founder = place == 0 && !member.founded.load(Ordering::Relaxed);
         // Who starts a copy may say where others are, or leave it to what the copy knows.
@@ -213,7 +217,7 @@ impl Cluster {
                         matches!(select(std::pin::pin!(told), std::pin::pin!(node.removed())).await, Either::Right(_));
                     if let Some(cluster) = cluster.upgrade().filter(|_| !removed) {
                         node.leave_watchdog(|watchdog| {
-                            member.host.start_watchdog(cluster.world.host(), |io| cluster.plan.admit(io), watchdog);
+                            member.host.start_watchdog(cluster.world.host(), |io| cluster.admit(place, io), watchdog);
                             Ok(())
                         });
                     }

@@ -30,6 +30,7 @@ use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
 use crate::sim::oracle::attempts::Ledger;
 use crate::sim::record::trace::Trace;
+use crate::state::task::NAMESPACES;
 use crate::supervisor::Orders;
 use crate::supervisor::health::Status;
 use crate::supervisor::vm::Answer;
@@ -228,7 +229,7 @@ impl Launcher for SimLauncher {
     }
 
     fn features(&self) -> Vec<String> {
-        vec![VM.into()]
+        vec![VM.into(), NAMESPACES.into()]
     }
 
     fn volumes(&self) -> Vec<String> {

@@ -14,6 +14,7 @@ pub mod readers;
 pub mod services;
 pub mod stock;
 pub mod tasks;
+mod team;
 pub mod unauthenticated;
 pub mod user_leases;
 pub mod users;
@@ -73,6 +74,7 @@ impl Loads {
             Arc::<workflows::Workflows>::default(),
             Arc::<jobs::Jobs>::default(),
             Arc::<tasks::Submissions>::default(),
+            Arc::new(team::Team),
             Arc::new(readers::Readers),
             Arc::new(output::OutputReader),
             Arc::<leases::LeaseHolders>::default(),

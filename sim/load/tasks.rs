@@ -93,6 +93,10 @@ impl Load for Submissions {
 }
 
 impl Submissions {
+    pub(super) fn note(&self, mark: u64, submission: Submission) {
+        self.0.lock().unwrap().insert(mark, submission);
+    }
+
     /// All of them, by their marks.
     pub fn all(&self) -> BTreeMap<u64, Submission> {
         self.0.lock().unwrap().clone()
@@ -178,7 +182,7 @@ pub async fn submit_each(client: &Client, submitter: Submitter<'_>, mut rng: Rng
         };
         tell(format_args!("client {id} submits {mark}: {heard:?}"));
         let stopped = rng.chance(150);
-        submissions.0.lock().unwrap().insert(mark, Submission { spec, heard, stopped });
+        submissions.note(mark, Submission { spec, heard, stopped });
         if let (Heard::Taken(task), true) = (heard, stopped) {
             client.pause(Duration::from_millis(rng.range(1, 5_000))).await;
             let phase = client.stop_task(task).await;

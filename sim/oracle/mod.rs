@@ -5,7 +5,7 @@
 //!
 //! Some properties are checked where only one place can see them, and have no line in the list: [`attempts`] is told by the simulated
 //! processes, [`answered`] by a client, [`fail_stops`] and [`budget`] by the cluster, [`outcomes`],
-//! [`jobs`], [`services`] and [`workflows`] by their loads.
+//! [`jobs`], [`services`], `teams` and [`workflows`] by their loads.
 
 pub mod answered;
 pub mod attempts;
@@ -38,6 +38,7 @@ pub mod revisions;
 pub(crate) mod served;
 pub mod services;
 pub mod sessions;
+pub(crate) mod teams;
 pub mod watch;
 pub mod watches;
 pub mod worker_leases;

@@ -8,6 +8,7 @@ use super::Violations;
 use crate::ids::{TaskId, Token};
 use crate::io::Launch;
 use crate::sim::host::network::HostId;
+use crate::worker::TOKEN_VARIABLE;
 
 /// The variable whose value a program answers with.
 pub(crate) const LABEL: &str = "LABEL";
@@ -49,6 +50,8 @@ struct Inner {
     executed: BTreeSet<Vec<String>>,
     /// The task of each job and scheduled time.
     scheduled: BTreeMap<(String, String), TaskId>,
+    /// The credential of each task's latest attempt.
+    credentials: BTreeMap<TaskId, (Token, String)>,
 }
 
 #[derive(Default)]
@@ -76,6 +79,8 @@ impl Served<'_> {
                 .servers
                 .insert(*token, Server { task: *task, at: (host, *port), answers: false, is_hung: false, answer });
         }
+        let credential = launch.secrets.iter().find(|(name, _)| name == TOKEN_VARIABLE);
+        inner.credentials.extend(credential.map(|(_, text)| (*task, (*token, text.clone()))));
         match variable(MIGRATION) {
             Some(migration) if name.ends_with("/before") => drop(inner.migrating.insert(*token, migration)),
             Some(migration) if !inner.migrated.contains(&migration) => {
@@ -120,6 +125,11 @@ impl Served<'_> {
         if let Some(command) = self.lock().executed.replace(command) {
             self.violations.add(EXEC, format!("{command:?} has started again"));
         }
+    }
+
+    /// The latest attempt of a task with a role, and what it has found in its environment.
+    pub(crate) fn credential(&self, task: TaskId) -> Option<(Token, String)> {
+        self.lock().credentials.get(&task).cloned()
     }
 
     /// The attempts that have a port.

@@ -436,6 +436,26 @@ pub(super) fn users(rng: &mut RngStream, plan: &mut Plan) {
     }
 }
 
+/// A team, and the revocation of workers' credentials.
+pub(super) fn team(rng: &mut RngStream, plan: &mut Plan) {
+    if !rng.chance(300) {
+        return;
+    }
+    (plan.has_team, plan.submitters) = (true, plan.submitters.max(1));
+    for node in plan.nodes..plan.nodes + plan.workers {
+        // A revoked worker cannot be told of its removal.
+        let keeps_quiet = |(_, fault): &(Duration, Fault)| match fault {
+            Fault::Remove { node: other, .. } => *other == node,
+            fault => matches!(fault, Fault::WrongDisk { .. }),
+        };
+        if !plan.is_undisturbed() && !plan.faults.iter().any(keeps_quiet) && rng.chance(400) {
+            let span = Duration::from_millis(*rng.pick(&[100, 3_000, 20_000, 20_000]));
+            plan.faults.push((Duration::from_millis(rng.range(0, 20_000)), Fault::Revoke { node, span }));
+        }
+    }
+    plan.faults.sort_by_key(|(at, _)| *at);
+}
+
 /// One fault of each kind, for a cluster of so many.
 pub fn one_of_each_kind(rng: &mut RngStream, nodes: usize) -> Vec<Fault> {
     KINDS.iter().map(|kind| kind(&mut Draw { rng, first: 0, nodes: nodes as u64 })).collect()

@@ -281,6 +281,13 @@ pub enum Fault {
         #[serde(default)]
         span: Duration,
     },
+    /// An operator revokes a worker's credential, and later restarts it with a new join token.
+    Revoke {
+        /// Which.
+        node: Place,
+        /// How much later.
+        span: Duration,
+    },
     /// Somebody removes what the attempts of a host run in, or ran in, and tells nobody.
     Tidy {
         /// Which.
@@ -512,6 +519,7 @@ impl Fault {
             | Self::PauseLeader { .. }
             | Self::Crowded { .. }
             | Self::Tidy { .. }
+            | Self::Revoke { .. }
             | Self::Blackout { .. } => Class::Process,
             Self::Cut { .. }
             | Self::Strand { .. }
@@ -580,6 +588,7 @@ impl Fault {
             | Self::Defragment { node, .. }
             | Self::Drain { node, .. }
             | Self::Tidy { node }
+            | Self::Revoke { node, .. }
             | Self::Join { node, .. } => vec![node],
             Self::Transfer { to } | Self::TransferInJoint { to } => vec![to],
             Self::TransferRace { to, other } => vec![to, other],
@@ -661,6 +670,7 @@ impl Fault {
             | Self::Echo { span, .. }
             | Self::Behind { span, .. }
             | Self::CutLockHolder { span }
+            | Self::Revoke { span, .. }
             | Self::Full { span, .. } => Some(span),
             Self::WallStep { .. }
             | Self::Tidy { .. }

@@ -119,6 +119,9 @@ pub struct Plan {
     /// The same for workflows, whose operator is then busier.
     #[serde(default)]
     pub has_workflows: bool,
+    /// Whether a team deploys into a namespace, and workers get credentials of their own.
+    #[serde(default)]
+    pub has_team: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -299,6 +302,7 @@ impl Plan {
             has_services: false,
             has_workflows: false,
             has_schedule: false,
+            has_team: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -381,6 +385,7 @@ impl Plan {
             has_services: false,
             has_workflows: false,
             has_schedule: false,
+            has_team: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),
@@ -414,6 +419,7 @@ impl Plan {
             draw::loud(&mut rng.stream("plan/loud"), &mut plan);
             draw::users(&mut rng.stream("plan/guests"), &mut plan);
             draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
+            draw::team(&mut rng.stream("plan/team"), &mut plan);
         }
         plan.lease_reads &= plan.clocks_hold();
         plan
@@ -481,6 +487,9 @@ impl fmt::Display for Plan {
             self.history
         )?;
         writeln!(f, "{:?}", self.weather)?;
+        if self.has_team {
+            writeln!(f, "a team deploys into its namespace, and workers get credentials")?;
+        }
         if let Some(aim) = &self.aim {
             writeln!(f, "it aims at {aim}")?;
         }

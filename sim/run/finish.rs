@@ -109,6 +109,7 @@ impl Run {
             return Err(Verdict::Liveness(format!("a healed cluster did not serve within {RECOVERY_MAX:?}")));
         }
         self.catch_up_under_load().await?;
+        self.cluster.finish_enrolment().await.map_err(Verdict::Liveness)?;
         self.finish_serving().await?;
         self.finish_removals().await?;
         self.finish_moves().await?;

@@ -1,0 +1,77 @@
+//! Workers' credentials: how an operator hands out join tokens, and revokes what they were exchanged for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Cluster, wait};
+use crate::io::Io;
+use crate::limits::JOIN_TOKEN_TTL_MAX;
+use crate::proto::v1::change_access::Change;
+use crate::sim::host::timer::sleep;
+use crate::sim::host::world::Down;
+use crate::sim::oracle::jobs::Patience;
+use crate::sim::oracle::recovery::RECOVERY_MAX;
+use crate::sim::oracle::teams;
+use crate::sim::plan::fault::Place;
+
+impl Cluster {
+    /// Gives a node the token in its file.
+    pub(super) fn admit(&self, place: Place, io: Io) -> Io {
+        match self.join_tokens.lock().unwrap().get(&place) {
+            Some(token) => io.with_tokens(token.parse().expect("the cluster has made it")),
+            None => self.plan.admit(io),
+        }
+    }
+
+    /// Restarts a worker with a new join token, if the cluster can make one.
+    pub(crate) async fn enrol(self: &Arc<Self>, place: Place) {
+        let Ok(token) = self.operator.create_join_token(JOIN_TOKEN_TTL_MAX).await else { return };
+        self.join_tokens.lock().unwrap().insert(place, token);
+        let member = &self.members[place];
+        if member.host.is_up() {
+            self.stop(place, true).await;
+            member.host.down(Down::Kill);
+            *member.inside.lock().unwrap() = None;
+            self.boot(place);
+            wait(RECOVERY_MAX, || member.inside.lock().unwrap().is_some() || !member.host.is_up()).await;
+        }
+    }
+
+    /// Revokes a worker's credential, if it has one, and enrols it after `span`.
+    pub(super) async fn revoke(self: &Arc<Self>, place: Place, span: Duration) {
+        let Some(id) = self.members[place].id() else { return };
+        let revoked = self.operator.change_access(Change::RevokeWorker(id.0)).await.map(drop);
+        self.world.trace.event(format_args!("revoke worker {id}: {revoked:?}"));
+        let before = teams::revoked_lease(&self.operator, id).await;
+        sleep(span).await;
+        if let Some(before) = before.filter(|_| revoked.is_ok()) {
+            teams::check_revoked(&self.operator, id, before, &self.watch.violations).await;
+        }
+        self.enrol(place).await;
+    }
+
+    /// Enrols the workers that are still revoked.
+    ///
+    /// # Errors
+    /// One stays revoked, or does not start.
+    pub(crate) async fn finish_enrolment(self: &Arc<Self>) -> Result<(), String> {
+        let patience = Patience::begin(RECOVERY_MAX * 2);
+        let places: Vec<Place> = self.join_tokens.lock().unwrap().keys().copied().collect();
+        for place in places {
+            let member = &self.members[place];
+            let is_leaving = || self.condemned().iter().any(|it| it.place == place && Some(it.id) == member.id());
+            while !is_leaving() {
+                self.boot(place);
+                let listed = self.operator.list_tokens().await.map(|listed| listed.workers);
+                let own = listed.iter().flatten().find(|worker| Some(worker.worker) == member.id().map(|id| id.0));
+                match own.map(|worker| worker.is_revoked) {
+                    Some(true) => self.enrol(place).await,
+                    _ if listed.is_ok() && member.host.is_up() => break,
+                    _ => {}
+                }
+                patience.pause(&format!("the worker at place {place} gets no credential")).await?;
+            }
+        }
+        Ok(())
+    }
+}
