@@ -340,3 +340,31 @@ fn a_guest_is_confined_and_its_panic_restarts_it() {
     site.ask("a", &connect);
     assert!(listener.accept().is_ok(), "its job allows it");
 }
+
+#[test]
+fn a_teams_guest_runs_as_its_user_and_moves_between_workers_with_credentials() {
+    let mut site = Site::start();
+    fs::write(site.path("join-token"), site.done(&["token", "create", "--worker"])).unwrap();
+    site.workers.clear();
+    let options = ["--role", "worker", "--token-file", &site.path("join-token"), "--feature", "namespaces"];
+    site.workers = ["w2", "w3"].map(|name| Running::member(site.dir.path(), name, "127.0.0.1:0", &options)).into();
+    site.done(&["namespace", "create", "team", "--vms", "1", "--disk", "24Mi", "--drivers", "qemu"]);
+    let file = |top: &str, vm: &str| site.file(&format!("memory = '128Mi'\n{top}"), vm);
+    site.refused(&["job", "run", "-n", "team", &file("", "disk = '32Mi'")], "has a quota of 24Mi for disk");
+    site.refused(&["job", "run", "-n", "team", &file("", "loopback = true")], "the namespace team allows qemu");
+    site.done(&["job", "run", "-n", "team", &file("env = { LD_PRELOAD = '/none' }", "")]);
+    site.ask("team:a", "echo moved | dd of=/dev/vda conv=sync,fsync");
+    let qemu = Path::new("/proc").join(&super::emulators(site.dir.path())[0]);
+    if site.dir.path().metadata().unwrap().uid() == 0 {
+        assert_eq!(site.json(&["namespace", "list"])[1]["uid"], qemu.metadata().unwrap().uid());
+        assert!(!text(&fs::read(qemu.join("environ")).unwrap()).contains("LD_PRELOAD"));
+    }
+
+    site.done(&["vm", "move", "a", "-n", "team", "--suspend"]);
+    assert_eq!(site.read("team:a"), "moved");
+    site.done(&["vm", "stop", "team:a", "--force"]);
+    site.done(&["vm", "export", "team:a", &site.path("a.tar")]);
+    site.refused(&["vm", "import", "team:b", &site.path("a.tar")], "has a quota of");
+    let audit = site.done(&["audit", "--after", "0"]);
+    assert!(["vm put", "console", "vm move", "vm export"].iter().all(|action| audit.contains(action)), "{audit}");
+}

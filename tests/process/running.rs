@@ -22,6 +22,8 @@ pub fn node() -> Command {
         "CAIRN_ROLE",
         "CAIRN_USER",
         "CAIRN_PASSWORD",
+        "CAIRN_TOKEN",
+        "CAIRN_NAMESPACE",
     ] {
         command.env_remove(name);
     }
