@@ -48,7 +48,7 @@ pub(super) fn parse<T: CommandFactory + FromArgMatches>(
     let prefix = |id: &str| Some(text(leaf, id)?.split_once(':')?.0);
     let within = JOB_NAMES.into_iter().find_map(prefix).or(text(leaf, NAMESPACE)).filter(|_| is_namespaced);
     let is_by_id = text(leaf, "task").is_some_and(|task| task.parse::<u64>().is_ok());
-    let needs = needs(name, verb, prefix("task").or(within).filter(|_| !is_by_id));
+    let needs = needs(name, verb, prefix("task").or(prefix("name")).or(within).filter(|_| !is_by_id));
     if let Some(within) = within {
         matches = with_each_arg(command(), &|arg| qualify(arg, within.into())).try_get_matches_from(&words)?;
     }
@@ -72,6 +72,7 @@ fn needs(command: &str, verb: &str, within: Option<&str>) -> String {
         ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
             return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();
         }
+        ("auth", "whoami") => return "The role of this token was deleted".into(),
         ("worker", "list") => return "This needs the permission view in any namespace".into(),
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
         (_, "exec" | "console") => "exec",

@@ -38,8 +38,9 @@ use crate::state::task;
 use crate::time::Monotonic;
 use crate::worker::{Desired, Look, Refusal, answer, transfer};
 
-const REVOKED: &str =
-    "this worker's credential is revoked; restart it with a new join token: cairn token create --worker";
+/// What a worker says whose credential was revoked, or is from before a restore.
+const REVOKED: &str = "the servers refuse this worker's credential; restart it with a join token that is newer than its \
+    last (cairn token create --worker), after `cairn reset` if it was removed";
 /// Logs one warning per this many consecutive stream failures.
 const WARN_EVERY: u32 = 32;
 
@@ -197,6 +198,7 @@ impl Remote {
             let status = self.watch(&server).await;
             let removed = status.metadata().contains_key(REMOVED);
             let is_refused = status.code() == tonic::Code::Unauthenticated;
+            let is_news = is_refused && !self.lock().is_refused;
             let served = {
                 let mut known = self.lock();
                 known.removed |= removed;
@@ -213,7 +215,7 @@ impl Remote {
             if served {
                 (pause, failures) = (RECONNECT_PAUSE_MIN, 0);
             }
-            if failures.is_multiple_of(WARN_EVERY) {
+            if is_news || failures.is_multiple_of(WARN_EVERY) {
                 let why = if is_refused && self.has_credential() { REVOKED } else { status.message() };
                 tracing::warn!(%server, why, "assignment stream ended; trying the next server");
             }

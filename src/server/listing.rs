@@ -1,12 +1,12 @@
 //! Queries about namespaces and what is in them, tokens, and the audit log.
 
 use super::query::Query;
-use crate::error::Fault;
+use crate::error::{Fault, Reject};
 use crate::proto::v1::{self, Head, NamespacePermission as Permission};
 use crate::state::auth::Rights;
 use crate::state::kv::NoAnswer;
 use crate::state::table::View;
-use crate::state::{audit, calendar, credential, event, job, namespace, task, volume};
+use crate::state::{audit, calendar, credential, event, format, job, namespace, task, volume};
 use crate::time::ClusterTime;
 
 /// A list of what is in namespaces.
@@ -118,6 +118,10 @@ impl Query for v1::ListAudit {
 
     fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
         rights.all()?;
+        if head.format < format::ACCESS {
+            let why = format!("the audit log begins with format {}; see: cairn cluster status", format::ACCESS);
+            return Err(Reject::Conflict(why).into());
+        }
         Ok(audit::list(head, rows, self)?)
     }
 }

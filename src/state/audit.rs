@@ -78,7 +78,11 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         }
         Kind::OrderVolume(v1::OrderVolume { job, order }) => {
             let order = order.clone().unwrap_or_default();
-            let detail = if order.to > 0 { format!("to worker {}", order.to) } else { order.snapshot.clone() };
+            let detail = match order.verb() {
+                v1::volume_order::Verb::Move if order.to == 0 => "to any worker".into(),
+                v1::volume_order::Verb::Move => format!("to worker {}", order.to),
+                _ => order.snapshot.clone(),
+            };
             entry(&format!("vm {}", words(order.verb().as_str_name(), "VERB_")), job, detail)
         }
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),

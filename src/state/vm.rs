@@ -51,7 +51,7 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     for (field, file) in files.into_iter().filter_map(|(field, file)| Some((field, file.as_ref()?))) {
         check_file(field, file)?;
     }
-    let has_disk = guest.image.is_some() || guest.imported_disk.is_some() || !guest.volume.is_empty();
+    let has_disk = has_disk(guest);
     if !has_disk && guest.kernel.is_none() {
         return invalid("vm", "there is nothing to start; give it an image or a kernel".into());
     }
@@ -210,4 +210,8 @@ pub fn files(guest: &Guest) -> impl Iterator<Item = &v1::File> {
 /// The blob that the disk is a copy of.
 pub(crate) fn origin(guest: &Guest) -> Option<&File> {
     guest.imported_disk.as_ref().or(guest.image.as_ref())
+}
+
+pub(super) fn has_disk(guest: &Guest) -> bool {
+    origin(guest).is_some() || !guest.volume.is_empty()
 }

@@ -350,9 +350,10 @@ fn a_teams_guest_runs_as_its_user_and_moves_between_workers_with_credentials() {
     site.workers = ["w2", "w3"].map(|name| Running::member(site.dir.path(), name, "127.0.0.1:0", &options)).into();
     site.done(&["namespace", "create", "team", "--vms", "1", "--disk", "24Mi", "--drivers", "qemu"]);
     let file = |top: &str, vm: &str| site.file(&format!("memory = '128Mi'\n{top}"), vm);
+    site.refused(&["job", "run", "-n", "team", &file("", "")], "so give a size");
     site.refused(&["job", "run", "-n", "team", &file("", "disk = '32Mi'")], "has a quota of 24Mi for disk");
     site.refused(&["job", "run", "-n", "team", &file("", "loopback = true")], "the namespace team allows qemu");
-    site.done(&["job", "run", "-n", "team", &file("env = { LD_PRELOAD = '/none' }", "")]);
+    site.done(&["job", "run", "-n", "team", &file("env = { LD_PRELOAD = '/none' }", "disk = '16Mi'")]);
     site.ask("team:a", "echo moved | dd of=/dev/vda conv=sync,fsync");
     let qemu = Path::new("/proc").join(&super::emulators(site.dir.path())[0]);
     if site.dir.path().metadata().unwrap().uid() == 0 {
@@ -364,7 +365,7 @@ fn a_teams_guest_runs_as_its_user_and_moves_between_workers_with_credentials() {
     assert_eq!(site.read("team:a"), "moved");
     site.done(&["vm", "stop", "team:a", "--force"]);
     site.done(&["vm", "export", "team:a", &site.path("a.tar")]);
-    site.refused(&["vm", "import", "team:b", &site.path("a.tar")], "has a quota of");
+    site.refused(&["vm", "import", "team:b", &site.path("a.tar")], "uses 16Mi, and this needs 16Mi more");
     let audit = site.done(&["audit", "--after", "0"]);
     assert!(["vm put", "console", "vm move", "vm export"].iter().all(|action| audit.contains(action)), "{audit}");
 }

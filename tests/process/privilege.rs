@@ -44,7 +44,7 @@ fn a_worker_moves_from_the_clusters_token_to_a_credential_that_can_be_revoked() 
     root.does("token revoke --worker 2");
     until("its lease ends", || root.json("worker list")[0]["status"] == "offline");
     assert!(root.does("cluster status").contains("The credential of worker 2 is revoked"));
-    assert!(http_get(&worker.address, "/health", "").contains("restart it with a new join token"));
+    assert!(http_get(&worker.address, "/health", "").contains("restart it with a join token"));
     worker.kill();
     let _worker = cluster.worker("w", Some(&root.does("token create --worker")));
     assert_eq!((credential(), root.does("run -- echo $CAIRN_WORKER")), ("own".into(), "2\n".into()));

@@ -251,6 +251,11 @@ pub(super) async fn run(
     let client = client_for(connection, &mut spec)?;
     // Before anything is sent.
     check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
+    if !sources.is_empty()
+        && let Some(placed) = plan::placement(&client, &spec).await?.filter(|placed| !placed.refusal.is_empty())
+    {
+        return Err(Failure::Refused(placed.refusal));
+    }
     crate::cli::vm::spec::send(&client, sources).await?;
     plan::warn(&client, &spec).await?;
     let after = rollout::newest_event(&client, &spec.name).await?;

@@ -34,6 +34,9 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
     }
     let lock = File::open(dir)?;
     lock.try_lock()?;
+    if !dir.join(DATA).is_dir() {
+        return Err(refused(format!("its volume is damaged: {} is missing", dir.join(DATA).display())));
+    }
     let mut manifest = read_manifest(dir).map_err(|error| refused(format!("read its volume: {error}")))?;
     manifest.open(attempt.token().parse().unwrap_or(0), placement.as_ref(), Shape::default()).map_err(refused)?;
     store_manifest(dir, &manifest)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::invalid;
 use crate::error::{Fault, Reject};
-use crate::proto::v1::{Job, JobSpec, Namespace, Resources, TaskSpec, Usage};
+use crate::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, TaskSpec, Usage};
 use crate::state::table::Read;
 use crate::state::{job, service, task, vm, volume, worker};
 
@@ -61,7 +61,25 @@ impl Amounts {
 /// What a VM takes while it is off.
 fn of_disk(spec: &JobSpec, known_bytes: u64) -> Amounts {
     let Some(guest) = vm::of(spec) else { return Amounts::default() };
-    Amounts([0, 0, guest.disk_bytes.max(vm::origin(guest).map_or(0, |image| image.bytes)).max(known_bytes), 0, 1])
+    Amounts([0, 0, stated_bytes(guest).max(known_bytes), 0, 1])
+}
+
+/// The size of a VM's disk by its specification, or 0. A worker creates no larger one.
+fn stated_bytes(guest: &Guest) -> u64 {
+    guest.disk_bytes.max(guest.imported.as_ref().map_or(0, |manifest| manifest.disk_bytes))
+}
+
+/// The state cannot read an image's header, and a small file can hold a huge disk.
+fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &JobSpec) -> Result<(), Reject> {
+    let is_new = !before.and_then(vm::of).is_some_and(vm::has_disk);
+    let is_unsized = vm::of(spec).is_some_and(|guest| vm::has_disk(guest) && stated_bytes(guest) == 0);
+    match is_new && is_unsized && namespace.quota.is_some_and(|quota| quota.disk_bytes.is_some()) {
+        true => invalid(
+            "vm.disk",
+            format!("missing; the namespace {} has a quota for it, so give a size: --disk", namespace.name),
+        ),
+        false => Ok(()),
+    }
 }
 
 /// What all instances of a service reserve, or all steps of one run.
@@ -140,7 +158,7 @@ fn check(rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<Resul
         if let Some(max) = max.filter(|max| more > 0 && used.saturating_add(more) > *max) {
             sometimes!("a namespace's quota refused a deployment");
             return Ok(Err(Reject::Conflict(format!(
-                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. Stop something, or have \
+                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. Free some, or have \
                  root raise it: cairn namespace update {0} --{name}",
                 namespace.name,
                 text(max),
@@ -194,6 +212,10 @@ pub(super) fn check_job(
     }
     if let Err(reject) = spec.steps.iter().flat_map(|step| &step.task).try_for_each(|it| check_reserves(namespace, it))
     {
+        return Ok(Err(reject));
+    }
+    let earlier = before.map(|job| job::spec(rows, job)).transpose()?;
+    if let Err(reject) = check_states_disk(namespace, earlier.as_ref(), spec) {
         return Ok(Err(reject));
     }
     // A new version takes over what the job has, unless it runs beside the earlier runs.

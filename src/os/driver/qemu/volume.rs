@@ -55,7 +55,15 @@ fn create(vm: &Settings) -> Result<(), String> {
     let lock = fs::create_dir(&new).and_then(|()| File::open(&new)).map_err(&failed)?;
     lock.lock().map_err(&failed)?;
     let disk = image::Disk { path: new.join(DISK), lock: &lock };
+    // A namespace's quota has counted this much.
+    let stated = vm.disk_bytes.max(vm.imported.as_ref().map_or(0, |manifest| manifest.disk_bytes));
     let made = match vm.imported_disk.as_ref().or(vm.image.as_ref()).map(|hash| vm.files.join(hash)) {
+        Some(image)
+            if let Ok(header) = image::inspect(&image)
+                && (1..header.bytes).contains(&stated) =>
+        {
+            Err(format!("the image has {} bytes, so the disk cannot have {stated}", header.bytes))
+        }
         Some(image) if vm.imported_disk.is_some() => image::verify(&image).and_then(|header| match header.format {
             "qcow2" => copy_sparse(&image, &disk.path).map_err(&failed),
             other => Err(format!("the imported disk is {other}, not qcow2")),
