@@ -1,6 +1,7 @@
 //! Workers' credentials: how an operator hands out join tokens, and revokes what they were exchanged for.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Cluster, wait};
@@ -60,7 +61,8 @@ impl Cluster {
         for place in places {
             let member = &self.members[place];
             let is_leaving = || self.condemned().iter().any(|it| it.place == place && Some(it.id) == member.id());
-            while !is_leaving() {
+            // A replacement joins only after the lost worker's removal, which comes later.
+            while !is_leaving() && !member.waiting.load(Ordering::Relaxed) {
                 self.boot(place);
                 let listed = self.operator.list_tokens().await.map(|listed| listed.workers);
                 let own = listed.iter().flatten().find(|worker| Some(worker.worker) == member.id().map(|id| id.0));
