@@ -19,8 +19,7 @@ export const isLoggedIn = () => Object.keys(credentials).length > 0;
  */
 export async function logIn(name, secret) {
   credentials = {};
-  if (!name && !/^[!-~]+$/.test(secret.trim()))
-    throw new Error("Enter a user and a password, or a token alone.");
+  if (!name && !/^[!-~]+$/.test(secret.trim())) throw new Error("Enter a user and a password, or a token alone.");
   credentials = name
     ? { "grpc-metadata-token": (await call("/v3/auth/authenticate", { name, password: secret })).token }
     : { authorization: `Bearer ${secret.trim()}` };
