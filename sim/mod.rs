@@ -14,6 +14,7 @@
 //! | [`record`] | what a run leaves: its trace, histories, marks, diagrams |
 //! | [`model`] | the consensus core alone, on models of all else |
 //! | [`bugs`] | planted bugs, which the oracles must notice |
+//! | [`kit`] | the test kit for users' actors |
 //! | `cli`, `real` | the program `sim`: its command line, and runs against real processes |
 
 #![allow(clippy::expect_used, clippy::unwrap_used)]
@@ -21,6 +22,7 @@
 pub mod bugs;
 pub mod cluster;
 pub mod host;
+pub mod kit;
 pub mod load;
 pub mod model;
 pub mod oracle;

@@ -1,11 +1,12 @@
-//! Cairn is a replicated key-value store with etcd's API, a scheduler for tasks, services and VMs, and an engine for
-//! durable workflows. This crate is its library.
+//! Cairn is a replicated key-value store with etcd's API, a scheduler for tasks, services and VMs, an engine for
+//! durable workflows, and an actor runtime. This crate is its library.
 //!
 //! | to | use |
 //! |---|---|
-//! | call a cluster: keys, watches, leases, locks, tasks, jobs | [`client`] |
+//! | call a cluster: keys, watches, leases, locks, tuples, tasks, jobs | [`client`] |
 //! | run a node in your process | [`node`], or [`open`] for a single one |
 //! | write, serve and test durable workflows | [`workflow`] |
+//! | run actors, supervision trees and applications | [`actor`], and [`release`] to configure them from a file |
 //!
 //! The other modules have the types that these take and return. `cargo doc --features doc-internals` also shows the
 //! internal modules, which `ARCHITECTURE.md` maps.
@@ -133,9 +134,12 @@ pub mod server;
 pub mod api;
 pub mod workflow;
 
+pub mod actor;
+
 pub mod node;
 
 pub mod cli;
+pub mod release;
 
 pub mod os;
 

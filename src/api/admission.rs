@@ -91,6 +91,7 @@ fn need(path: &str) -> Need {
         ("grpc.health.v1.Health", _) => Need::Nothing,
         ("v1", path) if path.starts_with("workflows/") => Need::Caller,
         ("cairn.v1.Store", "Execute" | "Query") => Need::Caller,
+        ("cairn.v1.Actors" | "cairn.v1.Applications" | "cairn.v1.Systems" | "cairn.v1.Tuples", _) => Need::User,
         // Only who draws a host's number knows it.
         ("cairn.v1.Runs", "Follow") => Need::User,
         ("etcdserverpb.KV" | "etcdserverpb.Watch" | "v3lockpb.Lock" | "v3electionpb.Election", _) => Need::Caller,

@@ -14,11 +14,13 @@
 //! | `worker_only` | all that a node without state answers |
 //! | `peer` | Raft's messages and snapshots |
 //! | `workflow` | workflow hosts, and runs over plain HTTP |
+//! | `actors`, `tuples` | actors, applications and their nodes from outside; the tuple space |
 //! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
 //! | `observe` | metrics and spans of all calls |
 //! | `dashboard`, `operator` | the files of the dashboard; what it and `cairn debug` ask |
 //! | `etcd` | etcd's clients |
 
+mod actors;
 mod admission;
 mod answer;
 mod assignments;
@@ -38,6 +40,7 @@ mod peer;
 mod probe;
 mod reach;
 mod store;
+mod tuples;
 mod volumes;
 mod worker_only;
 mod workflow;
@@ -58,6 +61,8 @@ use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::health::health_server::HealthServer;
+use crate::proto::v1::actors_server::ActorsServer;
+use crate::proto::v1::applications_server::ApplicationsServer;
 use crate::proto::v1::cluster_server::ClusterServer;
 use crate::proto::v1::exec_server::ExecServer;
 use crate::proto::v1::files_server::FilesServer;
@@ -65,7 +70,9 @@ use crate::proto::v1::operator_server::OperatorServer;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::runs_server::RunsServer;
 use crate::proto::v1::store_server::StoreServer;
+use crate::proto::v1::systems_server::SystemsServer;
 use crate::proto::v1::tasks_server::TasksServer;
+use crate::proto::v1::tuples_server::TuplesServer;
 use crate::proto::v1::volumes_server::VolumesServer;
 use crate::proto::v1::work_server::WorkServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
@@ -112,6 +119,7 @@ pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes 
 pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, program: Program) -> Handler {
     let peer =
         PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let actors = actors::ActorsService::new(node.clone());
     let lock = etcd::LockService::new(node.clone());
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(peer)
@@ -139,6 +147,10 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
             server: Some(node.clone()),
         }))
         .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
+        .add_service(ActorsServer::new(actors.clone()))
+        .add_service(ApplicationsServer::new(actors.clone()))
+        .add_service(SystemsServer::new(actors))
+        .add_service(TuplesServer::new(tuples::TuplesService(node.clone())))
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
     let plain =

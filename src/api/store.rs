@@ -12,13 +12,14 @@ use crate::error::AuthReject::TokenInvalid;
 use crate::error::Reject;
 use crate::limits::{BATCHER_ITEMS_MAX, REQUEST_TIMEOUT_MAX};
 use crate::proto::v1::change_access::Change::CreateToken;
+use crate::proto::v1::change_actors::Change::Put;
 use crate::proto::v1::{self, Command, PassOnReply, PassOnRequest, Passed, command::Kind, query_reply, reply};
 use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::budget::Room;
 use crate::server::{Caller, Server, forward, internal};
 use crate::state::command::{self, Checked};
 use crate::state::kind::traits;
-use crate::state::{credential, format, kv, task};
+use crate::state::{actor, credential, format, kv, task};
 
 /// Says of a token that is good no more what this member would have said if it had heard of that before: whoever called logs in anew.
 fn check_token(caller: &Caller, rejection: &v1::Rejection) -> Result<(), Status> {
@@ -59,13 +60,25 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
     let command = Checked::new(command).map_err(invalid)?;
-    if creates_token {
+    let registers = match command.kind() {
+        Kind::ChangeActors(v1::ChangeActors { node, change: Some(Put(_)), .. }) => Some(node),
+        _ => None,
+    };
+    if creates_token || registers.is_some() {
         Box::pin(server.ensure_credential_key(deadline)).await?;
     }
     let mut reply = server.execute_borrowed(&command, deadline).await?;
     // Signed here, because the state caches its replies, and backups have those.
     if let Some(reply::Kind::ChangeAccess(v1::ChangeAccessReply { token: Some(token), secret })) = &mut reply.kind {
         *secret = credential::of_token(&server.reader.shared_view().map_err(internal)?.0, token).unwrap_or_default();
+    }
+    if let (Some(node), Some(reply::Kind::ChangeActors(reply))) = (registers, &mut reply.kind)
+        && reply.incarnation > 0
+        // A cached reply may belong to another request.
+        && command.command().session.is_none()
+    {
+        reply.ticket_key =
+            actor::ticket_key(&server.reader.shared_view().map_err(internal)?.0, node, reply.incarnation);
     }
     if let Some(reply) = reply.kind.as_ref().filter(|_| workflow::spans::is_traced(&server, command.kind())) {
         workflow::spans::record(&server, command.kind(), reply);

@@ -121,6 +121,31 @@ struct OfEnvironment {
     connection: Connection,
 }
 
+/// The I/O, client and endpoints of a program. `options` are as on the command line, and win over the environment.
+pub(crate) fn of_environment(
+    options: impl IntoIterator<Item = impl Into<String>>,
+) -> Result<(Io, Client, Vec<Address>), Fault> {
+    let what = || "read how to reach the cluster from the environment".to_string();
+    let words = ["program".into()].into_iter().chain(options.into_iter().map(Into::into));
+    let options = OfEnvironment::try_parse_from(words).context(what)?.connection;
+    let failed = |failure: Failure| Fault::because(what(), failure.to_string().as_str());
+    let (io, login) =
+        (options.access.client_io().map_err(Into::into).map_err(failed)?, options.login().map_err(failed)?);
+    Ok((io.clone(), options.connect(io, login.as_ref()), options.endpoints))
+}
+
+/// Resolves on SIGINT or SIGTERM.
+pub(crate) async fn stop_signal() {
+    if os::interrupted().await.is_err() {
+        std::future::pending().await
+    }
+}
+
+/// Prints a warning of the library.
+pub(crate) fn warn(text: &str) {
+    tell!("cairn: {text}");
+}
+
 impl Host {
     /// A host of the cluster that the environment names, as it does for the commands of `cairn`: `CAIRN_ENDPOINTS`, `CAIRN_TOKEN`,
     /// `CAIRN_USER`, and so on, which a job with a `role` has; without any, of the one that `cairn dev` runs. It hands its runs over when the process is asked to stop
@@ -129,18 +154,8 @@ impl Host {
     /// # Errors
     /// A variable makes no sense, or a file that one names cannot be read.
     pub fn connect() -> Result<Self, Fault> {
-        let what = || "read how to reach the cluster from the environment".to_string();
-        let options = OfEnvironment::try_parse_from(["host"]).context(what)?.connection;
-        let failed = |failure: Failure| Fault::because(what(), failure.to_string().as_str());
-        let (io, login) =
-            (options.access.client_io().map_err(Into::into).map_err(failed)?, options.login().map_err(failed)?);
-        let client = options.connect(io.clone(), login.as_ref());
-        let stop = async {
-            if os::interrupted().await.is_err() {
-                std::future::pending().await
-            }
-        };
+        let (io, client, _) = of_environment([""; 0])?;
         let label = format!("{} process {}", os::host_name(), std::process::id());
-        Ok(Self::new(io, client).labelled(label).until(stop).warning_with(|text| tell!("cairn: {text}")))
+        Ok(Self::new(io, client).labelled(label).until(stop_signal()).warning_with(warn))
     }
 }

@@ -26,8 +26,9 @@ macro_rules! tell {
 }
 
 mod access;
+mod actor;
 mod admin;
-mod connection;
+pub(crate) mod connection;
 mod failure;
 mod generate;
 mod job;
@@ -171,6 +172,41 @@ enum Command {
         connection: Connection,
         #[command(subcommand)]
         command: workflow::WorkflowCommand,
+    },
+    /// List and message actors, which programs run
+    #[command(
+        after_help = "Examples:\n  cairn actor list\n  cairn actor tree node1\n  cairn actor ask counter@node1 5\n  \
+        cairn actor tell room/lobby '{\"Say\":\"hello\"}'\n  cairn actor nodes"
+    )]
+    Actor {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: actor::ActorCommand,
+    },
+    /// List, start and stop the applications of actor nodes
+    #[command(
+        after_help = "Examples:\n  cairn app list\n  cairn app status shop\n  cairn app stop shop --node node1\n  \
+        cairn app start shop"
+    )]
+    App {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: actor::app::AppCommand,
+    },
+    /// Write, read and take tuples
+    ///
+    /// A tuple is a JSON array of scalars. In a pattern, null matches anything, and {"type":"string"} matches a type:
+    /// string, integer, number, boolean or null. The oldest match wins.
+    #[command(after_help = "Examples:\n  cairn tuple write jobs '[\"resize\", 7]'\n  \
+        cairn tuple take jobs '[\"resize\", null]' --wait 30s\n  cairn tuple take jobs '[\"resize\", null]' --hold 1m\n  \
+        cairn tuple ack jobs 12.1")]
+    Tuple {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: store::tuple::TupleCommand,
     },
     /// Show events of jobs: what was decided, and why
     #[command(after_help = "Examples:\n  cairn events\n  cairn events -f --job backup")]
@@ -427,6 +463,9 @@ pub fn main() -> i32 {
             Command::Job { connection, command } => command.run(&connection).await,
             Command::Vm { connection, command } => command.run(&connection).await,
             Command::Workflow { connection, command } => command.run(&connection).await,
+            Command::Actor { connection, command } => command.run(&connection).await,
+            Command::App { connection, command } => command.run(&connection).await,
+            Command::Tuple { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Events { connection, events } => events.run(&connection).await.map(|()| 0),
             Command::Worker { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Kv { connection, command } => command.run(&connection).await.map(|()| 0),

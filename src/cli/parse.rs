@@ -72,6 +72,12 @@ fn needs(command: &str, verb: &str, within: Option<&str>) -> String {
         ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
             return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();
         }
+        ("tuple", _) => return "This needs permission for the key /cairn/tuples/SPACE; see: cairn auth whoami".into(),
+        ("actor", "ask" | "tell") => return "This needs write permission for the key /cairn/actors/inbox/NODE".into(),
+        ("app", "start" | "stop") => {
+            return "This needs write permission for the key /cairn/actors/applications/NAME".into();
+        }
+        ("actor" | "app", _) => return "This needs read permission for the prefix /cairn/actors/directory/".into(),
         ("auth", "whoami") => return "The role of this token was deleted".into(),
         ("worker", "list") => return "This needs the permission view in any namespace".into(),
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),

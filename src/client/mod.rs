@@ -5,6 +5,7 @@
 //! the outcome: it returns [`ClientError::Unknown`].
 
 mod access;
+mod actors;
 mod assignments;
 mod auth;
 mod backup;
@@ -16,6 +17,7 @@ mod lock;
 mod maintenance;
 mod tasks;
 pub(crate) mod troubles;
+mod tuples;
 mod volumes;
 mod watch;
 mod workflows;
@@ -47,6 +49,7 @@ pub use kv::{is_at, is_created_at, revision, with_prefix};
 pub use leases::HeldLease;
 pub use lock::{Entered, Line, Turn};
 pub use tasks::EndedTask;
+pub use tuples::{Receipt, Subscription, Tuple, TupleSpace};
 pub use watch::{Changes, KeyWatch};
 
 /// The default timeout of one attempt, after which the client tries the next member.

@@ -55,7 +55,7 @@ impl Client {
     }
 
     /// Executes a command if the cluster supports all of it. A member of 0.2 would drop a signal's idempotency key.
-    async fn execute_supported(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
+    pub(super) async fn execute_supported(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
         let needed = traits(&kind).format;
         if needed > format::SERVICES && self.lock().format < needed {
             let found = self.status().await?.format;

@@ -23,7 +23,9 @@ use crate::raft::core::{Role, Status};
 use crate::scheduler;
 use crate::state::auth::ROOT;
 use crate::state::table::{Read, View};
-use crate::state::{calendar, command, format, kv, lease, member, secret, service, session, task, worker, workflow};
+use crate::state::{
+    calendar, command, format, kv, lease, member, secret, service, session, task, tuple, worker, workflow,
+};
 use crate::time::{ClusterTime, WallTime};
 
 /// The commands that end sessions which have been idle for too long, the leases of workers which were not renewed, and those
@@ -50,7 +52,10 @@ pub fn expire(
     if !leases.is_empty() {
         kinds.push(Kind::ExpireLeases(v1::ExpireLeases { leases }));
     }
-    let may_expire = head.sessions_live + head.workers_live + head.leases_live > 0;
+    if tuple::is_due(head, rows, soon)? {
+        kinds.push(Kind::ExpireTuples(v1::ExpireTuples {}));
+    }
+    let may_expire = head.sessions_live + head.workers_live + head.leases_live + tuple::counters(head).deadlines > 0;
     if !workers.is_empty() || kinds.is_empty() && keep_time && may_expire {
         kinds.push(Kind::ExpireWorkers(v1::ExpireWorkers { workers }));
     }

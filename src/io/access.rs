@@ -280,6 +280,14 @@ impl Network for Guarded {
         }))
     }
 
+    async fn bind_pinned(&self, address: &Address) -> io::Result<(Box<dyn Listener>, String)> {
+        self.network.bind_pinned(address).await
+    }
+
+    fn connect_pinned(&self, address: &Address, certificate: &str) -> Channel {
+        self.network.connect_pinned(address, certificate)
+    }
+
     fn tokens(&self) -> Option<Tokens> {
         Some(self.tokens.clone())
     }

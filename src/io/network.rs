@@ -92,6 +92,20 @@ pub trait Network: Send + Sync + 'static {
     /// Creates a lazy channel to `address`. Connection errors surface when it is used.
     fn connect(&self, address: &Address) -> Channel;
 
+    /// Binds an address for a service that authenticates its callers itself, and returns the certificate that they
+    /// must pin. With TLS it is a new, self-signed one; otherwise it is empty.
+    ///
+    /// # Errors
+    /// See [`Network::bind`].
+    async fn bind_pinned(&self, address: &Address) -> io::Result<(Box<dyn Listener>, String)> {
+        Ok((self.bind(address).await?, String::new()))
+    }
+
+    /// Creates a lazy channel to a listener from [`Network::bind_pinned`]. Its calls carry no token.
+    fn connect_pinned(&self, address: &Address, _certificate: &str) -> Channel {
+        super::presenting(self.connect(address), None)
+    }
+
     /// The URL scheme: `https` if nodes use TLS, otherwise `http`.
     fn scheme(&self) -> &'static str {
         "http"

@@ -43,7 +43,7 @@ pub use crate::{
 pub use crate::released::in_node::*;
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -52,6 +52,7 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::oneshot;
 use tower::service_fn;
 
+use crate::actor::{self, Owner, System, SystemBuilder};
 use crate::api::Health;
 use crate::client::{Client, Remote};
 use crate::ids::{Address, Incarnation, NodeId};
@@ -113,6 +114,8 @@ pub struct Node {
     serving: Serving,
     tracer: Option<Arc<Tracer>>,
     tasks: Vec<TaskHandle>,
+    /// The actor nodes that run on it.
+    systems: Mutex<Vec<Owner>>,
 }
 
 /// The part of a node that depends on its role.
@@ -159,6 +162,30 @@ impl Node {
     /// worker-only node rejects calls that need the replicated state.
     pub fn client(&self, timeout: Duration) -> Client {
         Client::over(self.io.clone(), vec![(self.address.clone(), self.channel())], timeout)
+    }
+
+    /// Starts an actor node of this name in this process. It listens on a free port beside this node, and stops with it.
+    ///
+    /// # Errors
+    /// See [`SystemBuilder::start`].
+    pub async fn actors(&self, name: &str) -> Result<System, actor::Error> {
+        self.actors_with(System::builder(name)).await
+    }
+
+    /// The same with settings.
+    ///
+    /// # Errors
+    /// See [`SystemBuilder::start`].
+    pub async fn actors_with(&self, mut settings: SystemBuilder) -> Result<System, actor::Error> {
+        let listen = settings.listen.get_or_insert_with(|| self.address.with_port(0));
+        if listen.host() == self.address.host() {
+            settings.advertise.get_or_insert_with(|| self.advertised.with_port(0));
+        }
+        let system = settings.start(self.io.clone(), self.client(limits::REQUEST_TIMEOUT)).await?;
+        let mut systems = self.systems.lock().expect("no code panics while it holds the actor nodes");
+        systems.retain(|owner| !owner.is_halted());
+        systems.push(Owner::of(system.clone()));
+        Ok(system)
     }
 
     /// A channel to this node in this process, for generated clients.
@@ -214,9 +241,13 @@ impl Node {
         }
     }
 
-    /// Shuts the node down gracefully. The node stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
+    /// Shuts the node down gracefully. The node shuts its actor nodes down, stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
     /// tasks, transfers leadership, makes its state durable, and finishes the calls in flight.
     pub async fn stop(self) {
+        let systems = std::mem::take(&mut *self.systems.lock().expect("no code panics while it holds the actor nodes"));
+        for owner in systems.into_iter().rev() {
+            owner.release().shutdown().await;
+        }
         self.health.end();
         let removed = self.removed().now_or_never().is_some();
         if let Some(worker) = self.worker {

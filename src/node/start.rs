@@ -152,6 +152,7 @@ impl NodeBuilder {
             serving,
             tracer,
             tasks,
+            systems: Default::default(),
         })
     }
 

@@ -64,7 +64,21 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     let life = Life::Worker(remote);
     let worker = Some(worker);
     let (address, advertised) = (bound, address);
-    Ok(Node { io, identity, health, address, advertised, handler, life, worker, keeps_tasks, serving, tracer, tasks })
+    Ok(Node {
+        io,
+        identity,
+        health,
+        address,
+        advertised,
+        handler,
+        life,
+        worker,
+        keeps_tasks,
+        serving,
+        tracer,
+        tasks,
+        systems: Default::default(),
+    })
 }
 
 /// Waits until the worker is up to date, and the cluster knows where it is.

@@ -26,6 +26,7 @@ use crate::node::{Node, NodeBuilder, Origin};
 pub use clock::{SystemClock, wall_ms};
 pub use launcher::Shims;
 pub use net::Sockets;
+pub(crate) use net::route_to;
 pub(crate) use net::tls::Flaw;
 pub use net::tls::Tls;
 pub(crate) use process::host_name;

@@ -12,12 +12,14 @@
 //! | `budget` | the bytes that large answers may hold |
 //! | [`query`] | what can be asked of the state, with the rights that it takes |
 //! | `listing` | the queries about namespaces, their contents, tokens and the audit log |
+//! | `actors` | the queries about the directory of actors and about tuples |
 //! | `startup` | what holds calls back until a member that has just started has caught up |
 //! | [`desired`] | what the state wants of this member's own worker |
 //!
 //! A [`Server`] decides nothing about commands by itself: [`state::kind`](crate::state::kind) has the table.
 
 pub(crate) mod access;
+mod actors;
 pub(crate) mod budget;
 pub mod caller;
 pub mod desired;

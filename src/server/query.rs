@@ -114,6 +114,12 @@ impl Server {
                 told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
             }
             Kind::ListAudit(list) => told(self.read(options, caller, list).await?, Answer::ListAudit),
+            Kind::LocateActor(locate) => told(self.read(options, caller, locate).await?, Answer::LocateActor),
+            Kind::GetActorTicket(get) => told(self.read(options, caller, get).await?, Answer::GetActorTicket),
+            Kind::FindTuples(find) => {
+                told(Box::pin(self.find_tuples(options, caller, find)).await?, Answer::FindTuples)
+            }
+            Kind::ListTupleSpaces(list) => told(self.read(options, caller, list).await?, Answer::ListTupleSpaces),
             Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
         })
     }

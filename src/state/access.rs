@@ -3,7 +3,7 @@
 use super::auth::Principal;
 use super::machine::Apply;
 use super::namespace::permit::Deployer;
-use super::{auth, calendar, credential, namespace};
+use super::{actor, auth, calendar, credential, namespace};
 use crate::error::{AuthReject, Fault, Reject};
 use crate::ids::NodeId;
 use crate::proto::v1::change_access::Change;
@@ -20,6 +20,7 @@ pub(super) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<Result
         Some(_) | None => {}
     }
     match auth::check(apply, user, kind).and_then(|()| apply.auth.rights(user)) {
+        Ok(rights) if rights.all().is_err() && actor::is_bypassed(apply, kind)? => Ok(Err(AuthReject::Denied.into())),
         Ok(rights) => {
             let now = calendar::now(&apply.head).unwrap_or_default();
             Deployer { rows: &apply.rows, auth: &apply.auth, rights, now }.check(kind)

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::kind::{Batching, traits};
+use super::kv::NoAnswer;
 use super::machine::Apply;
 use super::{
-    access, alarm, audit, auth, calendar, credential, format, job, kv, lease, service, session, task, volume, worker,
-    workflow,
+    access, actor, alarm, audit, auth, calendar, credential, format, job, kv, lease, service, session, task, tuple,
+    volume, worker, workflow,
 };
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
@@ -108,6 +109,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::SetCalendar(_)
         | command::Kind::StartJobRun(_)
         | command::Kind::ChangeInstances(_)
+        | command::Kind::ExpireTuples(_)
         | command::Kind::TurnRuns(_) => {
             let why = "only the leader proposes this, by itself";
             Err(Reject::Invalid { field: "kind".into(), why: why.into() })
@@ -125,6 +127,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ChangeRun(change) => workflow::check_change(change),
         command::Kind::KeepHost(keep) => workflow::check_host(keep),
         command::Kind::ConfigureWorkflow(configure) => workflow::check_settings(configure),
+        command::Kind::ChangeActors(change) => actor::check(change),
+        command::Kind::ChangeTuples(change) => tuple::check(change),
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
@@ -268,6 +272,13 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
             workflow::configure(apply, configure, user)?.map(reply::Kind::ConfigureWorkflow)
         }
         command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
+        command::Kind::ChangeActors(change) => {
+            NoAnswer::in_apply(actor::change(apply, change, user))?.map(reply::Kind::ChangeActors)
+        }
+        command::Kind::ChangeTuples(change) => {
+            NoAnswer::in_apply(tuple::change(apply, change, user))?.map(reply::Kind::ChangeTuples)
+        }
+        command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),
         command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
         command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => volume::decide(apply, decide)?.map(reply::Kind::DecideCopy),

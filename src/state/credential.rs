@@ -20,7 +20,7 @@ use ring::hmac;
 use super::auth::Principal;
 use super::machine::Apply;
 use super::table::{self, ALL, Read, Table, key_number, number_key};
-use super::{calendar, member, task};
+use super::{actor, calendar, member, task};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId};
 use crate::io::{CREDENTIAL_PREFIX, JOIN_TOKEN_PREFIX};
@@ -173,12 +173,13 @@ pub(super) fn check_key(set: &SetCredentialKey) -> Result<(), Reject> {
     }
 }
 
-/// Sets the key unless there is one. Any rows are from before a restore, and their tokens had another key.
+/// Sets the key unless there is one. Any tokens and actor nodes are from before a restore, and had another key.
 pub(super) fn set_key(apply: &mut Apply<'_>, set: &SetCredentialKey) -> Result<(), Fault> {
     if !apply.head.credential_key.is_empty() {
         return Ok(());
     }
     apply.head.credential_key = set.key.to_vec().into();
+    actor::remove_all(apply)?;
     remove_where(apply, |_| true).map(drop)
 }
 

@@ -18,7 +18,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeRun, ControlJob, HealthCheck, PutJob, RecordRuns, RunRecord, SubmitWith, TaskSpec, change_run, control_job,
+    ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, PutJob, RecordRuns, RunRecord, SubmitWith,
+    TaskSpec, change_actors, change_run, change_tuples, control_job,
 };
 
 /// Who may have a command carried out.
@@ -170,6 +171,9 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ControlJob(it)     => row(User,                                      of_verb(it),   Applied, Single,  SHORT,           Visible, 7),
         Kind::ReportAway(_)      => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ReportVolumes(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
+        Kind::ChangeActors(it)   => row(User,                                      of_actors(it), Applied, Single,  LONG,            Visible, 7),
+        Kind::ChangeTuples(it)   => row(User,                                      of_tuples(it), Applied, Single,  SHORT,           Visible, 7),
+        Kind::ExpireTuples(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -215,6 +219,18 @@ fn of_options(submit: &SubmitWith) -> u32 {
         task::SERVICES => format::SERVICES,
         _ => format::CALENDAR,
     }
+}
+
+fn of_actors(request: &ChangeActors) -> Growth {
+    match &request.change {
+        Some(change_actors::Change::Put(_)) => Growth::Keys,
+        Some(change_actors::Change::Claims(all)) if all.claims.iter().any(|claim| !claim.releases) => Growth::Keys,
+        _ => Growth::None,
+    }
+}
+
+fn of_tuples(request: &ChangeTuples) -> Growth {
+    if matches!(request.change, Some(change_tuples::Change::Write(_))) { Growth::Tasks } else { Growth::None }
 }
 
 fn of_verb(control: &ControlJob) -> Growth {

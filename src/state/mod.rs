@@ -5,6 +5,7 @@
 //! its rules and its tables; [`table`] is the only way to a row.
 
 mod access;
+pub(crate) mod actor;
 pub mod alarm;
 pub(crate) mod audit;
 pub mod auth;
@@ -33,6 +34,7 @@ pub mod snapshot;
 pub mod table;
 pub mod task;
 pub(crate) mod template;
+pub(crate) mod tuple;
 pub mod vm;
 pub(crate) mod volume;
 pub mod worker;

@@ -103,10 +103,14 @@ pub enum Table {
     Revoked,
     /// Number to [`crate::proto::v1::AuditRecord`].
     Audit,
+    /// Space, a zero byte and id to [`crate::proto::v1::Tuple`].
+    Tuples,
+    /// Indexes of tuples, each under its own first byte; see `tuple::rows`.
+    TupleIndexes,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 41] = [
+pub const TABLES: [Table; 43] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -148,6 +152,8 @@ pub const TABLES: [Table; 41] = [
     Table::Tokens,
     Table::Revoked,
     Table::Audit,
+    Table::Tuples,
+    Table::TupleIndexes,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -196,6 +202,8 @@ impl Table {
             Self::Tokens => "tokens",
             Self::Revoked => "revoked",
             Self::Audit => "audit",
+            Self::Tuples => "tuples",
+            Self::TupleIndexes => "tuple indexes",
         }
     }
 

@@ -4,5 +4,6 @@ pub(super) mod bench;
 pub(super) mod kv;
 pub(super) mod lease;
 pub(super) mod lock;
+pub(super) mod tuple;
 mod txn;
 mod watch;

@@ -4,6 +4,7 @@ mod listener;
 pub(super) mod tls;
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,6 +26,9 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Flow-control window of a connection; each stream's is a quarter of it. The default, 64 KiB, stalls batches.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+
+/// The host name in a pinned certificate. The certificate itself identifies its holder.
+const PINNED_HOST: &str = "pinned.invalid";
 
 /// TCP, encrypted or not.
 pub struct Sockets {
@@ -50,6 +54,20 @@ impl Network for Sockets {
         Err(last)
     }
 
+    async fn bind_pinned(&self, address: &Address) -> io::Result<(Box<dyn Listener>, String)> {
+        let pinned = self.tls.as_ref().map(|_| Tls::self_signed(PINNED_HOST)).transpose();
+        let (tls, certificate) = pinned.map_err(|fault| io::Error::other(fault.to_string()))?.unzip();
+        Ok((Self { tls }.bind(address).await?, certificate.unwrap_or_default()))
+    }
+
+    fn connect_pinned(&self, address: &Address, certificate: &str) -> Channel {
+        match self.tls.as_ref().map(|_| Tls::trusting(certificate)) {
+            None => channel(address, None),
+            Some(Ok(tls)) => channel(address, Some((&tls.settings(), PINNED_HOST))),
+            Some(Err(fault)) => refusing(format!("{address} has no valid certificate: {fault}")),
+        }
+    }
+
     fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
@@ -62,22 +80,23 @@ impl Network for Sockets {
         let Some(tls) = self.tls.clone() else { return channel(address, None) };
         // A channel keeps the CAs that it was built with, so it is rebuilt when they are reloaded.
         let (address, settings) = (address.clone(), tls.settings());
-        let made = Arc::new(Mutex::new((channel(&address, Some(&settings)), settings)));
+        let made = Arc::new(Mutex::new((channel(&address, Some((&settings, address.host()))), settings)));
         Channel::new(service_fn(move |request| {
             let (settings, mut made) =
                 (tls.settings(), made.lock().expect("no code panics while it holds the channel"));
             if !Arc::ptr_eq(&made.1, &settings) {
-                *made = (channel(&address, Some(&settings)), settings);
+                *made = (channel(&address, Some((&settings, address.host()))), settings);
             }
             made.0.clone().oneshot(request)
         }))
     }
 }
 
-fn channel(address: &Address, tls: Option<&Settings>) -> Channel {
+/// With TLS, the certificate must be for the given host.
+fn channel(address: &Address, tls: Option<(&Settings, &str)>) -> Channel {
     let scheme = if tls.is_some() { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).and_then(|endpoint| match tls {
-        Some(tls) => endpoint.tls_config(tls.trusted.clone().domain_name(address.host())),
+        Some((tls, host)) => endpoint.tls_config(tls.trusted.clone().domain_name(host)),
         None => Ok(endpoint),
     });
     let endpoint = endpoint.map(|endpoint| {
@@ -102,14 +121,21 @@ fn channel(address: &Address, tls: Option<&Settings>) -> Channel {
             });
             Channel::new(channel.map_err(move |error| classify(error, has_answered.load(Ordering::Relaxed))))
         }
-        Err(error) => {
-            let text = format!("{address} is not a valid endpoint: {error}");
-            Channel::new(service_fn(move |_| {
-                let text = text.clone();
-                async move { Err(ChannelError::Connect(text.into())) }
-            }))
-        }
+        Err(error) => refusing(format!("{address} is not a valid endpoint: {error}")),
     }
+}
+
+fn refusing(text: String) -> Channel {
+    Channel::new(service_fn(move |_| std::future::ready(Err(ChannelError::Connect(text.clone().into())))))
+}
+
+/// The local IP address from which `peer` is reached. No packet is sent.
+pub(crate) async fn route_to(peer: &Address) -> io::Result<Address> {
+    let found = lookup_host((peer.host(), peer.port())).await?;
+    let peer = found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| io::Error::other("the host has no address"))?;
+    let socket = std::net::UdpSocket::bind(if peer.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
+    socket.connect(peer)?;
+    SocketAddr::new(socket.local_addr()?.ip(), 0).to_string().parse().map_err(io::Error::other)
 }
 
 /// The root cause of a transport error, whose own message is vague.

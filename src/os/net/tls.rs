@@ -79,6 +79,13 @@ impl Tls {
         Ok(Self::of(Settings { shown: Some(shown), ..Settings::clone(&self.settings()) }))
     }
 
+    /// A server's configuration with a new key, and its self-signed certificate in PEM.
+    pub(super) fn self_signed(host: &str) -> Result<(Self, String), Fault> {
+        let made = rcgen::generate_simple_self_signed([host.to_owned()]).context(|| "make a certificate".into())?;
+        let certificate = made.cert.pem();
+        Ok((Self::trusting(&certificate)?.showing(&certificate, &made.signing_key.serialize_pem())?, certificate))
+    }
+
     /// Replaces the configuration in every clone. Open connections are unaffected.
     pub fn replace(&self, other: &Self) {
         let other = other.settings();

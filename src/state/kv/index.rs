@@ -236,6 +236,11 @@ impl KeyIndex {
         self.leased.get(&lease).into_iter().flatten()
     }
 
+    /// How many keys are under a lease now.
+    pub(in crate::state) fn count_leased(&self, lease: LeaseId) -> usize {
+        self.leased.get(&lease).map_or(0, BTreeSet::len)
+    }
+
     /// The keys that are under any lease now, by lease.
     pub fn all_leased(&self) -> impl Iterator<Item = &Bytes> {
         self.leased.values().flatten()

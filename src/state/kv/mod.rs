@@ -20,7 +20,7 @@ pub use check::{check_delete_range, check_put, check_range, check_txn, check_txn
 pub use index::KeyIndex;
 pub use read::{Change, NoAnswer, Store};
 pub use write::is_sweeping;
-pub(super) use write::{compact, delete_range, drop_leased, first_key, put, set_keys, sweep, txn};
+pub(super) use write::{compact, current, delete_range, drop_leased, first_key, put, set_keys, set_leased, sweep, txn};
 
 use std::ops::{Bound, RangeBounds};
 

@@ -32,6 +32,18 @@ pub enum NoAnswer {
     Fault(Fault),
 }
 
+impl NoAnswer {
+    /// Separates a command's rejection from a fault.
+    pub(in crate::state) fn in_apply<T>(result: Result<T, Self>) -> Result<Result<T, Reject>, Fault> {
+        match result {
+            Ok(answer) => Ok(Ok(answer)),
+            Err(Self::Rejected(reject)) => Ok(Err(reject)),
+            Err(Self::Fault(fault)) => Err(fault),
+            Err(Self::Overtaken) => unreachable!("the newest revision can be read"),
+        }
+    }
+}
+
 impl From<Fault> for NoAnswer {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)

@@ -163,10 +163,33 @@ pub(in super::super) fn set_keys(apply: &mut Apply<'_>, wanted: &[(Bytes, Option
     Ok(())
 }
 
+/// Sets a key under a lease that exists, or removes it, at a revision of its own.
+pub(in super::super) fn set_leased(
+    apply: &mut Apply<'_>,
+    key: &str,
+    value: Option<(String, LeaseId)>,
+) -> Result<(), NoAnswer> {
+    let (before, key) = (apply.head.revision, Bytes::from(key.to_owned()));
+    let mut writer = Writer { apply, before, changes: 0 };
+    match value {
+        Some((value, lease)) => {
+            writer.put(&PutRequest { key, value: value.into(), lease: lease.0, ..PutRequest::default() })?;
+        }
+        None => writer.delete(&key)?,
+    }
+    let revision = writer.revision();
+    apply.head.revision = revision;
+    Ok(())
+}
+
+/// The store between two commands.
+pub(in super::super) fn current<'a, 'txn>(apply: &'a Apply<'txn>) -> Store<'a, Rows<'txn>> {
+    Store::new(&apply.rows, &apply.index, apply.head.revision, apply.head.compacted)
+}
+
 /// The first key of a range, if there is any.
 pub(in super::super) fn first_key(apply: &Apply<'_>, prefix: &[u8]) -> Result<Option<Bytes>, Fault> {
-    let store = Store::new(&apply.rows, &apply.index, apply.head.revision, apply.head.compacted);
-    match store.select((prefix, &super::prefix_end(prefix)), apply.head.revision, 1) {
+    match current(apply).select((prefix, &super::prefix_end(prefix)), apply.head.revision, 1) {
         Ok(selection) => Ok(selection.found.into_iter().next().map(|(key, _)| key)),
         Err(NoAnswer::Fault(fault)) => Err(fault),
         Err(_) => unreachable!("the newest revision can be read"),

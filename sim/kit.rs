@@ -1,0 +1,302 @@
+//! The test kit: a program's actors on several simulated nodes, beside a simulated cluster of three members.
+//!
+//! ```
+//! # use cairn::actor::*;
+//! # struct Counter(u64);
+//! # impl Actor for Counter { type Message = u64; type Reply = u64;
+//! #     async fn handle(&mut self, add: u64, _: &mut Context<Self>) -> Result<u64, ActorError> { self.0 += add; Ok(self.0) } }
+//! testing::simulate(0..2, |sim| async move {
+//!     let boot = |system: System| async move { system.spawn("counter", Counter(0)).map(drop) };
+//!     let (a, b) = (sim.node("a", boot).await, sim.node("b", boot).await);
+//!     let add = |system: System| async move { system.actor::<Counter>("counter@b")?.ask(1).await };
+//!     assert_eq!(a.run(add).await, Ok(1));
+//!     sim.partition(&[&b]);
+//!     assert!(a.run(add).await.is_err());
+//!     b.kill();
+//!     sim.heal();
+//!     b.restart().await;
+//!     assert_eq!(a.run(add).await, Ok(1));
+//! });
+//! ```
+//!
+//! It needs the feature `sim` and `--cfg madsim`; `docs/actor-testing.md` has the setup. A run follows from its seed as
+//! long as actors take time from their [`Context`](crate::actor::Context) or [`System`], and use no thread, socket or
+//! tokio timer of their own.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use madsim::runtime::NodeHandle;
+use madsim::time::TimeHandle;
+
+use crate::actor::{System, SystemBuilder};
+use crate::client::Client;
+use crate::io::RngStream;
+use crate::limits::REQUEST_TIMEOUT;
+use crate::node::{NodeBuilder, Origin};
+use crate::sim::host::network::{HostId, Weather};
+use crate::sim::host::timer::{sleep, timeout};
+use crate::sim::host::world::{self, Down, Host, Seed, World};
+use crate::sim::record::trace::Trace;
+
+/// The variable that replaces the seeds by one.
+const SEED_VARIABLE: &str = "CAIRN_SEED";
+/// Virtual time after which a test counts as hung.
+const TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
+
+/// Runs a test once for each seed, in virtual time. `CAIRN_SEED=N` runs that seed alone.
+///
+/// # Panics
+/// If the test panics, or takes six virtual hours. The message names the seed.
+pub fn simulate<F: Future<Output = ()>>(
+    seeds: impl IntoIterator<Item = u64>,
+    test: impl Fn(Simulation) -> F + Send + Sync + 'static,
+) {
+    let only = std::env::var(SEED_VARIABLE).ok().filter(|text| !text.is_empty());
+    let only =
+        only.map(|text| text.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE}={text:?} is not a whole number")));
+    let test = Arc::new(test);
+    for seed in only.map_or_else(|| seeds.into_iter().collect(), |seed| vec![seed]) {
+        let test = test.clone();
+        let outcome = world::run(Seed(seed), Trace::default(), move |world| async move {
+            let simulation = Simulation::start(world.clone()).await;
+            timeout(TIME_MAX, test(simulation.clone())).await.expect("the test hangs");
+            assert_eq!(world.fail_stops(), [], "a node has stopped itself");
+            // Listeners and their network refer to each other.
+            simulation.0.hosts.lock().unwrap().iter().for_each(|host| world.network.detach(*host));
+        });
+        if let Err(why) = outcome {
+            panic!("seed {seed} failed: {why}\nreplay it with {SEED_VARIABLE}={seed}");
+        }
+    }
+}
+
+/// One simulated run. Clones share it.
+#[derive(Clone)]
+pub struct Simulation(Arc<Shared>);
+
+struct Shared {
+    world: Arc<World>,
+    members: Vec<Arc<Host>>,
+    hosts: Mutex<BTreeSet<HostId>>,
+    rng: Mutex<RngStream>,
+}
+
+type Boot = dyn Fn(System) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+/// An actor node on a simulated machine of its own.
+#[derive(Clone)]
+pub struct SimNode {
+    simulation: Simulation,
+    host: Arc<Host>,
+    settings: Arc<dyn Fn() -> SystemBuilder + Send + Sync>,
+    boot: Arc<Boot>,
+    running: Arc<Mutex<Option<(System, NodeHandle)>>>,
+}
+
+impl Simulation {
+    async fn start(world: Arc<World>) -> Self {
+        let members: Vec<_> = (0..3).map(|_| world.host()).collect();
+        let (hosts, rng) = (Mutex::new(members.iter().map(|host| host.id).collect()), world.rng.stream("test").into());
+        let simulation = Self(Arc::new(Shared { world, members, hosts, rng }));
+        simulation.restart_members();
+        let is_voter = |row: &crate::proto::v1::MemberStatus| {
+            row.member.as_ref().is_some_and(|member| member.role() == crate::proto::v1::MemberRole::Voter)
+        };
+        let (io, node) = simulation.0.world.host().boot();
+        let client = simulation.client(io);
+        let formed = node.spawn(async move {
+            while !client.status().await.is_ok_and(|it| it.members.iter().filter(|row| is_voter(row)).count() == 3) {
+                sleep(Duration::from_millis(100)).await;
+            }
+        });
+        formed.await.expect("the cluster forms");
+        simulation
+    }
+
+    fn client(&self, io: crate::io::Io) -> Client {
+        Client::new(io, &self.0.members.iter().map(|host| host.address(0)).collect::<Vec<_>>(), REQUEST_TIMEOUT)
+    }
+
+    /// Starts an actor node. `boot` is its program's `main`: it runs now, and at each restart.
+    ///
+    /// # Panics
+    /// If the node does not start, or `boot` fails.
+    pub async fn node<F, E>(&self, name: &str, boot: impl Fn(System) -> F + Send + Sync + 'static) -> SimNode
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: std::fmt::Display,
+    {
+        let name = name.to_owned();
+        self.node_with(move || System::builder(&name), boot).await
+    }
+
+    /// The same with settings. The kit sets the address.
+    ///
+    /// # Panics
+    /// See [`Self::node`].
+    pub async fn node_with<F, E>(
+        &self,
+        settings: impl Fn() -> SystemBuilder + Send + Sync + 'static,
+        boot: impl Fn(System) -> F + Send + Sync + 'static,
+    ) -> SimNode
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: std::fmt::Display,
+    {
+        let boot: Arc<Boot> = Arc::new(move |system| {
+            let booted = boot(system);
+            Box::pin(async move { booted.await.map_err(|error| error.to_string()) })
+        });
+        let (simulation, host) = (self.clone(), self.0.world.host());
+        self.0.hosts.lock().unwrap().insert(host.id);
+        let node = SimNode { simulation, host, settings: Arc::new(settings), boot, running: Arc::default() };
+        node.restart().await;
+        node
+    }
+
+    /// Cuts these nodes off from all other nodes and from the cluster. They still reach each other.
+    pub fn partition(&self, nodes: &[&SimNode]) {
+        let inside: BTreeSet<HostId> = nodes.iter().map(|node| node.host.id).collect();
+        for other in self.0.hosts.lock().unwrap().difference(&inside) {
+            inside.iter().for_each(|host| self.cut_hosts(*host, *other));
+        }
+    }
+
+    /// Cuts the link between two nodes. Both still reach the cluster, so neither is lost.
+    pub fn cut(&self, one: &SimNode, other: &SimNode) {
+        self.cut_hosts(one.host.id, other.host.id);
+    }
+
+    fn cut_hosts(&self, one: HostId, other: HostId) {
+        self.0.world.network.set_cut(one, other, true);
+        self.0.world.network.set_cut(other, one, true);
+    }
+
+    /// Delays packets by up to 30 ms, and resets about one connection in 200 packets.
+    pub fn disturb(&self) {
+        let weather = Weather { delay_max: Duration::from_millis(30), reset_per_100k: 500, ..Weather::CALM };
+        self.0.world.network.set_weather(weather);
+    }
+
+    /// Ends all partitions, cuts and disturbances.
+    pub fn heal(&self) {
+        self.0.world.network.mend();
+        self.0.world.network.set_weather(Weather::CALM);
+    }
+
+    /// Kills member 0, 1 or 2 of the cluster. With two down, it has no leader.
+    ///
+    /// # Panics
+    /// For another number.
+    pub fn kill_member(&self, member: usize) {
+        self.0.members[member].down(Down::Kill);
+    }
+
+    /// Starts the members that are down.
+    pub fn restart_members(&self) {
+        let first = self.0.members[0].address(0);
+        for host in self.0.members.iter().filter(|host| !host.is_up()) {
+            let (io, _) = host.boot();
+            let origin = if host.address(0) == first { Origin::Bootstrap } else { Origin::Join(vec![first.clone()]) };
+            let (builder, spawn) = (NodeBuilder::new(io.clone(), host.address(0)), io.spawn.clone());
+            let life = async move {
+                match builder.origin(origin).role(crate::node::Role::Server).start().await {
+                    Ok(_node) => std::future::pending().await,
+                    Err(fault) => io.spawn.fail_stop(fault),
+                }
+            };
+            spawn.spawn("member", Box::pin(life)).detach();
+        }
+    }
+
+    /// Lets virtual time pass.
+    pub async fn sleep(&self, span: Duration) {
+        sleep(span).await;
+    }
+
+    /// The virtual time since the run began.
+    pub fn elapsed(&self) -> Duration {
+        TimeHandle::current().elapsed()
+    }
+
+    /// A number in the range that follows from the seed.
+    ///
+    /// # Panics
+    /// If the range is empty.
+    pub fn random(&self, range: std::ops::Range<u64>) -> u64 {
+        self.0.rng.lock().unwrap().range(range.start, range.end)
+    }
+
+    /// A hash of all calls, boots and kills so far. Two runs of a seed that differ in it are not deterministic.
+    pub fn fingerprint(&self) -> u64 {
+        self.0.world.trace.digest().0
+    }
+}
+
+impl SimNode {
+    /// Starts `work` on this node at once, and returns its future result. It goes on if that future is dropped.
+    ///
+    /// # Panics
+    /// If the node is down; when awaited, if it was killed first.
+    pub fn run<F, W>(&self, work: W) -> impl Future<Output = F::Output> + use<F, W>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+        W: FnOnce(System) -> F,
+    {
+        let (system, node) = self.running.lock().unwrap().clone().expect("the node is down");
+        let task = node.spawn(work(system));
+        async { task.await.expect("the node was killed during `run`") }
+    }
+
+    /// Whether it was started, and not killed or shut down since.
+    pub fn is_up(&self) -> bool {
+        self.host.is_up()
+    }
+
+    /// Ends the process like `kill -9`.
+    pub fn kill(&self) {
+        self.host.resume();
+        self.host.down(Down::Kill);
+        self.running.lock().unwrap().take();
+    }
+
+    /// Shuts the node down gracefully.
+    ///
+    /// # Panics
+    /// If it is down.
+    pub async fn shutdown(&self) {
+        self.run(|system| async move { system.shutdown().await }).await;
+        self.kill();
+    }
+
+    /// Freezes the process like `SIGSTOP`. Its clock runs on.
+    pub fn pause(&self) {
+        self.host.pause();
+    }
+
+    /// Ends a pause.
+    pub fn resume(&self) {
+        self.host.resume();
+    }
+
+    /// Kills the process if it runs, and starts it again. That waits for the end of its old lease.
+    ///
+    /// # Panics
+    /// If the node does not start, or its `boot` fails.
+    pub async fn restart(&self) {
+        self.kill();
+        let (io, node) = self.host.boot();
+        let (settings, boot) = ((self.settings)().listen(self.host.address(0)), self.boot.clone());
+        let client = self.simulation.client(io.clone());
+        let started = node.spawn(async move {
+            let system = settings.start(io, client).await.map_err(|error| error.to_string())?;
+            boot(system.clone()).await.map(|()| system)
+        });
+        let system = started.await.expect("the node was killed while it started");
+        *self.running.lock().unwrap() =
+            Some((system.unwrap_or_else(|why| panic!("a node does not start: {why}")), node));
+    }
+}

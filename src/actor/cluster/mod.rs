@@ -1,0 +1,78 @@
+//! An actor node as a client of its cluster: what it registers there, and what it knows of other nodes.
+
+pub(super) mod activation;
+pub(super) mod directory;
+pub(super) mod group;
+pub(super) mod lease;
+mod names;
+mod publisher;
+pub(super) mod registration;
+pub(super) mod saved;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use self::activation::Kinds;
+use self::directory::Directory;
+use self::group::Memberships;
+use self::registration::Registration;
+use super::remote::outbox::Outboxes;
+use super::system::Core;
+use super::{Error, SystemBuilder, lock};
+use crate::client::Client;
+use crate::ids::Address;
+
+/// What outlasts the node's incarnations.
+pub(super) struct Cluster {
+    pub(super) client: Client,
+    pub(super) address: Address,
+    certificate: String,
+    heartbeat: Duration,
+    pub(super) max_connections: usize,
+    pub(super) directory: Directory,
+    pub(super) outboxes: Outboxes,
+    pub(super) kinds: Kinds,
+    memberships: Memberships,
+    /// The current incarnation; none between a loss and the next registration.
+    current: Mutex<Option<Arc<Registration>>>,
+}
+
+impl Cluster {
+    pub(super) fn new(client: Client, address: Address, certificate: String, settings: &SystemBuilder) -> Self {
+        let (directory, outboxes, kinds, memberships, current) = Default::default();
+        let (heartbeat, max_connections) = (settings.heartbeat, settings.max_connections);
+        Self {
+            client,
+            address,
+            certificate,
+            heartbeat,
+            max_connections,
+            directory,
+            outboxes,
+            kinds,
+            memberships,
+            current,
+        }
+    }
+
+    pub(super) fn registration(&self) -> Result<Arc<Registration>, Error> {
+        lock(&self.current).clone().ok_or_else(|| Error::unavailable("this node is not registered with its cluster"))
+    }
+
+    /// Whether other nodes have taken all that this one has sent.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.outboxes.are_empty()
+            && self.registration().is_ok_and(|it| it.peers.are_flushed() && it.callers.are_flushed())
+    }
+
+    fn end_incarnation(&self) {
+        let registration = lock(&self.current).take();
+        registration.into_iter().for_each(|registration| registration.end());
+    }
+
+    pub(super) fn halt(&self, core: &Core) {
+        self.end_incarnation();
+        self.outboxes.fail_all(&core.stopping());
+        self.kinds.remove(|_| true);
+    }
+}

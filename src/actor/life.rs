@@ -1,0 +1,233 @@
+//! The task of one life of an actor: start hook, messages, stop hook. It contains panics and kills.
+
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::oneshot;
+
+use super::cell::{AnyCell, Cell, Control};
+use super::context::{Accepted, Owned};
+use super::mailbox::{Envelope, Manner, Origin, Popped};
+use super::system::Core;
+use super::{Actor, ActorError, Context, Error, ErrorKind, Exit, Next};
+
+/// Messages after which an actor lets other tasks run.
+const BURST: usize = 256;
+/// How long a factory or a start hook may take by default.
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stop may take by default.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+thread_local! {
+    /// The address in memory of the [`Control`] whose actor this thread polls; 0 outside actors.
+    static CURRENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// Whether the caller is this actor itself.
+pub(super) fn is_current(control: &Control) -> bool {
+    CURRENT.get() == std::ptr::from_ref(control).addr()
+}
+
+pub(super) fn is_in_actor() -> bool {
+    CURRENT.get() != 0
+}
+
+/// Gets the outcome of a start hook.
+pub(super) type Started = oneshot::Sender<Result<(), Exit>>;
+
+/// Begins a life in a cell that has none.
+///
+/// The actor and its hooks' futures are boxed, and so is each burst of messages. An idle task is then small whatever
+/// the actor's type.
+pub(super) fn start<A: Actor>(cell: Arc<Cell<A>>, actor: A, owned: Option<Box<Owned<A>>>) {
+    cell.mailbox.begin();
+    cell.control.set_running();
+    let (actor, mut context) = (Box::new(actor), Context { cell: cell.clone(), current: None, owned });
+    let life = async move {
+        let exit = {
+            let (cell, mut known) = (context.cell.clone(), None::<Waker>);
+            let mut living = pin!(Some(live(actor, &mut context)));
+            let exit = poll_fn(|task| {
+                if !known.as_ref().is_some_and(|known| known.will_wake(task.waker())) {
+                    known = Some(task.waker().clone());
+                    cell.mailbox.set_waker(known.clone());
+                }
+                if let Some(exit) = cell.mailbox.killed() {
+                    return Poll::Ready(exit);
+                }
+                let outer = CURRENT.replace(std::ptr::from_ref(&cell.control).addr());
+                let living = living.as_mut().as_pin_mut().expect("it is dropped below");
+                let polled = catch_unwind(AssertUnwindSafe(|| living.poll(task)));
+                CURRENT.set(outer);
+                polled.unwrap_or_else(|panic| Poll::Ready(Exit::failed(ActorError::of_panic(&*panic))))
+            })
+            .await;
+            let _ = catch_unwind(AssertUnwindSafe(|| living.set(None)));
+            exit
+        };
+        finish(context, &exit);
+    };
+    cell.control.core.io.spawn.spawn("actor", Box::pin(life)).detach();
+}
+
+/// Waits for the start hook of the life that [`start`] has just begun, and kills it after `timeout`.
+pub(super) async fn await_start(
+    cell: &dyn AnyCell,
+    started: oneshot::Receiver<Result<(), Exit>>,
+    timeout: Option<Duration>,
+) -> Result<(), Exit> {
+    let outcome = async { started.await.unwrap_or(Err(Exit::Killed)) };
+    let Some(timeout) = timeout else { return outcome.await };
+    match cell.control().core.io.clock.timeout(timeout, outcome).await {
+        Ok(outcome) => outcome,
+        Err(_) => {
+            let exit = Exit::Failed(format!("no start within {timeout:?}"));
+            Err(cell.stop_within(exit, Manner::Kill, None).await)
+        }
+    }
+}
+
+/// Runs a user's future outside an actor, within a time limit, and contains its panic.
+pub(super) async fn contain<T>(
+    core: &Core,
+    timeout: Duration,
+    work: impl Future<Output = Result<T, ActorError>>,
+) -> Result<T, ActorError> {
+    match core.io.clock.timeout(timeout, AssertUnwindSafe(work).catch_unwind()).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(panic)) => Err(ActorError::of_panic(&*panic)),
+        Err(_) => Err(ActorError::new(format_args!("it took longer than {timeout:?}"))),
+    }
+}
+
+enum Turn {
+    Idle,
+    Busy,
+    Exit(Exit),
+}
+
+async fn live<A: Actor>(mut actor: Box<A>, context: &mut Context<A>) -> Exit {
+    if let Err(error) = Box::pin(actor.started(context)).await {
+        return Exit::failed(error);
+    }
+    if let Some(started) = context.owned.as_mut().and_then(|owned| owned.started.take()) {
+        let _ = started.send(Ok(()));
+    }
+    loop {
+        let is_busy = match Box::pin(burst(&mut *actor, context)).await {
+            Turn::Exit(exit) => return Box::pin(stop(actor, exit, context)).await,
+            turn => matches!(turn, Turn::Busy),
+        };
+        let mut has_parked = false;
+        poll_fn(move |task| {
+            if std::mem::replace(&mut has_parked, true) {
+                return Poll::Ready(());
+            }
+            if is_busy {
+                task.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+}
+
+async fn stop<A: Actor>(mut actor: Box<A>, exit: Exit, context: &mut Context<A>) -> Exit {
+    let lease = context.cell.mailbox.attach(|attachments| attachments.lease.clone());
+    let is_fenced = match lease {
+        Some(lease) => !lease.wait(&*context.cell.control.core.io.clock).await,
+        None => false,
+    };
+    if !is_fenced && context.cell.mailbox.killed().is_none() {
+        actor.stopped(&exit, context).await;
+    }
+    exit
+}
+
+async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
+    for _ in 0..BURST {
+        let (envelope, attachments) = match context.cell.mailbox.pop() {
+            Popped::Envelope(envelope, attachments) => (envelope, attachments),
+            Popped::Empty => return Turn::Idle,
+            Popped::Stop(stop) => {
+                context.owned().is_draining = stop.manner == Manner::Drain;
+                return Turn::Exit(stop.exit);
+            }
+        };
+        if let Some(lease) = attachments.as_ref().and_then(|attachments| attachments.lease.as_ref()) {
+            let clock = &*context.cell.control.core.io.clock;
+            if !lease.holds(clock) && !Box::pin(lease.wait(clock)).await {
+                return Turn::Exit(Exit::NodeLost);
+            }
+        }
+        let message = match envelope {
+            Envelope::Message(_, Origin::Ask(responder)) if !responder.start() => continue,
+            Envelope::Message(_, Origin::Remote(delivery)) if !delivery.consume() => continue,
+            Envelope::Message(message, origin) => {
+                context.current = Some(origin);
+                message
+            }
+            Envelope::Signal(life, signal) => match context.accept(life, *signal) {
+                Accepted::Message(message) => message,
+                Accepted::Down(down) => match Box::pin(actor.down(down, context)).await {
+                    Err(error) if !error.is_refusal => return Turn::Exit(Exit::failed(error)),
+                    _ => continue,
+                },
+                Accepted::Stale => continue,
+            },
+        };
+        let handled = match attachments.as_ref().map(|attachments| &attachments.facets[..]) {
+            None | Some([]) => actor.handle(message, context).await,
+            Some(facets) => Next { actor, context, facets }.run(message).await,
+        };
+        let answer = match handled {
+            Ok(reply) => Ok(reply),
+            Err(error) if error.is_refusal => {
+                let text = format!("{} refused the message: {error}", context.address());
+                Err(Error::new(ErrorKind::Refused, text))
+            }
+            // The sender is answered when the life has ended.
+            Err(error) => return Turn::Exit(Exit::failed(error)),
+        };
+        answer_current(context, answer);
+    }
+    Turn::Busy
+}
+
+fn answer_current<A: Actor>(context: &mut Context<A>, answer: Result<A::Reply, Error>) {
+    match context.current.take() {
+        Some(Origin::Ask(responder)) => responder.answer(answer),
+        Some(Origin::Remote(delivery)) if delivery.asks => {
+            let codec = context.cell.codec.expect("a route opens only to an actor with a codec");
+            let unsent = |why| Error::new(ErrorKind::Failed, format!("the reply of {}: {why}", context.address()));
+            delivery.answer(answer.and_then(|reply| (codec.encode_reply)(&reply).map_err(unsent)));
+        }
+        Some(Origin::Tell | Origin::Remote(_)) | None => {}
+    }
+}
+
+fn finish<A: Actor>(mut context: Context<A>, exit: &Exit) {
+    let cell: Arc<dyn AnyCell> = context.cell.clone();
+    let started = context.owned.as_mut().and_then(|owned| owned.started.take());
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(context.owned.take())));
+    context.cell.mailbox.set_waker(None);
+    if let Exit::Failed(_) = exit {
+        cell.control().core.warn(&format!("actor {} {exit}", context.address()));
+    }
+    cell.end(exit);
+    if context.current.is_some() {
+        let error = match exit {
+            Exit::Failed(_) => Error::new(ErrorKind::Failed, format!("{} {exit}", context.address())),
+            _ => Error::unknown(format_args!("{} exited while it handled the message: {exit}", context.address())),
+        };
+        answer_current(&mut context, Err(error));
+    }
+    if let Some(started) = started {
+        let _ = started.send(Err(exit.clone()));
+    }
+}

@@ -1,0 +1,96 @@
+//! How a member delivers one message from outside: on a stream of its own.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+
+pub(crate) use super::resolve::nowhere;
+use super::{BATCH_BYTES_MAX, resolve};
+use crate::actor::{Error, options};
+use crate::io::{Channel, ChannelError};
+use crate::proto::v1::actor_node_client::ActorNodeClient;
+use crate::proto::v1::caller_frame::letter::Mode;
+use crate::proto::v1::caller_frame::{self, Letter, Open};
+use crate::proto::v1::{ActorTicket, CallerFrame, CallerFrames, node_frame};
+
+/// One message on its way, over any number of attempts.
+pub(crate) struct Outsider {
+    address: String,
+    json: Bytes,
+    mode: Mode,
+    /// A node has the message, and has not given it back.
+    is_sent: AtomicBool,
+}
+
+impl Outsider {
+    pub(crate) fn new(address: String, json: String, asks: bool) -> Result<Self, Error> {
+        let checked = options::decode::<serde::de::IgnoredAny>(json.as_bytes());
+        checked.map_err(|why| Error::invalid(format!("the message: {why}")).undelivered())?;
+        Ok(Self {
+            address,
+            json: json.into(),
+            mode: if asks { Mode::Ask } else { Mode::Confirm },
+            is_sent: false.into(),
+        })
+    }
+
+    /// The pause before the next attempt.
+    pub(crate) fn pause_after(before: Duration) -> Duration {
+        (before * 2).clamp(resolve::PAUSE_MIN, resolve::PAUSE_MAX)
+    }
+
+    /// The error when the time is up; `last` is that of the last attempt.
+    pub(crate) fn too_late(&self, last: Option<Error>) -> Error {
+        let (address, why) = (&self.address, last.map(|why| format!(": {why}")).unwrap_or_default());
+        match self.is_sent.load(Ordering::Relaxed) {
+            true => Error::unknown(format_args!("{address} did not answer in time")),
+            false => Error::unavailable(format!("{address} was not reached in time{why}")).undelivered(),
+        }
+    }
+
+    /// Tries one node. After `Unavailable`, the address may be looked up again.
+    pub(crate) async fn attempt(&self, channel: Channel, ticket: ActorTicket) -> Result<Bytes, Error> {
+        let broken = |why: String| match self.is_sent.load(Ordering::Relaxed) {
+            true => Error::unknown(why),
+            false => Error::unavailable(why),
+        };
+        let (requests, queued) = mpsc::channel(2);
+        let send = |ticket, frame| {
+            drop(requests.try_send(CallerFrames { ticket, stream: 0, frames: vec![CallerFrame { kind: Some(frame) }] }))
+        };
+        send(Some(ticket), caller_frame::Kind::Open(Open { route: 1, address: self.address.clone() }));
+        let mut client = ActorNodeClient::new(channel).max_decoding_message_size(BATCH_BYTES_MAX);
+        let answers = client.connect(ReceiverStream::new(queued)).await;
+        let mut answers = answers.map_err(|status| broken(ChannelError::explain(&status)))?.into_inner();
+        loop {
+            let batch = answers.message().await.map_err(|status| broken(ChannelError::explain(&status)))?;
+            let batch = batch.ok_or_else(|| broken("the node has ended the stream".into()))?;
+            for frame in batch.frames.into_iter().filter_map(|frame| frame.kind) {
+                match frame {
+                    node_frame::Kind::Opened(_) => {
+                        self.is_sent.store(true, Ordering::Relaxed);
+                        let letter = Letter { route: 1, seq: 1, mode: self.mode.into(), json: self.json.clone() };
+                        send(None, caller_frame::Kind::Letter(letter));
+                    }
+                    node_frame::Kind::Closed(closed) if closed.consumed == 0 => {
+                        self.is_sent.store(false, Ordering::Relaxed);
+                        let error =
+                            closed.failure.map_or_else(|| Error::unavailable("the actor is stopping"), Error::from);
+                        return Err(if error.kind() == crate::actor::ErrorKind::Unavailable {
+                            error
+                        } else {
+                            error.undelivered()
+                        });
+                    }
+                    node_frame::Kind::Outcome(it) => {
+                        return it.failure.map_or(Ok(it.json), |failure| Err(failure.into()));
+                    }
+                    node_frame::Kind::Closed(_) | node_frame::Kind::Credit(_) | node_frame::Kind::Down(_) => {}
+                }
+            }
+        }
+    }
+}

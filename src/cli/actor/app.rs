@@ -1,0 +1,118 @@
+//! `cairn app`.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::{report, report_silent};
+use crate::cli::{Connection, Failure, Output, output};
+use crate::client::Client;
+use crate::proto::v1::{ApplicationRequest, ApplicationStatus, NodeReport};
+
+/// The commands for applications.
+#[derive(Subcommand)]
+pub enum AppCommand {
+    /// List the applications of all actor nodes
+    List {
+        /// Only on this actor node
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Show an application on each node, with its dependencies and checks
+    Status(Selected),
+    /// Start an application after its dependencies, on one node after another
+    Start(Selected),
+    /// Stop an application after those that depend on it, on one node after another, until it or its node is started
+    Stop(Selected),
+}
+
+#[derive(Args)]
+pub struct Selected {
+    /// Name of the application
+    application: String,
+    /// Only on this actor node
+    #[arg(long)]
+    node: Option<String>,
+}
+
+impl AppCommand {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let (client, output) = (connection.client()?, connection.output);
+        let (wanted, node) = match self {
+            Self::List { node } => (None, node),
+            Self::Status(it) | Self::Start(it) | Self::Stop(it) => (Some(&it.application), &it.node),
+        };
+        let nodes = client.actor_nodes(node.as_deref().unwrap_or_default()).await?;
+        let all = nodes.iter().flat_map(|node| node.applications.iter().map(move |it| (node, it)));
+        let found: Vec<_> = all.filter(|(_, it)| wanted.is_none_or(|name| it.name == *name)).collect();
+        let silent = report_silent(&nodes);
+        if let Some(name) = wanted.filter(|_| found.is_empty() && silent == 0) {
+            return Err(Failure::Refused(format!("no actor node that you may view has an application {name:?}")));
+        }
+        match self {
+            Self::List { .. } | Self::Status(_) => show(output, &found, wanted.is_some()),
+            Self::Start(_) => return Ok(change(&client, output, &found, true).await?.unwrap_or(silent)),
+            Self::Stop(_) => return Ok(change(&client, output, &found, false).await?.unwrap_or(silent)),
+        }
+        Ok(silent)
+    }
+}
+
+type Found<'a> = (&'a NodeReport, &'a ApplicationStatus);
+
+/// Ends at the first node that fails, and gives the exit status of that.
+async fn change(client: &Client, output: Output, found: &[Found<'_>], starts: bool) -> Result<Option<i32>, Failure> {
+    let verb = if starts { "started" } else { "stopped" };
+    for (NodeReport { name: node, .. }, application) in found {
+        let asked = ApplicationRequest { node: node.clone(), name: application.name.clone() };
+        let reply = client.control_application(asked, starts).await?;
+        if let Some(mut failure) = reply.failure {
+            failure.text = format!("on {node}: {}", failure.text);
+            return Ok(Some(report(failure)));
+        }
+        match output {
+            Output::Json => say!("{}", json!({ "node": node, verb: reply.changed })),
+            Output::Simple => output::simple(&[node, &reply.changed.join(",")]),
+            Output::Table if reply.changed.is_empty() => say!("{node}: {} was {verb} already", application.name),
+            Output::Table => say!("{node}: {verb} {}", reply.changed.join(", ")),
+        }
+    }
+    Ok(None)
+}
+
+fn application_json((node, it): &Found<'_>) -> Value {
+    let or_null = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let checks = it.checks.iter().map(|check| json!({ "name": check.name, "failure": or_null(&check.failure) }));
+    json!({
+        "name": it.name,
+        "node": node.name,
+        "version": it.version,
+        "state": it.state,
+        "reason": or_null(&it.reason),
+        "dependencies": it.dependencies,
+        "supervisor": or_null(&it.supervisor),
+        "checks": checks.collect::<Value>(),
+    })
+}
+
+fn show(output: Output, found: &[Found<'_>], is_detailed: bool) {
+    if output == Output::Json {
+        return output::json(&found.iter().map(application_json).collect());
+    }
+    let row = |(node, it): &Found<'_>| {
+        let passing = it.checks.iter().filter(|check| check.failure.is_empty()).count();
+        let (checks, needs) = (format!("{passing}/{}", it.checks.len()), it.dependencies.join(","));
+        vec![it.name.clone(), node.name.clone(), it.version.clone(), it.state.clone(), checks, needs, it.reason.clone()]
+    };
+    let head = ["APPLICATION", "NODE", "VERSION", "STATE", "CHECKS", "DEPENDS ON", "REASON"];
+    output::table(output, &head, &found.iter().map(row).collect::<Vec<_>>());
+    let checks = found.iter().flat_map(|(node, it)| it.checks.iter().map(move |check| (node, check)));
+    let checks = checks.map(|(node, check)| {
+        let result = if check.failure.is_empty() { "passes".into() } else { format!("fails: {}", check.failure) };
+        vec![check.name.clone(), node.name.clone(), result]
+    });
+    let checks: Vec<_> = checks.collect();
+    if is_detailed && output == Output::Table && !checks.is_empty() {
+        say!("");
+        output::table(output, &["CHECK", "NODE", "RESULT"], &checks);
+    }
+}

@@ -1,0 +1,152 @@
+//! Starts an actor node and its applications from a file, in one call.
+//!
+//! ```no_run
+//! # use cairn::actor::Application;
+//! # fn shop() -> Application { unreachable!() }
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! cairn::release::start("release.toml", [shop()]).await?.wait_for_shutdown().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `docs/applications.md` lists the keys. `CAIRN_RELEASE_NODE__NAME` overrides `node.name`, and so on.
+
+mod connect;
+mod file;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use self::connect::invalid;
+use self::file::{Embedded, File};
+use crate::actor::{Application, Error, System, SystemBuilder};
+use crate::ids::Address;
+use crate::node::{Node, NodeBuilder, Origin};
+use crate::os;
+
+/// A running release.
+pub struct Release {
+    system: System,
+    node: Option<Node>,
+}
+
+/// Starts the node that a file describes, and all `applications` except those with `start = false`. Relative paths
+/// are relative to the file.
+///
+/// # Errors
+/// The file cannot be read, has an unknown key or a bad value, or names an application that is not given. The node or an
+/// application does not start; what had started is then stopped.
+pub async fn start(
+    path: impl AsRef<Path>,
+    applications: impl IntoIterator<Item = Application>,
+) -> Result<Release, Error> {
+    let (path, mut applications) = (path.as_ref(), applications.into_iter().collect::<Vec<_>>());
+    let in_file = |why: String| Error::invalid(format!("{}: {why}", path.display()));
+    let text = os::read_text(path).map_err(|error| in_file(error.to_string()))?;
+    let environment =
+        std::env::vars_os().map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()));
+    let file = file::parse(&text, environment).map_err(in_file)?;
+    let to_start = configure(&file, &mut applications).map_err(in_file)?;
+    let (settings, beside) = (settings(&file.node).map_err(in_file)?, path.parent().unwrap_or(Path::new("")));
+    let release = match (file.cluster, file.embedded) {
+        (Some(_), Some(_)) => return Err(in_file("it has both [cluster] and [embedded]; keep one".into())),
+        (None, Some(embedded)) => {
+            let node = embed(&embedded, beside).await.map_err(|error| in_file(error.to_string()))?;
+            Release { system: node.actors_with(settings.of_program()).await?, node: Some(node) }
+        }
+        (cluster, None) => {
+            let file::Cluster { endpoints, token_file, tls_ca } = cluster.unwrap_or_default();
+            let options = [
+                endpoints.map(|endpoints| format!("--endpoints={}", endpoints.join(","))),
+                token_file.map(|file| format!("--token-file={}", beside.join(file).display())),
+                tls_ca.map(|file| format!("--tls-ca={}", beside.join(file).display())),
+            ];
+            Release { system: settings.connect_with(options.into_iter().flatten().collect()).await?, node: None }
+        }
+    };
+    let mut started = applications.into_iter().try_for_each(|application| release.system.add_application(application));
+    if started.is_ok() {
+        started = release.system.start_applications(to_start).await.map(drop);
+    }
+    match started {
+        Ok(()) => Ok(release),
+        Err(error) => {
+            release.shutdown().await;
+            Err(error)
+        }
+    }
+}
+
+impl Release {
+    /// The actor node.
+    pub fn system(&self) -> &System {
+        &self.system
+    }
+
+    /// The embedded member, if the file has `[embedded]`.
+    pub fn node(&self) -> Option<&Node> {
+        self.node.as_ref()
+    }
+
+    /// Runs until SIGINT, SIGTERM or [`System::shutdown`], and shuts down gracefully.
+    ///
+    /// # Errors
+    /// See [`System::wait_for_shutdown`].
+    pub async fn wait_for_shutdown(self) -> Result<(), Error> {
+        let outcome = self.system.wait_for_shutdown().await;
+        self.shutdown().await;
+        outcome
+    }
+
+    /// Shuts the actor node down, and then the embedded member.
+    pub async fn shutdown(self) {
+        self.system.shutdown().await;
+        if let Some(node) = self.node {
+            node.stop().await;
+        }
+    }
+}
+
+/// Gives each application its configuration, and returns the names of those to start.
+fn configure(file: &File, applications: &mut [Application]) -> Result<Vec<String>, String> {
+    let known: BTreeSet<String> = applications.iter().map(|application| application.name.clone()).collect();
+    if let Some(name) = file.applications.keys().find(|name| !known.contains(*name)) {
+        return Err(format!("applications.{name}: this program has no such application, only {known:?}"));
+    }
+    let mut to_start = Vec::new();
+    for application in applications {
+        let section = file.applications.get(&application.name);
+        let config = section.and_then(|section| section.config.as_ref()).map(serde_json::to_value);
+        application.config = config.transpose().map_err(|error| error.to_string())?;
+        to_start.extend(section.and_then(|section| section.start).unwrap_or(true).then(|| application.name.clone()));
+    }
+    Ok(to_start)
+}
+
+fn address(key: &str, text: &str) -> Result<Address, String> {
+    text.parse().map_err(|error| format!("{key}: {error}"))
+}
+
+fn settings(node: &file::Node) -> Result<SystemBuilder, String> {
+    let mut settings = System::builder(&node.name);
+    settings.listen = node.listen.as_deref().map(|text| address("node.listen", text)).transpose()?;
+    settings.advertise = node.advertise.as_deref().map(|text| address("node.advertise", text)).transpose()?;
+    let settings = node.max_connections.into_iter().fold(settings, SystemBuilder::max_connections);
+    let settings = node.heartbeat_interval_ms.into_iter().fold(settings, SystemBuilder::heartbeat_interval_ms);
+    settings.check().map(|()| settings).map_err(|error| format!("node: {error}"))
+}
+
+async fn embed(embedded: &Embedded, beside: &Path) -> Result<Node, Error> {
+    let listen =
+        address("embedded.listen", embedded.listen.as_deref().unwrap_or("127.0.0.1:0")).map_err(Error::invalid)?;
+    if !listen.is_loopback() {
+        let why = "has no TLS and no token, so it listens on loopback only; for more, use NodeBuilder and Node::actors";
+        return Err(Error::invalid(format!("embedded.listen is {listen}, and an embedded member of a release {why}")));
+    }
+    let join: Result<Vec<_>, _> = embedded.join.iter().map(|text| address("embedded.join", text)).collect();
+    let origin =
+        Some(join.map_err(Error::invalid)?).filter(|join| !join.is_empty()).map_or(Origin::Bootstrap, Origin::Join);
+    let io = os::io(&beside.join(&embedded.data_dir), None).map_err(invalid)?;
+    NodeBuilder::new(io, listen).origin(origin).start().await.map_err(invalid)
+}
