@@ -1,0 +1,138 @@
+//! Actors, applications and tuples as a user meets them: the two examples, and the command line.
+
+use std::path::{Path, PathBuf};
+
+use super::secured::Secured;
+use super::*;
+
+/// A running example.
+struct Program {
+    child: Child,
+    said: PathBuf,
+}
+
+impl Program {
+    /// Returns when it has printed its first line.
+    fn start(said: PathBuf, command: &mut Command) -> Self {
+        let child = command.stdout(fs::File::create(&said).unwrap()).spawn().unwrap();
+        let program = Self { child, said };
+        until("the program is ready", || program.said().contains('\n'));
+        program
+    }
+
+    fn said(&self) -> String {
+        fs::read_to_string(&self.said).unwrap()
+    }
+
+    fn terminate(mut self) {
+        assert!(Command::new("kill").arg(self.child.id().to_string()).status().unwrap().success());
+        assert!(self.child.wait().unwrap().success());
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn refusal(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(!output.status.success());
+    text(&output.stderr)
+}
+
+#[test]
+fn a_counter_serves_those_who_have_the_permission() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add none");
+    root.does("auth role add actors");
+    root.does("auth role grant actors readwrite /cairn/actors/ --prefix");
+    let [none, allowed] =
+        ["none", "actors"].map(|role| cluster.holder(&root.does(&format!("token create --role {role}"))));
+    let counter = |token: &str| {
+        let mut command = example("counter");
+        command.arg("node1").env("CAIRN_ENDPOINTS", &cluster.server.address).env("CAIRN_TOKEN", token);
+        command
+    };
+    assert!(refusal(&mut counter(&none.token)).contains("it needs readwrite on /cairn/actors/"));
+    let first = Program::start(cluster.path("first").into(), &mut counter(&allowed.token));
+    assert!(refusal(&mut counter(&allowed.token)).contains("an actor node named node1 runs at 127.0.0.1:"));
+    allowed.does("actor tell counter@node1 2");
+    assert_eq!(allowed.does("actor ask counter@node1 5"), "7\n");
+    none.is_refused("actor ask counter@node1 5", "/cairn/actors/inbox/NODE");
+    allowed.is_refused("actor tell counter@node1 -1", "counter@node1 takes messages of the type u64");
+    allowed.is_refused("actor ask other@node1 5", "node node1 has no actor named \"other\"");
+    allowed.is_refused("kv delete /cairn/actors/directory/nodes/node1", "may not");
+    assert_eq!((&root.json("actor list")[0]["handled"], none.json("actor list")), (&2.into(), serde_json::json!([])));
+    // After `kill -9` the name is free when the lease has ended.
+    drop(first);
+    let second = Program::start(cluster.path("second").into(), &mut counter(&allowed.token));
+    assert_eq!(allowed.does("actor ask counter@node1 5"), "5\n");
+    second.terminate();
+    allowed.is_refused("actor ask counter@node1 5", "there is no actor node named \"node1\"");
+}
+
+#[test]
+fn a_chat_over_tls_keeps_its_lines_when_nodes_are_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    assert!(run(&["credentials", "--dir", &path("tls"), "127.0.0.1"]).status.success());
+    let [ca, token, certificate, key] =
+        ["ca.pem", "token", "127.0.0.1.pem", "127.0.0.1.key"].map(|it| path(&format!("tls/{it}")));
+    let options =
+        ["--bootstrap", "--tls-ca", &ca, "--token-file", &token, "--tls-cert", &certificate, "--tls-key", &key];
+    let member = Running::member(dir.path(), "n1", "127.0.0.1:0", &options);
+    let access = [("CAIRN_ENDPOINTS", &member.address), ("CAIRN_TLS_CA", &ca), ("CAIRN_TOKEN_FILE", &token)];
+    let chat = |name: &str| {
+        let mut command = example("chat");
+        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/chat/release.toml"));
+        command.envs(access).env("CAIRN_RELEASE_NODE__NAME", name);
+        command
+    };
+    let cairn = |args: &[&str]| {
+        let output = node().args(args).args(["--command-timeout", "30"]).envs(access).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
+        text(&output.stdout)
+    };
+    let unknown = refusal(chat("x").env("CAIRN_RELEASE_APPLICATIONS__CHAT__CONFIG__HISTROY", "1"));
+    assert!(unknown.contains("applications.chat.config: unknown key histroy"), "{unknown}");
+    let mut nodes =
+        Vec::from(["c1", "c2", "c3"].map(|name| (name, Program::start(path(name).into(), &mut chat(name)))));
+    assert!(cairn(&["actor", "tree", "c1"]).contains("\n  screen "));
+    for line in ["one", "two"] {
+        cairn(&["actor", "ask", "room/lobby", &format!(r#"{{"Say": "{line}"}}"#)]);
+        until("each screen shows it", || {
+            nodes.iter().all(|(_, it)| it.said().contains(&format!("room/lobby: {line}")))
+        });
+        let home = cairn(&["kv", "get", "/cairn/actors/directory/virtual/room/lobby"]);
+        nodes.retain(|(name, _)| *name != home.trim());
+    }
+    assert_eq!(cairn(&["actor", "ask", "room/lobby", r#""History""#]), "[\"one\",\"two\"]\n");
+    let [(name, _)] = &nodes[..] else { panic!("one node is left") };
+    assert_eq!(cairn(&["app", "stop", "chat"]), format!("{name}: stopped chat\n"));
+    assert!(cairn(&["app", "list", "-o", "simple"]).starts_with(&format!("chat\t{name}\t1.0\tstopped")));
+    assert_eq!(cairn(&["app", "start", "chat"]), format!("{name}: started chat\n"));
+    assert_eq!(cairn(&["actor", "ask", "room/lobby", r#""History""#]), "[\"one\",\"two\"]\n");
+    assert!(cairn(&["audit"]).contains("app stop"));
+}
+
+#[test]
+fn tuples_make_a_work_queue() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.is_refused(r#"tuple write jobs ["resize",[7]]"#, "field 2 of the tuple is not a string");
+    root.is_refused(r#"tuple take jobs ["resize",null]"#, "no tuple in jobs matches");
+    let taken = std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| root.does(r#"tuple take jobs ["resize",null] --wait 30s --hold 1m"#));
+        root.does(r#"tuple write jobs ["resize",7]"#);
+        waiting.join().unwrap()
+    });
+    assert_eq!(taken, "1.1\t[\"resize\",7]\n");
+    assert_eq!(root.json("tuple count jobs [null,null]"), serde_json::json!({ "count": 0, "held": 1 }));
+    root.does("tuple ack jobs 1.1");
+    root.is_refused("tuple ack jobs 1.1", "the hold 1.1 in the space jobs has ended");
+    assert_eq!(root.json("tuple spaces"), serde_json::json!([]));
+}
