@@ -1,0 +1,113 @@
+//! The tuple space: against a list, and as a work queue while members die.
+
+use std::collections::BTreeSet;
+
+use cairn::client::ClientError;
+use serde_json::{Value, json};
+
+use super::*;
+
+#[test]
+fn the_oldest_match_wins_as_in_a_list() {
+    simulate(0..2, |sim| async move {
+        let node = empty(&sim, "n").await;
+        node.run(|system| async move {
+            let (space, mut list) = (system.client().unwrap().tuples("s"), Vec::<Vec<Value>>::new());
+            let values = [json!(1), json!("1"), json!(1.5), json!(null), json!({ "type": "number" })];
+            let draw = |choices| {
+                (0..sim.random(0..2) * 3 + 1).map(|_| values[sim.random(0..choices) as usize].clone()).collect()
+            };
+            let fits = |(test, field): (&Value, &Value)| {
+                test.is_null() || test == field || test.is_object() && field.is_number()
+            };
+            for _ in 0..400 {
+                let (tuple, pattern): (Vec<Value>, Vec<Value>) = (draw(4), draw(5));
+                let matches = |it: &Vec<Value>| it.len() == pattern.len() && pattern.iter().zip(it).all(fits);
+                let oldest = list.iter().position(matches);
+                match sim.random(0..5) {
+                    0 | 1 => space.write(&tuple).await.map(|_| list.push(tuple)).unwrap(),
+                    2 => assert_eq!(
+                        space.count(&pattern).await.unwrap() as usize,
+                        list.iter().filter(|it| matches(it)).count()
+                    ),
+                    3 => assert_eq!(
+                        space.read(&pattern, millis(0)).await.unwrap().map(|it| it.fields),
+                        oldest.map(|at| list[at].clone())
+                    ),
+                    _ => assert_eq!(
+                        space.take(&pattern, millis(0)).await.unwrap().map(|it| it.fields),
+                        oldest.map(|at| list.remove(at))
+                    ),
+                }
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn holds_and_tuples_expire_and_waiters_wake() {
+    on_a_node(|system, _| async move {
+        let space = system.client().unwrap().tuples("s");
+        let mut written = space.subscribe([()]).await.unwrap();
+        assert!(matches!(space.write([[1]]).await, Err(ClientError::Invalid(why)) if why.contains("field 1")));
+        space.write_expiring([1], seconds(1)).await.unwrap();
+        system.sleep(seconds(2)).await;
+        let write = async {
+            system.sleep(seconds(7)).await;
+            space.write([2]).await.unwrap();
+        };
+        let (first, ()) = tokio::join!(biased; space.take_held([()], seconds(30), seconds(1)), write);
+        let first = first.unwrap().unwrap();
+        space.extend(first.receipt(), seconds(5)).await.unwrap();
+        assert_eq!(space.take([()], seconds(3)).await, Ok(None));
+        let second = space.take_held([()], seconds(30), seconds(5)).await.unwrap().unwrap();
+        assert_eq!((&first.fields, second.id, second.deliveries), (&vec![json!(2)], first.id, 2));
+        assert!(matches!(space.acknowledge(first.receipt()).await, Err(ClientError::Rejected(_))));
+        space.release(second.receipt()).await.unwrap();
+        let third = space.take_held([()], millis(0), seconds(5)).await.unwrap().unwrap();
+        space.acknowledge(third.receipt()).await.unwrap();
+        assert_eq!(space.take([()], seconds(10)).await, Ok(None));
+        assert_eq!(
+            [written.next().await, written.next().await].map(|it| it.unwrap().decode::<[u64; 1]>().unwrap()),
+            [[1], [2]]
+        );
+    });
+}
+
+#[test]
+fn each_job_is_acknowledged_once_while_members_die() {
+    simulate(0..4, |sim| async move {
+        let (node, done) = (empty(&sim, "n").await, Log::default());
+        node.run(|system| async move {
+            for job in 0..40 {
+                system.client().unwrap().tuples("jobs").write([job]).await.unwrap();
+            }
+        })
+        .await;
+        sim.disturb();
+        let consume = |system: System| {
+            let (sim, done) = (sim.clone(), done.clone());
+            async move {
+                let jobs = system.client().unwrap().with_timeout(seconds(50)).tuples("jobs");
+                while let Some(job) = jobs.take_held([()], seconds(20), seconds(2)).await.unwrap() {
+                    system.sleep(millis(sim.random(0..2_600))).await;
+                    match jobs.acknowledge(job.receipt()).await {
+                        Ok(()) => done.add(&job.fields[0]),
+                        Err(error) => assert!(matches!(error, ClientError::Rejected(_)), "{error}"),
+                    }
+                }
+            }
+        };
+        let consumers = [node.run(consume), node.run(consume), node.run(consume)];
+        for _ in 0..5 {
+            sim.kill_member(sim.random(0..3) as usize);
+            sim.sleep(seconds(3)).await;
+            sim.restart_members();
+            sim.sleep(seconds(3)).await;
+        }
+        futures_util::future::join_all(consumers).await;
+        let done = done.take();
+        assert_eq!((done.len(), done.iter().collect::<BTreeSet<_>>().len()), (40, 40));
+    });
+}
