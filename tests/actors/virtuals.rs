@@ -120,3 +120,17 @@ fn get_or_activate_makes_one_activation_and_reports_a_failing_factory() {
         fails(failed, ErrorKind::Unavailable, "the activation of own/2 failed: no database");
     });
 }
+
+#[test]
+fn no_handler_starts_after_the_lease_has_ended_by_the_own_clock() {
+    simulate(0..2, |sim| async move {
+        let a = sim.node("a", serve).await;
+        call(&a, 0, Entry::Read).await.unwrap();
+        sim.partition(&[&a]);
+        let began = sim.elapsed();
+        while call(&a, 0, Entry::Read).await.is_ok() {
+            assert!(sim.elapsed() - began < seconds(5));
+            sim.sleep(millis(100)).await;
+        }
+    });
+}
