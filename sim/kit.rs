@@ -133,7 +133,7 @@ impl Simulation {
         self.node_with(move || System::builder(&name), boot).await
     }
 
-    /// The same with settings. The kit sets the address.
+    /// Starts an actor node with the settings of a builder. The kit sets the address.
     ///
     /// # Panics
     /// See [`Self::node`].

@@ -334,7 +334,7 @@ impl Control {
         inlets.values().for_each(|inlet| inlet.close(None));
     }
 
-    /// The same, and takes no more.
+    /// Closes all routes, and refuses new ones.
     pub(super) fn seal(&self) {
         lock(&self.status).is_sealed = true;
         self.close_inlets();
@@ -368,7 +368,7 @@ impl dyn AnyCell {
         if is_running { self.stop(None, Exit::Killed, Manner::Kill) } else { self.end(&exit) }
     }
 
-    /// The same without waiting for the actor's task, which may never run again.
+    /// Closes a cell without waiting for the actor's task, which may never run again.
     pub(super) fn abandon(&self) {
         self.retire();
         self.end(&Exit::Killed);

@@ -58,7 +58,7 @@ impl Error {
         Self::new(ErrorKind::Unknown, format!("the outcome is unknown: {text}"))
     }
 
-    /// The same error as the answer to a message that no handler has seen.
+    /// Marks the error as "not delivered": no handler has seen the message.
     pub(crate) fn undelivered(self) -> Self {
         let kind = if self.may_have_run() { ErrorKind::Unavailable } else { self.kind };
         Self::new(kind, format!("not delivered: {self}"))

@@ -125,7 +125,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits until `check` gives a value. Whoever changes what it reads calls `notify_waiters`.
+/// Waits until `check` gives a value. Writers of the state that it reads must call `notify_waiters`.
 async fn until<T>(changed: &tokio::sync::Notify, mut check: impl FnMut() -> Option<T>) -> T {
     loop {
         let notified = changed.notified();

@@ -172,7 +172,7 @@ impl Node {
         self.actors_with(System::builder(name)).await
     }
 
-    /// The same with settings.
+    /// Starts an actor node like [`Self::actors`], with the settings of a builder.
     ///
     /// # Errors
     /// See [`SystemBuilder::start`].

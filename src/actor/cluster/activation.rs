@@ -97,7 +97,7 @@ impl System {
         self.register_kind_with(kind, factory, Options::new()).await
     }
 
-    /// The same with options.
+    /// Serves a kind like [`Self::register_kind`], with a mailbox capacity, facets or an idle timeout.
     ///
     /// # Errors
     /// See [`Self::register_kind`].

@@ -151,7 +151,7 @@ impl Child {
         Self::with(name, factory, Options::new())
     }
 
-    /// The same with options; [`Options::local`] needs no serde.
+    /// A child with a mailbox capacity or facets; [`Options::local`] needs no serde.
     pub fn with<A: Actor>(name: &str, factory: impl FnMut() -> A + Send + 'static, options: Options<A>) -> Self {
         let starter = Box::new(Typed { factory: Mutex::new(Box::new(factory)), options, cell: Mutex::new(None) });
         let (start_timeout, stop_timeout) = (Some(START_TIMEOUT), Some(STOP_TIMEOUT));
