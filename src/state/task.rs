@@ -486,10 +486,18 @@ pub(super) fn submit(
     apply: &mut Apply<'_>,
     request: &v1::SubmitTask,
 ) -> Result<Result<v1::SubmitTaskReply, Reject>, Fault> {
-    if let Err(reject) = check_spec(request.spec.as_ref()) {
+    submit_spec(apply, request.spec.as_ref(), None)
+}
+
+fn submit_spec(
+    apply: &mut Apply<'_>,
+    spec: Option<&TaskSpec>,
+    options: Option<v1::TaskOptions>,
+) -> Result<Result<v1::SubmitTaskReply, Reject>, Fault> {
+    if let Err(reject) = check_spec(spec) {
         return Ok(Err(reject));
     }
-    let mut spec = request.spec.clone().unwrap_or_default();
+    let mut spec = spec.cloned().unwrap_or_default();
     if let Some(live) = find_name(&apply.rows, &spec.name)?.filter(|task| !is_ended(task)) {
         let untraced = |mut spec: TaskSpec| {
             spec.env.retain(|variable| variable.name != SUBMITTED_IN || !apply.has(format::TRACED));
@@ -512,7 +520,7 @@ pub(super) fn submit(
         spec.name += &given_name(next_id(apply));
     }
     let name = spec.name.clone();
-    let id = create(apply, Task { spec: Some(spec), ..Task::default() })?;
+    let id = create(apply, Task { spec: Some(spec), options, ..Task::default() })?;
     Ok(Ok(v1::SubmitTaskReply { id: id.0, name, created: true }))
 }
 
@@ -532,18 +540,13 @@ pub(super) fn submit_with(
     if apply.head.inputs_bytes + bytes > INPUTS_BYTES_MAX {
         return Ok(Err(Reject::LimitReached { what: "bytes of standard input".into(), limit: INPUTS_BYTES_MAX }));
     }
-    let submitted = submit(apply, &v1::SubmitTask { spec: request.spec.clone() })?;
+    let options = v1::TaskOptions { has_input: bytes > 0, ..request.options.clone().unwrap_or_default() };
+    let options = (options != v1::TaskOptions::default()).then_some(options);
+    let submitted = submit_spec(apply, request.spec.as_ref(), options)?;
     let Ok(reply) = submitted else { return Ok(submitted) };
-    if reply.created {
-        let id = number_key(reply.id);
-        let mut task = find(&apply.rows, TaskId(reply.id))?.unwrap_or_default();
-        let options = v1::TaskOptions { has_input: bytes > 0, ..request.options.clone().unwrap_or_default() };
-        task.options = (options != v1::TaskOptions::default()).then_some(options);
-        apply.rows.put(Table::Tasks, &id, &task.encode_to_vec())?;
-        if bytes > 0 {
-            apply.head.inputs_bytes += bytes;
-            apply.rows.put(Table::Inputs, &id, &request.input)?;
-        }
+    if reply.created && bytes > 0 {
+        apply.head.inputs_bytes += bytes;
+        apply.rows.put(Table::Inputs, &number_key(reply.id), &request.input)?;
     }
     if !request.once.is_empty() {
         note_once(apply, &once, &reply, now)?;

@@ -248,3 +248,12 @@ fn a_node_without_a_token_notifies_its_service_manager_and_refuses_rebound_pages
         [false, true, true]
     );
 }
+
+#[test]
+fn the_first_credential_of_a_cluster_may_be_that_of_a_task() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add keys");
+    root.does("task submit --name first --role keys -- test -n \"$CAIRN_TOKEN\"");
+    until("the task has run", || root.does("task status first").contains("succeeded"));
+}
