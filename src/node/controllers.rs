@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use prost::Message;
 
+use super::wait_confirmed;
 use crate::controller::{self, Historian, Schedules, Services};
 use crate::error::Fault;
 use crate::ids::Index;
@@ -14,15 +15,20 @@ use crate::limits;
 use crate::pool::Pool;
 use crate::server::Server;
 use crate::state::auth::ROOT;
-use crate::state::{calendar, command, member, workflow};
+use crate::state::{calendar, command, format, member, workflow};
 use crate::time::Monotonic;
 
 /// Runs the controllers, once in each control period: expiry, compaction, formats, promotion of learners.
 pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historian: Historian) {
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
+    // A new cluster refuses most commands until it has its format and its calendar, so neither waits for a period.
+    let mut is_urgent = server.reader.shared_view().is_ok_and(|view| view.0.format == format::FIRST);
     loop {
-        server.io.clock.sleep(limits::CONTROL_PERIOD).await;
+        match std::mem::take(&mut is_urgent) {
+            true => drop(server.io.clock.timeout(limits::CONTROL_PERIOD, wait_confirmed(&server)).await),
+            false => server.io.clock.sleep(limits::CONTROL_PERIOD).await,
+        }
         let oldest = match server.reader.view() {
             Ok((head, _)) => historian.look(server.io.clock.now(), &head),
             Err(fault) => return server.io.spawn.fail_stop(fault),
@@ -36,8 +42,9 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
         if keep_time {
             last_stamp = server.io.clock.now();
         }
-        if let Err(fault) = control_once(&server, &mut jobs, keep_time, oldest, voters_max).await {
-            return server.io.spawn.fail_stop(fault);
+        match control_once(&server, &mut jobs, keep_time, oldest, voters_max).await {
+            Ok(has_raised) => is_urgent = has_raised,
+            Err(fault) => return server.io.spawn.fail_stop(fault),
         }
     }
 }
@@ -50,15 +57,16 @@ struct Jobs {
     leads_since: Option<Monotonic>,
 }
 
+/// Returns whether the format has changed.
 async fn control_once(
     server: &Server,
     jobs: &mut Jobs,
     keep_time: bool,
     oldest: Option<u64>,
     voters_max: usize,
-) -> Result<(), Fault> {
+) -> Result<bool, Fault> {
     let clock = &server.io.clock;
-    let (commands, raise, members, based_on) = {
+    let (commands, raise, members, based_on, format) = {
         let (head, rows) = server.reader.view()?;
         let (soon, members) = (server.raft.cluster_time(), member::all(&rows)?);
         let raise = controller::raise_format(&head, &members, |id| server.newest_format_of(id));
@@ -80,7 +88,7 @@ async fn control_once(
             commands.push(command::plain(ROOT, server.draw_credential_key()));
         }
         commands.extend(jobs.services.due(&head, &rows, soon)?);
-        (commands, raise, members, Index(head.applied_index))
+        (commands, raise, members, Index(head.applied_index), head.format)
     };
     sometimes!(oldest.is_some(), "a leader compacted by itself");
     // A proposal that fails is made again in the next period.
@@ -95,7 +103,7 @@ async fn control_once(
     if let Some(change) = controller::promote(&server.raft.status(), &members, voters_max) {
         let _ = clock.timeout(limits::REQUEST_TIMEOUT, server.raft.change_members(change, based_on)).await;
     }
-    Ok(())
+    Ok(server.reader.shared_view()?.0.format != format)
 }
 
 /// Looks after the runs of workflows: whenever the state has changed, and when a sleep is over.

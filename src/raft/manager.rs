@@ -299,6 +299,8 @@ impl Manager {
         let mut requests = Vec::new();
         let mut frames = Vec::new();
         let mut timer: BoxFuture<'static, ()> = self.io.clock.sleep_until(self.next_tick);
+        let mut is_starting = true;
+        shared.doorbell.ring();
         loop {
             // Finished work first: it frees messages and replies. Every branch is safe to cancel.
             tokio::select! {
@@ -329,7 +331,9 @@ impl Manager {
             }
             if self.io.clock.now() >= self.next_tick {
                 self.tick();
-                timer = self.io.clock.sleep_until(self.next_tick);
+                (timer, is_starting) = (self.io.clock.sleep_until(self.next_tick), false);
+            } else if is_starting {
+                self.core.maybe_campaign_alone();
             }
             match self.perform_all() {
                 Ok(false) => {}
@@ -689,7 +693,11 @@ impl Manager {
     /// Everything that can be done now. True when the manager has stopped.
     fn perform_all(&mut self) -> Result<bool, Fault> {
         self.flush_proposals();
-        self.reads.answer(&mut self.core, self.io.clock.now());
+        // raft-rs drops a read that comes before the term's first commit, and it would be repeated only ticks later.
+        let is_anchored = self.anchor.is_some_and(|(term, ..)| term == self.core.term());
+        if is_anchored || !self.core.leads() && !self.core.is_alone() {
+            self.reads.answer(&mut self.core, self.io.clock.now());
+        }
         self.maybe_defragment();
         self.drive()?;
         self.publish();
