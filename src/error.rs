@@ -15,6 +15,11 @@ use crate::ids::{LeaseId, NodeId, Seq, SessionId, Token};
 use crate::limits::{READ_BYTES_MAX, REQUEST_BYTES_MAX, TXN_ALL_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
 use crate::time::Monotonic;
 
+/// Whether the program has no `tracing` subscriber, so that a warning there would be lost.
+pub(crate) fn lacks_subscriber() -> bool {
+    tracing::dispatcher::get_default(|it| it.is::<tracing::subscriber::NoSubscriber>())
+}
+
 /// Rate-limits the logging of failures: each reason is logged when it is new, then once a minute while it lasts.
 pub(crate) struct Repeats(Mutex<Vec<(u64, Monotonic)>>);
 

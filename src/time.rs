@@ -23,6 +23,13 @@ impl Monotonic {
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+
+    /// When the holder must give up a lease that it requested at this instant: 10% early, because the cluster's clocks
+    /// may run faster.
+    pub(crate) fn lease_end(self, ttl: Duration) -> Self {
+        const { assert!(2 * crate::limits::CLOCK_DRIFT_PPM_MAX < 100_000) };
+        self + ttl * 9 / 10
+    }
 }
 
 impl Add<Duration> for Monotonic {

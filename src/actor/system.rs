@@ -20,7 +20,7 @@ use super::shutdown::Ending;
 use super::tracker::Totals;
 use super::{Actor, ActorRef, Error, ErrorKind, Options, Remote, SystemBuilder, life, lock};
 use crate::client::Client;
-use crate::error::Repeats;
+use crate::error::{Repeats, lacks_subscriber};
 use crate::ids::Address;
 use crate::io::Io;
 use crate::state::actor::{ActorAddress, check_name};
@@ -278,8 +278,7 @@ impl Core {
         if self.is_halted() || !self.warnings.is_news(text, self.io.clock.now()) {
             return tracing::debug!(node = &*self.name, "{text}");
         }
-        let is_unheard = || tracing::dispatcher::get_default(|it| it.is::<tracing::subscriber::NoSubscriber>());
-        match self.print.filter(|_| is_unheard()) {
+        match self.print.filter(|_| lacks_subscriber()) {
             Some(print) => print(text),
             None => tracing::warn!(node = &*self.name, "{text}"),
         }

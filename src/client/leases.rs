@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::{Client, ClientError, unexpected};
 use crate::error::{KvReject, Reject};
 use crate::ids::{LeaseId, Revision};
-use crate::limits::CLOCK_DRIFT_PPM_MAX;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
@@ -17,13 +16,6 @@ use crate::time::Monotonic;
 fn seconds(ttl: Duration) -> i64 {
     i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
-
-/// The local expiry of a lease requested at `asked`. It is 10% early, to allow for clock drift.
-fn end(asked: Monotonic, ttl: Duration) -> Monotonic {
-    asked + ttl * 9 / 10
-}
-
-const _: () = assert!(2 * CLOCK_DRIFT_PPM_MAX < 100_000);
 
 /// A lease that its holder keeps alive.
 pub struct HeldLease {
@@ -56,7 +48,7 @@ impl HeldLease {
             // A short timeout leaves time to retry a renewal that hangs.
             let client = self.client.with_timeout(left.min(self.ttl / 4));
             match client.keep_lease_alive(self.id).await {
-                Ok(ttl) => self.ends = end(asked, ttl),
+                Ok(ttl) => self.ends = asked.lease_end(ttl),
                 Err(error @ (ClientError::Rejected(_) | ClientError::Invalid(_))) => return error,
                 Err(error) => last = error,
             }
@@ -88,7 +80,7 @@ impl Client {
     pub async fn hold_lease(&self, ttl: Duration) -> Result<HeldLease, ClientError> {
         let asked = self.io.clock.now();
         let (id, ttl) = self.grant_lease(None, ttl).await?;
-        Ok(HeldLease { client: self.clone(), id, ttl, ends: end(asked, ttl) })
+        Ok(HeldLease { client: self.clone(), id, ttl, ends: asked.lease_end(ttl) })
     }
 
     /// Grants a lease with the given id, or with one that the cluster picks. Returns the id and the granted TTL: `ttl`

@@ -43,8 +43,7 @@ pub(super) struct Log(pub(super) Option<fn(&str)>);
 
 impl Log {
     pub(super) fn warn(self, text: &str) {
-        let is_unheard = || tracing::dispatcher::get_default(|it| it.is::<tracing::subscriber::NoSubscriber>());
-        match self.0.filter(|_| is_unheard()) {
+        match self.0.filter(|_| crate::error::lacks_subscriber()) {
             Some(print) => print(text),
             None => tracing::warn!("{text}"),
         }
@@ -247,8 +246,7 @@ impl Session {
     fn note_lease(&self, asked_at: Monotonic, reply: &reply::Kind) {
         let reply::Kind::KeepHost(reply) = reply else { return };
         self.has_protocol.store(reply.protocol > 0, Ordering::Relaxed);
-        // The cluster counts from a later moment, by clocks that may be a little faster.
-        self.gate.extend_lease(asked_at + Duration::from_millis(reply.lease_ms) * 9 / 10);
+        self.gate.extend_lease(asked_at.lease_end(Duration::from_millis(reply.lease_ms)));
     }
 
     /// Renews the lease until it is lost.

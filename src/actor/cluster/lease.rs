@@ -7,10 +7,7 @@ use tokio::sync::Notify;
 
 use crate::actor::until;
 use crate::io::Clock;
-use crate::limits::CLOCK_DRIFT_PPM_MAX;
 use crate::time::Monotonic;
-
-const _: () = assert!(2 * CLOCK_DRIFT_PPM_MAX < 100_000);
 
 /// A lease that has lapsed here may still be renewed: the log decides whether it is lost.
 #[derive(Default)]
@@ -21,9 +18,9 @@ pub(in crate::actor) struct Lease {
 }
 
 impl Lease {
-    /// Counts from when the renewal was sent, less 10% for clock drift.
+    /// Counts from when the renewal was sent.
     pub(super) fn renew(&self, asked: Monotonic, ttl: Duration) {
-        self.ends.store((asked + ttl * 9 / 10).as_nanos(), Ordering::Release);
+        self.ends.store(asked.lease_end(ttl).as_nanos(), Ordering::Release);
         self.changed.notify_waiters();
     }
 
