@@ -111,6 +111,10 @@ impl<A: Actor> Mailbox<A> {
             return false;
         }
         queue.routed = queue.routed.wrapping_add(matches!(envelope, Envelope::Message(_, Origin::Remote(_))).into());
+        if queue.envelopes.capacity() == 0 {
+            // Most actors never have a second message waiting, and a queue would begin with room for four.
+            queue.envelopes.reserve_exact(1);
+        }
         queue.envelopes.push_back(envelope);
         if std::mem::take(&mut queue.is_idle) {
             queue.waker.iter().for_each(Waker::wake_by_ref);
