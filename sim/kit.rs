@@ -64,8 +64,12 @@ pub fn simulate<F: Future<Output = ()>>(
             let simulation = Simulation::start(world.clone()).await;
             timeout(TIME_MAX, test(simulation.clone())).await.expect("the test hangs");
             assert_eq!(world.fail_stops(), [], "a node has stopped itself");
-            // Listeners and their network refer to each other.
-            simulation.0.hosts.lock().unwrap().iter().for_each(|host| world.network.detach(*host));
+            // Tasks and their wakers refer to each other, so only a kill frees them.
+            for host in std::mem::take(&mut *simulation.0.hosts.lock().unwrap()) {
+                host.resume();
+                host.down(Down::Kill);
+            }
+            sleep(Duration::from_secs(60)).await;
         });
         if let Err(why) = outcome {
             panic!("seed {seed} failed: {why}\nreplay it with {SEED_VARIABLE}={seed}");
@@ -80,7 +84,7 @@ pub struct Simulation(Arc<Shared>);
 struct Shared {
     world: Arc<World>,
     members: Vec<Arc<Host>>,
-    hosts: Mutex<BTreeSet<HostId>>,
+    hosts: Mutex<Vec<Arc<Host>>>,
     rng: Mutex<RngStream>,
 }
 
@@ -99,13 +103,14 @@ pub struct SimNode {
 impl Simulation {
     async fn start(world: Arc<World>) -> Self {
         let members: Vec<_> = (0..3).map(|_| world.host()).collect();
-        let (hosts, rng) = (Mutex::new(members.iter().map(|host| host.id).collect()), world.rng.stream("test").into());
+        let (hosts, rng) = (Mutex::new(members.clone()), world.rng.stream("test").into());
         let simulation = Self(Arc::new(Shared { world, members, hosts, rng }));
         simulation.restart_members();
         let is_voter = |row: &crate::proto::v1::MemberStatus| {
             row.member.as_ref().is_some_and(|member| member.role() == crate::proto::v1::MemberRole::Voter)
         };
-        let (io, node) = simulation.0.world.host().boot();
+        let host = simulation.0.world.host();
+        let (io, node) = host.boot();
         let client = simulation.client(io);
         let formed = node.spawn(async move {
             while !client.status().await.is_ok_and(|it| it.members.iter().filter(|row| is_voter(row)).count() == 3) {
@@ -113,6 +118,7 @@ impl Simulation {
             }
         });
         formed.await.expect("the cluster forms");
+        host.down(Down::Kill);
         simulation
     }
 
@@ -151,7 +157,7 @@ impl Simulation {
             Box::pin(async move { booted.await.map_err(|error| error.to_string()) })
         });
         let (simulation, host) = (self.clone(), self.0.world.host());
-        self.0.hosts.lock().unwrap().insert(host.id);
+        self.0.hosts.lock().unwrap().push(host.clone());
         let node = SimNode { simulation, host, settings: Arc::new(settings), boot, running: Arc::default() };
         node.restart().await;
         node
@@ -160,8 +166,8 @@ impl Simulation {
     /// Cuts these nodes off from all other nodes and from the cluster. They still reach each other.
     pub fn partition(&self, nodes: &[&SimNode]) {
         let inside: BTreeSet<HostId> = nodes.iter().map(|node| node.host.id).collect();
-        for other in self.0.hosts.lock().unwrap().difference(&inside) {
-            inside.iter().for_each(|host| self.cut_hosts(*host, *other));
+        for other in self.0.hosts.lock().unwrap().iter().filter(|host| !inside.contains(&host.id)) {
+            inside.iter().for_each(|host| self.cut_hosts(*host, other.id));
         }
     }
 

@@ -102,7 +102,14 @@ pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, String> 
 }
 
 pub(super) fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
-    check_size(json).and_then(|()| contained(|| serde_json::from_slice(json)))
+    // From text, serde_json reports a value that fits no variant of an enum as a syntax error.
+    let explain = |error: serde_json::Error| match error.is_syntax() {
+        true => {
+            serde_json::from_slice(json).map(serde_json::from_value::<T>).ok().and_then(Result::err).unwrap_or(error)
+        }
+        false => error,
+    };
+    check_size(json).and_then(|()| contained(|| serde_json::from_slice(json).map_err(explain)))
 }
 
 pub(super) fn check_size(json: &[u8]) -> Result<(), String> {

@@ -18,6 +18,7 @@ use super::reply::{Late, Responder, Slot};
 use super::system::Core;
 use super::watch::Subject;
 use super::{Actor, Error, ErrorKind, Exit, Facet};
+use crate::state::actor::ActorAddress;
 
 /// The address of an actor, through which it is messaged. Dropping it does not stop the actor.
 pub struct ActorRef<A: Actor>(pub(super) Target<A>);
@@ -178,8 +179,14 @@ impl<A: Actor> ActorRef<A> {
             Target::Routed(outbox, _) => outbox.core.resolve(&outbox.address).and_then(Core::typed),
         };
         let found = found.filter(|cell| matches!(self.0, Target::Local { .. }) || !cell.control.is_virtual());
-        found.ok_or_else(|| {
-            Error::invalid(format!("{} cannot be {verb}: it is not a plain actor of this node", self.address()))
+        found.ok_or_else(|| match &self.0 {
+            Target::Routed(outbox, _)
+                if let ActorAddress::Named { name, node } = &outbox.address
+                    && **node == *outbox.core.name =>
+            {
+                outbox.core.no_actor(name)
+            }
+            _ => Error::invalid(format!("{} cannot be {verb}: it is not a plain actor of this node", self.address())),
         })
     }
 

@@ -13,12 +13,14 @@ use super::cluster::{activation, registration};
 use super::life::STOP_TIMEOUT;
 use super::mailbox::Manner;
 use super::system::Core;
-use super::{Error, Exit, System, application, lock, until};
+use super::{ActorError, Error, Exit, System, application, lock, until};
 use crate::io::TaskHandle;
 
 /// How long a shutdown waits for messages and exits to reach other nodes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const FLUSH_POLL: Duration = Duration::from_millis(5);
+/// How long a start function or hook may go on while a stop waits for it.
+const START_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) struct Ending {
     signal: Shared<BoxFuture<'static, ()>>,
@@ -27,6 +29,8 @@ pub(super) struct Ending {
     /// Why the node has shut itself down.
     failure: Mutex<Option<Error>>,
     halted: Notify,
+    /// Notified when the node or an application is to stop.
+    pub(super) stop_wanted: Notify,
     /// The node's own tasks.
     tasks: Mutex<Vec<TaskHandle>>,
     /// Root supervisors outside applications, in the order of their starts.
@@ -36,8 +40,8 @@ pub(super) struct Ending {
 impl Ending {
     pub(super) fn new(signal: Option<BoxFuture<'static, ()>>) -> Self {
         let signal = signal.unwrap_or_else(|| Box::pin(std::future::pending())).shared();
-        let (is_stopping, is_halted, failure, halted, tasks, roots) = Default::default();
-        Self { signal, is_stopping, is_halted, failure, halted, tasks, roots }
+        let (is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots) = Default::default();
+        Self { signal, is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots }
     }
 
     pub(super) fn add_root(&self, cell: Arc<dyn AnyCell>) {
@@ -87,6 +91,10 @@ impl System {
         self.0.begin_shutdown(None);
     }
 
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.0.is_stopping()
+    }
+
     /// Waits until the node has shut down. While it waits, the [stop signal](super::SystemBuilder::until) begins that.
     ///
     /// # Errors
@@ -114,6 +122,14 @@ impl Core {
         until(&self.ending.halted, || self.is_halted().then_some(())).await;
     }
 
+    /// Resolves when a start must give way to the stop of the node, or of its application.
+    pub(super) async fn interruption(&self, application: Option<&str>) -> ActorError {
+        let is_wanted = || self.is_stopping() || application.is_some_and(|it| self.applications.is_interrupted(it));
+        until(&self.ending.stop_wanted, || is_wanted().then_some(())).await;
+        self.io.clock.sleep(START_GRACE).await;
+        ActorError::new("interrupted by a stop")
+    }
+
     /// Runs a task until the node halts.
     pub(super) fn own(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let task = self.io.spawn.spawn(name, Box::pin(task));
@@ -126,6 +142,7 @@ impl Core {
     pub(super) fn begin_shutdown(self: &Arc<Self>, failure: Option<Error>) {
         if !self.ending.is_stopping.swap(true, Ordering::AcqRel) {
             *lock(&self.ending.failure) = failure;
+            self.ending.stop_wanted.notify_waiters();
             self.detach("shutdown", shut_down(self.clone()));
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tonic::{Code, Request, Response, Status};
 
-use crate::actor::outside::{Outsider, nowhere};
+use crate::actor::outside::{Attempt, Burst, Outsider, nowhere};
 use crate::actor::{Error, ErrorKind};
 use crate::error::Reject;
 use crate::io::{Channel, ChannelError};
@@ -40,6 +40,8 @@ pub(super) struct ActorsService {
     server: Arc<Server>,
     /// By node, with the incarnation that each is for.
     channels: Arc<Mutex<BTreeMap<String, (u64, Channel)>>>,
+    /// The messages that this member is delivering.
+    under_way: Arc<Burst>,
 }
 
 fn may_view(rights: Rights<'_>, node: &str) -> Result<(), Reject> {
@@ -53,7 +55,7 @@ fn before_effect(status: Status) -> Status {
 
 impl ActorsService {
     pub(super) fn new(server: Arc<Server>) -> Self {
-        Self { server, channels: Arc::default() }
+        Self { server, channels: Arc::default(), under_way: Arc::default() }
     }
 
     fn channel(&self, node: &NodeEntry) -> Result<Channel, String> {
@@ -107,19 +109,20 @@ impl ActorsService {
         let ActorMessage { address, json } = request.into_inner();
         let parsed = ActorAddress::parse(&address, None).map_err(Status::invalid_argument)?;
         let outsider =
-            Outsider::new(address, json, asks).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            Outsider::new(&parsed, json, asks).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (clock, mut last, mut pause) = (&self.server.io.clock, None, Duration::ZERO);
+        let _counted = self.under_way.enter();
         let deliver = async {
             loop {
                 let attempt = match self.holder(&caller, &parsed, deadline).await? {
-                    None => Err(nowhere(&parsed).undelivered()),
+                    None => Attempt::Ended(Err(nowhere(&parsed).undelivered())),
                     Some((node, ticket)) => {
                         outsider.attempt(self.channel(&node).map_err(Status::not_found)?, ticket).await
                     }
                 };
                 match attempt {
-                    Err(error) if error.kind() == ErrorKind::Unavailable => last = Some(error),
-                    outcome => return Ok::<_, Status>(outcome),
+                    Attempt::Again(error) => last = Some(error),
+                    Attempt::Ended(outcome) => return Ok::<_, Status>(outcome),
                 }
                 pause = Outsider::pause_after(pause);
                 clock.sleep(pause).await;
@@ -139,8 +142,9 @@ impl ActorsService {
         address: &ActorAddress,
         deadline: Monotonic,
     ) -> Result<Option<Target>, Status> {
+        let burst = self.under_way.count().saturating_sub(1);
         let found = self.server.authorize(deadline, |head, rows| {
-            let (rights, name) = (caller.rights_in(head, rows)?, actor::locate(head, rows, address)?.node);
+            let (rights, name) = (caller.rights_in(head, rows)?, actor::locate(head, rows, address, burst)?.node);
             let named = if let ActorAddress::Named { node, .. } = address { node } else { &name };
             match named.is_empty() {
                 // That nothing has the address is for those who may see the directory.
@@ -193,7 +197,10 @@ impl ActorsService {
         let record = AuditRecord { action, target: name.clone(), detail: format!("on {node}"), ..Default::default() };
         self.server.audit(&caller, record, deadline).await?;
         let reply = self.control(target, if starts { Verb::Start(name) } else { Verb::Stop(name) }, deadline).await;
-        let unknown = |why| Some(Error::new(ErrorKind::Unknown, format!("the outcome is unknown: {why}")).into());
+        let unknown = |why| {
+            let text = format!("the outcome is unknown: {why}; the node may still be at it, see: cairn app status");
+            Some(Error::new(ErrorKind::Unknown, text).into())
+        };
         Ok(Response::new(match reply {
             Ok(reply) => reply.application.unwrap_or_default(),
             Err(why) => ApplicationReply { changed: Vec::new(), failure: unknown(why) },

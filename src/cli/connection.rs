@@ -125,7 +125,7 @@ struct OfEnvironment {
 pub(crate) fn of_environment(
     options: impl IntoIterator<Item = impl Into<String>>,
 ) -> Result<(Io, Client, Vec<Address>), Fault> {
-    let what = || "read how to reach the cluster from the environment".to_string();
+    let what = || "read how to reach the cluster".to_string();
     let words = ["program".into()].into_iter().chain(options.into_iter().map(Into::into));
     let options = OfEnvironment::try_parse_from(words).context(what)?.connection;
     let failed = |failure: Failure| Fault::because(what(), failure.to_string().as_str());

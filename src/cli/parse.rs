@@ -8,6 +8,8 @@ use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 
 use crate::state::namespace;
 
+use crate::state::actor::{APPLICATIONS, INBOXES, NODES};
+
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
@@ -48,7 +50,7 @@ pub(super) fn parse<T: CommandFactory + FromArgMatches>(
     let prefix = |id: &str| Some(text(leaf, id)?.split_once(':')?.0);
     let within = JOB_NAMES.into_iter().find_map(prefix).or(text(leaf, NAMESPACE)).filter(|_| is_namespaced);
     let is_by_id = text(leaf, "task").is_some_and(|task| task.parse::<u64>().is_ok());
-    let needs = needs(name, verb, prefix("task").or(prefix("name")).or(within).filter(|_| !is_by_id));
+    let needs = needs(name, verb, leaf, prefix("task").or(prefix("name")).or(within).filter(|_| !is_by_id));
     if let Some(within) = within {
         matches = with_each_arg(command(), &|arg| qualify(arg, within.into())).try_get_matches_from(&words)?;
     }
@@ -66,18 +68,26 @@ fn qualify(arg: Arg, within: String) -> Arg {
 }
 
 /// The permission that a command needs. The cluster's refusal does not name it, because etcd's clients compare its text.
-fn needs(command: &str, verb: &str, within: Option<&str>) -> String {
+fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> String {
+    let key = |access: &str, prefix: &str, last: Option<&str>| {
+        format!("This needs {access} permission for the key {prefix}{}; see: cairn auth whoami", last.unwrap_or("NAME"))
+    };
     let permission = match (command, verb) {
         ("kv", "compact") | ("volume", "adopt" | "discard") => return "This needs the role root".into(),
         ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
             return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();
         }
-        ("tuple", _) => return "This needs permission for the key /cairn/tuples/SPACE; see: cairn auth whoami".into(),
-        ("actor", "ask" | "tell") => return "This needs write permission for the key /cairn/actors/inbox/NODE".into(),
-        ("app", "start" | "stop") => {
-            return "This needs write permission for the key /cairn/actors/applications/NAME".into();
+        ("tuple", "write") => return key("write", "/cairn/tuples/", text(leaf, "space")),
+        ("tuple", "read" | "count" | "subscribe" | "spaces") => {
+            return key("read", "/cairn/tuples/", text(leaf, "space"));
         }
-        ("actor" | "app", _) => return "This needs read permission for the prefix /cairn/actors/directory/".into(),
+        ("tuple", _) => return key("read and write", "/cairn/tuples/", text(leaf, "space")),
+        ("actor", "ask" | "tell") => {
+            let node = text(leaf, "address").filter(|it| !it.contains('/')).and_then(|it| Some(it.split_once('@')?.1));
+            return key("write", INBOXES, node.filter(|node| *node != "global").or(Some("NODE of the actor's node")));
+        }
+        ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),
+        ("actor" | "app", _) => return key("read", NODES, text(leaf, "node")),
         ("auth", "whoami") => return "The role of this token was deleted".into(),
         ("worker", "list") => return "This needs the permission view in any namespace".into(),
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),

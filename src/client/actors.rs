@@ -34,8 +34,8 @@ impl Client {
         }
     }
 
-    pub(crate) async fn locate_actor(&self, address: String) -> Result<v1::LocateActorReply, ClientError> {
-        match self.query(query_request::Kind::LocateActor(v1::LocateActor { address })).await? {
+    pub(crate) async fn locate_actor(&self, asked: v1::LocateActor) -> Result<v1::LocateActorReply, ClientError> {
+        match self.query(query_request::Kind::LocateActor(asked)).await? {
             query_reply::Kind::LocateActor(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }

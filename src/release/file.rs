@@ -53,29 +53,70 @@ pub(super) struct Embedded {
 pub(super) struct App {
     pub(super) start: Option<bool>,
     pub(super) config: Option<Table>,
+    /// The texts that override keys of `config`, by their JSON pointers.
+    #[serde(skip)]
+    pub(super) overrides: BTreeMap<String, String>,
 }
 
-pub(super) fn parse(text: &str, environment: impl Iterator<Item = (String, String)>) -> Result<File, String> {
+pub(super) type Environment = BTreeMap<String, String>;
+
+pub(super) fn parse(text: &str, environment: &Environment) -> Result<File, String> {
     let mut table: Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
-    let overrides: BTreeMap<String, String> = environment.filter(|(name, _)| name.starts_with(PREFIX)).collect();
-    for (name, value) in &overrides {
-        let path: Vec<&str> = name[PREFIX.len()..].split("__").collect();
-        set(&mut table, &path, value, false).map_err(|why| format!("{name}: {why}"))?;
+    let mut overridden = Vec::new();
+    for (name, value) in overrides(environment) {
+        let (path, mut keys) = (name[PREFIX.len()..].split("__").collect::<Vec<_>>(), Vec::new());
+        set(&mut table, &path, value, &mut keys).map_err(|why| format!("{name}: {why}"))?;
+        overridden.push((keys, value));
     }
-    serde_path_to_error::deserialize(Value::Table(table)).map_err(|error| {
-        let with = if overrides.is_empty() { String::new() } else { format!(" (with {:?})", overrides.keys()) };
-        format!("{}: {}{with}", error.path(), error.inner().message())
-    })
+    if let (Some(node), Some(name)) =
+        (table.entry("node").or_insert_with(|| Table::new().into()).as_table_mut(), name_of_task(environment))
+    {
+        node.entry("name").or_insert(name.into());
+    }
+    let mut file: File = serde_path_to_error::deserialize(Value::Table(table)).map_err(|error| {
+        let path = error.path().iter().next().map(|_| format!("{}: ", error.path())).unwrap_or_default();
+        format!("{path}{}", error.inner().message())
+    })?;
+    for (keys, text) in overridden {
+        if let [_, application, _, keys @ ..] = &keys[..]
+            && let Some(application) = file.applications.get_mut(application)
+        {
+            let pointer = keys.iter().map(|key| format!("/{}", key.replace('~', "~0").replace('/', "~1"))).collect();
+            application.overrides.insert(pointer, text.clone());
+        }
+    }
+    Ok(file)
 }
 
-/// Sets a key. A part of the path stands for an existing key that differs only in case, or in `-` and `.` for `_`.
-fn set(table: &mut Table, path: &[&str], text: &str, is_config: bool) -> Result<(), String> {
+fn overrides(environment: &Environment) -> impl Iterator<Item = (&String, &String)> {
+    environment.iter().filter(|(name, _)| name.starts_with(PREFIX))
+}
+
+/// What an error in the file adds, because the cause may be an override.
+pub(super) fn overridden(environment: &Environment) -> String {
+    let names: Vec<&str> = overrides(environment).map(|(name, _)| &**name).collect();
+    if names.is_empty() { String::new() } else { format!(" (with {})", names.join(", ")) }
+}
+
+/// A node name for a task of Cairn. It has the task's id, because an instance and its successor overlap in an update.
+fn name_of_task(environment: &Environment) -> Option<String> {
+    let (name, id) = (environment.get("CAIRN_TASK_NAME")?, environment.get("CAIRN_TASK_ID")?);
+    let name: String = name.chars().take(100).map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect();
+    Some(format!("{name}.{id}"))
+}
+
+/// Sets a key, and adds the parts of its path to `keys`. A part stands for an existing key that differs only in case, or in
+/// `-` and `.` for `_`. A new key is in lower case, unless the part has mixed case.
+fn set(table: &mut Table, path: &[&str], text: &str, keys: &mut Vec<String>) -> Result<(), String> {
     let (part, rest) = path.split_first().expect("a split has a part");
+    let is_config = keys.get(2).is_some_and(|key| key == "config");
     let known = table.keys().find(|key| key.replace(['-', '.'], "_").eq_ignore_ascii_case(part));
-    let key = known.cloned().unwrap_or_else(|| part.to_ascii_lowercase());
+    let is_mixed = is_config && part.contains(|it: char| it.is_ascii_lowercase());
+    let key = known.cloned().unwrap_or_else(|| if is_mixed { (*part).into() } else { part.to_ascii_lowercase() });
+    keys.push(key.clone());
     if !rest.is_empty() {
         let inner = table.entry(&key).or_insert_with(|| Table::new().into()).as_table_mut();
-        return set(inner.ok_or_else(|| format!("{key} is not a table"))?, rest, text, is_config || key == "config");
+        return set(inner.ok_or_else(|| format!("{key} is not a table"))?, rest, text, keys);
     }
     let is_typed = if is_config { !table.get(&key).is_some_and(Value::is_str) } else { TYPED.contains(&&*key) };
     let value = match text.parse::<Value>() {
@@ -94,7 +135,8 @@ mod tests {
     const TEXT: &str = "[node]\nname = 'a'\n[applications.my-shop.config]\npin = '0'\n";
 
     fn with(name: &str, value: &str) -> Result<File, String> {
-        parse(TEXT, [(format!("{PREFIX}{name}"), value.to_owned())].into_iter())
+        let environment = [(format!("{PREFIX}{name}"), value.to_owned())].into();
+        parse(TEXT, &environment).map_err(|why| why + &overridden(&environment))
     }
 
     #[test]
@@ -110,10 +152,24 @@ mod tests {
     }
 
     #[test]
+    fn an_override_of_config_keeps_its_case_and_its_text() {
+        let file = with("APPLICATIONS__MY_SHOP__CONFIG__DB__maxItems", "0x10").unwrap();
+        assert_eq!(file.applications["my-shop"].overrides, [("/db/maxItems".into(), "0x10".into())].into());
+    }
+
+    #[test]
+    fn a_task_needs_no_node_name() {
+        let task =
+            [("CAIRN_TASK_NAME", "team:shop/0"), ("CAIRN_TASK_ID", "17")].map(|(a, b)| (a.into(), b.into())).into();
+        assert_eq!(["", TEXT].map(|text| parse(text, &task).unwrap().node.name), ["team-shop-0.17", "a"]);
+    }
+
+    #[test]
     fn a_mistake_is_named() {
         let unknown = with("NODE__NAEM", "b").unwrap_err();
         assert!(unknown.contains("unknown field `naem`") && unknown.contains("CAIRN_RELEASE_NODE__NAEM"), "{unknown}");
         assert!(with("NODE__MAX_CONNECTIONS", "many").unwrap_err().starts_with("node.max_connections: invalid type"));
-        assert!(with("NODE__NAME__X", "b").unwrap_err().ends_with("name is not a table"));
+        assert!(with("NODE__NAME__X", "b").unwrap_err().contains("name is not a table"));
+        assert_eq!(parse("", &Environment::new()).unwrap_err(), "node: missing field `name`");
     }
 }

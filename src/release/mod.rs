@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use self::connect::invalid;
-use self::file::{Embedded, File};
+use self::file::{Embedded, Environment, File};
 use crate::actor::{Application, Error, System, SystemBuilder};
 use crate::ids::Address;
 use crate::node::{Node, NodeBuilder, Origin};
@@ -32,21 +32,24 @@ pub struct Release {
 }
 
 /// Starts the node that a file describes, and all `applications` except those with `start = false`. Relative paths
-/// are relative to the file.
+/// are relative to the file. It installs handlers for SIGINT and SIGTERM, so the program should go on to
+/// [`Release::wait_for_shutdown`].
 ///
 /// # Errors
 /// The file cannot be read, has an unknown key or a bad value, or names an application that is not given. The node or an
-/// application does not start; what had started is then stopped.
+/// application does not start; what had started is then stopped. SIGINT or SIGTERM during the start of the applications
+/// is no error: the release is returned when it has shut down.
 pub async fn start(
     path: impl AsRef<Path>,
     applications: impl IntoIterator<Item = Application>,
 ) -> Result<Release, Error> {
     let (path, mut applications) = (path.as_ref(), applications.into_iter().collect::<Vec<_>>());
-    let in_file = |why: String| Error::invalid(format!("{}: {why}", path.display()));
-    let text = os::read_text(path).map_err(|error| in_file(error.to_string()))?;
-    let environment =
-        std::env::vars_os().map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()));
-    let file = file::parse(&text, environment).map_err(in_file)?;
+    let text = os::read_text(path).map_err(|error| Error::invalid(format!("{}: {error}", path.display())))?;
+    let environment: Environment = std::env::vars_os()
+        .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
+        .collect();
+    let in_file = |why: String| Error::invalid(format!("{}: {why}{}", path.display(), file::overridden(&environment)));
+    let file = file::parse(&text, &environment).map_err(in_file)?;
     let to_start = configure(&file, &mut applications).map_err(in_file)?;
     let (settings, beside) = (settings(&file.node).map_err(in_file)?, path.parent().unwrap_or(Path::new("")));
     let release = match (file.cluster, file.embedded) {
@@ -67,7 +70,14 @@ pub async fn start(
     };
     let mut started = applications.into_iter().try_for_each(|application| release.system.add_application(application));
     if started.is_ok() {
-        started = release.system.start_applications(to_start).await.map(drop);
+        started = tokio::select! {
+            biased;
+            stopped = release.system.wait_for_shutdown() => stopped,
+            started = release.system.start_applications(to_start) => match started {
+                Err(_) if release.system.is_stopping() => release.system.wait_for_shutdown().await,
+                started => started.map(drop),
+            },
+        };
     }
     match started {
         Ok(()) => Ok(release),
@@ -119,6 +129,7 @@ fn configure(file: &File, applications: &mut [Application]) -> Result<Vec<String
         let section = file.applications.get(&application.name);
         let config = section.and_then(|section| section.config.as_ref()).map(serde_json::to_value);
         application.config = config.transpose().map_err(|error| error.to_string())?;
+        application.overrides = section.map(|section| section.overrides.clone()).unwrap_or_default();
         to_start.extend(section.and_then(|section| section.start).unwrap_or(true).then(|| application.name.clone()));
     }
     Ok(to_start)

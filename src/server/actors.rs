@@ -83,7 +83,8 @@ impl Query for v1::LocateActor {
     fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
         rights.read(DIRECTORY.as_bytes(), &prefix_end(DIRECTORY.as_bytes()))?;
         let address = ActorAddress::parse(&self.address, None);
-        actor::locate(head, rows, &address.map_err(|why| Reject::Invalid { field: "address".into(), why })?)
+        let address = address.map_err(|why| Reject::Invalid { field: "address".into(), why })?;
+        actor::locate(head, rows, &address, self.burst)
     }
 }
 

@@ -63,3 +63,71 @@ fn checks_feed_readiness_and_a_critical_failure_ends_the_node() {
         fails(system.wait_for_shutdown().await, ErrorKind::Failed, "application shop failed: its supervisor failed");
     });
 }
+
+/// An actor whose start hook hangs, from its second life on if it has a flag.
+struct Hanging(Option<Arc<AtomicBool>>);
+
+impl Actor for Hanging {
+    type Message = ();
+    type Reply = ();
+
+    async fn started(&mut self, _: &mut Context<Self>) -> Result<(), ActorError> {
+        if self.0.as_ref().is_none_or(|has_lived| has_lived.swap(true, Ordering::Relaxed)) {
+            std::future::pending::<()>().await;
+        }
+        Ok(())
+    }
+
+    async fn handle(&mut self, (): (), _: &mut Context<Self>) -> Result<(), ActorError> {
+        Err(ActorError::new("on purpose"))
+    }
+}
+
+#[test]
+fn a_stop_interrupts_a_start_that_hangs() {
+    on_a_node(|system, log| async move {
+        let (shared, has_lived) = (log.clone(), Arc::<AtomicBool>::default());
+        let hook = Application::new("hook", "1", move |_| {
+            let log = shared.clone();
+            let inner = Supervisor::new("inner", Strategy::OneForOne).child(Child::new("first", move || log.probe()));
+            let inner = inner.child(Child::new("hanging", || Hanging(None)));
+            std::future::ready(Ok(Supervisor::new("hook.root", Strategy::OneForOne).child(Child::supervisor(inner))))
+        });
+        let restart = Application::new("restart", "1", move |_| {
+            let has_lived = has_lived.clone();
+            let tree = Supervisor::new("restart.root", Strategy::OneForOne).intensity(100, seconds(1));
+            std::future::ready(Ok(tree.child(Child::new("again", move || Hanging(Some(has_lived.clone()))))))
+        });
+        let function = Application::new("function", "1", |_| std::future::pending());
+        for application in [application("db", &log), hook.depends_on("db"), restart, function] {
+            system.add_application(application).unwrap();
+        }
+        let soon = async |name: &str| {
+            system.sleep(seconds(1)).await;
+            tokio::select! {
+                biased;
+                stopped = system.stop_application(name) => stopped.unwrap(),
+                () = system.sleep(seconds(4)) => panic!("the stop of {name} waits"),
+            }
+        };
+        for (started, stopped) in [("hook", "hook"), ("hook", "db"), ("function", "function")] {
+            let (start, stop) = tokio::join!(biased; system.start_application(started), soon(stopped));
+            fails(start, ErrorKind::Failed, "interrupted by a stop");
+            assert!(stopped != started || stop == [stopped]);
+            assert_eq!(system.application_state(started), Some(ApplicationState::Stopped));
+        }
+        assert_eq!(log.take()[..4], ["start db@n", "start first@n", "stop first@n: shut down", "stop db@n: shut down"]);
+        system.start_application("restart").await.unwrap();
+        system.actor::<Hanging>("again").unwrap().tell(()).await.unwrap();
+        assert_eq!(soon("restart").await, ["restart"]);
+        let shutdown = async {
+            system.sleep(seconds(1)).await;
+            system.shutdown().await;
+        };
+        tokio::select! {
+            biased;
+            _ = async { tokio::join!(biased; system.start_application("hook"), shutdown) } => {}
+            () = system.sleep(seconds(4)) => panic!("the shutdown waits"),
+        }
+    });
+}

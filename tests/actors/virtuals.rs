@@ -134,3 +134,37 @@ fn no_handler_starts_after_the_lease_has_ended_by_the_own_clock() {
         }
     });
 }
+
+#[test]
+fn a_burst_of_activations_spreads_evenly() {
+    simulate(0..1, |sim| async move {
+        let nodes = [sim.node("a", serve).await, sim.node("b", serve).await, sim.node("c", serve).await];
+        // One node then has the lowest load.
+        for id in 0..2 {
+            call(&nodes[0], id, Entry::Read).await.unwrap();
+        }
+        let homes = futures_util::future::join_all((2..302).map(|id| call(&nodes[0], id, Entry::Read))).await;
+        for name in ["a", "b", "c"] {
+            let count = homes.iter().filter(|home| home.as_ref().unwrap().0 == name).count();
+            assert!((70..130).contains(&count), "{name} has {count}");
+        }
+    });
+}
+
+#[test]
+fn a_lost_node_takes_a_global_name_when_it_has_registered_again() {
+    simulate(0..3, |sim| async move {
+        let log = Log::default();
+        let (_holder, standby) = (probes(&sim, "holder", &log).await, probes(&sim, "standby", &log).await);
+        let taken = standby.run(|system| async move {
+            let watched = system.actor::<Probe>("p@holder").unwrap();
+            assert_eq!(watched.exited().await, Ok(Exit::NodeLost));
+            system.register_global("leader", &system.actor::<Probe>("p").unwrap()).await
+        });
+        sim.sleep(seconds(1)).await;
+        standby.pause();
+        sim.sleep(seconds(9)).await;
+        standby.resume();
+        assert_eq!(taken.await, Ok(()));
+    });
+}

@@ -57,12 +57,16 @@ fn a_counter_serves_those_who_have_the_permission() {
         command.arg("node1").env("CAIRN_ENDPOINTS", &cluster.server.address).env("CAIRN_TOKEN", token);
         command
     };
-    assert!(refusal(&mut counter(&none.token)).contains("it needs readwrite on /cairn/actors/"));
+    assert!(refusal(&mut counter(&none.token)).contains("write permission for /cairn/actors/directory/nodes/node1"));
     let first = Program::start(cluster.path("first").into(), &mut counter(&allowed.token));
     assert!(refusal(&mut counter(&allowed.token)).contains("an actor node named node1 runs at 127.0.0.1:"));
     allowed.does("actor tell counter@node1 2");
     assert_eq!(allowed.does("actor ask counter@node1 5"), "7\n");
-    none.is_refused("actor ask counter@node1 5", "/cairn/actors/inbox/NODE");
+    none.is_refused("actor ask counter@node1 5", "/cairn/actors/inbox/node1");
+    root.does("auth role grant none write /cairn/actors/applications/shop");
+    none.is_refused("app stop shop --node node1", "there is no application \"shop\"");
+    none.is_refused("app stop db --node node1", "write permission for the key /cairn/actors/applications/db");
+    none.is_refused("tuple take jobs [1]", "read and write permission for the key /cairn/tuples/jobs");
     allowed.is_refused("actor tell counter@node1 -1", "counter@node1 takes messages of the type u64");
     allowed.is_refused("actor ask other@node1 5", "node node1 has no actor named \"other\"");
     allowed.is_refused("kv delete /cairn/actors/directory/nodes/node1", "may not");

@@ -5,6 +5,7 @@
 
 mod actors;
 mod embedded;
+mod embedded_actors;
 mod instances;
 mod job_verbs;
 mod jobs;

@@ -66,6 +66,8 @@ struct Entry {
     state: ApplicationState,
     checks: Vec<CheckStatus>,
     running: Option<Running>,
+    /// A stop waits for its start, or for a restart within it.
+    is_interrupted: bool,
 }
 
 struct Running {
@@ -100,15 +102,19 @@ impl System {
     }
 
     /// Stops an application after those that depend on it, and returns those that it has stopped, in order. It continues
-    /// if this future is dropped.
+    /// if this future is dropped. A start of any of them that is under way fails, unless its next step takes less than a second.
     ///
     /// # Errors
     /// `NotFound` if it is unknown.
     pub async fn stop_application(&self, name: &str) -> Result<Vec<String>, Error> {
         let (core, name) = (self.0.clone(), name.to_owned());
+        let was_starting = core.applications.interrupt_start(&name);
+        core.ending.stop_wanted.notify_waiters();
         in_turn(&self.0, async move {
             plan(&lock(&core.applications.entries), &name, &mut Vec::new(), &mut Vec::new(), false)?;
-            Ok(stop_with_dependents(&core, &name, ApplicationState::Stopped).await)
+            let mut stopped = stop_with_dependents(&core, &name, ApplicationState::Stopped).await;
+            stopped.extend((was_starting && !stopped.contains(&name)).then_some(name));
+            Ok(stopped)
         })
         .await
     }
@@ -136,8 +142,13 @@ impl Applications {
         if entries.len() >= ACTOR_KINDS_MAX {
             return Err(Error::new(ErrorKind::Full, format!("a node has at most {ACTOR_KINDS_MAX} applications")));
         }
-        let entry =
-            Entry { spec: Arc::new(application), state: ApplicationState::Stopped, checks: Vec::new(), running: None };
+        let entry = Entry {
+            spec: Arc::new(application),
+            state: ApplicationState::Stopped,
+            checks: Vec::new(),
+            running: None,
+            is_interrupted: false,
+        };
         entries.insert(name.clone(), entry);
         plan(&entries, &name, &mut Vec::new(), &mut Vec::new(), false).inspect_err(|_| drop(entries.remove(&name)))
     }
@@ -157,7 +168,7 @@ impl Applications {
     }
 
     pub(in crate::actor) fn statuses(&self) -> Vec<ApplicationStatus> {
-        let status = |Entry { spec, state, checks, running }: &Entry| ApplicationStatus {
+        let status = |Entry { spec, state, checks, running, .. }: &Entry| ApplicationStatus {
             name: spec.name.clone(),
             version: spec.version.clone(),
             state: state.to_string(),
@@ -173,6 +184,20 @@ impl Applications {
     pub(in crate::actor) fn clear(&self) {
         let entries = std::mem::take(&mut *lock(&self.entries));
         drop(entries);
+    }
+
+    /// Interrupts the start under way, if it includes an application or one that needs it. True in the first case.
+    fn interrupt_start(&self, name: &str) -> bool {
+        let mut entries = lock(&self.entries);
+        let is_starting = |entry: &Entry| entry.state == ApplicationState::Starting;
+        if entries.iter().any(|(other, entry)| is_starting(entry) && needs(&entries, other, name)) {
+            entries.values_mut().filter(|entry| is_starting(entry)).for_each(|entry| entry.is_interrupted = true);
+        }
+        entries.get(name).is_some_and(is_starting)
+    }
+
+    pub(in crate::actor) fn is_interrupted(&self, name: &str) -> bool {
+        self.change(name, |entry| entry.is_interrupted).unwrap_or(false)
     }
 
     /// `None` after a halt.
@@ -215,6 +240,12 @@ fn plan(
     Ok(())
 }
 
+/// Whether `user` is that application, or depends on it.
+fn needs(entries: &BTreeMap<String, Entry>, user: &str, name: &str) -> bool {
+    let mut needed = Vec::new();
+    plan(entries, user, &mut Vec::new(), &mut needed, false).is_ok() && needed.iter().any(|it| it == name)
+}
+
 /// Runs a change in a task of its own, after the earlier ones.
 async fn in_turn<T: Send + 'static>(
     core: &Arc<Core>,
@@ -233,12 +264,13 @@ async fn start(core: &Arc<Core>, names: &[String]) -> Result<Vec<String>, Error>
     names.iter().try_for_each(|name| plan(&lock(&all.entries), name, &mut Vec::new(), &mut order, true))?;
     order.retain(|name| all.change(name, |entry| entry.running.is_none()).unwrap_or(false));
     for name in &order {
-        all.change(name, |entry| entry.state = ApplicationState::Starting);
+        all.change(name, |entry| (entry.state, entry.is_interrupted) = (ApplicationState::Starting, false));
     }
     for name in &order {
         if let Err(error) = start_one(core, name).await {
+            let is_wanted = core.is_stopping() || all.is_interrupted(name);
             for other in order.iter().rev() {
-                let failed = (other == name).then(|| ApplicationState::Failed(error.to_string()));
+                let failed = (other == name && !is_wanted).then(|| ApplicationState::Failed(error.to_string()));
                 stop_one(core, other, failed.unwrap_or(ApplicationState::Stopped)).await;
             }
             return Err(Error::new(ErrorKind::Failed, format!("application {name} did not start: {error}")));
@@ -257,8 +289,12 @@ async fn start_one(core: &Arc<Core>, name: &str) -> Result<(), Error> {
         scope.services.extend(services.flatten().unwrap_or_default());
     }
     let provided = Arc::new(Mutex::new(Provided { scope, ..Provided::default() }));
-    let setup = Setup { system: System(core.clone()), config: spec.config.clone(), provided: provided.clone() };
-    let tree = contain(core, START_TIMEOUT, async { (spec.start)(setup).await }).await;
+    let setup = Setup { system: System(core.clone()), application: spec.clone(), provided: provided.clone() };
+    let tree = tokio::select! {
+        biased;
+        tree = contain(core, START_TIMEOUT, async { (spec.start)(setup).await }) => tree,
+        error = core.interruption(Some(name)) => Err(error),
+    };
     let tree = tree.map_err(|error| Error::new(ErrorKind::Failed, error.text))?;
     let Provided { scope, checks, kinds, has_read_config } = std::mem::take(&mut *lock(&provided));
     if spec.config.is_some() && !has_read_config {
@@ -328,11 +364,7 @@ async fn watch(
 }
 
 async fn stop_with_dependents(core: &Arc<Core>, name: &str, state: ApplicationState) -> Vec<String> {
-    let needs_it = |entries: &BTreeMap<String, Entry>, other: &str| {
-        let mut needed = Vec::new();
-        plan(entries, other, &mut Vec::new(), &mut needed, false).is_ok() && needed.iter().any(|it| it == name)
-    };
-    let stopped = core.applications.running(needs_it);
+    let stopped = core.applications.running(|entries, other| needs(entries, other, name));
     for other in stopped.iter().filter(|other| *other != name).map(String::as_str).chain([name]) {
         let state = match &state {
             ApplicationState::Failed(why) if other != name => ApplicationState::Failed(format!("{name} failed: {why}")),
@@ -349,9 +381,10 @@ async fn stop_with_dependents(core: &Arc<Core>, name: &str, state: ApplicationSt
 
 async fn stop_one(core: &Arc<Core>, name: &str, state: ApplicationState) {
     let running = core.applications.change(name, |entry| {
-        entry.state = ApplicationState::Stopping;
+        (entry.state, entry.is_interrupted) = (ApplicationState::Stopping, true);
         entry.running.take()
     });
+    core.ending.stop_wanted.notify_waiters();
     if let Some(Running { root, _watcher: watcher, .. }) = running.flatten() {
         drop(watcher);
         activation::hand_over(core, |application| application == Some(name)).await;

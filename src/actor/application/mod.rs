@@ -50,6 +50,8 @@ pub struct Application {
     is_critical: bool,
     check_interval: Duration,
     pub(crate) config: Option<Value>,
+    /// The texts of the values in `config` that come from the environment, by their JSON pointers.
+    pub(crate) overrides: BTreeMap<String, String>,
     start: Box<Start>,
 }
 
@@ -66,6 +68,7 @@ impl Application {
             is_critical: false,
             check_interval: Duration::from_secs(5),
             config: None,
+            overrides: BTreeMap::new(),
             start: Box::new(move |setup| Box::pin(start(setup))),
         }
     }
@@ -104,7 +107,7 @@ impl Scope {
 /// What an application's start can use and provide.
 pub struct Setup {
     system: System,
-    config: Option<Value>,
+    application: Arc<Application>,
     provided: Arc<Mutex<Provided>>,
 }
 
@@ -127,16 +130,32 @@ impl Setup {
     /// # Errors
     /// A value has the wrong type, a key is missing, or `T` does not know a key.
     pub fn config<T: DeserializeOwned>(&self) -> Result<T, ActorError> {
-        let mut provided = lock(&self.provided);
-        provided.has_read_config = true;
-        let table = format!("applications.{}.config", provided.scope.application);
-        drop(provided);
-        let (config, mut unknown) = (self.config.clone().unwrap_or(Value::Object(Default::default())), None);
-        let mut note = |path: serde_ignored::Path<'_>| unknown = Some(path.to_string());
-        let decoded = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(config, &mut note));
-        match (decoded, unknown) {
-            (_, Some(key)) => Err(ActorError::new(format_args!("{table}: unknown key {key}"))),
-            (decoded, None) => decoded.map_err(|error| ActorError::new(format_args!("{table}: {error}"))),
+        lock(&self.provided).has_read_config = true;
+        let Application { name, config, overrides, .. } = &*self.application;
+        let mut config = config.clone().unwrap_or(Value::Object(Default::default()));
+        loop {
+            let mut unknown = None;
+            let mut note = |path: serde_ignored::Path<'_>| unknown = Some(path.to_string());
+            let decoded = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(config.clone(), &mut note));
+            let error = match (decoded, unknown) {
+                (_, Some(key)) => format!("unknown key {key}"),
+                (Ok(decoded), None) => return Ok(decoded),
+                (Err(error), None) => {
+                    // A variable has no type: `123456` may be a password.
+                    let escape = |part: String| format!("/{}", part.replace('~', "~0").replace('/', "~1"));
+                    let pointer: String = error.path().iter().map(|part| escape(part.to_string())).collect();
+                    let is_mistyped = error.inner().to_string().starts_with("invalid type");
+                    if let (Some(text), Some(value)) = (overrides.get(&pointer), config.pointer_mut(&pointer))
+                        && is_mistyped
+                        && !value.is_string()
+                    {
+                        *value = text.as_str().into();
+                        continue;
+                    }
+                    error.to_string()
+                }
+            };
+            return Err(ActorError::new(format_args!("applications.{name}.config: {error}")));
         }
     }
 
@@ -172,5 +191,27 @@ impl Setup {
         F: Future<Output = Result<A, ActorError>> + Send + 'static,
     {
         lock(&self.provided).kinds.push((kind.into(), kind_of(factory, options)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_override_is_text_where_the_application_wants_text() {
+        let mut application = Application::new("a", "1", |setup| async move {
+            assert_eq!(setup.config::<BTreeMap<String, String>>()?["pin"], "0x10");
+            assert_eq!(setup.config::<BTreeMap<String, u64>>()?["pin"], 16);
+            setup.config::<BTreeMap<String, bool>>().map(|_| unreachable!())
+        });
+        (application.config, application.overrides) =
+            (Some(json!({"pin": 16})), [("/pin".into(), "0x10".into())].into());
+        let system = System::local("n").unwrap();
+        system.add_application(application).unwrap();
+        let error = system.start_application("a").await.unwrap_err().to_string();
+        assert!(error.contains("applications.a.config: pin: invalid type"), "{error}");
     }
 }

@@ -32,7 +32,7 @@ use crate::actor::system::Core;
 use crate::actor::{ActorError, ActorRef, Error, ErrorKind, Exit, Options, Remote, System, lock, until};
 use crate::limits::ACTOR_KINDS_MAX;
 use crate::proto::v1::actor_claim;
-use crate::state::actor::{ActorAddress, check_name};
+use crate::state::actor::{ActorAddress, STATES, check_name};
 
 /// An actor is idle after this many looks without a message, so it is deactivated up to a quarter late.
 const IDLE_LOOKS: u32 = 4;
@@ -239,7 +239,7 @@ pub(in crate::actor) async fn register(
 ) -> Result<(), Error> {
     check_name("kind", name).map_err(Error::invalid).and(kind.check())?;
     let cluster = core.cluster()?;
-    let registration = cluster.registration()?;
+    let registration = cluster.await_registration(core).await?;
     match &mut *lock(&cluster.kinds.0) {
         _ if core.is_stopping() => return Err(core.stopping()),
         kinds if kinds.contains_key(name) => {
@@ -253,7 +253,9 @@ pub(in crate::actor) async fn register(
     publisher::within(core, registration.publisher.update()).await.map(drop).map_err(|error| {
         let removed = lock(&cluster.kinds.0).remove(name);
         drop((removed, registration.publisher.update()));
-        Error::new(error.kind(), format!("register the kind {name}: {error}"))
+        let needs = format!("; it needs read and write permission for the prefix {STATES}{name}/");
+        let hint = if error.kind() == ErrorKind::Denied { &needs } else { "" };
+        Error::new(error.kind(), format!("register the kind {name}: {error}{hint}"))
     })
 }
 

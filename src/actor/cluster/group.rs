@@ -77,10 +77,12 @@ impl<A: Remote> Group<A> {
     /// Adds an actor of this node. Joining twice changes nothing.
     ///
     /// # Errors
-    /// `Invalid` for a virtual or remote actor. `Unknown` after the timeout.
+    /// `Invalid` for a virtual or remote actor. `Unavailable` or `Unknown` without an answer from the cluster, `Full` while it
+    /// has no space, and `Denied` without the permission.
     pub async fn join(&self, actor: &ActorRef<A>) -> Result<(), Error> {
         let (cell, cluster) = (self.core.reachable(actor)?, self.core.cluster()?);
-        let (registration, key) = (cluster.registration()?, (self.name.clone(), cell.control().name.clone()));
+        let registration = cluster.await_registration(&self.core).await?;
+        let key = (self.name.clone(), cell.control().name.clone());
         lock(&cluster.memberships.0).entry(key.clone()).or_default();
         let (core, left) = (self.core.clone(), key.clone());
         cell.control().on_close(Duty::Group(self.name.clone()), move || remove(&core, &left));

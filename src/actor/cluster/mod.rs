@@ -12,13 +12,16 @@ pub(super) mod saved;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use self::activation::Kinds;
 use self::directory::Directory;
 use self::group::Memberships;
 use self::registration::Registration;
 use super::remote::outbox::Outboxes;
+use super::remote::outside::Burst;
 use super::system::Core;
-use super::{Error, SystemBuilder, lock};
+use super::{Error, SystemBuilder, lock, until};
 use crate::client::Client;
 use crate::ids::Address;
 
@@ -31,15 +34,17 @@ pub(super) struct Cluster {
     pub(super) max_connections: usize,
     pub(super) directory: Directory,
     pub(super) outboxes: Outboxes,
+    pub(super) searches: Burst,
     pub(super) kinds: Kinds,
     memberships: Memberships,
     /// The current incarnation; none between a loss and the next registration.
     current: Mutex<Option<Arc<Registration>>>,
+    registered: Notify,
 }
 
 impl Cluster {
     pub(super) fn new(client: Client, address: Address, certificate: String, settings: &SystemBuilder) -> Self {
-        let (directory, outboxes, kinds, memberships, current) = Default::default();
+        let (directory, outboxes, searches, kinds, memberships, current, registered) = Default::default();
         let (heartbeat, max_connections) = (settings.heartbeat, settings.max_connections);
         Self {
             client,
@@ -49,14 +54,24 @@ impl Cluster {
             max_connections,
             directory,
             outboxes,
+            searches,
             kinds,
             memberships,
             current,
+            registered,
         }
     }
 
     pub(super) fn registration(&self) -> Result<Arc<Registration>, Error> {
         lock(&self.current).clone().ok_or_else(|| Error::unavailable("this node is not registered with its cluster"))
+    }
+
+    /// Waits within the node's timeout until a lost node has registered again.
+    async fn await_registration(&self, core: &Core) -> Result<Arc<Registration>, Error> {
+        if !core.is_stopping() {
+            let _ = core.io.clock.timeout(core.timeout, until(&self.registered, || self.registration().ok())).await;
+        }
+        self.registration()
     }
 
     /// Whether other nodes have taken all that this one has sent.

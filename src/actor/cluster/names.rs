@@ -36,6 +36,11 @@ impl Names {
     pub(super) fn give_up(&self, publisher: &Publisher) {
         let names: Vec<String> = lock(&self.0).keys().cloned().collect();
         for (cell, name) in names.iter().filter_map(|name| Some((self.holder(name)?, name))) {
+            let control = cell.control();
+            control.core.warn(&format!(
+                "{} loses the global name {name} with its node's lease, and is killed",
+                control.address()
+            ));
             cell.stop(None, Exit::NodeLost, Manner::Kill);
             drop(self.release(name, publisher));
         }
@@ -65,10 +70,11 @@ impl System {
     /// get the name. A frozen process may still finish one handler after that.
     ///
     /// # Errors
-    /// `Taken` if another actor has the name; to take over, monitor it and try again. `Unknown` after the timeout.
+    /// `Taken` if another actor has the name; to take over, monitor it and try again. `Unavailable` or `Unknown` without an
+    /// answer from the cluster, and `Full` while it has no space: try again later. `Denied` without the permission.
     pub async fn register_global<A: Remote>(&self, name: &str, actor: &ActorRef<A>) -> Result<(), Error> {
         check_name("global name", name).map_err(Error::invalid)?;
-        let (cell, registration) = (self.0.reachable(actor)?, self.0.cluster()?.registration()?);
+        let (cell, registration) = (self.0.reachable(actor)?, self.0.cluster()?.await_registration(&self.0).await?);
         {
             let mut names = lock(&registration.names.0);
             match names.get(name) {

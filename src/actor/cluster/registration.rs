@@ -25,7 +25,7 @@ use crate::error::Reject;
 use crate::limits::{LEASE_GRACE, LEASE_TTL_MIN};
 use crate::proto::v1::change_actors::Change;
 use crate::proto::v1::{ChangeActors, ChangeActorsReply, PutActorNode, RemoveActorNode, RenewActorNode};
-use crate::state::actor::SECRET_BYTES;
+use crate::state::actor::{DIRECTORY, NODES, SECRET_BYTES};
 
 /// Missed renewals after which a node is lost.
 const HEARTBEATS: u32 = 5;
@@ -83,6 +83,7 @@ pub(in crate::actor) async fn join(core: &Arc<Core>) -> Result<(), Error> {
             if core.is_stopping() {
                 return;
             }
+            sometimes!("a lost actor node registered again");
             core.warn(&format!("actor node {} was lost, and registers again: {why}", core.name));
             registration = loop {
                 match register(core, cluster).await {
@@ -103,7 +104,9 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
     let (secret, mut holder_ends) = (Bytes::from(secret), None);
     let failed = |error: ClientError| {
         let (error, name) = (Error::from(error), &core.name);
-        let hint = if error.kind() == ErrorKind::Denied { "; it needs readwrite on /cairn/actors/" } else { "" };
+        let needs =
+            format!("; it needs write permission for {NODES}{name}, and read permission for the prefix {DIRECTORY}");
+        let hint = if error.kind() == ErrorKind::Denied { &needs } else { "" };
         // A record that was made after all ends with its lease.
         let kind = if error.may_have_run() { ErrorKind::Unavailable } else { error.kind() };
         Error::new(kind, format!("register the actor node {name}: {error}{hint}"))
@@ -147,7 +150,9 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
     if core.is_stopping() {
         return Err(core.stopping());
     }
-    Ok(current.insert(registration).clone())
+    *current = Some(registration.clone());
+    cluster.registered.notify_waiters();
+    Ok(registration)
 }
 
 /// Runs until the incarnation is lost, and says why.

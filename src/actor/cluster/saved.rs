@@ -55,6 +55,7 @@ impl Saved {
                 Ok(())
             }
             Ok(_) => {
+                sometimes!("a save was fenced");
                 let why = format!("not saved: {address} has a newer activation, or its state was changed from outside");
                 Err(Error::new(ErrorKind::Unavailable, why))
             }

@@ -387,6 +387,7 @@ impl Outbox {
             return;
         };
         state.forget_up_to(consumed);
+        sometimes!(!state.sent.is_empty(), "a closed route gave messages back to their sender");
         (state.node, state.bounces) = (None, state.bounces + u32::from(!state.sent.is_empty()));
         while let Some((seq, letter)) = state.sent.pop_back() {
             let waiter = stream.take_call(route, seq);

@@ -7,14 +7,15 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
-pub(crate) use super::resolve::nowhere;
+pub(crate) use super::resolve::{Burst, nowhere};
 use super::{BATCH_BYTES_MAX, resolve};
-use crate::actor::{Error, options};
+use crate::actor::{Error, ErrorKind, options};
 use crate::io::{Channel, ChannelError};
 use crate::proto::v1::actor_node_client::ActorNodeClient;
 use crate::proto::v1::caller_frame::letter::Mode;
 use crate::proto::v1::caller_frame::{self, Letter, Open};
 use crate::proto::v1::{ActorTicket, CallerFrame, CallerFrames, node_frame};
+use crate::state::actor::ActorAddress;
 
 /// One message on its way, over any number of attempts.
 pub(crate) struct Outsider {
@@ -25,16 +26,25 @@ pub(crate) struct Outsider {
     is_sent: AtomicBool,
 }
 
+pub(crate) enum Attempt {
+    /// With the reply, which is empty for a tell.
+    Ended(Result<Bytes, Error>),
+    /// The message was not delivered, and the address may be looked up again.
+    Again(Error),
+}
+
 impl Outsider {
-    pub(crate) fn new(address: String, json: String, asks: bool) -> Result<Self, Error> {
+    pub(crate) fn new(address: &ActorAddress, json: String, asks: bool) -> Result<Self, Error> {
         let checked = options::decode::<serde::de::IgnoredAny>(json.as_bytes());
         checked.map_err(|why| Error::invalid(format!("the message: {why}")).undelivered())?;
-        Ok(Self {
-            address,
-            json: json.into(),
-            mode: if asks { Mode::Ask } else { Mode::Confirm },
-            is_sent: false.into(),
-        })
+        let mode = match address {
+            _ if asks => Mode::Ask,
+            // Its mailbox ends with the activation, and only the sender can pass the message on. So the sender stays
+            // until credit says that a handler has it.
+            ActorAddress::Virtual { .. } => Mode::Tell,
+            ActorAddress::Named { .. } | ActorAddress::Global(_) => Mode::Confirm,
+        };
+        Ok(Self { address: address.to_string(), json: json.into(), mode, is_sent: false.into() })
     }
 
     /// The pause before the next attempt.
@@ -46,17 +56,25 @@ impl Outsider {
     pub(crate) fn too_late(&self, last: Option<Error>) -> Error {
         let (address, why) = (&self.address, last.map(|why| format!(": {why}")).unwrap_or_default());
         match self.is_sent.load(Ordering::Relaxed) {
-            true => Error::unknown(format_args!("{address} did not answer in time")),
+            true => Error::unknown(format_args!(
+                "{address} did not {} in time",
+                if self.mode == Mode::Tell { "take the message" } else { "answer" }
+            )),
             false => Error::unavailable(format!("{address} was not reached in time{why}")).undelivered(),
         }
     }
 
-    /// Tries one node. After `Unavailable`, the address may be looked up again.
-    pub(crate) async fn attempt(&self, channel: Channel, ticket: ActorTicket) -> Result<Bytes, Error> {
-        let broken = |why: String| match self.is_sent.load(Ordering::Relaxed) {
-            true => Error::unknown(why),
-            false => Error::unavailable(why),
-        };
+    /// Tries one node.
+    pub(crate) async fn attempt(&self, channel: Channel, ticket: ActorTicket) -> Attempt {
+        match self.deliver(channel, ticket).await {
+            Ok(attempt) => attempt,
+            Err(why) if self.is_sent.load(Ordering::Relaxed) => Attempt::Ended(Err(Error::unknown(why))),
+            Err(why) => Attempt::Again(Error::unavailable(why)),
+        }
+    }
+
+    /// Fails with the reason why the stream has broken.
+    async fn deliver(&self, channel: Channel, ticket: ActorTicket) -> Result<Attempt, String> {
         let (requests, queued) = mpsc::channel(2);
         let send = |ticket, frame| {
             drop(requests.try_send(CallerFrames { ticket, stream: 0, frames: vec![CallerFrame { kind: Some(frame) }] }))
@@ -64,10 +82,10 @@ impl Outsider {
         send(Some(ticket), caller_frame::Kind::Open(Open { route: 1, address: self.address.clone() }));
         let mut client = ActorNodeClient::new(channel).max_decoding_message_size(BATCH_BYTES_MAX);
         let answers = client.connect(ReceiverStream::new(queued)).await;
-        let mut answers = answers.map_err(|status| broken(ChannelError::explain(&status)))?.into_inner();
+        let mut answers = answers.map_err(|status| ChannelError::explain(&status))?.into_inner();
         loop {
-            let batch = answers.message().await.map_err(|status| broken(ChannelError::explain(&status)))?;
-            let batch = batch.ok_or_else(|| broken("the node has ended the stream".into()))?;
+            let batch = answers.message().await.map_err(|status| ChannelError::explain(&status))?;
+            let batch = batch.ok_or("the node has ended the stream")?;
             for frame in batch.frames.into_iter().filter_map(|frame| frame.kind) {
                 match frame {
                     node_frame::Kind::Opened(_) => {
@@ -79,14 +97,16 @@ impl Outsider {
                         self.is_sent.store(false, Ordering::Relaxed);
                         let error =
                             closed.failure.map_or_else(|| Error::unavailable("the actor is stopping"), Error::from);
-                        return Err(if error.kind() == crate::actor::ErrorKind::Unavailable {
-                            error
-                        } else {
-                            error.undelivered()
+                        return Ok(match error.kind() {
+                            ErrorKind::Unavailable => Attempt::Again(error),
+                            _ => Attempt::Ended(Err(error.undelivered())),
                         });
                     }
                     node_frame::Kind::Outcome(it) => {
-                        return it.failure.map_or(Ok(it.json), |failure| Err(failure.into()));
+                        return Ok(Attempt::Ended(it.failure.map_or(Ok(it.json), |failure| Err(failure.into()))));
+                    }
+                    node_frame::Kind::Closed(_) | node_frame::Kind::Credit(_) if self.mode == Mode::Tell => {
+                        return Ok(Attempt::Ended(Ok(Bytes::new())));
                     }
                     node_frame::Kind::Closed(_) | node_frame::Kind::Credit(_) | node_frame::Kind::Down(_) => {}
                 }

@@ -246,6 +246,7 @@ impl Peer {
             if state.has_ended {
                 return Status::unavailable("the node is lost");
             }
+            sometimes!(state.failures > 0 && !state.watches.is_empty(), "monitors were sent again on a new stream");
             state.watches.values().for_each(|(watch, _)| outbound.push(Kind::Watch(watch.clone())));
             outbound.push(Kind::Synced(true));
             state.stream = Some(outbound.clone());

@@ -8,6 +8,7 @@ use super::peer::Peers;
 use crate::actor::cluster::directory::no_node;
 use crate::actor::watch::Subject;
 use crate::actor::{Error, ErrorKind, Exit};
+use crate::proto::v1::LocateActor;
 use crate::state::actor::ActorAddress;
 
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -15,9 +16,25 @@ pub(super) const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// After this, the last known node is tried.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Counts a caller's concurrent searches. Each may cause an activation that the cluster's loads do not show yet.
+#[derive(Default)]
+pub(crate) struct Burst(Arc<()>);
+
+impl Burst {
+    /// Counts a search until the result is dropped.
+    pub(crate) fn enter(&self) -> impl Send + use<> {
+        self.0.clone()
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        Arc::strong_count(&self.0) as u64 - 1
+    }
+}
+
 /// Looks for a route until there is one, or no message waits. Only `Unavailable` is worth another attempt.
 pub(super) async fn run(outbox: Arc<Outbox>) {
     let (clock, mut pause) = (&outbox.core.io.clock, Duration::ZERO);
+    let _counted = outbox.core.cluster.as_ref().map(|cluster| cluster.searches.enter());
     while let Some(known) = outbox.next_search(clock.now() + outbox.core.timeout) {
         let open = async {
             let node = locate(&outbox, known, pause.is_zero()).await?;
@@ -55,7 +72,8 @@ async fn locate(outbox: &Outbox, known: Option<String>, trusts_cache: bool) -> R
     if let Some(node) = known.clone().filter(|_| trusts_cache) {
         return Ok(node);
     }
-    match cluster.client.with_timeout(LOCATE_TIMEOUT).locate_actor(address.to_string()).await.map_err(Error::from) {
+    let asked = LocateActor { address: address.to_string(), burst: cluster.searches.count().saturating_sub(1) };
+    match cluster.client.with_timeout(LOCATE_TIMEOUT).locate_actor(asked).await.map_err(Error::from) {
         Ok(found) if !found.is_active && outbox.factory().is_some() => Ok(core.name.to_string()),
         Ok(found) if found.node.is_empty() => Err(nowhere(address)),
         Ok(found) => Ok(found.node),

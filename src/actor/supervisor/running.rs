@@ -71,8 +71,17 @@ impl Supervising {
         let (started, outcome) = oneshot::channel();
         // If the supervisor is killed meanwhile, so is the child.
         slot.state = State::Running(monitor);
+        let (control, timeout) = (slot.cell.control(), slot.child.start_timeout);
+        let scope = control.scope();
         let outcome = match slot.child.starter.start(started) {
-            Ok(()) => life::await_start(&*slot.cell, outcome, slot.child.start_timeout).await,
+            Ok(()) => tokio::select! {
+                biased;
+                outcome = life::await_start(&*slot.cell, outcome, timeout) => outcome,
+                // A supervisor is interrupted in its own child, and stops the others in order.
+                error = control.core.interruption(scope.as_ref().map(|it| &*it.application)), if timeout.is_some() => {
+                    Err(slot.cell.stop_within(Exit::failed(error), Manner::Kill, None).await)
+                }
+            },
             Err(error) => Err(Exit::failed(error)),
         };
         if let Err(exit) = outcome {
@@ -117,6 +126,7 @@ impl Supervising {
         mut why: String,
         context: &mut Context<Self>,
     ) -> Result<(), ActorError> {
+        let mut has_failed = false;
         loop {
             let delay = self.count_restart(place, &why, context)?;
             let affected = match self.spec.strategy {
@@ -132,7 +142,8 @@ impl Supervising {
                     None => self.retire(place, false, context),
                 }
             }
-            if !delay.is_zero() {
+            // Slow starts may fail for ever without reaching the intensity, and a stop must get its turn between them.
+            if std::mem::replace(&mut has_failed, true) || !delay.is_zero() {
                 context.after(delay, Order::Resume(self.rounds));
                 return Ok(());
             }

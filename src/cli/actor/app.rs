@@ -41,6 +41,11 @@ impl AppCommand {
             Self::List { node } => (None, node),
             Self::Status(it) | Self::Start(it) | Self::Stop(it) => (Some(&it.application), &it.node),
         };
+        let starts = matches!(self, Self::Start(_));
+        // This needs no permission to view the node.
+        if let (Self::Start(it) | Self::Stop(it), Some(node)) = (self, node) {
+            return Ok(change(&client, output, &[node], &it.application, starts).await?.unwrap_or(0));
+        }
         let nodes = client.actor_nodes(node.as_deref().unwrap_or_default()).await?;
         let all = nodes.iter().flat_map(|node| node.applications.iter().map(move |it| (node, it)));
         let found: Vec<_> = all.filter(|(_, it)| wanted.is_none_or(|name| it.name == *name)).collect();
@@ -50,8 +55,10 @@ impl AppCommand {
         }
         match self {
             Self::List { .. } | Self::Status(_) => show(output, &found, wanted.is_some()),
-            Self::Start(_) => return Ok(change(&client, output, &found, true).await?.unwrap_or(silent)),
-            Self::Stop(_) => return Ok(change(&client, output, &found, false).await?.unwrap_or(silent)),
+            Self::Start(it) | Self::Stop(it) => {
+                let nodes: Vec<_> = found.iter().map(|(node, _)| &node.name).collect();
+                return Ok(change(&client, output, &nodes, &it.application, starts).await?.unwrap_or(silent));
+            }
         }
         Ok(silent)
     }
@@ -60,10 +67,16 @@ impl AppCommand {
 type Found<'a> = (&'a NodeReport, &'a ApplicationStatus);
 
 /// Ends at the first node that fails, and gives the exit status of that.
-async fn change(client: &Client, output: Output, found: &[Found<'_>], starts: bool) -> Result<Option<i32>, Failure> {
+async fn change(
+    client: &Client,
+    output: Output,
+    nodes: &[&String],
+    application: &str,
+    starts: bool,
+) -> Result<Option<i32>, Failure> {
     let verb = if starts { "started" } else { "stopped" };
-    for (NodeReport { name: node, .. }, application) in found {
-        let asked = ApplicationRequest { node: node.clone(), name: application.name.clone() };
+    for &node in nodes {
+        let asked = ApplicationRequest { node: node.clone(), name: application.into() };
         let reply = client.control_application(asked, starts).await?;
         if let Some(mut failure) = reply.failure {
             failure.text = format!("on {node}: {}", failure.text);
@@ -72,7 +85,7 @@ async fn change(client: &Client, output: Output, found: &[Found<'_>], starts: bo
         match output {
             Output::Json => say!("{}", json!({ "node": node, verb: reply.changed })),
             Output::Simple => output::simple(&[node, &reply.changed.join(",")]),
-            Output::Table if reply.changed.is_empty() => say!("{node}: {} was {verb} already", application.name),
+            Output::Table if reply.changed.is_empty() => say!("{node}: {application} was {verb} already"),
             Output::Table => say!("{node}: {verb} {}", reply.changed.join(", ")),
         }
     }

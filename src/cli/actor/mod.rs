@@ -29,7 +29,7 @@ pub enum ActorCommand {
     },
     /// Send a message and print the reply; --command-timeout limits the wait
     Ask(Message),
-    /// Send a message, and wait until it is in the mailbox
+    /// Send a message, and wait until it is in the mailbox; for a virtual actor, until a handler has it
     Tell(Message),
     /// List the actor nodes with their statistics; for one node, also its tracked operations
     Nodes {

@@ -13,7 +13,12 @@ use crate::state::auth::Rights;
 use crate::state::kv::{NoAnswer, Store};
 use crate::state::table::View;
 
-pub(crate) fn locate(head: &Head, rows: &View, address: &ActorAddress) -> Result<LocateActorReply, NoAnswer> {
+pub(crate) fn locate(
+    head: &Head,
+    rows: &View,
+    address: &ActorAddress,
+    burst: u64,
+) -> Result<LocateActorReply, NoAnswer> {
     let store = Store::of(head, rows);
     let value =
         |key: String| Ok::<_, NoAnswer>(get(&store, &key)?.map(|row| String::from_utf8_lossy(&row.value).into_owned()));
@@ -29,17 +34,18 @@ pub(crate) fn locate(head: &Head, rows: &View, address: &ActorAddress) -> Result
         (None, ActorAddress::Virtual { kind, id }) => {
             let mut serving = nodes(&store)?;
             serving.retain(|node| node.record.kinds.contains(kind));
-            LocateActorReply { node: least_loaded(rows, &serving, id).unwrap_or_default(), is_active: false }
+            LocateActorReply { node: least_loaded(rows, &serving, id, burst).unwrap_or_default(), is_active: false }
         }
         (None, _) => LocateActorReply::default(),
     })
 }
 
-/// Nodes within an eighth of the lowest load share the ids by hash, so that a burst does not land on one of them.
-fn least_loaded(rows: &View, nodes: &[NodeEntry], id: &str) -> Option<String> {
+/// Nodes within an eighth of the lowest load, or within the caller's burst, share the ids by hash. All lookups of a burst
+/// see the same loads, and would otherwise pick the same node.
+fn least_loaded(rows: &View, nodes: &[NodeEntry], id: &str, burst: u64) -> Option<String> {
     let index = rows.index().read().expect("no code panics while it holds the index");
     let least = nodes.iter().map(|node| index.count_leased(node.lease)).min()?;
-    let candidates = nodes.iter().filter(|node| index.count_leased(node.lease) <= least + least / 8);
+    let candidates = nodes.iter().filter(|node| index.count_leased(node.lease) - least <= (least / 8).max(burst as _));
     candidates.max_by_key(|node| xxh3_64(format!("{} {id}", node.name).as_bytes())).map(|node| node.name.clone())
 }
 

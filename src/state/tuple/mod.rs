@@ -139,6 +139,7 @@ fn settle(apply: &mut Apply<'_>, space: &str, hold: &SettleTuple) -> Result<Tupl
     let now = apply.head.cluster_time_ms;
     let is_current = |tuple: &Tuple| tuple.deliveries == hold.delivery && is_held(tuple, now);
     let Some(before) = rows::find(&apply.rows, space, hold.id)?.filter(is_current) else {
+        sometimes!("a tuple was settled after its hold");
         let SettleTuple { id, delivery, .. } = hold;
         return Err(Reject::Conflict(format!("the hold {id}.{delivery} in the space {space} has ended")).into());
     };
