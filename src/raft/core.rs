@@ -294,8 +294,9 @@ impl Core {
 
     /// Campaigns at once if this member is the only voter: nobody else could.
     pub fn maybe_campaign_alone(&mut self) {
-        if self.is_alone() && self.raw.raft.state == StateRole::Follower && !self.is_writing() {
-            // Refused while an unapplied change of membership is ahead; the next tick asks again.
+        // raft-rs would refuse, with a warning, while a committed change of membership is not applied.
+        let is_ready = !self.is_writing() && !self.has_unapplied_change();
+        if self.is_alone() && self.raw.raft.state == StateRole::Follower && is_ready {
             sometimes!("a sole voter campaigned at once");
             let _ = self.raw.campaign();
             self.after_call();
