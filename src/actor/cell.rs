@@ -105,6 +105,8 @@ pub(super) trait AnyCell: Any + Send + Sync {
     fn deliver(&self, json: &[u8], delivery: Delivery) -> Result<bool, Error>;
     /// See [`Mailbox::routed`].
     fn routed(&self) -> u32;
+    /// Whether a message has left the mailbox.
+    fn has_worked(&self) -> bool;
     /// See [`Mailbox::refuse`].
     fn refuse(&self, routed: Option<u32>) -> bool;
     fn set_lease(&self, lease: Option<Arc<Lease>>);
@@ -153,6 +155,10 @@ impl<A: Actor> AnyCell for Cell<A> {
 
     fn routed(&self) -> u32 {
         self.mailbox.routed()
+    }
+
+    fn has_worked(&self) -> bool {
+        self.mailbox.counts().1 > 0
     }
 
     fn refuse(&self, routed: Option<u32>) -> bool {

@@ -118,8 +118,10 @@ impl Inlet {
     pub(in crate::actor) fn close(&self, failure: Option<Error>) {
         let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Opening | Phase::Open(_)) {
+            let has_worked = matches!(&state.phase, Phase::Open(cell) if cell.has_worked());
             state.phase = Phase::Closed;
-            let closed = Closed { route: self.route, consumed: state.consumed, failure: failure.map(Into::into) };
+            let closed =
+                Closed { route: self.route, consumed: state.consumed, failure: failure.map(Into::into), has_worked };
             self.replies.push(Kind::Closed(closed));
         }
     }

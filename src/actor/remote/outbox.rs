@@ -17,10 +17,11 @@ use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, life, lock};
 use crate::limits::{ACTOR_ROUTE_BYTES_MAX, ACTOR_ROUTES_MAX, MAILBOX_MESSAGES};
 use crate::proto::v1::caller_frame::{self, letter::Mode};
+use crate::proto::v1::node_frame::Closed;
 use crate::state::actor::ActorAddress;
 use crate::time::Monotonic;
 
-/// Routes in a row that may close before their actor has taken a message.
+/// Routes in a row that may close before their actor has taken a message of any sender.
 const BOUNCES_MAX: u32 = 16;
 
 /// A node's outboxes. All references to an address share one.
@@ -381,14 +382,15 @@ impl Outbox {
     }
 
     /// Takes back the letters that the actor has not handled.
-    pub(super) fn closed(self: &Arc<Self>, route: u64, consumed: u64, failure: Option<Error>) {
+    pub(super) fn closed(self: &Arc<Self>, Closed { route, consumed, failure, has_worked }: Closed) {
         let mut state = lock(&self.state);
         let Some(Route { stream, opening, .. }) = state.is_on(route).then(|| state.end_route()).flatten() else {
             return;
         };
         state.forget_up_to(consumed);
         sometimes!(!state.sent.is_empty(), "a closed route gave messages back to their sender");
-        (state.node, state.bounces) = (None, state.bounces + u32::from(!state.sent.is_empty()));
+        (state.node, state.bounces) =
+            (None, if has_worked { 0 } else { state.bounces + u32::from(!state.sent.is_empty()) });
         while let Some((seq, letter)) = state.sent.pop_back() {
             let waiter = stream.take_call(route, seq);
             match &waiter {
@@ -398,7 +400,7 @@ impl Outbox {
             }
         }
         if let Some(opening) = opening {
-            let _ = opening.send(Err(failure.unwrap_or_else(|| Error::unavailable("the actor is stopping"))));
+            let _ = opening.send(Err(failure.map_or_else(|| Error::unavailable("the actor is stopping"), Error::from)));
         }
         self.advance(&mut state);
     }

@@ -96,7 +96,7 @@ impl Outbound {
             }
             node_frame::Kind::Closed(it) => {
                 if let Some(outbox) = self.close(it.route) {
-                    outbox.closed(it.route, it.consumed, it.failure.map(Into::into));
+                    outbox.closed(it);
                 }
             }
             node_frame::Kind::Outcome(Outcome { route, seq, json, failure }) => {
