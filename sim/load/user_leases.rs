@@ -7,16 +7,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
-use super::users::{add_role, add_user, grant_role};
+use super::users::add_limited;
 use crate::client::{Client, ClientError};
 use crate::error::{AuthReject, Reject};
-use crate::proto::authpb::{Permission, permission::Type};
-use crate::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, PutRequest};
-use crate::proto::v1::change_auth::Change;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb::PutRequest;
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::run::Run;
-use crate::state::kv::prefix_end;
 
 /// Each may read and write the keys that begin with its name.
 const USERS: [&str; 2] = ["owner", "stranger"];
@@ -62,18 +60,11 @@ impl Load for UserLeases {
 
 /// Adds the users, and says whether authentication is enabled.
 async fn add(client: &Client) -> Result<bool, ClientError> {
+    let mut is_enabled = false;
     for name in USERS {
-        let perm = Some(Permission {
-            perm_type: Type::Readwrite.into(),
-            key: name.into(),
-            range_end: prefix_end(name.as_bytes()),
-        });
-        let permit = Change::GrantPermission(AuthRoleGrantPermissionRequest { name: name.into(), perm });
-        for change in [add_user(name), add_role(name), grant_role(name, name), permit] {
-            client.change_auth(change).await?;
-        }
+        is_enabled = add_limited(client, name, [(name.into(), Type::Readwrite)]).await?;
     }
-    Ok(client.auth_status().await?.enabled)
+    Ok(is_enabled)
 }
 
 /// The life of one lease. Returns what the stranger did, and must not; errors are the owner's.

@@ -26,6 +26,7 @@ use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::run::Run;
 use crate::state::auth::ROOT;
+use crate::state::kv::prefix_end;
 
 /// The number of the first user.
 pub const FIRST_USER: u64 = 301;
@@ -121,6 +122,25 @@ fn is_there(error: &ClientError) -> bool {
 pub(super) fn add_user(name: &str) -> Change {
     let (name, password) = (name.to_owned(), name.to_owned());
     Change::AddUser(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
+}
+
+/// Adds a user with permissions by prefix, whose password is its name. Returns whether authentication is enabled.
+pub(super) async fn add_limited(
+    client: &Client,
+    name: &str,
+    permissions: impl IntoIterator<Item = (String, Type)>,
+) -> Result<bool, ClientError> {
+    let permit = |(prefix, kind): (String, Type)| {
+        let range_end = prefix_end(prefix.as_bytes());
+        let perm = Some(Permission { perm_type: kind.into(), key: prefix.into(), range_end });
+        Change::GrantPermission(AuthRoleGrantPermissionRequest { name: name.into(), perm })
+    };
+    let mut changes = vec![add_user(name), add_role(name), grant_role(name, name)];
+    changes.extend(permissions.into_iter().map(permit));
+    for change in changes {
+        client.change_auth(change).await?;
+    }
+    Ok(client.auth_status().await?.enabled)
 }
 
 pub(super) fn add_role(name: &str) -> Change {

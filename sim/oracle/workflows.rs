@@ -2,7 +2,7 @@
 //!
 //! Every innocent run ends, and only the run that kills hosts is quarantined. Every replay sees what the first
 //! execution saw. Each change takes place once, and none that reported a cancellation. A cancellation leaves no child
-//! running. Signals are taken in order, and none is lost. No step starts under a lease that has ended, beyond a limit,
+//! running, and no change follows it. Signals are taken in order, and none is lost. No step starts under a lease that has ended, beyond a limit,
 //! or after its result is recorded. A run does nothing that its host's user may not.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,7 @@ use super::jobs::Patience;
 use super::{Violations, outcomes};
 use crate::client::{Client, ClientError};
 use crate::proto::v1::change_run::Change;
+use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::{CancelRun, DeleteRun, ListRuns, RetryRun, Run, RunState};
 use crate::sim::load::workflows::program::{Came, Features, Op, may_come};
 use crate::sim::load::workflows::{INTRUDER, NAME, VAULT, start};
@@ -257,11 +258,27 @@ impl Check<'_> {
         self.check_effects(&runs).await.map_err(failed)?;
         if self.features.is_modern {
             self.check_filters(&runs).await.map_err(failed)?;
+            self.check_cancellations(&runs).await.map_err(failed)?;
         }
         if let Some(run) = runs.first().filter(|_| self.features.is_modern) {
             self.client.change_run(&run.workflow, &run.id, Change::Delete(DeleteRun {})).await.map_err(failed)?;
             if self.client.get_run(&run.workflow, &run.id, 0).await.map_err(failed)?.run.is_some() {
                 self.violations.add("a deleted run is gone", format!("{run:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The programs compensate with a step only, so a change behind a cancellation is one that should have given way.
+    async fn check_cancellations(&self, runs: &[Run]) -> Result<(), ClientError> {
+        for run in runs.iter().filter(|run| run.workflow == NAME && run.state() == RunState::Cancelled) {
+            if self.ledger.seen().disturbed.contains(&top(&run.id)) {
+                continue;
+            }
+            let journal = self.client.get_run(NAME, &run.id, 0).await?.entries;
+            let mut later = journal.iter().skip_while(|entry| entry.kind() != Kind::Cancel);
+            if let Some(change) = later.find(|entry| entry.kind() == Kind::Change && !entry.is_cancelled) {
+                self.violations.add("no change follows a cancellation", format!("run {}: {change:?}", run.id));
             }
         }
         Ok(())

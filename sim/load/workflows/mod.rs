@@ -14,14 +14,11 @@ use tokio::sync::Notify;
 
 use self::program::{Features, Input, Op};
 use super::Load;
-use super::users::{Users, add_role, add_user, grant_role};
+use super::users::{Users, add_limited};
 use crate::client::{Client, ClientError};
 use crate::io::{Io, RngStream};
 use crate::limits::HOST_LEASE;
-use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
-use crate::proto::etcdserverpb::AuthRoleGrantPermissionRequest;
-use crate::proto::v1::change_auth::Change as AuthChange;
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::{CancelRun, ConfigureWorkflow, ResetRun, SignalRun, StartRun};
 use crate::sim::cluster::CLIENT_TIMEOUT;
@@ -30,7 +27,6 @@ use crate::sim::oracle::chores::{CHORE, Chores};
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::workflows::{self, HELPERS_MAX, Ledger, Life, Started};
 use crate::sim::run::{Run, Verdict};
-use crate::state::kv::prefix_end;
 use crate::workflow::Host;
 
 /// The workflow that runs programs.
@@ -143,18 +139,8 @@ impl Process {
 
 /// Adds the limited user.
 async fn add(client: &Client) -> Result<(), ClientError> {
-    let prefixes = [NAME, HELPER, INTRUDER, CHORE].map(|name| format!("/cairn/workflows/{name}/"));
-    let permit = |prefix: &str, perm_type: Type| {
-        let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
-        let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
-        AuthChange::GrantPermission(AuthRoleGrantPermissionRequest { name: USER.into(), perm })
-    };
-    let permits =
-        prefixes.iter().map(|prefix| permit(prefix, Type::Write)).chain([permit("/workflows", Type::Readwrite)]);
-    for change in [add_user(USER), add_role(USER), grant_role(USER, USER)].into_iter().chain(permits) {
-        client.change_auth(change).await?;
-    }
-    Ok(())
+    let own = [NAME, HELPER, INTRUDER, CHORE].map(|name| (format!("/cairn/workflows/{name}/"), Type::Write));
+    add_limited(client, USER, own.into_iter().chain([("/workflows".into(), Type::Readwrite)])).await.map(drop)
 }
 
 /// Starts a program.
@@ -226,7 +212,10 @@ impl Operator {
         if run == 0 && self.features.is_modern && self.client.configure_workflow(limit).await.is_err() {
             return;
         }
+        // A cancellation is likely to meet one of its writes in flight.
+        let is_interrupted = self.features.is_modern && !self.features.has_quota && self.rng.chance(100);
         let ops = match self.may_poison && self.rng.chance(300) {
+            _ if is_interrupted => vec![Op::Put; 30],
             true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
             false => program::draw(&mut self.rng, self.features, 0),
         };
@@ -243,7 +232,7 @@ impl Operator {
             self.signal(run).await;
             self.send(run, signal("other", "0", "")).await;
         }
-        if self.features.is_modern && self.rng.chance(200) {
+        if is_interrupted || self.features.is_modern && self.rng.chance(200) {
             self.client.pause(Duration::from_millis(self.rng.range(0, 200))).await;
             self.cancel(run).await;
         }
