@@ -2,6 +2,7 @@
 //!
 //! A load implements [`Load`] and has a line in [`Loads::all`]. How many clients it has says the [plan](crate::sim::plan::Plan).
 
+pub mod actors;
 pub mod backup;
 pub mod compaction;
 pub mod jobs;
@@ -15,6 +16,7 @@ pub mod services;
 pub mod stock;
 pub mod tasks;
 mod team;
+pub mod tuples;
 pub mod unauthenticated;
 pub mod user_leases;
 pub mod users;
@@ -77,6 +79,9 @@ impl Loads {
             Arc::new(team::Team),
             Arc::new(readers::Readers),
             Arc::new(output::OutputReader),
+            Arc::<tuples::Tuples>::default(),
+            // Its nodes end before the next one waits until all leases have.
+            Arc::<actors::Actors>::default(),
             Arc::<leases::LeaseHolders>::default(),
             Arc::<watchers::Watchers>::default(),
             Arc::<users::Users>::default(),

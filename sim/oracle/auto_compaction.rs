@@ -9,6 +9,7 @@ use super::{Applied, Disks, Oracle, Violations};
 use crate::controller::History;
 use crate::entry::{Entry, Outcome};
 use crate::ids::Index;
+use crate::proto::v1::command::Kind;
 use crate::proto::v1::{self, reply};
 
 const ORACLE: &str = "the past is kept for as long as it is to be";
@@ -26,7 +27,7 @@ pub struct AutoCompaction {
     reached: Vec<(u64, Duration)>,
     /// What was compacted, and when.
     compactions: Vec<(u64, Duration)>,
-    /// The cluster itself changes keys, those of services, and no reply says at which revision.
+    /// The cluster itself changes keys, such as those of services, and no reply says at which revision.
     publishes: bool,
 }
 
@@ -96,20 +97,19 @@ impl AutoCompaction {
     }
 }
 
-/// Whether an entry may change keys without a reply that says so: what services publish, and what runs of workflows record.
+/// Whether an entry may change keys without a reply that says so: what services publish, what runs of workflows
+/// record, and the directory of actors.
 fn changes_keys_unsaid(entry: &Entry) -> bool {
     let crate::entry::Body::Commands { commands, .. } = &entry.body else { return false };
     let kinds = commands.iter().filter_map(|command| v1::Command::decode(command.clone()).ok()?.kind);
-    kinds.into_iter().any(|kind| matches!(kind, v1::command::Kind::ReportHealth(_) | v1::command::Kind::RecordRuns(_)))
+    kinds.into_iter().any(|kind| matches!(kind, Kind::ReportHealth(_) | Kind::RecordRuns(_) | Kind::ChangeActors(_)))
 }
 
 /// What an entry compacted: at which revision, and the newest then.
 fn compactions(entry: &Entry, outcome: &Outcome) -> Vec<(u64, u64)> {
     let crate::entry::Body::Commands { commands, .. } = &entry.body else { return Vec::new() };
     let done = commands.iter().zip(&outcome.replies).filter_map(|(command, reply)| {
-        let Ok(v1::Command { kind: Some(v1::command::Kind::Compact(compact)), .. }) =
-            v1::Command::decode(command.clone())
-        else {
+        let Ok(v1::Command { kind: Some(Kind::Compact(compact)), .. }) = v1::Command::decode(command.clone()) else {
             return None;
         };
         match v1::Reply::decode(reply.clone()).ok()?.kind? {

@@ -105,7 +105,7 @@ fn counters(
         runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
-        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples: _,
+        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples,
     } = *head;
     let sum = |table, of: fn(&[u8], &[u8]) -> usize| {
         let mut sum = 0;
@@ -121,7 +121,12 @@ fn counters(
     let tokens = tasks.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token);
     let ended: u64 = column(rows, Table::Runs, |row: v1::Run| workflow::is_ended(&row).into())?.iter().sum();
     let by_workflow = column(rows, Table::Workflows, |row: v1::WorkflowRow| row.admitted + row.queued)?.iter().sum();
+    let tuples = tuples.unwrap_or_default();
+    let of_tuples = |of: fn(v1::Tuple) -> u64| Ok::<_, Fault>(column(rows, Table::Tuples, of)?.iter().sum());
     Ok(vec![
+        ("removed tuples", tuples.removed - tuples.deleted, of_tuples(|tuple| tuple.is_removed.into())?),
+        ("tuples", tuples.written - tuples.removed, of_tuples(|tuple| (!tuple.is_removed).into())?),
+        ("deadlines of tuples", tuples.deadlines, sum(Table::TupleIndexes, |key, _| (key[0] == b'd').into())?),
         ("audit_records", audit_records.min(AUDIT_KEPT), count(Table::Audit)?),
         gives("tokens_created", tokens_created, column(rows, Table::Tokens, |row: v1::TokenRow| row.id)?),
         ("sessions_live", sessions_live, count(Table::Sessions)?),

@@ -7,6 +7,7 @@
 //! processes, [`answered`] by a client, [`fail_stops`] and [`budget`] by the cluster, [`outcomes`],
 //! [`jobs`], [`services`], `teams` and [`workflows`] by their loads.
 
+pub mod actors;
 pub mod answered;
 pub mod attempts;
 pub mod authorization;
@@ -39,6 +40,7 @@ pub(crate) mod served;
 pub mod services;
 pub mod sessions;
 pub(crate) mod teams;
+pub mod tuples;
 pub mod watch;
 pub mod watches;
 pub mod worker_leases;
@@ -162,6 +164,8 @@ impl Oracles {
             Box::new(authorization::Authorization),
             Box::<key_leases::KeyLeases>::default(),
             Box::new(watches::Watches),
+            Box::new(actors::Promises),
+            Box::new(tuples::Promises),
             Box::new(disks::Durability),
             Box::new(bounds::Bounds),
         ]);

@@ -590,6 +590,12 @@ const AIMS: &[(&str, Aim)] = &[
             at += span + millis(rng, 1_000, 8_000);
         }
     }),
+    ("actors-and-tuples-whose-leader-changes", |rng, plan| {
+        (plan.has_actors, plan.has_tuples) = (true, true);
+        add(rng, plan, 10_000, Fault::Transfer { to: 1 });
+        let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
+        add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
+    }),
     ("a-schedule-through-a-long-outage", |rng, plan| {
         (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
         let fault =

@@ -122,6 +122,12 @@ pub struct Plan {
     /// Whether a team deploys into a namespace, and workers get credentials of their own.
     #[serde(default)]
     pub has_team: bool,
+    /// Whether actor nodes run beside the cluster.
+    #[serde(default)]
+    pub has_actors: bool,
+    /// Whether clients use a tuple space.
+    #[serde(default)]
+    pub has_tuples: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -303,6 +309,8 @@ impl Plan {
             has_workflows: false,
             has_schedule: false,
             has_team: false,
+            has_actors: false,
+            has_tuples: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -386,6 +394,8 @@ impl Plan {
             has_workflows: false,
             has_schedule: false,
             has_team: false,
+            has_actors: false,
+            has_tuples: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),
@@ -420,6 +430,10 @@ impl Plan {
             draw::users(&mut rng.stream("plan/guests"), &mut plan);
             draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
             draw::team(&mut rng.stream("plan/team"), &mut plan);
+            plan.has_tuples |= rng.stream("plan/tuples").chance(120);
+            // The quota's oracle does not count the keys of actors.
+            plan.has_actors |= rng.stream("plan/actors").chance(120);
+            plan.has_actors &= plan.keys_quota.is_none();
         }
         plan.lease_reads &= plan.clocks_hold();
         plan

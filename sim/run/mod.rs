@@ -33,7 +33,7 @@ use crate::sim::oracle::election::Elections;
 use crate::sim::oracle::promise::Promises;
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::watch::Watch;
-use crate::sim::oracle::{Evidence, Violation, Violations, attempts, key_leases};
+use crate::sim::oracle::{Evidence, Violation, Violations, actors, attempts, key_leases};
 use crate::sim::plan::Plan;
 use crate::sim::plan::fault::Class;
 use crate::sim::record::cost::{self, Costs};
@@ -375,7 +375,7 @@ impl Run {
         // Where clocks run as they like no lease holds anything off: then it is the tokens that do.
         let by_lease = |violation: &Violation| {
             attempts::BY_LEASE.contains(&violation.oracle)
-                || [key_leases::LASTS, key_leases::LOCK].contains(&violation.oracle)
+                || [key_leases::LASTS, key_leases::LOCK, actors::SUCCESSOR].contains(&violation.oracle)
         };
         violations.extend(self.cluster.world.ledger.violations.all());
         violations.retain(|violation| self.cluster.plan.clocks_hold() || !by_lease(violation));

@@ -1,0 +1,188 @@
+//! The actors of a simulated node: one that does what its letters say, and one that watches another.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::actor::{
+    Activation, Actor, ActorError, Application, Child, Context, Down, Metrics, Options, Restart, Strategy, Supervisor,
+};
+use crate::io::RngStream;
+use crate::sim::oracle::actors::{Ledger, LetterId};
+
+/// The application of every node.
+pub const APPLICATION: &str = "probes";
+/// The node that the limited user may not message.
+pub const GUARDED: &str = "n0";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Letter {
+    pub id: LetterId,
+    /// The address under which its order is promised.
+    pub via: Option<String>,
+    pub is_for_all: bool,
+    pub is_limited: bool,
+    pub act: Act,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub enum Act {
+    Nothing,
+    /// For so many milliseconds.
+    Sleep(u64),
+    /// A virtual actor saves the letter's id after so many milliseconds, or with `true` deletes its state.
+    Save(u64, bool),
+    Refuse,
+    Fail,
+    Panic,
+    Stop,
+    /// A candidate has the global name, and acts on a timer from now on.
+    Lead,
+    Tick,
+    Resign,
+}
+
+impl Act {
+    pub fn draw(rng: &mut RngStream) -> Self {
+        let millis = *rng.pick(&[0, 0, 0, 30, 300, 2_000, 7_000]);
+        match rng.range(0, 40) {
+            0 => Self::Refuse,
+            1 => Self::Fail,
+            2 => Self::Panic,
+            3 => Self::Stop,
+            4..8 => Self::Sleep(millis),
+            8..20 => Self::Save(millis, rng.chance(100)),
+            _ => Self::Nothing,
+        }
+    }
+}
+
+/// What a [`Probe`] is.
+#[derive(Clone, Copy)]
+pub enum Role {
+    Plain,
+    /// With the activation's token.
+    Virtual(u64),
+    /// With its number, and whether it has the global name.
+    Candidate(u64, bool),
+}
+
+pub struct Probe {
+    pub ledger: Arc<Ledger>,
+    pub role: Role,
+}
+
+impl Probe {
+    pub fn activate(ledger: &Arc<Ledger>, kind: &str, activation: &Activation) -> Result<Self, ActorError> {
+        ledger.load(&format!("{kind}/{}", activation.id()), activation.token(), activation.saved()?);
+        Ok(Self { ledger: ledger.clone(), role: Role::Virtual(activation.token()) })
+    }
+
+    async fn save(&self, token: u64, value: Option<LetterId>, context: &mut Context<Self>) -> Result<(), ActorError> {
+        let (account, place) = (context.address(), (token, self.ledger.number()));
+        self.ledger.save(&account, place, value, None);
+        let saved = match value {
+            Some(value) => context.save(&value).await,
+            None => context.delete_saved().await,
+        };
+        let is_known = !saved.as_ref().is_err_and(|error| error.may_have_run());
+        self.ledger.save(&account, place, value, is_known.then_some(saved.is_ok()));
+        // Going on after a failed save is a user's mistake that must do no harm.
+        saved.map_err(ActorError::refuse)
+    }
+}
+
+impl Actor for Probe {
+    type Message = Letter;
+    type Reply = LetterId;
+
+    async fn handle(&mut self, letter: Letter, context: &mut Context<Self>) -> Result<LetterId, ActorError> {
+        match self.role {
+            Role::Virtual(token) => self.ledger.act(&context.address(), token),
+            Role::Candidate(number, true) => self.ledger.lead(number),
+            Role::Plain | Role::Candidate(_, false) => {}
+        }
+        if letter.is_limited && context.system().name() == GUARDED {
+            self.ledger.fault("users do what they may", format!("{} got {:?}", context.address(), letter.id));
+        }
+        if !matches!(letter.act, Act::Tick) {
+            self.ledger.handle(letter.id, letter.via.as_deref(), &context.address(), letter.is_for_all);
+        }
+        match (letter.act, self.role) {
+            (Act::Sleep(millis), _) => context.sleep(Duration::from_millis(millis)).await,
+            (Act::Save(millis, deletes), Role::Virtual(token)) => {
+                context.sleep(Duration::from_millis(millis)).await;
+                self.save(token, Some(letter.id).filter(|_| !deletes), context).await?;
+            }
+            (Act::Refuse, _) => return Err(ActorError::refuse("it was told to")),
+            (Act::Fail, _) => return Err(ActorError::new("it was told to")),
+            // Without the panic hook, which would print it.
+            (Act::Panic, _) => std::panic::resume_unwind(Box::new("it was told to")),
+            (Act::Stop, _) => context.stop(),
+            (Act::Lead, Role::Candidate(number, _)) => {
+                let tick = Letter { act: Act::Tick, ..letter.clone() };
+                context.every(Duration::from_millis(300), move || tick.clone());
+                self.role = Role::Candidate(number, true);
+            }
+            (Act::Resign, Role::Candidate(number, _)) => self.role = Role::Candidate(number, false),
+            (Act::Nothing | Act::Tick | Act::Save(..) | Act::Lead | Act::Resign, _) => {}
+        }
+        Ok(letter.id)
+    }
+}
+
+/// Monitors or links an address. One that withdraws at once must never be told.
+pub struct Watcher {
+    pub ledger: Arc<Ledger>,
+    pub number: u64,
+    pub process: u64,
+    pub address: String,
+    pub links: bool,
+    pub withdraws: bool,
+}
+
+impl Actor for Watcher {
+    type Message = ();
+    type Reply = ();
+
+    async fn started(&mut self, context: &mut Context<Self>) -> Result<(), ActorError> {
+        let target = context.system().actor::<Probe>(&self.address)?;
+        context.trap_exits(true);
+        let is_set = match self.links {
+            true => context.link(&target).await.is_ok(),
+            false => context.monitor(&target).await.is_ok_and(|it| !(self.withdraws && context.demonitor(it))),
+        };
+        self.ledger.watch(self.number, self.process, is_set);
+        Ok(())
+    }
+
+    async fn handle(&mut self, (): (), _: &mut Context<Self>) -> Result<(), ActorError> {
+        Ok(())
+    }
+
+    async fn down(&mut self, _: Down, _: &mut Context<Self>) -> Result<(), ActorError> {
+        self.ledger.fire(self.number);
+        Ok(())
+    }
+}
+
+/// The supervised actors `p` and `q`, and the virtual kind `account`.
+pub fn application(ledger: &Arc<Ledger>, rng: &mut RngStream) -> Application {
+    let strategy = *rng.pick(&[Strategy::OneForOne, Strategy::OneForAll, Strategy::RestForOne]);
+    let (mailbox, backoff) = (*rng.pick(&[1, 4, 1_024]), Duration::from_millis(*rng.pick(&[1, 300])));
+    let (ledger, idle) = (ledger.clone(), Duration::from_millis(*rng.pick(&[100, 1_000, 300_000])));
+    Application::new(APPLICATION, "1", move |setup| {
+        let child = |name: &str| {
+            let (ledger, options) = (ledger.clone(), Options::new().mailbox(mailbox).facet(Metrics::default()));
+            Child::with(name, move || Probe { ledger: ledger.clone(), role: Role::Plain }, options)
+        };
+        let tree = Supervisor::new("root", strategy).intensity(1_000, Duration::from_secs(1)).backoff(backoff, backoff);
+        let tree = tree.child(child("q").restart(Restart::Transient)).child(child("p"));
+        let ledger = ledger.clone();
+        let factory = move |activation| std::future::ready(Probe::activate(&ledger, "account", &activation));
+        setup.register_kind("account", factory, Options::new().mailbox(mailbox).idle_timeout(idle));
+        setup.check("nothing", || async { Ok(()) });
+        std::future::ready(Ok(tree))
+    })
+}
