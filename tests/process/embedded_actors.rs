@@ -82,7 +82,7 @@ async fn tells_from_outside_outlast_an_activation_and_a_failed_one_is_reported()
         assert_eq!(outside.tell(message("tally/a", count)).await.unwrap().into_inner().failure, None);
     }
     assert_eq!(outside.ask(message("tally/a", 0)).await.unwrap().into_inner().json, (4 * BURST).to_string());
-    node.client(PATIENCE).put("/cairn/actors/state/tally/b", "no JSON").await.unwrap();
+    node.client(PATIENCE).put("/cairn/actors/state/tally/b", "no JSON", None).await.unwrap();
     let failure = outside.ask(message("tally/b", 0)).await.unwrap().into_inner().failure.unwrap();
     assert!(failure.text.starts_with("not delivered: the activation of tally/b failed"), "{failure:?}");
     node.stop().await;
