@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use madsim::time::Instant;
+use madsim::time::TimeHandle;
 
 use super::program::{APPLICATION, Act, GUARDED, Letter, Probe, Role, Watcher};
 use super::{GROUP, LEADER, NODES};
@@ -84,10 +84,10 @@ impl Caller {
 
     async fn ask_actor(&mut self, actor: &ActorRef<Probe>, act: Act, timeout: Duration) -> Result<(), Error> {
         let letter = self.letter(Some(&actor.address()), act);
-        let (began, pauses) = (Instant::now(), self.ledger.pauses(self.system.name()));
+        let (began, pauses) = (TimeHandle::current().elapsed(), self.ledger.pauses(self.system.name()));
         let result = actor.ask_within(letter, timeout).await.map(Some);
         if pauses == self.ledger.pauses(self.system.name()) {
-            self.ledger.asked(self.id, began.elapsed(), timeout);
+            self.ledger.asked(self.id, TimeHandle::current().elapsed() - began, timeout);
         }
         self.ledger.returned(self.id, None, &result);
         result.map(drop)
