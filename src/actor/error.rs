@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::Monitor;
 use crate::client::ClientError;
-use crate::error::{KvReject, Reject};
+use crate::error::{AuthReject, KvReject, Reject};
 use crate::io::TOKEN_NEEDED;
 use crate::limits::ACTOR_REASON_BYTES_MAX;
 use crate::proto::v1::{ActorExit, ActorFailure, actor_exit, actor_failure};
@@ -58,6 +58,11 @@ impl Error {
 
     pub(super) fn unknown(text: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Unknown, format!("the outcome is unknown: {text}"))
+    }
+
+    /// Whether a permission is missing, as opposed to the token being invalid.
+    pub(super) fn lacks_permission(&self) -> bool {
+        self.kind == ErrorKind::Denied && self.text == AuthReject::Denied.to_string()
     }
 
     /// Marks the error as "not delivered": no handler has seen the message.

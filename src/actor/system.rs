@@ -254,7 +254,7 @@ impl Core {
     }
 
     pub(super) fn stopping(&self) -> Error {
-        Error::unavailable(format!("node {} is shutting down, or has", self.name))
+        Error::unavailable(format!("node {} is shutting down, or has shut down", self.name))
     }
 
     /// Runs a task to its end, unless the node has halted.

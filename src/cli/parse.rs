@@ -84,7 +84,11 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         ("tuple", _) => return key("read and write", "/cairn/tuples/", text(leaf, "space")),
         ("actor", "ask" | "tell") => {
             let node = text(leaf, "address").filter(|it| !it.contains('/')).and_then(|it| Some(it.split_once('@')?.1));
-            return key("write", INBOXES, node.filter(|node| *node != "global").or(Some("NODE of the actor's node")));
+            return key(
+                "write",
+                INBOXES,
+                node.filter(|node| *node != "global").or(Some("NODE, where NODE has the actor")),
+            );
         }
         ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),
         ("actor" | "app", _) => return key("read", NODES, text(leaf, "node")),

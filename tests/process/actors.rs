@@ -2,6 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use cairn::actor::{ErrorKind, System};
+use cairn::client::Client;
+use futures_util::FutureExt as _;
+
+use super::running::PATIENCE;
 use super::secured::Secured;
 use super::*;
 
@@ -139,4 +144,21 @@ fn tuples_make_a_work_queue() {
     root.does("tuple ack jobs 1.1");
     root.is_refused("tuple ack jobs 1.1", "the hold 1.1 in the space jobs has ended");
     assert_eq!(root.json("tuple spaces"), serde_json::json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_token_is_revoked_is_denied_after_its_lease() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add actors");
+    root.does("auth role grant actors readwrite /cairn/actors/ --prefix");
+    let created = root.json("token create --role actors");
+    let io = cairn::os::client_io(None).unwrap().with_tokens(created["token"].as_str().unwrap().parse().unwrap());
+    let client = Client::new(io.clone(), &[cluster.server.address.parse().unwrap()], PATIENCE);
+    let system = System::builder("n").heartbeat_interval_ms(100).start(io, client).await.unwrap();
+    root.does(&format!("token revoke {}", created["id"]));
+    // Without a name to give up, this call only needs the node to be registered.
+    let refusal = || system.unregister_global("leader").now_or_never().unwrap().err();
+    until("the node is denied", || refusal().is_some_and(|error| error.kind() == ErrorKind::Denied));
+    assert!(!refusal().unwrap().to_string().contains("it needs"));
 }

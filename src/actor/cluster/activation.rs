@@ -254,7 +254,7 @@ pub(in crate::actor) async fn register(
         let removed = lock(&cluster.kinds.0).remove(name);
         drop((removed, registration.publisher.update()));
         let needs = format!("; it needs read and write permission for the prefix {STATES}{name}/");
-        let hint = if error.kind() == ErrorKind::Denied { &needs } else { "" };
+        let hint = if error.lacks_permission() { &needs } else { "" };
         Error::new(error.kind(), format!("register the kind {name}: {error}{hint}"))
     })
 }

@@ -21,7 +21,7 @@ use self::registration::Registration;
 use super::remote::outbox::Outboxes;
 use super::remote::outside::Burst;
 use super::system::Core;
-use super::{Error, SystemBuilder, lock, until};
+use super::{Error, ErrorKind, SystemBuilder, lock, until};
 use crate::client::Client;
 use crate::ids::Address;
 
@@ -39,12 +39,15 @@ pub(super) struct Cluster {
     memberships: Memberships,
     /// The current incarnation; none between a loss and the next registration.
     current: Mutex<Option<Arc<Registration>>>,
+    /// Why the cluster has refused the last registration, if waiting would not help.
+    denial: Mutex<Option<Error>>,
+    /// Notified after each attempt to register.
     registered: Notify,
 }
 
 impl Cluster {
     pub(super) fn new(client: Client, address: Address, certificate: String, settings: &SystemBuilder) -> Self {
-        let (directory, outboxes, searches, kinds, memberships, current, registered) = Default::default();
+        let (directory, outboxes, searches, kinds, memberships, current, denial, registered) = Default::default();
         let (heartbeat, max_connections) = (settings.heartbeat, settings.max_connections);
         Self {
             client,
@@ -58,18 +61,22 @@ impl Cluster {
             kinds,
             memberships,
             current,
+            denial,
             registered,
         }
     }
 
     pub(super) fn registration(&self) -> Result<Arc<Registration>, Error> {
-        lock(&self.current).clone().ok_or_else(|| Error::unavailable("this node is not registered with its cluster"))
+        let current = lock(&self.current).clone();
+        let unregistered = || Error::unavailable("this node is not registered with its cluster");
+        current.ok_or_else(|| lock(&self.denial).clone().unwrap_or_else(unregistered))
     }
 
     /// Waits within the node's timeout until a lost node has registered again.
     async fn await_registration(&self, core: &Core) -> Result<Arc<Registration>, Error> {
         if !core.is_stopping() {
-            let _ = core.io.clock.timeout(core.timeout, until(&self.registered, || self.registration().ok())).await;
+            let is_decided = || !self.registration().is_err_and(|error| error.kind() == ErrorKind::Unavailable);
+            let _ = core.io.clock.timeout(core.timeout, until(&self.registered, || is_decided().then_some(()))).await;
         }
         self.registration()
     }

@@ -86,7 +86,10 @@ pub(in crate::actor) async fn join(core: &Arc<Core>) -> Result<(), Error> {
             sometimes!("a lost actor node registered again");
             core.warn(&format!("actor node {} was lost, and registers again: {why}", core.name));
             registration = loop {
-                match register(core, cluster).await {
+                let outcome = register(core, cluster).await;
+                *lock(&cluster.denial) = outcome.as_ref().err().filter(|it| it.kind() == ErrorKind::Denied).cloned();
+                cluster.registered.notify_waiters();
+                match outcome {
                     Ok(registration) => break registration,
                     Err(error) => core.warn(&error.to_string()),
                 }
@@ -106,7 +109,7 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
         let (error, name) = (Error::from(error), &core.name);
         let needs =
             format!("; it needs write permission for {NODES}{name}, and read permission for the prefix {DIRECTORY}");
-        let hint = if error.kind() == ErrorKind::Denied { &needs } else { "" };
+        let hint = if error.lacks_permission() { &needs } else { "" };
         // A record that was made after all ends with its lease.
         let kind = if error.may_have_run() { ErrorKind::Unavailable } else { error.kind() };
         Error::new(kind, format!("register the actor node {name}: {error}{hint}"))
@@ -150,9 +153,7 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
     if core.is_stopping() {
         return Err(core.stopping());
     }
-    *current = Some(registration.clone());
-    cluster.registered.notify_waiters();
-    Ok(registration)
+    Ok(current.insert(registration).clone())
 }
 
 /// Runs until the incarnation is lost, and says why.

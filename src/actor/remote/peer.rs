@@ -127,7 +127,7 @@ async fn ticket(core: &Core, registration: &Registration, target: &str) -> Resul
         ticket => ticket,
     };
     ticket.map_err(|error| match Error::from(error) {
-        error if error.kind() == ErrorKind::Denied => {
+        error if error.lacks_permission() => {
             Error::new(ErrorKind::Denied, format!("calling node {target} needs write permission for {INBOXES}{target}"))
         }
         // The member may lag, or this node may be the one that is lost.
