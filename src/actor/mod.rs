@@ -44,6 +44,7 @@
 
 mod application;
 mod builder;
+mod burst;
 mod cell;
 mod cluster;
 mod context;
@@ -66,7 +67,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::application::{Application, ApplicationState, Setup};
 pub use self::builder::SystemBuilder;
+pub(crate) use self::burst::Burst;
 pub use self::cluster::activation::Activation;
+pub(crate) use self::cluster::directory::nowhere;
 pub use self::cluster::group::Group;
 pub use self::context::{Context, Monitor, Timer};
 pub use self::error::{ActorError, Down, Error, ErrorKind, Exit};

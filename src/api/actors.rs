@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tonic::{Code, Request, Response, Status};
 
-use crate::actor::outside::{Attempt, Burst, Outsider, nowhere};
-use crate::actor::{Error, ErrorKind};
+use crate::actor::outside::{Attempt, Outsider};
+use crate::actor::{Burst, Error, ErrorKind, nowhere};
 use crate::error::Reject;
 use crate::io::{Channel, ChannelError};
 use crate::limits::{ACTOR_NODES_MAX, MESSAGE_BYTES_MAX};
@@ -142,7 +142,7 @@ impl ActorsService {
         address: &ActorAddress,
         deadline: Monotonic,
     ) -> Result<Option<Target>, Status> {
-        let burst = self.under_way.count().saturating_sub(1);
+        let burst = self.under_way.others();
         let found = self.server.authorize(deadline, |head, rows| {
             let (rights, name) = (caller.rights_in(head, rows)?, actor::locate(head, rows, address, burst)?.node);
             let named = if let ActorAddress::Named { node, .. } = address { node } else { &name };

@@ -11,7 +11,7 @@ use crate::client::{Client, ClientError, revision};
 use crate::limits::RANGE_PAGE_KEYS;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::proto::mvccpb::KeyValue;
-use crate::state::actor::{ACTIVATIONS, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry};
+use crate::state::actor::{ACTIVATIONS, ActorAddress, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry};
 
 const RELOAD_PAUSE: Duration = Duration::from_millis(500);
 
@@ -120,4 +120,15 @@ impl Directory {
 
 pub(in crate::actor) fn no_node(name: &str) -> Error {
     Error::new(ErrorKind::NotFound, format!("there is no actor node named {name:?}"))
+}
+
+/// The error for an address that no node has.
+pub(crate) fn nowhere(address: &ActorAddress) -> Error {
+    match address {
+        ActorAddress::Named { node, .. } => no_node(node),
+        ActorAddress::Global(name) => Error::new(ErrorKind::NotFound, format!("no actor has the global name {name:?}")),
+        ActorAddress::Virtual { kind, .. } => {
+            Error::new(ErrorKind::NotFound, format!("no node serves the kind {kind:?}"))
+        }
+    }
 }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
-pub(crate) use super::resolve::{Burst, nowhere};
 use super::{BATCH_BYTES_MAX, resolve};
 use crate::actor::{Error, ErrorKind, options};
 use crate::io::{Channel, ChannelError};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::outbox::Outbox;
 use super::peer::Peers;
-use crate::actor::cluster::directory::no_node;
+use crate::actor::cluster::directory::nowhere;
 use crate::actor::watch::Subject;
 use crate::actor::{Error, ErrorKind, Exit};
 use crate::proto::v1::LocateActor;
@@ -15,21 +15,6 @@ pub(super) const PAUSE_MIN: Duration = Duration::from_millis(5);
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// After this, the last known node is tried.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Counts a caller's concurrent searches. Each may cause an activation that the cluster's loads do not show yet.
-#[derive(Default)]
-pub(crate) struct Burst(Arc<()>);
-
-impl Burst {
-    /// Counts a search until the result is dropped.
-    pub(crate) fn enter(&self) -> impl Send + use<> {
-        self.0.clone()
-    }
-
-    pub(crate) fn count(&self) -> u64 {
-        Arc::strong_count(&self.0) as u64 - 1
-    }
-}
 
 /// Looks for a route until there is one, or no message waits. Only `Unavailable` is worth another attempt.
 pub(super) async fn run(outbox: Arc<Outbox>) {
@@ -72,23 +57,12 @@ async fn locate(outbox: &Outbox, known: Option<String>, trusts_cache: bool) -> R
     if let Some(node) = known.clone().filter(|_| trusts_cache) {
         return Ok(node);
     }
-    let asked = LocateActor { address: address.to_string(), burst: cluster.searches.count().saturating_sub(1) };
+    let asked = LocateActor { address: address.to_string(), burst: cluster.searches.others() };
     match cluster.client.with_timeout(LOCATE_TIMEOUT).locate_actor(asked).await.map_err(Error::from) {
         Ok(found) if !found.is_active && outbox.factory().is_some() => Ok(core.name.to_string()),
         Ok(found) if found.node.is_empty() => Err(nowhere(address)),
         Ok(found) => Ok(found.node),
         Err(error) => known.filter(|_| error.kind() == ErrorKind::Unavailable).ok_or(error),
-    }
-}
-
-/// The error for an address that no node has.
-pub(crate) fn nowhere(address: &ActorAddress) -> Error {
-    match address {
-        ActorAddress::Named { node, .. } => no_node(node),
-        ActorAddress::Global(name) => Error::new(ErrorKind::NotFound, format!("no actor has the global name {name:?}")),
-        ActorAddress::Virtual { kind, .. } => {
-            Error::new(ErrorKind::NotFound, format!("no node serves the kind {kind:?}"))
-        }
     }
 }
 
