@@ -6,10 +6,8 @@ use std::fmt;
 use super::Monitor;
 use crate::client::ClientError;
 use crate::error::{AuthReject, KvReject, Reject};
-use crate::io::TOKEN_NEEDED;
 use crate::limits::ACTOR_REASON_BYTES_MAX;
 use crate::proto::v1::{ActorExit, ActorFailure, actor_exit, actor_failure};
-use crate::server::access::CREDENTIAL_INVALID;
 
 /// Why a call did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +84,7 @@ impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
         let kind = match &error {
             ClientError::Rejected(Reject::Auth(_)) => ErrorKind::Denied,
-            ClientError::Invalid(why) if [CREDENTIAL_INVALID, TOKEN_NEEDED].contains(&&**why) => ErrorKind::Denied,
+            error if error.is_token_refused() => ErrorKind::Denied,
             ClientError::Rejected(Reject::NotFound(_)) => ErrorKind::NotFound,
             ClientError::Rejected(Reject::LimitReached { .. } | Reject::Kv(KvReject::NoSpace)) => ErrorKind::Full,
             ClientError::Rejected(Reject::Invalid { .. }) | ClientError::Invalid(_) => ErrorKind::Invalid,

@@ -27,12 +27,11 @@ use super::metrics::METRICS;
 use super::origin::{check_host, refuse_pages};
 use crate::error::AuthReject;
 use crate::io::{
-    ClientName, HEALTH, LIVEZ, LOG_IN, READYZ, STATUS, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION, credential, refused,
-    user_token,
+    CREDENTIAL_INVALID, ClientName, HEALTH, LIVEZ, LOG_IN, READYZ, STATUS, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION,
+    credential, refused, user_token,
 };
 use crate::limits::USER_TOKEN_TTL;
 use crate::proto::v1::{NamespacePermission as Permission, UserToken};
-use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::forward::not_done;
 use crate::server::{Caller, FORWARDED, REQUIRES_LEADER, Server, asked_timeout, internal};
 use crate::state::auth::{Auth, Principal, ROOT, principal, read_token};

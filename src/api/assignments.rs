@@ -19,10 +19,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Entered;
 use crate::ids::{ClusterId, Index, NodeId};
+use crate::io::CREDENTIAL_INVALID;
 use crate::limits::{WATCH_PATIENCE, WATCH_PAUSE, WATCH_SILENCE, WATCHES_MAX};
 use crate::proto::v1::{self, LookEnd, MemberRole, WatchReply, WatchRequest, watch_reply::Kind};
 use crate::raft::transport::REMOVED;
-use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::{Caller, Server, desired, internal};
 use crate::state::{credential, member, volume};
 use crate::time::Monotonic;

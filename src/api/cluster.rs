@@ -7,6 +7,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::controller;
 use crate::ids::{Address, Index, NodeId};
+use crate::io::CREDENTIAL_INVALID;
 use crate::io::Channel;
 use crate::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, WORKERS_MAX};
 use crate::proto::v1::cluster_client::ClusterClient;
@@ -17,7 +18,6 @@ use crate::proto::v1::{
 };
 use crate::raft::handle::ProposeError;
 use crate::raft::log::Identity;
-use crate::server::access::CREDENTIAL_INVALID;
 use crate::server::forward::{self, not_done, not_leader};
 use crate::server::{Caller, FORWARDED, Server, internal};
 use crate::state::auth::Principal;

@@ -84,6 +84,10 @@ pub(crate) const STATUS: &str = "/cairn.v1.Cluster/Status";
 pub const TOKEN_NEEDED: &str =
     "this cluster answers only to those who have its token; name the file that holds it with --token-file";
 
+/// The error message for a credential that is refused.
+pub(crate) const CREDENTIAL_INVALID: &str =
+    "the token is not valid: it has expired or was revoked, its attempt has ended, or it is of another cluster";
+
 /// The user's token in an `authorization` header, with or without [`BEARER`]. It is recognised by its form: its
 /// claims, a dot, and an HMAC-SHA256, both in base64url.
 pub(crate) fn user_token(authorization: &HeaderValue) -> Option<HeaderValue> {

@@ -9,6 +9,7 @@ use tonic::Status;
 use super::{Caller, ReadOptions, Server, internal};
 use crate::error::{AuthReject, Reject};
 use crate::ids::{Address, NodeId};
+use crate::io::CREDENTIAL_INVALID;
 use crate::io::{Channel, bearer, presenting};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{AuditRecord, Head, SetCredentialKey};
@@ -18,10 +19,6 @@ use crate::state::kv::NoAnswer;
 use crate::state::table::View;
 use crate::state::{credential, format, member};
 use crate::time::Monotonic;
-
-/// The refusal of a credential.
-pub(crate) const CREDENTIAL_INVALID: &str =
-    "the token is not valid: it has expired or was revoked, its attempt has ended, or it is of another cluster";
 
 /// How long a repeated access, such as each key at a console, counts as the one that was recorded.
 const REPEAT_WINDOW: Duration = Duration::from_secs(600);
