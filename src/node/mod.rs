@@ -91,17 +91,6 @@ async fn wait_confirmed(server: &Server) {
     }
 }
 
-/// Waits until a new cluster has set its calendar, the last step of its setup.
-async fn wait_calendar(server: &Server) {
-    while let Ok(view) = server.reader.shared_view()
-        && crate::state::calendar::now(&view.0).is_none()
-    {
-        let seen = view.0.applied_index;
-        drop(view);
-        server.raft.wait(|status| (status.applied.0 > seen).then_some(())).await;
-    }
-}
-
 /// The members of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
@@ -191,10 +180,6 @@ impl Node {
         let listen = settings.listen.get_or_insert_with(|| self.address.with_port(0));
         if listen.host() == self.address.host() {
             settings.advertise.get_or_insert_with(|| self.advertised.with_port(0));
-        }
-        if let Life::Member { server, .. } = &self.life {
-            // The client would try again by itself, but only after a pause.
-            let _ = self.io.clock.timeout(limits::CONTROL_PERIOD, wait_calendar(server)).await;
         }
         let system = settings.start(self.io.clone(), self.client(limits::REQUEST_TIMEOUT)).await?;
         let mut systems = self.systems.lock().expect("no code panics while it holds the actor nodes");

@@ -13,7 +13,7 @@ use super::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
 use super::{SHORT_OF_SPACE, Server, code_of, internal, records};
 use crate::controller;
 use crate::ids::{Index, NodeId};
-use crate::limits::TICK;
+use crate::limits::{CONTROL_PERIOD, TICK};
 use crate::proto::v1::{self, command::Kind, reply};
 use crate::raft::handle::ProposeError;
 use crate::state::command::{self, Checked};
@@ -105,7 +105,13 @@ impl Server {
                 }
                 continue;
             }
-            self.check_format(traits.format)?;
+            match self.check_format(traits.format) {
+                // Waiting would delay the other commands of a follower's call.
+                Err(status) if status.code() == Code::Unavailable && source != Source::FollowerBatch => {
+                    Box::pin(self.await_format(traits.format, deadline)).await?;
+                }
+                checked => checked?,
+            }
             self.check_space(traits.growth)?;
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
@@ -142,6 +148,21 @@ impl Server {
         match self.io.clock.deadline(deadline, applied).await {
             Ok(Some(())) => Ok(()),
             Ok(None) | Err(_) => Err(not_here_yet()),
+        }
+    }
+
+    /// Waits up to a control period for the leader to enable a format and set the calendar. A new cluster does both
+    /// within milliseconds, and a refused client would pause for longer.
+    async fn await_format(&self, format: u32, deadline: Monotonic) -> Result<(), Status> {
+        let deadline = deadline.min(self.io.clock.now() + CONTROL_PERIOD);
+        loop {
+            let seen = self.raft.status().applied;
+            match self.check_format(format) {
+                Err(status) if status.code() == Code::Unavailable => {
+                    self.await_applied(seen.next(), deadline).await.map_err(|_| status)?;
+                }
+                checked => return checked,
+            }
         }
     }
 
