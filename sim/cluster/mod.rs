@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::controller::History;
+use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use tokio::sync::{RwLock, oneshot};
 
@@ -195,7 +197,7 @@ impl Cluster {
             .voters_max(self.plan.voters_max);
         // There a few keys make a large answer, which is weighed, read after other entries were applied, and sent in pieces.
         let builder = if place.is_multiple_of(2) { builder.answer_budget(1 << 20) } else { builder };
-        let cluster = Arc::downgrade(self);
+        let (cluster, compacts) = (Arc::downgrade(self), self.plan.history != History::All);
         let life = async move {
             match builder.start().await {
                 Ok(_) if misled => {
@@ -207,6 +209,13 @@ impl Cluster {
                     *member.id.lock().unwrap() = Some(node.identity().id);
                     *member.inside.lock().unwrap() = Some(node.channel());
                     member.founded.store(true, Ordering::Relaxed);
+                    let _revisions = compacts.then(|| {
+                        let note = move |revision| {
+                            watch.on_revision(revision);
+                            std::future::ready(())
+                        };
+                        io.spawn.spawn("revisions", Box::pin(node.revisions().for_each(note)))
+                    });
                     let told = async {
                         if stopping.await.is_err() {
                             // Nobody will stop it in order: it lives until its host goes down.

@@ -27,14 +27,20 @@ pub struct AutoCompaction {
     reached: Vec<(u64, Duration)>,
     /// What was compacted, and when.
     compactions: Vec<(u64, Duration)>,
-    /// The cluster itself changes keys, such as those of services, and no reply says at which revision.
-    publishes: bool,
 }
 
 impl AutoCompaction {
     /// What is to be kept.
     pub fn keeps(&mut self, keeps: History) {
         self.keeps = keeps;
+    }
+
+    /// A member's store is at a revision. Replies would not do: services, workflows, actors and expired leases change
+    /// keys without one.
+    pub fn on_revision(&mut self, revision: u64, now: Duration) {
+        if revision > self.newest() {
+            self.reached.push((revision, now));
+        }
     }
 
     /// The revisions that were compacted at, and when, where a leader does it by itself.
@@ -55,13 +61,6 @@ impl Oracle for AutoCompaction {
             return;
         }
         self.last = entry.index;
-        self.publishes |= changes_keys_unsaid(entry);
-        for reply in &outcome.replies {
-            let newest = v1::Reply::decode(reply.clone()).map_or(0, |reply| newest(&reply));
-            if newest > self.newest() {
-                self.reached.push((newest, now));
-            }
-        }
         for (revision, newest) in compactions(entry, outcome) {
             self.compactions.push((revision, now));
             if let Some(what) = self.too_early(revision, newest, now) {
@@ -78,7 +77,6 @@ impl AutoCompaction {
             History::Revisions(kept) => {
                 (revision + kept > newest).then(|| format!("compacted at {revision} when {newest} was the newest"))
             }
-            History::Age(_) if self.publishes => None,
             History::Age(age) => {
                 let reached = self.reached.iter().find(|(reached, _)| *reached >= revision).map(|(_, at)| *at);
                 let is_old = reached.is_some_and(|at| at + age * LEAST_PERCENT / 100 <= now);
@@ -97,14 +95,6 @@ impl AutoCompaction {
     }
 }
 
-/// Whether an entry may change keys without a reply that says so: what services publish, what runs of workflows
-/// record, and the directory of actors.
-fn changes_keys_unsaid(entry: &Entry) -> bool {
-    let crate::entry::Body::Commands { commands, .. } = &entry.body else { return false };
-    let kinds = commands.iter().filter_map(|command| v1::Command::decode(command.clone()).ok()?.kind);
-    kinds.into_iter().any(|kind| matches!(kind, Kind::ReportHealth(_) | Kind::RecordRuns(_) | Kind::ChangeActors(_)))
-}
-
 /// What an entry compacted: at which revision, and the newest then.
 fn compactions(entry: &Entry, outcome: &Outcome) -> Vec<(u64, u64)> {
     let crate::entry::Body::Commands { commands, .. } = &entry.body else { return Vec::new() };
@@ -120,18 +110,4 @@ fn compactions(entry: &Entry, outcome: &Outcome) -> Vec<(u64, u64)> {
         }
     });
     done.collect()
-}
-
-/// The newest revision that a reply names; 0 if it names none.
-fn newest(reply: &v1::Reply) -> u64 {
-    let header = match &reply.kind {
-        Some(reply::Kind::Put(reply)) => reply.header,
-        Some(reply::Kind::DeleteRange(reply)) => reply.header,
-        Some(reply::Kind::Txn(reply)) => reply.header,
-        Some(reply::Kind::LeaseRevoke(reply)) => reply.header,
-        Some(reply::Kind::Compact(reply)) => reply.header,
-        Some(reply::Kind::Batch(batch)) => return batch.replies.iter().map(newest).max().unwrap_or(0),
-        _ => None,
-    };
-    header.map_or(0, |header| header.revision.cast_unsigned())
 }

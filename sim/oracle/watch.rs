@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use madsim::time::TimeHandle;
 use prost::Message;
 
+use super::auto_compaction::AutoCompaction;
 use super::logs::{Logs, LogsOfMembers};
 use super::membership::Membership;
 use super::promise::Promised;
@@ -116,6 +117,11 @@ impl Watch {
     /// What the member says of itself that has applied most.
     fn of_last<T>(&self, look: impl FnOnce(&Status) -> T) -> Option<T> {
         self.state().statuses.values().max_by_key(|status| status.applied).map(look)
+    }
+
+    /// A member's store is at a revision.
+    pub fn on_revision(&self, revision: u64) {
+        self.state().oracles.get_mut::<AutoCompaction>().on_revision(revision, TimeHandle::current().elapsed());
     }
 
     /// A host is about to boot: its disk must still promise what it was seen to promise.

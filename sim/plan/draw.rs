@@ -347,10 +347,7 @@ pub(super) fn keeping(rng: &mut RngStream, plan: &mut Plan) {
             (plan.value_bytes, plan.keys_quota) = (0, Some(lives(plan) + rng.range(0, most)));
         }
         15..20 => plan.history = History::Revisions(*rng.pick(&[0, 5, 30, 100])),
-        // The end of a lease is a change, and nobody is told of its revision.
-        20..32 if plan.lease_holders == 0 => {
-            plan.history = History::Age(Duration::from_millis(rng.range(1_000, 15_000)))
-        }
+        20..32 => plan.history = History::Age(Duration::from_millis(rng.range(1_000, 15_000))),
         _ => {}
     }
 }

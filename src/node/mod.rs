@@ -210,6 +210,16 @@ impl Node {
         self.changes(|status| Membership { voters: status.voters.clone(), learners: status.learners.clone() })
     }
 
+    /// Streams the store's revision whenever entries were applied.
+    #[cfg(feature = "sim")]
+    pub(crate) fn revisions(&self) -> BoxStream<'static, u64> {
+        use futures_util::StreamExt as _;
+        let Life::Member { server, .. } = &self.life else { return Box::pin(stream::empty()) };
+        let reader = server.reader.clone();
+        let revision = move |_| std::future::ready(reader.view().ok().map(|(head, _)| head.revision));
+        self.changes(|status| status.applied).filter_map(revision).boxed()
+    }
+
     fn changes<T: Clone + PartialEq + Send + Sync + 'static>(&self, of: fn(&Status) -> T) -> BoxStream<'static, T> {
         let Life::Member { server, .. } = &self.life else { return Box::pin(stream::empty()) };
         let raft = server.raft.clone();
