@@ -212,6 +212,6 @@ mod tests {
         let system = System::local("n").unwrap();
         system.add_application(application).unwrap();
         let error = system.start_application("a").await.unwrap_err().to_string();
-        assert!(error.contains("applications.a.config: pin: invalid type"), "{error}");
+        assert!(error.contains("applications.a.config: pin: invalid type") && error.contains("a boolean"), "{error}");
     }
 }
