@@ -9,7 +9,7 @@ use madsim::time::TimeHandle;
 use serde_json::{Value, json};
 
 use super::Load;
-use super::users::add_limited;
+use super::users::{Users, add_limited};
 use crate::client::{Client, ClientError, Tuple, TupleSpace};
 use crate::error::{AuthReject, Reject};
 use crate::io::RngStream;
@@ -246,7 +246,7 @@ impl Load for Tuples {
         if run.cluster.plan.has_tuples && run.cluster.plan.users > 0 {
             let (client, node) = run.client(RECOVERY_MAX);
             let permissions = [(format!("/cairn/tuples/{SPACE}"), Type::Write)];
-            if let Ok(Ok(true)) = node.spawn(async move { add_limited(&client, USER, permissions).await }).await {
+            if let Ok(Ok(())) = node.spawn(async move { add_limited(&client, USER, permissions).await }).await {
                 self.has_user.get_or_init(|| ());
             }
         }
@@ -272,7 +272,7 @@ impl Load for Tuples {
             let error = subscribe(client, ledger).await;
             watch.violations.add("a subscription outlasts failures", error.to_string());
         });
-        if self.has_user.get().is_some() {
+        if self.has_user.get().is_some() && Users::is_enabled(run) {
             self.start_user(run);
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
-use super::users::add_limited;
+use super::users::{Users, add_limited};
 use crate::client::{Client, ClientError};
 use crate::error::{AuthReject, Reject};
 use crate::proto::authpb::permission::Type;
@@ -31,12 +31,12 @@ impl Load for UserLeases {
         if run.cluster.plan.users > 0 && run.cluster.plan.keys_quota.is_none() {
             let (client, node) = run.client(RECOVERY_MAX);
             let added = node.spawn(async move { add(&client).await }).await;
-            self.0.store(matches!(added, Ok(Ok(true))), Ordering::Relaxed);
+            self.0.store(matches!(added, Ok(Ok(()))), Ordering::Relaxed);
         }
     }
 
     fn start(self: Arc<Self>, run: &Run) {
-        if !self.0.load(Ordering::Relaxed) {
+        if !self.0.load(Ordering::Relaxed) || !Users::is_enabled(run) {
             return;
         }
         let (io, node) = run.cluster.world.host().boot();
@@ -58,13 +58,11 @@ impl Load for UserLeases {
     }
 }
 
-/// Adds the users, and says whether authentication is enabled.
-async fn add(client: &Client) -> Result<bool, ClientError> {
-    let mut is_enabled = false;
+async fn add(client: &Client) -> Result<(), ClientError> {
     for name in USERS {
-        is_enabled = add_limited(client, name, [(name.into(), Type::Readwrite)]).await?;
+        add_limited(client, name, [(name.into(), Type::Readwrite)]).await?;
     }
-    Ok(is_enabled)
+    Ok(())
 }
 
 /// The life of one lease. Returns what the stranger did, and must not; errors are the owner's.

@@ -124,12 +124,13 @@ pub(super) fn add_user(name: &str) -> Change {
     Change::AddUser(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
 }
 
-/// Adds a user with permissions by prefix, whose password is its name. Returns whether authentication is enabled.
+/// Adds a user with permissions by prefix, whose password is its name. Its permissions limit it only if
+/// [`Users::is_enabled`].
 pub(super) async fn add_limited(
     client: &Client,
     name: &str,
     permissions: impl IntoIterator<Item = (String, Type)>,
-) -> Result<bool, ClientError> {
+) -> Result<(), ClientError> {
     let permit = |(prefix, kind): (String, Type)| {
         let range_end = prefix_end(prefix.as_bytes());
         let perm = Some(Permission { perm_type: kind.into(), key: prefix.into(), range_end });
@@ -140,7 +141,7 @@ pub(super) async fn add_limited(
     for change in changes {
         client.change_auth(change).await?;
     }
-    Ok(client.auth_status().await?.enabled)
+    Ok(())
 }
 
 pub(super) fn add_role(name: &str) -> Change {
@@ -193,6 +194,11 @@ impl Users {
         run.foreground.start(&node, move |goes_on| async move {
             keys::run(&Protocol::Cairn(client), &load, rng, &*goes_on, notes).await;
         });
+    }
+
+    /// Whether the run has enabled authentication. That is known once all loads are prepared.
+    pub fn is_enabled(run: &Run) -> bool {
+        !run.loads.get::<Self>().numbers().is_empty()
     }
 
     /// The users' numbers in histories.

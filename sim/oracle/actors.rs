@@ -17,7 +17,10 @@ pub const SUCCESSOR: &str = "no actor acts after its successor";
 const AT_MOST_ONCE: &str = "a message is handled at most once";
 const ORDER: &str = "each sender's messages keep their order";
 const ASKS: &str = "every ask ends";
-const MONITORS: &str = "a monitor fires once";
+/// Or never, once it is cancelled or unlinked.
+pub const MONITORS: &str = "a monitor fires once";
+/// Checked by the actor that has set it.
+pub const TIMERS: &str = "a timer fires once, and not early";
 const SAVES: &str = "an activation loads the last save";
 
 /// A sender, and its count of letters.
@@ -119,7 +122,7 @@ impl Ledger {
         }
     }
 
-    /// A watcher's call to monitor or link has returned.
+    /// A watcher may fire once from now on, or not at all.
     pub fn watch(&self, watcher: u64, process: u64, is_set: bool) {
         self.seen().watches.insert(watcher, (process, is_set, 0));
     }

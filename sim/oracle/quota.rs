@@ -3,6 +3,7 @@
 
 use super::{Evidence, Oracle, Violations};
 use crate::sim::load::compaction::Compaction;
+use crate::sim::plan::ACTOR_KEY_BYTES;
 use crate::sim::record::history::{Interval, Op, Record, Seen};
 
 const ORACLE: &str = "keys take what they may";
@@ -47,10 +48,9 @@ pub fn most(evidence: &Evidence<'_>) -> Option<u64> {
     let mut clients: Vec<u64> = records.iter().map(|record| record.client).collect();
     clients.sort_unstable();
     clients.dedup();
-    evidence
-        .plan
-        .keys_quota
-        .map(|quota| quota + ROW_BYTES * (extra + 2 * clients.len()) as u64 + HOLDER_BYTES * holders as u64)
+    // The keys of actors are removed, too, when their nodes' leases end.
+    let leased = HOLDER_BYTES * holders as u64 + ACTOR_KEY_BYTES * u64::from(evidence.plan.has_actors);
+    evidence.plan.keys_quota.map(|quota| quota + ROW_BYTES * (extra + 2 * clients.len()) as u64 + leased)
 }
 
 #[cfg(test)]

@@ -592,6 +592,7 @@ const AIMS: &[(&str, Aim)] = &[
     }),
     ("actors-and-tuples-whose-leader-changes", |rng, plan| {
         (plan.has_actors, plan.has_tuples) = (true, true);
+        super::draw::users(rng, plan);
         add(rng, plan, 10_000, Fault::Transfer { to: 1 });
         let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
         add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });

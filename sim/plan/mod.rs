@@ -431,14 +431,16 @@ impl Plan {
             draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
             draw::team(&mut rng.stream("plan/team"), &mut plan);
             plan.has_tuples |= rng.stream("plan/tuples").chance(120);
-            // The quota's oracle does not count the keys of actors.
             plan.has_actors |= rng.stream("plan/actors").chance(120);
-            plan.has_actors &= plan.keys_quota.is_none();
+            plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
         plan.lease_reads &= plan.clocks_hold();
         plan
     }
 }
+
+/// The most bytes of keys that the load of actors has at once: records, claims and saved states.
+pub const ACTOR_KEY_BYTES: u64 = 5_000;
 
 /// Tokens that begin with a word; where several are given, the first is sent.
 pub fn tokens(word: &str) -> Tokens {

@@ -156,7 +156,7 @@ impl<A: Actor> Context<A> {
         Ok(())
     }
 
-    /// Removes a link on both sides.
+    /// Removes a link on both sides. A trapped exit that has arrived before is still delivered.
     pub fn unlink<B: Actor>(&mut self, actor: &ActorRef<B>) {
         let control = &self.cell.control;
         let links = control.links_to(&actor.address()).into_iter().filter_map(|key| control.unwatch(key));

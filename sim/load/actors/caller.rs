@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use madsim::time::TimeHandle;
 
-use super::program::{APPLICATION, Act, GUARDED, Letter, Probe, Role, Watcher};
+use super::program::{APPLICATION, Act, GUARDED, Letter, Probe, Role};
+use super::watcher::{Tie, Watcher};
 use super::{GROUP, LEADER, NODES};
-use crate::actor::{ActorRef, Child, Error, Facet, Group, Options, Restart, System, Tracing};
+use crate::actor::{ActorRef, Error, Facet, Group, Options, Restart, System, Tracing};
 use crate::io::RngStream;
 use crate::proto::v1::{ActorMessage, ApplicationRequest};
 use crate::sim::oracle::actors::{Ledger, LetterId};
+use crate::sim::oracle::tuples::at_least;
 
 /// The virtual actors that are activated by their first message.
 pub const ACCOUNTS: [&str; 2] = ["account/a", "account/b"];
@@ -29,11 +31,12 @@ pub struct Caller {
 impl Caller {
     pub async fn act(&mut self) {
         match self.rng.range(0, 60) {
-            0..18 => self.ask_any().await,
+            0..17 => self.ask_any().await,
+            17 => self.track().await,
             18..28 => self.tell().await,
-            28..36 => self.burst(),
-            36..42 => self.message_group().await,
-            42..48 => self.watch_any(),
+            28..35 => self.burst(),
+            35..41 => self.message_group().await,
+            41..48 => self.watch_any(),
             48..52 => self.message_from_outside().await,
             52..55 => self.campaign().await,
             55 | 56 => {
@@ -75,6 +78,17 @@ impl Caller {
         let (address, act) = (self.address(), Act::draw(&mut self.rng));
         let timeout = Duration::from_millis(*self.rng.pick(&[5, 100, 1_000, 3_000, 8_000]));
         drop(self.ask(&address, act, timeout).await);
+    }
+
+    /// Computes beside an ask.
+    async fn track(&mut self) {
+        let (system, work) = (self.system.clone(), Duration::from_millis(self.rng.range(0, 200)));
+        let tracker = system.tracker("ask");
+        tokio::join!(biased; tracker.coordinate(self.ask_any()), tracker.compute_async(system.sleep(work)));
+        let report = tracker.finish();
+        if report.computation < at_least(work) || report.coordination + report.computation > report.total {
+            self.ledger.fault("a tracker counts each moment once", format!("{report}, with {work:?} of work"));
+        }
     }
 
     pub async fn ask(&mut self, address: &str, act: Act, timeout: Duration) -> Result<(), Error> {
@@ -142,20 +156,41 @@ impl Caller {
             0 => format!("{LEADER}@global"),
             which => format!("{}@{}", if which == 1 { "q" } else { "p" }, self.rng.pick(&NODES)),
         };
-        let withdraws = self.rng.chance(150);
-        drop(self.watch(address, withdraws));
+        let delay = Duration::from_millis(*self.rng.pick(&[0, 30, 1_000]));
+        let tie = match self.rng.range(0, 16) {
+            0..5 => Tie::Monitor(address),
+            5 => Tie::Demonitor(address),
+            6..9 => Tie::Link(address),
+            9 => Tie::LinkAndFail(address, delay),
+            10..13 => Tie::Unlink(address, delay),
+            13 => {
+                let act = *self.rng.pick(&[Act::Stop, Act::Fail, Act::Panic]);
+                Tie::Child(self.letter(None, act))
+            }
+            _ => return self.await_exit(&address),
+        };
+        drop(self.watch(tie));
     }
 
-    /// Spawns a watcher, which answers once it watches.
-    pub fn watch(&mut self, address: String, withdraws: bool) -> Result<ActorRef<Watcher>, Error> {
-        let (ledger, links) = (self.ledger.clone(), self.rng.chance(400));
-        let watcher = Watcher { number: ledger.number(), ledger, process: self.process, address, links, withdraws };
+    pub fn watch(&self, tie: Tie) -> Result<ActorRef<Watcher>, Error> {
+        let watcher = Watcher { number: self.ledger.number(), ledger: self.ledger.clone(), process: self.process, tie };
         self.system.spawn_with("", watcher, Options::local())
+    }
+
+    /// Watches from a task that is no actor.
+    fn await_exit(&self, address: &str) {
+        let Ok(actor) = self.system.actor::<Probe>(address) else { return };
+        let (ledger, number) = (self.ledger.clone(), self.ledger.number());
+        ledger.watch(number, self.process, true);
+        madsim::task::spawn(async move {
+            drop(actor.exited().await);
+            ledger.fire(number);
+        });
     }
 
     /// Tries for the global name with a new actor, and gives both up after a while.
     async fn campaign(&mut self) {
-        let probe = Probe { ledger: self.ledger.clone(), role: Role::Candidate(self.ledger.number(), false) };
+        let probe = Probe::new(&self.ledger, Role::Candidate(self.ledger.number(), false));
         let Ok(candidate) = self.system.spawn("", probe) else { return };
         let long = Duration::from_secs(60);
         if self.system.register_global(LEADER, &candidate).await.is_ok()
@@ -183,13 +218,13 @@ impl Caller {
 
     /// Changes the running supervisor and `p`'s facets, and lists actors and nodes through a member.
     async fn administer(&mut self) {
-        let (ledger, name) = (self.ledger.clone(), format!("child{}", self.ledger.number()));
-        let child = Child::new(&name, move || Probe { ledger: ledger.clone(), role: Role::Plain });
-        if let Ok(root) = self.system.supervisor("root")
+        let name = format!("child{}", self.ledger.number());
+        let child = Probe::child(&self.ledger, &name, Options::new());
+        if let Ok(root) = self.system.supervisor(if self.rng.chance(500) { "root" } else { "inner" })
             && root.start_child(child.restart(Restart::Temporary)).await.is_ok()
         {
             let act = Act::draw(&mut self.rng);
-            drop(self.watch(name.clone(), false));
+            drop(self.watch(Tie::Monitor(name.clone())));
             drop(self.ask(&name, act, Duration::from_secs(1)).await);
             drop(root.stop_child(&name).await);
         }

@@ -3,6 +3,7 @@
 
 mod caller;
 mod program;
+mod watcher;
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -12,16 +13,17 @@ use futures_util::future::try_join_all;
 use madsim::runtime::NodeHandle;
 
 use self::caller::{ACCOUNTS, Caller};
-use self::program::{APPLICATION, Act};
+use self::program::{APPLICATION, Act, CRITICAL, Probe};
+use self::watcher::{Step, Tie};
 use super::Load;
-use super::users::add_limited;
+use super::users::{Users, add_limited};
 use crate::actor::System;
 use crate::client::Client;
 use crate::io::RngStream;
 use crate::proto::authpb::permission::Type;
 use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
 use crate::sim::host::network::Weather;
-use crate::sim::host::timer::sleep;
+use crate::sim::host::timer::{sleep, timeout};
 use crate::sim::host::world::{Down, Host};
 use crate::sim::oracle::actors::Ledger;
 use crate::sim::oracle::jobs::Patience;
@@ -55,12 +57,13 @@ enum Fault {
     Resets,
     Kill,
     Shutdown,
+    CriticalFailure,
     Freeze,
 }
 
-const FAULTS: [Fault; 9] = {
+const FAULTS: [Fault; 10] = {
     use Fault::*;
-    [CutFromNodes, CutFromMembers, CutFromAll, Resets, Resets, Kill, Shutdown, Freeze, Freeze]
+    [CutFromNodes, CutFromMembers, CutFromAll, Resets, Resets, Kill, Shutdown, CriticalFailure, Freeze, Freeze]
 };
 
 /// The nodes, and what they have noted.
@@ -139,6 +142,23 @@ impl Machine {
         self.kill();
     }
 
+    /// Fails a critical application, which must shut the node down.
+    async fn fail_critically(&self) {
+        if let Some((Caller { system, ledger, .. }, node)) = self.caller() {
+            let fail = async move {
+                system.add_application(program::critical(&ledger))?;
+                system.start_application(CRITICAL).await?;
+                system.local_actor::<Probe>(CRITICAL)?.kill()?;
+                system.wait_for_shutdown().await
+            };
+            match node.spawn(timeout(RECOVERY_MAX, fail)).await.expect("only the load kills the node") {
+                Ok(Err(error)) if error.to_string().starts_with("application vital failed") => {}
+                other => self.ledger.fault("a critical failure ends its node", format!("{}: {other:?}", self.name)),
+            }
+        }
+        self.kill();
+    }
+
     /// Starts the node, and disturbs it again and again. It is left running and reachable.
     async fn disturb(self: Arc<Self>, all: Vec<Arc<Self>>, mut rng: RngStream, goes_on: GoesOn) {
         self.boot(goes_on.clone());
@@ -158,7 +178,7 @@ impl Machine {
                 Fault::CutFromNodes | Fault::Resets => nodes.collect(),
                 Fault::CutFromMembers => members.collect(),
                 Fault::CutFromAll => nodes.chain(members).collect(),
-                Fault::Kill | Fault::Shutdown | Fault::Freeze => Vec::new(),
+                Fault::Kill | Fault::Shutdown | Fault::CriticalFailure | Fault::Freeze => Vec::new(),
             };
             let set_links = |is_on: bool| {
                 let (own, resets) = (self.host.id, Weather { reset_per_100k: 15_000, ..Weather::CALM });
@@ -173,6 +193,7 @@ impl Machine {
             match fault {
                 Fault::Kill => self.kill(),
                 Fault::Shutdown => self.shut_down().await,
+                Fault::CriticalFailure => self.fail_critically().await,
                 Fault::Freeze => {
                     self.ledger.pause(self.name);
                     self.host.pause();
@@ -250,10 +271,12 @@ async fn hear_exits(caller: Caller) -> Result<(), String> {
     }
 }
 
-async fn watch_all(mut caller: Caller) -> Result<(), String> {
-    for node in NODES {
-        let watcher = caller.watch(format!("p@{node}"), false).map_err(|error| error.to_string())?;
-        watcher.ask(()).await.map_err(|error| error.to_string())?;
+async fn watch_all(caller: Caller) -> Result<(), String> {
+    for tie in
+        NODES.map(|node| format!("p@{node}")).into_iter().flat_map(|it| [Tie::Monitor(it.clone()), Tie::Link(it)])
+    {
+        let watcher = caller.watch(tie).map_err(|error| error.to_string())?;
+        watcher.ask(Step::Ready).await.map_err(|error| error.to_string())?;
     }
     Ok(())
 }
@@ -264,7 +287,7 @@ impl Load for Actors {
         if run.cluster.plan.has_actors && run.cluster.plan.users > 0 {
             let (client, node) = run.client(RECOVERY_MAX);
             let permissions = PERMISSIONS.map(|(prefix, kind)| (format!("/cairn/actors/{prefix}"), kind));
-            if let Ok(Ok(true)) = node.spawn(async move { add_limited(&client, LIMITED, permissions).await }).await {
+            if let Ok(Ok(())) = node.spawn(async move { add_limited(&client, LIMITED, permissions).await }).await {
                 self.has_user.get_or_init(|| ());
             }
         }
@@ -274,8 +297,9 @@ impl Load for Actors {
         if !run.cluster.plan.has_actors {
             return;
         }
+        let has_user = self.has_user.get().is_some() && Users::is_enabled(run);
         let machine = |name| {
-            let (cluster, is_limited) = (run.cluster.clone(), name == LIMITED && self.has_user.get().is_some());
+            let (cluster, is_limited) = (run.cluster.clone(), name == LIMITED && has_user);
             let (host, ledger) = (cluster.world.host(), self.ledger.clone());
             Arc::new(Machine { name, host, cluster, ledger, is_limited, process: Mutex::default() })
         };

@@ -1,18 +1,23 @@
-//! The actors of a simulated node: one that does what its letters say, and one that watches another.
+//! The actors of a simulated node: one that does what its letters say, and the applications that run it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use madsim::time::TimeHandle;
 use serde::{Deserialize, Serialize};
 
 use crate::actor::{
-    Activation, Actor, ActorError, Application, Child, Context, Down, Metrics, Options, Restart, Strategy, Supervisor,
+    Activation, Actor, ActorError, Application, Child, Context, Metrics, Options, Restart, Strategy, Supervisor, Timer,
 };
 use crate::io::RngStream;
-use crate::sim::oracle::actors::{Ledger, LetterId};
+use crate::sim::oracle::actors::{Ledger, LetterId, TIMERS};
+use crate::sim::oracle::tuples::at_least;
 
 /// The application of every node.
 pub const APPLICATION: &str = "probes";
+/// The application whose first failure shuts its node down, and the name of its actor.
+pub const CRITICAL: &str = "vital";
 /// The node that the limited user may not message.
 pub const GUARDED: &str = "n0";
 
@@ -33,6 +38,12 @@ pub enum Act {
     Sleep(u64),
     /// A virtual actor saves the letter's id after so many milliseconds, or with `true` deletes its state.
     Save(u64, bool),
+    /// Sets a timer of so many milliseconds.
+    After(u64),
+    /// Cancels the oldest timer.
+    Cancel,
+    /// The message of a timer.
+    Ring,
     Refuse,
     Fail,
     Panic,
@@ -53,6 +64,8 @@ impl Act {
             3 => Self::Stop,
             4..8 => Self::Sleep(millis),
             8..20 => Self::Save(millis, rng.chance(100)),
+            20..25 => Self::After(millis),
+            25..27 => Self::Cancel,
             _ => Self::Nothing,
         }
     }
@@ -69,14 +82,26 @@ pub enum Role {
 }
 
 pub struct Probe {
-    pub ledger: Arc<Ledger>,
-    pub role: Role,
+    ledger: Arc<Ledger>,
+    role: Role,
+    /// The timers of this life, by the letters that set them, each with the earliest time at which it may fire.
+    timers: BTreeMap<LetterId, (Timer, Duration)>,
 }
 
 impl Probe {
+    pub fn new(ledger: &Arc<Ledger>, role: Role) -> Self {
+        Self { ledger: ledger.clone(), role, timers: BTreeMap::new() }
+    }
+
+    /// A supervised plain actor.
+    pub fn child(ledger: &Arc<Ledger>, name: &str, options: Options<Self>) -> Child {
+        let ledger = ledger.clone();
+        Child::with(name, move || Self::new(&ledger, Role::Plain), options)
+    }
+
     pub fn activate(ledger: &Arc<Ledger>, kind: &str, activation: &Activation) -> Result<Self, ActorError> {
         ledger.load(&format!("{kind}/{}", activation.id()), activation.token(), activation.saved()?);
-        Ok(Self { ledger: ledger.clone(), role: Role::Virtual(activation.token()) })
+        Ok(Self::new(ledger, Role::Virtual(activation.token())))
     }
 
     async fn save(&self, token: u64, value: Option<LetterId>, context: &mut Context<Self>) -> Result<(), ActorError> {
@@ -106,7 +131,7 @@ impl Actor for Probe {
         if letter.is_limited && context.system().name() == GUARDED {
             self.ledger.fault("users do what they may", format!("{} got {:?}", context.address(), letter.id));
         }
-        if !matches!(letter.act, Act::Tick) {
+        if !matches!(letter.act, Act::Tick | Act::Ring) {
             self.ledger.handle(letter.id, letter.via.as_deref(), &context.address(), letter.is_for_all);
         }
         match (letter.act, self.role) {
@@ -115,6 +140,20 @@ impl Actor for Probe {
                 context.sleep(Duration::from_millis(millis)).await;
                 self.save(token, Some(letter.id).filter(|_| !deletes), context).await?;
             }
+            (Act::After(millis), _) => {
+                let delay = Duration::from_millis(millis);
+                let timer = context.after(delay, Letter { act: Act::Ring, ..letter.clone() });
+                self.timers.insert(letter.id, (timer, TimeHandle::current().elapsed() + at_least(delay)));
+            }
+            (Act::Cancel, _) => {
+                if let Some((id, _)) = self.timers.pop_first().filter(|(_, (timer, _))| !context.cancel(*timer)) {
+                    self.ledger.fault(TIMERS, format!("the timer of {id:?} has ended without its message"));
+                }
+            }
+            (Act::Ring, _) => match (self.timers.remove(&letter.id), TimeHandle::current().elapsed()) {
+                (Some((_, due)), now) if due <= now => {}
+                (set, now) => self.ledger.fault(TIMERS, format!("{:?} came at {now:?}; set is {set:?}", letter.id)),
+            },
             (Act::Refuse, _) => return Err(ActorError::refuse("it was told to")),
             (Act::Fail, _) => return Err(ActorError::new("it was told to")),
             // Without the panic hook, which would print it.
@@ -132,57 +171,31 @@ impl Actor for Probe {
     }
 }
 
-/// Monitors or links an address. One that withdraws at once must never be told.
-pub struct Watcher {
-    pub ledger: Arc<Ledger>,
-    pub number: u64,
-    pub process: u64,
-    pub address: String,
-    pub links: bool,
-    pub withdraws: bool,
-}
-
-impl Actor for Watcher {
-    type Message = ();
-    type Reply = ();
-
-    async fn started(&mut self, context: &mut Context<Self>) -> Result<(), ActorError> {
-        let target = context.system().actor::<Probe>(&self.address)?;
-        context.trap_exits(true);
-        let is_set = match self.links {
-            true => context.link(&target).await.is_ok(),
-            false => context.monitor(&target).await.is_ok_and(|it| !(self.withdraws && context.demonitor(it))),
-        };
-        self.ledger.watch(self.number, self.process, is_set);
-        Ok(())
-    }
-
-    async fn handle(&mut self, (): (), _: &mut Context<Self>) -> Result<(), ActorError> {
-        Ok(())
-    }
-
-    async fn down(&mut self, _: Down, _: &mut Context<Self>) -> Result<(), ActorError> {
-        self.ledger.fire(self.number);
-        Ok(())
-    }
-}
-
-/// The supervised actors `p` and `q`, and the virtual kind `account`.
+/// The supervised actors `p` and `q`, and the virtual kind `account`. The supervisor of `q` soon gives up.
 pub fn application(ledger: &Arc<Ledger>, rng: &mut RngStream) -> Application {
     let strategy = *rng.pick(&[Strategy::OneForOne, Strategy::OneForAll, Strategy::RestForOne]);
     let (mailbox, backoff) = (*rng.pick(&[1, 4, 1_024]), Duration::from_millis(*rng.pick(&[1, 300])));
     let (ledger, idle) = (ledger.clone(), Duration::from_millis(*rng.pick(&[100, 1_000, 300_000])));
     Application::new(APPLICATION, "1", move |setup| {
-        let child = |name: &str| {
-            let (ledger, options) = (ledger.clone(), Options::new().mailbox(mailbox).facet(Metrics::default()));
-            Child::with(name, move || Probe { ledger: ledger.clone(), role: Role::Plain }, options)
-        };
+        let child = |name| Probe::child(&ledger, name, Options::new().mailbox(mailbox).facet(Metrics::default()));
+        let inner = Supervisor::new("inner", Strategy::OneForOne).intensity(1, Duration::from_secs(20));
+        let inner = inner.child(child("q").restart(Restart::Transient));
         let tree = Supervisor::new("root", strategy).intensity(1_000, Duration::from_secs(1)).backoff(backoff, backoff);
-        let tree = tree.child(child("q").restart(Restart::Transient)).child(child("p"));
+        let tree = tree.child(Child::supervisor(inner)).child(child("p"));
         let ledger = ledger.clone();
         let factory = move |activation| std::future::ready(Probe::activate(&ledger, "account", &activation));
         setup.register_kind("account", factory, Options::new().mailbox(mailbox).idle_timeout(idle));
         setup.check("nothing", || async { Ok(()) });
         std::future::ready(Ok(tree))
     })
+}
+
+/// The application [`CRITICAL`].
+pub fn critical(ledger: &Arc<Ledger>) -> Application {
+    let ledger = ledger.clone();
+    let start = move |_| {
+        let tree = Supervisor::new("vital.root", Strategy::OneForOne).intensity(0, Duration::from_secs(1));
+        std::future::ready(Ok(tree.child(Probe::child(&ledger, CRITICAL, Options::new()))))
+    };
+    Application::new(CRITICAL, "1", start).critical()
 }

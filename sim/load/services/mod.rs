@@ -102,7 +102,7 @@ impl Load for Services {
         if !self.is_active.load(Ordering::Relaxed) {
             return;
         }
-        if self.has_user.load(Ordering::Relaxed) && !run.loads.get::<Users>().numbers().is_empty() {
+        if self.has_user.load(Ordering::Relaxed) && Users::is_enabled(run) {
             start_user(run);
         }
         // In most runs the operators keep to one service, so that their commands meet.

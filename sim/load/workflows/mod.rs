@@ -140,7 +140,7 @@ impl Process {
 /// Adds the limited user.
 async fn add(client: &Client) -> Result<(), ClientError> {
     let own = [NAME, HELPER, INTRUDER, CHORE].map(|name| (format!("/cairn/workflows/{name}/"), Type::Write));
-    add_limited(client, USER, own.into_iter().chain([("/workflows".into(), Type::Readwrite)])).await.map(drop)
+    add_limited(client, USER, own.into_iter().chain([("/workflows".into(), Type::Readwrite)])).await
 }
 
 /// Starts a program.
@@ -251,7 +251,7 @@ fn signal(name: &str, value: &str, key: &str) -> Change {
 impl Workflows {
     /// Whether the limited user exists, and authentication is enabled.
     fn is_limiting(&self, run: &Run) -> bool {
-        self.has_user.get().is_some() && !run.loads.get::<Users>().numbers().is_empty()
+        self.has_user.get().is_some() && Users::is_enabled(run)
     }
 
     fn process(
