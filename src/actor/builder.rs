@@ -108,7 +108,8 @@ impl SystemBuilder {
     ///
     /// # Errors
     /// `Taken` if a running node has the name. `Invalid` for a bad setting, or an address that cannot be bound. `Denied`
-    /// without permission for `/cairn/actors/`. `Unavailable` if the cluster does not answer.
+    /// without permission for `/cairn/actors/`. `Unavailable` if the cluster does not answer, or does not reach the node at
+    /// the address that it advertises.
     pub async fn start(self, io: Io, client: Client) -> Result<System, Error> {
         self.check()?;
         let listen = self.listen.clone().unwrap_or_else(|| "127.0.0.1:0".parse().expect("it is an address"));
@@ -118,12 +119,17 @@ impl SystemBuilder {
             Some(advertised) if advertised.port() == 0 => advertised.with_port(listener.address().port()),
             advertised => advertised.clone().unwrap_or_else(|| listener.address()),
         };
+        let is_advertised = address != listener.address();
         let cluster = Cluster::new(client, address, certificate, &self);
         let core = self.begin(io, Some(cluster));
         // Also if this future is dropped.
         let owner = Owner::of(System(core.clone()));
         core.detach("actor listener", remote::server::serve(core.clone(), listener));
         cluster::registration::join(&core).await?;
+        if is_advertised && let Err(error) = core.cluster()?.check_reached(&core).await {
+            System(core).shutdown().await;
+            return Err(error);
+        }
         Ok(owner.release())
     }
 

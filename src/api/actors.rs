@@ -117,7 +117,8 @@ impl ActorsService {
                 let attempt = match self.holder(&caller, &parsed, deadline).await? {
                     None => Attempt::Ended(Err(nowhere(&parsed).undelivered())),
                     Some((node, ticket)) => {
-                        outsider.attempt(self.channel(&node).map_err(Status::not_found)?, ticket).await
+                        let channel = self.channel(&node).map_err(Status::not_found)?;
+                        outsider.attempt(&node, channel, ticket).await
                     }
                 };
                 match attempt {

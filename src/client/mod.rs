@@ -94,7 +94,7 @@ impl ClientError {
     }
 
     /// Maps `Unknown` to `Unavailable`, for calls without side effects.
-    fn of_read(self) -> Self {
+    pub(crate) fn of_read(self) -> Self {
         match self {
             Self::Unknown(why) => Self::Unavailable(why),
             other => other,

@@ -168,3 +168,19 @@ fn a_lost_node_takes_a_global_name_when_it_has_registered_again() {
         assert_eq!(taken.await, Ok(()));
     });
 }
+
+#[test]
+fn a_node_that_is_cut_off_shuts_down_within_ten_seconds() {
+    simulate(0..2, |sim| async move {
+        for delay in [0, 6] {
+            let node = sim.node(&format!("after{delay}"), serve).await;
+            call(&node, delay, Entry::Read).await.unwrap();
+            sim.partition(&[&node]);
+            sim.sleep(seconds(delay)).await;
+            let began = sim.elapsed();
+            node.shutdown().await;
+            assert!(sim.elapsed() - began < seconds(10), "{:?}", sim.elapsed() - began);
+            sim.heal();
+        }
+    });
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn::actor::{Activation, Actor, ActorError, Child, Context, Options, Strategy, Supervisor};
+use cairn::actor::{Activation, Actor, ActorError, Child, Context, Options, Strategy, Supervisor, System};
 use cairn::client::ClientError;
 use cairn::proto::v1::ActorMessage;
 use cairn::proto::v1::actors_client::ActorsClient;
@@ -85,6 +85,17 @@ async fn tells_from_outside_outlast_an_activation_and_a_failed_one_is_reported()
     node.client(PATIENCE).put("/cairn/actors/state/tally/b", "no JSON", None).await.unwrap();
     let failure = outside.ask(message("tally/b", 0)).await.unwrap().into_inner().failure.unwrap();
     assert!(failure.text.starts_with("not delivered: the activation of tally/b failed"), "{failure:?}");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_that_advertises_the_address_of_another_does_not_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cairn::open(dir.path()).await.unwrap();
+    let other = node.actors("a").await.unwrap().address().unwrap().clone();
+    let refusal = node.actors_with(System::builder("b").advertise(other.clone())).await.err().unwrap().to_string();
+    assert!(refusal.starts_with(&format!("members cannot reach node b at {other}: ")), "{refusal}");
+    node.actors("b").await.unwrap();
     node.stop().await;
 }
 

@@ -240,6 +240,8 @@ pub(in crate::actor) async fn register(
     check_name("kind", name).map_err(Error::invalid).and(kind.check())?;
     let cluster = core.cluster()?;
     let registration = cluster.await_registration(core).await?;
+    // Otherwise its share of new activations would fail for all callers.
+    cluster.check_reached(core).await.map_err(|it| Error::new(it.kind(), format!("register the kind {name}: {it}")))?;
     match &mut *lock(&cluster.kinds.0) {
         _ if core.is_stopping() => return Err(core.stopping()),
         kinds if kinds.contains_key(name) => {
@@ -377,7 +379,8 @@ async fn idle(core: &Core, cell: &dyn AnyCell, timeout: Duration) {
     }
 }
 
-/// Stops serving the kinds of some applications, and waits until their actors have stopped and are released.
+/// Stops serving the kinds of some applications, and waits until their actors have stopped and are released. Without a
+/// lease no handler starts and no release arrives, so the wait ends with it.
 pub(in crate::actor) async fn hand_over(core: &Core, is_meant: impl Fn(Option<&str>) -> bool + Sync) {
     let Some(cluster) = &core.cluster else { return };
     let had_kinds = cluster.kinds.remove(&is_meant);
@@ -390,5 +393,9 @@ pub(in crate::actor) async fn hand_over(core: &Core, is_meant: impl Fn(Option<&s
         until(removed, || lock(slots).values().find(is_left).is_none().then_some(())).await;
         futures_util::future::OptionFuture::from(updated).await
     };
-    let _ = core.io.clock.timeout(STOP_TIMEOUT * 2, handed_over).await;
+    tokio::select! {
+        biased;
+        _ = core.io.clock.timeout(STOP_TIMEOUT * 2, handed_over) => {}
+        () = registration.lease.lapsed(&*core.io.clock) => {}
+    }
 }

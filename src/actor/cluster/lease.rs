@@ -46,6 +46,13 @@ impl Lease {
         until(&self.changed, || if self.is_lost() { Some(false) } else { self.holds(clock).then_some(true) }).await
     }
 
+    /// Waits until it does not hold.
+    pub(super) async fn lapsed(&self, clock: &dyn Clock) {
+        while self.holds(clock) {
+            clock.sleep_until(self.ends()).await;
+        }
+    }
+
     pub(super) async fn lost(&self) {
         until(&self.changed, || self.is_lost().then_some(())).await;
     }

@@ -9,6 +9,7 @@ mod publisher;
 pub(super) mod registration;
 pub(super) mod saved;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(super) struct Cluster {
     denial: Mutex<Option<Error>>,
     /// Notified after each attempt to register.
     registered: Notify,
+    /// A member has reached the node at its address.
+    is_reached: AtomicBool,
 }
 
 impl Cluster {
@@ -63,6 +66,7 @@ impl Cluster {
             current,
             denial,
             registered,
+            is_reached: AtomicBool::new(false),
         }
     }
 
@@ -70,6 +74,18 @@ impl Cluster {
         let current = lock(&self.current).clone();
         let unregistered = || Error::unavailable("this node is not registered with its cluster");
         current.ok_or_else(|| lock(&self.denial).clone().unwrap_or_else(unregistered))
+    }
+
+    /// Has a member call this node, unless one has reached it before.
+    pub(super) async fn check_reached(&self, core: &Core) -> Result<(), Error> {
+        if self.is_reached.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        match self.client.actor_nodes(&core.name).await?.pop().unwrap_or_default().unreachable {
+            why if why.is_empty() => self.is_reached.store(true, Ordering::Relaxed),
+            why => return Err(Error::unavailable(format!("members cannot reach {why}; check listen and advertise"))),
+        }
+        Ok(())
     }
 
     /// Waits within the node's timeout until a lost node has registered again.

@@ -106,13 +106,12 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
     core.io.rng.stream(&format!("actor node {} {} {}", core.name, began.as_nanos(), core.number())).fill(&mut secret);
     let (secret, mut holder_ends) = (Bytes::from(secret), None);
     let failed = |error: ClientError| {
-        let (error, name) = (Error::from(error), &core.name);
+        // A record that was made after all ends with its lease.
+        let (error, name) = (Error::from(error.of_read()), &core.name);
         let needs =
             format!("; it needs write permission for {NODES}{name}, and read permission for the prefix {DIRECTORY}");
         let hint = if error.lacks_permission() { &needs } else { "" };
-        // A record that was made after all ends with its lease.
-        let kind = if error.may_have_run() { ErrorKind::Unavailable } else { error.kind() };
-        Error::new(kind, format!("register the actor node {name}: {error}{hint}"))
+        Error::new(error.kind(), format!("register the actor node {name}: {error}{hint}"))
     };
     let (reply, asked) = loop {
         let asked = clock.now();
@@ -198,12 +197,10 @@ async fn renew(core: &Core, cluster: &Cluster, registration: &Registration) -> S
 async fn give_up_names(core: &Core, registration: &Registration) -> String {
     let (clock, lease) = (&*core.io.clock, &registration.lease);
     loop {
-        clock.sleep_until(lease.ends()).await;
-        if !lease.holds(clock) {
-            registration.names.give_up(&registration.publisher);
-            if !lease.wait(clock).await {
-                return "it has halted".into();
-            }
+        lease.lapsed(clock).await;
+        registration.names.give_up(&registration.publisher);
+        if !lease.wait(clock).await {
+            return "it has halted".into();
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::proto::v1::actor_node_client::ActorNodeClient;
 use crate::proto::v1::caller_frame::letter::Mode;
 use crate::proto::v1::caller_frame::{self, Letter, Open};
 use crate::proto::v1::{ActorTicket, CallerFrame, CallerFrames, node_frame};
-use crate::state::actor::ActorAddress;
+use crate::state::actor::{ActorAddress, NodeEntry};
 
 /// One message on its way, over any number of attempts.
 pub(crate) struct Outsider {
@@ -64,8 +64,9 @@ impl Outsider {
     }
 
     /// Tries one node.
-    pub(crate) async fn attempt(&self, channel: Channel, ticket: ActorTicket) -> Attempt {
-        match self.deliver(channel, ticket).await {
+    pub(crate) async fn attempt(&self, node: &NodeEntry, channel: Channel, ticket: ActorTicket) -> Attempt {
+        let broken = |why| format!("node {} at {}: {why}", node.name, node.record.address);
+        match self.deliver(channel, ticket).await.map_err(broken) {
             Ok(attempt) => attempt,
             Err(why) if self.is_sent.load(Ordering::Relaxed) => Attempt::Ended(Err(Error::unknown(why))),
             Err(why) => Attempt::Again(Error::unavailable(why)),
