@@ -8,7 +8,7 @@ use tower::ServiceExt as _;
 use super::access::Access;
 use super::{Failure, Output};
 use crate::client::Client;
-use crate::error::{Context, Fault};
+use crate::error::{Context, Fault, lacks_subscriber};
 use crate::ids::Address;
 use crate::io::{Channel, Io, JOIN_TOKEN_PREFIX};
 use crate::metrics::spans;
@@ -131,7 +131,17 @@ pub(crate) fn of_environment(
     let failed = |failure: Failure| Fault::because(what(), failure.to_string().as_str());
     let (io, login) =
         (options.access.client_io().map_err(Into::into).map_err(failed)?, options.login().map_err(failed)?);
-    Ok((io.clone(), options.connect(io, login.as_ref()), options.endpoints))
+    let client = options.connect(io.clone(), login.as_ref()).with_notice(|why| match lacks_subscriber() {
+        true => warn(&format!("no member answers yet; still trying: {why}")),
+        false => tracing::warn!("no member answers yet; still trying: {why}"),
+    });
+    Ok((io, client, options.endpoints))
+}
+
+/// An error of a program's first call, with what its user can do. A program has variables in place of options.
+pub(crate) fn with_hint(error: &str) -> String {
+    let hint = super::failure::hint(error).map(|hint| format!(". {hint}")).unwrap_or_default();
+    format!("{error}{hint}").replace("--tls-ca", "CAIRN_TLS_CA").replace("--token-file", "CAIRN_TOKEN_FILE")
 }
 
 /// Resolves on SIGINT or SIGTERM.

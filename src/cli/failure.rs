@@ -76,7 +76,8 @@ impl Failure {
 }
 
 /// What the user can do when no member could be reached. It goes by the text of the transport's error, which has no code for this.
-fn hint(text: &str) -> Option<&'static str> {
+pub(super) fn hint(text: &str) -> Option<&'static str> {
+    const OTHER_AUTHORITY: &str = "The endpoint's certificate is not from the authority in --tls-ca";
     let hints = [
         (
             "log in: request timed out",
@@ -84,6 +85,8 @@ fn hint(text: &str) -> Option<&'static str> {
         ),
         ("tcp connect error", "Is a node running there? Start one with: cairn dev"),
         ("InvalidContentType", "The endpoint does not use TLS: leave out --tls-ca"),
+        ("BadSignature", OTHER_AUTHORITY),
+        ("UnknownIssuer", OTHER_AUTHORITY),
         ("transport error", "The endpoint accepts connections. If it uses TLS, give --tls-ca"),
     ];
     // This comes from a member that answers: another member is down.

@@ -1,7 +1,7 @@
 //! Actor nodes on the real operating system.
 
 use crate::actor::{Error, System, SystemBuilder};
-use crate::cli::connection::{of_environment, stop_signal, warn};
+use crate::cli::connection::{of_environment, stop_signal, warn, with_hint};
 use crate::error::Fault;
 use crate::ids::Address;
 use crate::os;
@@ -53,7 +53,11 @@ impl SystemBuilder {
         if self.listen.is_none() {
             self.listen = Some(own_address(&endpoints).await?);
         }
-        self.of_program().start(io, client).await
+        self.of_program().start(io, client).await.map_err(|error| match error.to_string() {
+            // The hints are about the connection to the members.
+            text if text.starts_with("register") => Error::new(error.kind(), with_hint(&text)),
+            _ => error,
+        })
     }
 
     pub(super) fn of_program(mut self) -> Self {

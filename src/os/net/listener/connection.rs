@@ -84,7 +84,11 @@ pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler
 fn note_handshake(from: &str, error: &io::Error) {
     static FAILURES: Repeats = Repeats::new();
     if error.kind() == io::ErrorKind::InvalidData && FAILURES.is_news(&error.to_string(), SystemClock.now()) {
-        tracing::warn!(from, %error, "a TLS handshake failed; an alert means that the caller refuses this node's certificate");
+        let cause = match error.to_string().contains("InvalidContentType") {
+            true => "the caller does not use TLS",
+            false => "an alert means that the caller refuses this node's certificate",
+        };
+        tracing::warn!(from, %error, "a TLS handshake failed; {cause}");
     }
 }
 
