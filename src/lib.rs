@@ -5,7 +5,7 @@
 //! |---|---|
 //! | call a cluster: keys, watches, leases, locks, tuples, tasks, jobs | [`client`] |
 //! | run a node in your process | [`node`], or [`open`] for a single one |
-//! | write, serve and test durable workflows | [`workflow`] |
+//! | write, serve and test durable workflows and objects | [`workflow`] |
 //! | run actors, supervision trees and applications | [`actor`], and [`release`] to configure them from a file |
 //!
 //! The other modules have the types that these take and return. `cargo doc --features doc-internals` also shows the
@@ -132,6 +132,8 @@ pub mod server;
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod api;
+#[doc(hidden)]
+pub mod invoker;
 pub mod workflow;
 
 pub mod actor;

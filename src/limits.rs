@@ -503,6 +503,62 @@ pub const RUNS_PAGE_MAX: usize = 100;
 pub const CANCEL_RUNS_MAX: usize = 10_000;
 /// Records in one command.
 pub const RUN_RECORDS_MAX: usize = 1_000;
+/// The key of a durable object or of a deployment's workflow, in bytes. A run's id has it and an invocation id.
+pub const OBJECT_KEY_BYTES_MAX: usize = 200;
+/// The name of a value in an object's state, and of a promise, in bytes.
+pub const STATE_NAME_BYTES_MAX: usize = 1_024;
+/// Values and promises of one object.
+pub const OBJECT_ENTRIES_MAX: u64 = 10_000;
+/// Their bytes.
+pub const OBJECT_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// The bytes of all objects.
+pub const OBJECTS_BYTES_MAX: u64 = 8 * 1024 * 1024 * 1024;
+/// The headers of a call, and the details of a failure, in bytes.
+pub const CALL_HEADERS_BYTES_MAX: usize = 32 * 1024;
+/// The delay of a call.
+pub const CALL_DELAY_MAX: Duration = Duration::from_secs(36_500 * 24 * 3_600);
+/// How long the run of a call is kept after its end, by default.
+pub const CALL_KEPT: Duration = Duration::from_secs(3_600);
+/// How long the result under an idempotency key is kept, by default.
+pub const IDEMPOTENCY_KEPT: Duration = Duration::from_secs(24 * 3_600);
+/// The bytes of those results. At the bound, new keys are refused.
+pub const RESULTS_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
+/// Calls that wait for one result or promise. Further ones are blocked until there is room, or an answer.
+pub const WAITERS_MAX: usize = 128;
+/// How long a call waits for its object before it looks for a cycle.
+pub const CYCLE_GRACE: Duration = Duration::from_secs(2);
+/// The runs that it looks at.
+pub const CYCLE_RUNS_MAX: usize = 64;
+/// Deployments.
+pub const DEPLOYMENTS_MAX: u32 = 1_000;
+/// Versions of one job that are deployments at once. All but the newest are kept for their runs.
+pub const JOB_DEPLOYMENTS_MAX: usize = 8;
+/// Names of deployments' services. One counts while a deployment has it, and then for as long as it has state or runs.
+pub const SERVICE_NAMES_MAX: u64 = 10_000;
+/// The live calls with which a deployment's service gets no further one, while the cluster has nearly all that it may.
+pub const SERVICE_SHARE_CALLS: u64 = 1_000;
+/// The same for the bytes of their journals.
+pub const SERVICE_SHARE_BYTES: u64 = 2 * 1024 * 1024;
+/// Services of one deployment, and objects of one workflow host.
+pub const DEPLOYMENT_SERVICES_MAX: usize = 256;
+/// Handlers of one service.
+pub const SERVICE_HANDLERS_MAX: usize = 256;
+/// A deployment's URL, in bytes.
+pub const URL_BYTES_MAX: usize = 2_048;
+/// The manifest in which a deployment lists its services, in bytes.
+pub const DISCOVERY_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Operations in one record of an attempt.
+pub const OPERATIONS_MAX: usize = 128;
+/// Attempts that one member has under way at one deployment.
+pub const DEPLOYMENT_ATTEMPTS_MAX: usize = 1_024;
+/// The bytes that they may have read and not yet committed.
+pub const DEPLOYMENT_BUFFER_BYTES: usize = 32 * 1024 * 1024;
+/// Requests that one member's ingress serves at once.
+pub const INGRESS_REQUESTS_MAX: usize = 10_000;
+/// The bytes of their bodies that are not committed yet.
+pub const INGRESS_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Where a count of runs ends.
+pub const COUNTED_MAX: usize = 10_000;
 /// Events that are remembered.
 pub const EVENTS_KEPT: u64 = 10_000;
 /// Of those, events about one job.

@@ -51,6 +51,11 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
+/// What members say to deployments.
+pub(crate) mod restate {
+    tonic::include_proto!("restate");
+}
+
 /// The gRPC health checking protocol.
 pub mod health {
     tonic::include_proto!("grpc.health.v1");

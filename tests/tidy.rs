@@ -12,7 +12,7 @@ const FLOORS: &[(usize, &[&str])] = &[
     (3, &["scheduler", "controller", "supervisor"]),
     (4, &["worker"]),
     (5, &["server", "client", "batcher", "pool"]),
-    (6, &["api", "workflow", "actor"]),
+    (6, &["api", "workflow", "invoker", "actor"]),
     (7, &["node"]),
     (8, &["cli", "os", "release", "released"]),
 ];

@@ -57,13 +57,13 @@ async function runPage(params) {
       h("strong", {}, word(kind), " ", name),
       attempts > 1 && ` after ${attempts} attempts`,
     ];
-    // The value of a change is no JSON.
+    // The values of a change and of a command are no JSON.
     return h(
       "li",
       {},
       what,
       error && h("pre", { class: "bad" }, error),
-      value && word(kind) !== "change" && h("pre", {}, textOf(value)),
+      value && !["change", "command"].includes(word(kind)) && h("pre", {}, textOf(value)),
     );
   });
   const ahead = [

@@ -16,6 +16,7 @@ use crate::raft::log::Log;
 use crate::raft::tail::Retention;
 use crate::sim::host::world::Host;
 use crate::state::table::{self, ALL, Read, Table};
+use crate::state::workflow::object;
 use crate::state::{format, task, worker, workflow};
 
 /// How many times the retention the log may hold: four behind a snapshot on its way, and one that is being forgotten.
@@ -105,7 +106,7 @@ fn counters(
         runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
-        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples,
+        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples, objects,
     } = *head;
     let sum = |table, of: fn(&[u8], &[u8]) -> usize| {
         let mut sum = 0;
@@ -120,6 +121,18 @@ fn counters(
     let gives = |name, counter: u64, given: Vec<u64>| (name, counter, given.into_iter().fold(counter, u64::max));
     let tokens = tasks.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token);
     let ended: u64 = column(rows, Table::Runs, |row: v1::Run| workflow::is_ended(&row).into())?.iter().sum();
+    let v1::ObjectCounters { deployments_added, deployments, state_bytes, results_bytes, calls_ended, names } =
+        objects.unwrap_or_default();
+    let of_runs = |of: fn(v1::Run) -> u64| Ok::<_, Fault>(column(rows, Table::Runs, of)?.iter().sum::<u64>());
+    let live_admitted = runs_live - of_runs(|run| (!workflow::is_ended(&run) && !object::is_admitted(&run)).into())?;
+    let of_state = |key: &[u8], value: &[u8]| match key.splitn(3, |byte| *byte == 0).last().map(|rest| rest[0]) {
+        Some(b's' | b'p') => key.len() + value.len(),
+        _ => 0,
+    };
+    let of_result = |key: &[u8], value: &[u8]| {
+        let is_kept = key[0] == b'i' && v1::InvocationRow::decode(value).is_ok_and(|row| row.outcome.is_some());
+        if is_kept { value.len() + 100 } else { 0 }
+    };
     let by_workflow = column(rows, Table::Workflows, |row: v1::WorkflowRow| row.admitted + row.queued)?.iter().sum();
     let tuples = tuples.unwrap_or_default();
     let of_tuples = |of: fn(v1::Tuple) -> u64| Ok::<_, Fault>(column(rows, Table::Tuples, of)?.iter().sum());
@@ -151,7 +164,36 @@ fn counters(
             workflows,
             sum(Table::Served, |key, _| (key.ends_with(&[0; 8]) && key[key.len() - 13] == 0).into())?,
         ),
-        ("runs_live, by workflow", if head.format >= format::DURABLE_RUNS { runs_live } else { 0 }, by_workflow),
+        ("runs_live, by workflow", if head.format >= format::DURABLE_RUNS { live_admitted } else { 0 }, by_workflow),
+        ("deployments", deployments.into(), count(Table::Deployments)?),
+        gives(
+            "deployments_added",
+            deployments_added.into(),
+            column(rows, Table::Deployments, |row: v1::Deployment| row.id.into())?,
+        ),
+        ("state_bytes", state_bytes, sum(Table::Objects, of_state)?),
+        ("results_bytes", results_bytes, sum(Table::Invocations, of_result)?),
+        (
+            "calls_bytes",
+            column(rows, Table::Workflows, |row: v1::WorkflowRow| row.calls_bytes)?.iter().sum(),
+            of_runs(|run| run.invocation.map_or(0, |it| it.counted_bytes))?,
+        ),
+        (
+            "calls",
+            column(rows, Table::Workflows, |row: v1::WorkflowRow| row.calls)?.iter().sum(),
+            of_runs(|run| (!workflow::is_ended(&run) && object::is_deployed(&run)).into())?,
+        ),
+        ("calls_ended", calls_ended, count(Table::CallEnds)?),
+        (
+            "names",
+            names,
+            column(rows, Table::Workflows, |row: v1::WorkflowRow| (!row.namespace.is_empty()).into())?.iter().sum(),
+        ),
+        (
+            "the runs that are pinned to deployments",
+            of_runs(|run| (!workflow::is_ended(&run) && object::is_deployed(&run) && run.version > 0).into())?,
+            sum(Table::Invocations, |key, _| (key[0] == b'd').into())?,
+        ),
         gives("revision", revision, column(rows, Table::Versions, |row: KeyValue| row.mod_revision.cast_unsigned())?),
         gives("sessions_opened", sessions_opened, vec![sessions_live]),
         gives("members_added", members_added, column(rows, Table::Members, |row: v1::Member| row.id)?),

@@ -91,6 +91,7 @@ fn need(path: &str) -> Need {
         ("v1", path) if path.starts_with("workflows/") => Need::Caller,
         ("cairn.v1.Store", "Execute" | "Query") => Need::Caller,
         ("cairn.v1.Actors" | "cairn.v1.Applications" | "cairn.v1.Systems" | "cairn.v1.Tuples", _) => Need::User,
+        ("cairn.v1.Deployments", "Key") => Need::User,
         // Only who draws a host's number knows it.
         ("cairn.v1.Runs", "Follow") => Need::User,
         ("etcdserverpb.KV" | "etcdserverpb.Watch" | "v3lockpb.Lock" | "v3electionpb.Election", _) => Need::Caller,
@@ -131,7 +132,7 @@ fn is_open_to(principal: Principal<'_>, path: &str) -> bool {
                 | "Volumes/Describe"
                 | "Volumes/Read"
         ),
-        Principal::Token { .. } | Principal::Attempt { .. } => false,
+        Principal::Token { .. } | Principal::Attempt { .. } | Principal::Deployment { .. } => false,
     }
 }
 
@@ -224,9 +225,17 @@ pub(crate) async fn check(server: &Server, path: &'static str, call: &tonic::Req
     admitted(server, &parts).await.map(|_| ())
 }
 
+/// Who makes a request to the ingress. Its own path is a handler's, so it needs what the path `like` needs.
+pub(super) async fn caller_of(server: &Server, parts: &Parts, like: &str) -> Result<Caller, Status> {
+    admitted_as(server, parts, like).await
+}
+
 async fn admitted(server: &Server, parts: &Parts) -> Result<Caller, Status> {
+    admitted_as(server, parts, parts.uri.path()).await
+}
+
+async fn admitted_as(server: &Server, parts: &Parts, path: &str) -> Result<Caller, Status> {
     let is_member = is_member(parts);
-    let path = parts.uri.path();
     let token = token(parts);
     // A credential limits its holder even where the cluster has no token.
     let credential = token.as_ref().and_then(credential);

@@ -14,6 +14,7 @@
 //! | `worker_only` | all that a node without state answers |
 //! | `peer` | Raft's messages and snapshots |
 //! | `workflow` | workflow hosts, and runs over plain HTTP |
+//! | `ingress`, `deployments` | calls of handlers over plain HTTP; the registration of deployments |
 //! | `actors`, `tuples` | actors, applications and their nodes from outside; the tuple space |
 //! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
 //! | `observe` | metrics and spans of all calls |
@@ -27,10 +28,12 @@ mod assignments;
 pub(crate) mod blobs;
 mod cluster;
 pub(crate) mod dashboard;
+mod deployments;
 mod dispatch;
 mod etcd;
 mod exec;
 mod health;
+pub(crate) mod ingress;
 mod metrics;
 mod observe;
 pub(crate) mod operator;
@@ -64,6 +67,7 @@ use crate::proto::health::health_server::HealthServer;
 use crate::proto::v1::actors_server::ActorsServer;
 use crate::proto::v1::applications_server::ApplicationsServer;
 use crate::proto::v1::cluster_server::ClusterServer;
+use crate::proto::v1::deployments_server::DeploymentsServer;
 use crate::proto::v1::exec_server::ExecServer;
 use crate::proto::v1::files_server::FilesServer;
 use crate::proto::v1::operator_server::OperatorServer;
@@ -147,6 +151,7 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
             server: Some(node.clone()),
         }))
         .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
+        .add_service(DeploymentsServer::new(deployments::DeploymentsService(node.clone())))
         .add_service(ActorsServer::new(actors.clone()))
         .add_service(ApplicationsServer::new(actors.clone()))
         .add_service(SystemsServer::new(actors))

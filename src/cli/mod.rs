@@ -195,6 +195,24 @@ enum Command {
         #[command(subcommand)]
         command: actor::app::AppCommand,
     },
+    /// Call durable objects, and show their state
+    #[command(after_help = "Examples:\n  cairn object call Counter/ann/add 5\n  cairn object get Counter/ann\n  \
+        cairn object send Counter/ann/reset --delay 1h")]
+    Object {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: workflow::object::ObjectCommand,
+    },
+    /// Register programs in TypeScript, Python, Go or Java that serve durable objects and workflows
+    #[command(after_help = "Examples:\n  cairn deployment add http://127.0.0.1:9080\n  cairn deployment list\n  \
+        cairn deployment remove 1")]
+    Deployment {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: workflow::deployment::DeploymentCommand,
+    },
     /// Write, read and take tuples
     ///
     /// A tuple is a JSON array of scalars. In a pattern, null matches anything, and {"type":"string"} matches a type:
@@ -465,6 +483,8 @@ pub fn main() -> i32 {
             Command::Workflow { connection, command } => command.run(&connection).await,
             Command::Actor { connection, command } => command.run(&connection).await,
             Command::App { connection, command } => command.run(&connection).await,
+            Command::Object { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Deployment { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Tuple { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Events { connection, events } => events.run(&connection).await.map(|()| 0),
             Command::Worker { connection, command } => command.run(&connection).await.map(|()| 0),

@@ -13,7 +13,7 @@ use crate::state::actor::{APPLICATIONS, INBOXES, NODES};
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 6] = ["run", "task", "job", "vm", "volume", "events"];
+const NAMESPACED: [&str; 7] = ["run", "task", "job", "vm", "volume", "events", "deployment"];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 
@@ -73,9 +73,19 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         format!("This needs {access} permission for the key {prefix}{}; see: cairn auth whoami", last.unwrap_or("NAME"))
     };
     let permission = match (command, verb) {
-        ("kv", "compact") | ("volume", "adopt" | "discard") => return "This needs the role root".into(),
+        ("kv", "compact") | ("volume", "adopt" | "discard") | ("deployment", "add" | "remove") => {
+            return "This needs the role root".into();
+        }
         ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
             return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();
+        }
+        ("object", _) => {
+            let raw = |id| leaf.try_get_raw(id).ok()??.next()?.to_str();
+            let name = raw("object").or_else(|| Some(raw("handler")?.rsplit_once('/')?.0)).unwrap_or("NAME/KEY");
+            let access = if verb == "get" { "read" } else { "write" };
+            return format!(
+                "This needs {access} permission for the prefix /cairn/workflows/{name}/; see: cairn auth whoami"
+            );
         }
         ("tuple", "write") => return key("write", "/cairn/tuples/", text(leaf, "space")),
         ("tuple", "read" | "count" | "subscribe" | "spaces") => {
@@ -93,7 +103,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),
         ("actor" | "app", _) => return key("read", NODES, text(leaf, "node")),
         ("auth", "whoami") => return "The role of this token was deleted".into(),
-        ("worker", "list") => return "This needs the permission view in any namespace".into(),
+        ("worker" | "deployment", "list") => return "This needs the permission view in any namespace".into(),
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
         (_, "exec" | "console") => "exec",
         (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => "view",

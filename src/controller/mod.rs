@@ -9,7 +9,7 @@ mod services;
 pub use history::{Historian, History};
 pub use schedules::Schedules;
 pub use services::Services;
-pub(crate) use services::plan;
+pub(crate) use services::{Discovery, plan};
 
 use std::time::Duration;
 

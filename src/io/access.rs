@@ -292,6 +292,10 @@ impl Network for Guarded {
         self.network.connect_pinned(address, certificate)
     }
 
+    fn connect_url(&self, url: &http::Uri, is_http1: bool) -> Channel {
+        self.network.connect_url(url, is_http1)
+    }
+
     fn tokens(&self) -> Option<Tokens> {
         Some(self.tokens.clone())
     }
@@ -353,7 +357,7 @@ impl Guard {
         };
         let (refusal, shown) = match request.headers().get(AUTHORIZATION) {
             _ if path.starts_with(OPEN_TO_ALL)
-                || [HEALTH, LIVEZ, READYZ, VERSION].contains(&path)
+                || [HEALTH, LIVEZ, READYZ, VERSION, "/restate/health"].contains(&path)
                 || path.starts_with(DASHBOARD) && request.method().is_safe()
                 || request.method() == http::Method::OPTIONS =>
             {

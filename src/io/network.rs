@@ -106,6 +106,18 @@ pub trait Network: Send + Sync + 'static {
         super::presenting(self.connect(address), None)
     }
 
+    /// Creates a lazy channel to the server of a URL outside the cluster, with its own connections. Its requests have
+    /// absolute URLs, and carry no token. The URL decides about TLS.
+    fn connect_url(&self, url: &http::Uri, _is_http1: bool) -> Channel {
+        match url.authority().map_or("", |it| it.as_str()).parse::<Address>() {
+            Ok(address) => super::presenting(self.connect(&address), None),
+            Err(error) => {
+                let why = error.to_string();
+                Channel::new(service_fn(move |_| std::future::ready(Err(ChannelError::Connect(why.clone().into())))))
+            }
+        }
+    }
+
     /// The URL scheme: `https` if nodes use TLS, otherwise `http`.
     fn scheme(&self) -> &'static str {
         "http"

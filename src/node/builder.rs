@@ -91,6 +91,7 @@ pub struct NodeBuilder {
     pub(super) answer_budget: u64,
     pub(super) threads: usize,
     pub(super) collector: Option<Channel>,
+    pub(super) ingress: Option<Address>,
     pub(super) program: api::Program,
     pub(super) observer: Arc<dyn Observer>,
 }
@@ -128,6 +129,7 @@ impl NodeBuilder {
             answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
             collector: None,
+            ingress: None,
             program: api::Program::default(),
             observer: Arc::new(()),
         }
@@ -290,6 +292,13 @@ impl NodeBuilder {
     /// Range: 0 to [`limits::CONNECTION_THREADS_MAX`]. Default: 1.
     pub fn connection_threads(mut self, threads: usize) -> Self {
         self.threads = threads;
+        self
+    }
+
+    /// Serves calls of durable objects and deployments over plain HTTP on this address, with the node's TLS and
+    /// permissions. A worker-only node refuses it.
+    pub fn ingress(mut self, address: Address) -> Self {
+        self.ingress = Some(address);
         self
     }
 

@@ -11,6 +11,7 @@ use super::wait_confirmed;
 use crate::controller::{self, Historian, Schedules, Services};
 use crate::error::Fault;
 use crate::ids::Index;
+use crate::invoker::Registrar;
 use crate::limits;
 use crate::pool::Pool;
 use crate::server::Server;
@@ -22,6 +23,7 @@ use crate::time::Monotonic;
 pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historian: Historian) {
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
+    let mut registrar = Registrar::default();
     // A new cluster refuses most commands until it has its format and its calendar, so neither waits for a period.
     let mut is_urgent = server.reader.shared_view().is_ok_and(|view| view.0.format == format::FIRST);
     loop {
@@ -46,6 +48,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
             Ok(has_raised) => is_urgent = has_raised,
             Err(fault) => return server.io.spawn.fail_stop(fault),
         }
+        registrar.ask(&server, &jobs.services.discoveries);
     }
 }
 

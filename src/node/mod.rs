@@ -56,6 +56,7 @@ use crate::actor::{self, Owner, System, SystemBuilder};
 use crate::api::Health;
 use crate::client::{Client, Remote};
 use crate::ids::{Address, Incarnation, NodeId};
+use crate::invoker::Invoker;
 use crate::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
 use crate::limits;
 use crate::metrics::spans::Tracer;
@@ -121,7 +122,7 @@ pub struct Node {
 /// The part of a node that depends on its role.
 enum Life {
     /// A Raft member, with a replica of the state.
-    Member { server: Arc<Server>, incarnation: Incarnation },
+    Member { server: Arc<Server>, incarnation: Incarnation, invoker: Invoker, ingress: Option<(Address, Serving)> },
     /// A worker-only node, which receives its assignments from a server.
     Worker(Arc<Remote>),
 }
@@ -148,6 +149,11 @@ impl Node {
     /// The address that other nodes use to reach this one, and to join through it.
     pub fn advertised(&self) -> &Address {
         &self.advertised
+    }
+
+    /// The address on which the [ingress](NodeBuilder::ingress) listens, if there is one.
+    pub fn ingress(&self) -> Option<&Address> {
+        if let Life::Member { ingress: Some((address, _)), .. } = &self.life { Some(address) } else { None }
     }
 
     /// The node's Raft status. `None` on a worker-only node.
@@ -266,7 +272,11 @@ impl Node {
                 false => worker.drain(limits::DRAIN_TIMEOUT, removed).await,
             }
         }
-        if let Life::Member { server, .. } = &self.life {
+        if let Life::Member { server, invoker, ingress, .. } = self.life {
+            let ingress = ingress.map(|(_, serving)| (serving.stop.send(()), serving.ended).1);
+            invoker.stop().await;
+            // Its callers may wait for runs that take days.
+            let _ = self.io.clock.timeout(limits::TICK * 5, futures_util::future::OptionFuture::from(ingress)).await;
             server.raft.stop().await;
         }
         let _ = self.serving.stop.send(());

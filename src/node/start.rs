@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
+
 use super::identity::{check_role, draw_uuid, establish};
 use super::join::{Joins, Whereabouts};
 use super::state_machine::StateSnapshots;
@@ -13,6 +15,7 @@ use crate::api::{self, Health};
 use crate::controller::Historian;
 use crate::error::{Context, Fault};
 use crate::ids::{Address, NodeId};
+use crate::invoker::Invoker;
 use crate::io::Listener;
 use crate::limits;
 use crate::metrics::Metrics;
@@ -36,6 +39,9 @@ impl NodeBuilder {
     /// [`Origin::Existing`], the cluster rejects it, or its data is corrupt. Existing data is left unchanged.
     pub async fn start(self) -> Result<Node, Fault> {
         if self.role == Role::Worker {
+            if let Some(ingress) = &self.ingress {
+                return Err(Fault::new(format!("the ingress {ingress} needs a member; this node's role is worker")));
+            }
             return worker_only::start(self).await;
         }
         self.check()?;
@@ -44,6 +50,8 @@ impl NodeBuilder {
         let (listener, address) = self.bind().await?;
         let bound = listener.address();
         let io = self.io;
+        let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
+        let ingress = ingress.transpose().context(|| "start the ingress".into())?;
         space::make_room(&*io.disk, self.free_space_floor);
         let mut log = Log::open(&*io.disk)?;
         let uuid = log.uuid(|| draw_uuid(&io))?;
@@ -131,13 +139,20 @@ impl NodeBuilder {
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];
         tasks.extend(sending);
+        let ingress = ingress.map(|listener| {
+            let address = listener.address();
+            let (serving, listening) = Serving::start(&io, listener, api::ingress::handler(&server), self.threads);
+            tasks.push(listening);
+            (address, serving)
+        });
+        let invoker = Invoker::start(&server);
         tasks.push(io.spawn.spawn("blobs", Box::pin(api::blobs::FilesService(server.clone()).repair())));
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
         let start = |outputs| Worker::start_traced(io.clone(), called, config, server.clone(), outputs, tracer.clone());
         let worker = outputs.map(start);
         tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
-        let life = Life::Member { server, incarnation };
+        let life = Life::Member { server, incarnation, invoker, ingress };
         let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
         Ok(Node {
             io,

@@ -75,7 +75,10 @@ impl Caller {
     pub(crate) fn worker(&self) -> Option<u64> {
         match self.principal()? {
             Principal::Worker { id, .. } => Some(id),
-            Principal::Token { .. } | Principal::Attempt { .. } | Principal::Joining { .. } => None,
+            Principal::Token { .. }
+            | Principal::Attempt { .. }
+            | Principal::Deployment { .. }
+            | Principal::Joining { .. } => None,
         }
     }
 

@@ -13,6 +13,7 @@
 //! | [`query`] | what can be asked of the state, with the rights that it takes |
 //! | `listing` | the queries about namespaces, their contents, tokens and the audit log |
 //! | `actors` | the queries about the directory of actors and about tuples |
+//! | `objects` | the queries about deployments, durable objects and invocations |
 //! | `startup` | what holds calls back until a member that has just started has caught up |
 //! | [`desired`] | what the state wants of this member's own worker |
 //!
@@ -25,6 +26,7 @@ pub mod caller;
 pub mod desired;
 pub mod forward;
 mod listing;
+mod objects;
 mod prepare;
 mod propose;
 pub mod query;
@@ -126,6 +128,8 @@ pub struct Server {
     /// Runs long reads.
     pub(crate) readers: Pool,
     pub(crate) budget: Budget,
+    /// Notified when this member has added a deployment.
+    pub(crate) deployed: tokio::sync::Notify,
     logins: prepare::Logins,
     recorded: access::Recorded,
     /// Hashes passwords.
@@ -172,6 +176,7 @@ impl Server {
             secrets,
             readers,
             budget: Budget::new(bounds.answer_budget),
+            deployed: Default::default(),
             logins: Mutex::default(),
             recorded: Mutex::default(),
             hashers,

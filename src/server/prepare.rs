@@ -27,6 +27,7 @@ impl Server {
             // A client's own choice could be another session's id.
             Some(Kind::OpenSession(open)) => open.id = self.draw_id(),
             Some(Kind::ChangeRun(change)) => change.key = self.draw::<16>().to_vec().into(),
+            Some(Kind::Invoke(invoke)) => invoke.id = self.draw::<16>().to_vec().into(),
             Some(Kind::ChangeAuth(change)) => match &mut change.change {
                 Some(Change::Enable(_)) => change.key = self.draw::<32>().to_vec().into(),
                 Some(Change::AddUser(add)) => add.hashed_password = self.hash(&mut add.password).await?,

@@ -270,13 +270,9 @@ impl Server {
                 let taking = batch.commands.iter().filter(|command| command.kind.as_ref().is_some_and(takes));
                 taking.map(Message::encoded_len).sum()
             }
-            Kind::RecordRuns(request) => request
-                .records
-                .iter()
-                .filter_map(records::command_of)
-                .filter(takes)
-                .map(|kind| kind.encoded_len())
-                .sum(),
+            Kind::RecordRuns(request) => {
+                request.records.iter().flat_map(records::commands_of).filter(takes).map(|kind| kind.encoded_len()).sum()
+            }
             kind if takes(kind) => bytes,
             _ => 0,
         };

@@ -120,6 +120,11 @@ impl Server {
                 told(Box::pin(self.find_tuples(options, caller, find)).await?, Answer::FindTuples)
             }
             Kind::ListTupleSpaces(list) => told(self.read(options, caller, list).await?, Answer::ListTupleSpaces),
+            Kind::ListDeployments(list) => told(self.read(options, caller, list).await?, Answer::ListDeployments),
+            Kind::GetInvocation(get) => {
+                told(Box::pin(self.await_invocation(options, caller, get)).await?, Answer::GetInvocation)
+            }
+            Kind::GetObject(get) => told(self.read(options, caller, get).await?, Answer::GetObject),
             Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
         })
     }
@@ -133,16 +138,27 @@ impl Server {
         caller: &Caller,
         get: v1::GetRun,
     ) -> Result<Answered<v1::GetRunReply>, Status> {
+        let goes_on =
+            |reply: &v1::GetRunReply| reply.run.as_ref().is_some_and(|run| run.state() == v1::RunState::Running);
+        self.read_while(options, caller, (get.wait_ms, get), goes_on).await
+    }
+
+    /// Repeats a query whenever the state has changed, while its answer `goes_on`, for so many milliseconds.
+    pub(super) async fn read_while<Q: Query + Clone>(
+        &self,
+        options: ReadOptions,
+        caller: &Caller,
+        (wait_ms, query): (u64, Q),
+        goes_on: impl Fn(&Q::Answer) -> bool,
+    ) -> Result<Answered<Q::Answer>, Status> {
         let clock = &self.io.clock;
         let began = clock.now();
-        let until = (began + Duration::from_millis(get.wait_ms)).min(options.deadline);
+        let until = (began + Duration::from_millis(wait_ms)).min(options.deadline);
         // What this member has seen once it sees from then on.
         let later = ReadOptions { serializable: true, ..options };
-        let mut answered = self.read(options, caller, get.clone()).await?;
+        let mut answered = self.read(options, caller, query.clone()).await?;
         loop {
-            let run = answered.1.as_ref().ok().and_then(|reply| reply.run.as_ref());
-            let goes_on = run.is_some_and(|run| run.state() == v1::RunState::Running);
-            if !goes_on || clock.now() >= until {
+            if !answered.1.as_ref().is_ok_and(&goes_on) || clock.now() >= until {
                 return Ok(answered);
             }
             let seen = Index(answered.0);
@@ -153,7 +169,7 @@ impl Server {
             if pause >= PAUSE_MIN {
                 clock.sleep(pause).await;
             }
-            answered = self.read(later, caller, get.clone()).await?;
+            answered = self.read(later, caller, query.clone()).await?;
         }
     }
 }

@@ -8,18 +8,31 @@ use tonic::Status;
 use super::{Server, internal};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::v1::command::Kind;
+use crate::proto::v1::operation::{self, Call};
 use crate::proto::v1::run_record::Kind as Said;
 use crate::proto::v1::{Command, RunRecord};
 use crate::state::command::Checked;
 use crate::state::kind::{Growth, traits};
 use crate::state::{format, kv};
 
-/// The command within a record, if it has one.
-pub(super) fn command_of(record: &RunRecord) -> Option<Kind> {
-    match record.kind.as_ref()? {
-        Said::Change(command) | Said::Task(command) => Command::decode(command.clone()).ok()?.kind,
+/// The commands within a record.
+pub(super) fn commands_of(record: &RunRecord) -> impl Iterator<Item = Kind> {
+    let own = match &record.kind {
+        Some(Said::Change(command) | Said::Task(command)) => Some(command),
         _ => None,
-    }
+    };
+    own.into_iter()
+        .chain(calls_of(record).map(|call| &call.command))
+        .filter_map(|it| Command::decode(it.clone()).ok()?.kind)
+}
+
+fn calls_of(record: &RunRecord) -> impl Iterator<Item = &Call> {
+    let operations = match &record.kind {
+        Some(Said::Operation(operation)) => std::slice::from_ref(operation),
+        Some(Said::Progress(progress)) => &progress.operations,
+        _ => &[],
+    };
+    operations.iter().filter_map(|it| if let Some(operation::Kind::Call(call)) = &it.kind { Some(call) } else { None })
 }
 
 impl Server {
@@ -29,13 +42,16 @@ impl Server {
         let Kind::RecordRuns(request) = command.kind() else { return Ok(None) };
         let (is_short, mut marks) = (self.is_short_of_space(), Vec::new());
         for (at, record) in request.records.iter().enumerate() {
-            let kind = command_of(record);
+            // An invoker has checked its own commands against this limit and this format.
+            let kind = commands_of(record).next().filter(|_| !matches!(record.kind, Some(Said::Progress(_))));
             if let Some(needed) = kind.as_ref().map(|kind| traits(kind).format).filter(|it| *it > format::SERVICES) {
                 self.check_format(needed)?;
             }
             let grows = kind
                 .as_ref()
-                .map_or(matches!(record.kind, Some(Said::Child(_))), |it| traits(it).growth != Growth::None);
+                .map_or(matches!(record.kind, Some(Said::Child(_))) || calls_of(record).next().is_some(), |it| {
+                    traits(it).growth != Growth::None
+                });
             if let Some(Kind::Txn(txn)) = &kind
                 && let Err(reject) = kv::check_txn_within(txn, self.bounds.txn_operations)
             {

@@ -95,6 +95,19 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         }
         Kind::ChangeAuth(change) => return Ok(change.change.as_ref().map(of_users)),
         Kind::ChangeAccess(change) => return Ok(change.change.as_ref().map(|change| of_access(change, reply))),
+        Kind::ChangeDeployment(change) => {
+            let reply::Kind::ChangeDeployment(v1::ChangeDeploymentReply { deployment: Some(it), .. }) = reply else {
+                return Ok(None);
+            };
+            let is_put = matches!(change.change, Some(v1::change_deployment::Change::Put(_)));
+            let role = if it.role.is_empty() { String::new() } else { format!(", role {}", it.role) };
+            entry(
+                if is_put { "deployment add" } else { "deployment remove" },
+                it.id,
+                format!("{}{}{role}", it.url, it.job),
+            )
+        }
+        Kind::Invoke(_) | Kind::SignalInvocation(_) => return Ok(None),
         // Keys have their revisions, and runs their journals.
         Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_) | Kind::Batch(_) | Kind::Compact(_) | Kind::Alarm(_) => {
             return Ok(None);

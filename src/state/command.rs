@@ -127,6 +127,9 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ChangeRun(change) => workflow::check_change(change),
         command::Kind::KeepHost(keep) => workflow::check_host(keep),
         command::Kind::ConfigureWorkflow(configure) => workflow::check_settings(configure),
+        command::Kind::ChangeDeployment(change) => workflow::object::check_change(change),
+        command::Kind::Invoke(invoke) => workflow::object::check_invoke(invoke),
+        command::Kind::SignalInvocation(signal) => workflow::object::check_signal(signal),
         command::Kind::ChangeActors(change) => actor::check(change),
         command::Kind::ChangeTuples(change) => tuple::check(change),
         command::Kind::OrderVolume(order) => volume::check_order(order),
@@ -270,6 +273,13 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::RecordRuns(record) => workflow::record(apply, record, user)?.map(reply::Kind::RecordRuns),
         command::Kind::ConfigureWorkflow(configure) => {
             workflow::configure(apply, configure, user)?.map(reply::Kind::ConfigureWorkflow)
+        }
+        command::Kind::ChangeDeployment(change) => {
+            workflow::object::change_deployment(apply, change)?.map(reply::Kind::ChangeDeployment)
+        }
+        command::Kind::Invoke(it) => workflow::object::invoke_from_outside(apply, it, user)?.map(reply::Kind::Invoke),
+        command::Kind::SignalInvocation(it) => {
+            workflow::object::signal_from_outside(apply, it, user)?.map(reply::Kind::SignalInvocation)
         }
         command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
         command::Kind::ChangeActors(change) => {

@@ -118,6 +118,7 @@ fn is_valid_at(head: &Head, rows: &impl Read, principal: Principal<'_>, now: Wal
         Principal::Attempt { task, token, .. } => {
             task::find(rows, TaskId(task))?.as_ref().and_then(task::current).is_some_and(|it| it.token == token)
         }
+        Principal::Deployment { .. } => false,
         // A removed worker keeps it, so that it can be told of its removal.
         Principal::Worker { id, credential } => match member::find(rows, NodeId(id))? {
             Some(member) => member.credential == credential && !is_revoked(rows, &member)?,

@@ -18,8 +18,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, PutJob, RecordRuns, RunRecord, SubmitWith,
-    TaskSpec, change_actors, change_run, change_tuples, control_job,
+    ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, PutJob, RecordRuns, RunRecord,
+    SubmitWith, TaskSpec, change_actors, change_run, change_tuples, control_job,
 };
 
 /// Who may have a command carried out.
@@ -128,7 +128,7 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
     match kind {
         Kind::ChangeRun(it)      => row(KeyUser(KeyRequest::Run(it)),              of_run(it),    Applied, Single,  SHORT,           Visible, of_change(it)),
         Kind::ConfigureWorkflow(_) => row(User,                                    Growth::None,  Applied, Single,  SHORT,           Visible, 7),
-        Kind::KeepHost(_)        => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
+        Kind::KeepHost(it)       => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  of_host(it)),
         Kind::RecordRuns(it)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  of_records(it)),
         Kind::TurnRuns(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::Put(put)           => row(KeyUser(KeyRequest::Put(put)),             Growth::Keys,  Refused, Batched, !put.prev_kv,    Visible, 1),
@@ -174,6 +174,9 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ChangeActors(it)   => row(User,                                      of_actors(it), Applied, Single,  LONG,            Visible, 7),
         Kind::ChangeTuples(it)   => row(User,                                      of_tuples(it), Applied, Single,  SHORT,           Visible, 7),
         Kind::ExpireTuples(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
+        Kind::ChangeDeployment(_) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, 7),
+        Kind::Invoke(_)          => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 7),
+        Kind::SignalInvocation(_) => row(User,                                     Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -252,6 +255,10 @@ fn of_change(change: &ChangeRun) -> u32 {
         Some(change_run::Change::Signal(signal)) if !signal.idempotency_key.is_empty() => format::DURABLE_RUNS,
         _ => format::SERVICES,
     }
+}
+
+fn of_host(keep: &KeepHost) -> u32 {
+    if keep.member > 0 || !keep.objects.is_empty() { format::DURABLE_RUNS } else { format::SERVICES }
 }
 
 /// The commands within records are checked by `server::records`.

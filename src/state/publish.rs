@@ -109,10 +109,10 @@ fn of_place(job: &str, place: u32, kind: &str, address: Option<&Address>) -> (By
             format!("{}{place}", dns_prefix(job)),
             address.map(|_| format!(r#"{{"host":{host:?},"port":{port},"ttl":5}}"#)),
         ),
-        TRAEFIK => (format!("{}loadBalancer/servers/{place}/url", traefik_prefix("services", job)), {
-            let host = if host.contains(':') { format!("[{host}]") } else { host.into() };
-            address.map(|_| format!("http://{host}:{port}"))
-        }),
+        TRAEFIK => (
+            format!("{}loadBalancer/servers/{place}/url", traefik_prefix("services", job)),
+            address.map(|_| http_url(host, port)),
+        ),
         _ => (
             format!("{}{place}", prefix(job)),
             address.map(|Address { worker, ports, .. }| {
@@ -144,6 +144,16 @@ fn address(rows: &impl Read, task: &Task) -> Result<Option<Address>, Fault> {
     };
     let host = host.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
     Ok(Some(Address { host, port: first.number, worker: attempt.worker, ports }))
+}
+
+/// Where an instance serves HTTP on one of its ports.
+pub(crate) fn url(rows: &impl Read, task: &Task, port: &str) -> Result<Option<String>, Fault> {
+    let port = task.instance.iter().flat_map(|instance| &instance.ports).find(|it| it.name == port);
+    Ok(address(rows, task)?.zip(port).map(|(address, port)| http_url(&address.host, port.number)))
+}
+
+fn http_url(host: &str, port: u32) -> String {
+    if host.contains(':') { format!("http://[{host}]:{port}") } else { format!("http://{host}:{port}") }
 }
 
 /// Whether an instance may be published.

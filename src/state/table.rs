@@ -107,10 +107,20 @@ pub enum Table {
     Tuples,
     /// Indexes of tuples, each under its own first byte; see `tuple::rows`.
     TupleIndexes,
+    /// Id to [`crate::proto::v1::Deployment`].
+    Deployments,
+    /// Name, a zero byte and deployment to [`crate::proto::v1::DurableService`].
+    DurableServices,
+    /// The state, promises and queue of each durable object; see `workflow::object`.
+    Objects,
+    /// Invocation ids, idempotency keys and waiting calls, each under its own first byte; see `workflow::object`.
+    Invocations,
+    /// As [`Table::RunEnds`], for the runs that are calls.
+    CallEnds,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 43] = [
+pub const TABLES: [Table; 48] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -154,6 +164,11 @@ pub const TABLES: [Table; 43] = [
     Table::Audit,
     Table::Tuples,
     Table::TupleIndexes,
+    Table::Deployments,
+    Table::DurableServices,
+    Table::Objects,
+    Table::Invocations,
+    Table::CallEnds,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -204,6 +219,11 @@ impl Table {
             Self::Audit => "audit",
             Self::Tuples => "tuples",
             Self::TupleIndexes => "tuple indexes",
+            Self::Deployments => "deployments",
+            Self::DurableServices => "durable services",
+            Self::Objects => "objects",
+            Self::Invocations => "invocations",
+            Self::CallEnds => "call ends",
         }
     }
 

@@ -373,7 +373,7 @@ pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault>
         }
         task.as_mut().map(|task| volume::attach(rows, task)).transpose()?;
         if let Some(task) = task
-            && task.instance.as_ref().is_none_or(|instance| instance.retired_ms == 0)
+            && task.instance.as_ref().is_none_or(|instance| instance.retired_ms == 0 || instance.program != 0)
             && service::predecessor(rows, &task)?.is_none()
         {
             tasks.push(task);

@@ -72,7 +72,12 @@ struct Open {
 impl Open {
     /// Whether a cancellation ends it at once. The others have effects in the cluster, which says what came of them.
     fn is_interruptible(&self) -> bool {
-        self.is_awaited && self.answer.is_none() && matches!(self.kind, Kind::Step | Kind::Sleep | Kind::Signal)
+        use v1::operation::Kind::{Attach, AwaitPromise};
+        let only_waits =
+            matches!(&self.request, Some(Said::Operation(it)) if matches!(it.kind, Some(Attach(_) | AwaitPromise(_))));
+        self.is_awaited
+            && self.answer.is_none()
+            && (only_waits || matches!(self.kind, Kind::Step | Kind::Sleep | Kind::Signal))
     }
 
     fn wake(&mut self) {
@@ -125,6 +130,8 @@ pub(super) struct Calls {
     /// Random numbers drawn by the handler, and by its steps.
     pub(super) drawn: u64,
     pub(super) drawn_in_steps: u64,
+    /// The HTTP status of the handler's failure; 0 for the default.
+    pub(super) failure_code: u32,
     /// Why the run is stuck, if it is.
     pub(super) stuck: Option<String>,
     /// Under protocol 0: the handler's last error for a value that does not decode, and why that would make it stuck.
@@ -347,12 +354,17 @@ impl Calls {
             Kind::SetAside => self.signals.set_aside(&entry)?,
             Kind::Cancel => (self.cancel, self.tried_to_cancel) = (Cancel::Untold(place), 0),
             Kind::Start | Kind::End => {}
-            Kind::Unspecified => return Err("it has an entry from a newer version: upgrade the workflow host".into()),
-            Kind::Step | Kind::Sleep | Kind::Change | Kind::Child | Kind::Task => {
+            Kind::Unspecified | Kind::Command => {
+                return Err("it has an entry from a newer version: upgrade the workflow host".into());
+            }
+            Kind::Step | Kind::Sleep | Kind::Change | Kind::Child | Kind::Task | Kind::Answer => {
                 self.check(call, kind, &entry.name)?;
                 if self.given_up.remove(&call).is_none() {
                     let answer = match entry.error.is_empty() {
                         _ if entry.is_cancelled => Answer::Cancelled,
+                        true if kind == Kind::Answer && entry.value.is_empty() => {
+                            Answer::Value(Bytes::from_static(b"null"))
+                        }
                         true => Answer::Value(entry.value),
                         false => Answer::Error(entry.error),
                     };

@@ -3,15 +3,29 @@
 use serde_json::{Value, json};
 
 use crate::limits::RUN_KEPT;
+use crate::proto::v1::invocation::Stage;
 use crate::proto::v1::{Run, RunState, WorkflowRow};
-use crate::state::workflow::state_name;
+use crate::state::workflow::{object, state_name};
 
 /// What a run waits for, in words.
 pub(crate) fn waits(run: &Run) -> String {
+    let stage = run.invocation.as_ref().map(|it| it.stage()).unwrap_or_default();
     match run.state() {
+        RunState::Running if stage == Stage::Delayed => "its time".into(),
+        RunState::Running if stage == Stage::Queued => "its turn: another call has the object".into(),
         RunState::Running if run.is_queued => "its turn: the workflow is at its limit of runs".into(),
         RunState::Running if run.host == 0 => "a host".into(),
         RunState::Running if !run.blocked.is_empty() => format!("blocked: {}", run.blocked),
+        RunState::Running if object::is_deployed(run) => {
+            let what = match (run.children.first(), run.timers.is_empty()) {
+                _ if !run.waits_for.is_empty() => run.waits_for.clone(),
+                (Some(child), _) => format!("the call {}/{}", child.workflow, child.id),
+                (None, false) => "a sleep".into(),
+                (None, true) => "its handler, which works or awaits an awakeable or a promise".into(),
+            };
+            let hint = if run.cancelled { " (it may never see its cancellation; cancel --force ends it)" } else { "" };
+            if run.trouble.is_empty() { what } else { format!("{what}{hint}; the last error: {}", run.trouble) }
+        }
         RunState::Running => match run.pending.iter().find(|pending| pending.task > 0) {
             Some(task) if !run.waits_for.is_empty() => {
                 format!("{} (see: cairn task status {})", run.waits_for, task.task)
@@ -22,10 +36,15 @@ pub(crate) fn waits(run: &Run) -> String {
     }
 }
 
+/// Empty unless the run is a call of a handler.
+pub(crate) fn invocation_id(run: &Run) -> String {
+    run.invocation.as_ref().map(|_| object::id_of(&run.key)).unwrap_or_default()
+}
+
 pub(crate) fn run_json(run: &Run) -> Value {
     let failing = run.pending.iter().filter(|pending| pending.attempts > 0);
     let failing = failing.map(|it| json!({ "step": it.name, "attempts": it.attempts, "retry_at_ms": it.retry_at_ms }));
-    json!({
+    let mut document = json!({
         "workflow": run.workflow,
         "id": run.id,
         "version": run.version,
@@ -40,7 +59,12 @@ pub(crate) fn run_json(run: &Run) -> Value {
         "cancelled": run.cancelled,
         "started_at_ms": run.started_at_ms,
         "ended_at_ms": run.ended_at_ms,
-    })
+    });
+    if let Some(it) = &run.invocation {
+        let deployment = it.is_deployed.then_some(run.version);
+        document["invocation"] = json!({ "id": invocation_id(run), "handler": it.handler, "key": it.key, "deployment": deployment, "failures": it.failures });
+    }
+    document
 }
 
 pub(crate) fn retention_ms(row: &WorkflowRow) -> u64 {

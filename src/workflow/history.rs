@@ -11,7 +11,7 @@ use crate::proto::v1::{PendingCall, RunEntry, RunName, RunOrigin};
 
 /// Whether the entry's value is a protobuf reply rather than JSON.
 fn is_encoded(kind: Kind) -> bool {
-    kind == Kind::Change
+    matches!(kind, Kind::Change | Kind::Command)
 }
 
 /// Converts a journal entry to JSON.
@@ -37,6 +37,11 @@ pub fn to_json(entry: &RunEntry) -> Value {
     }
     if entry.is_cancelled {
         document["cancelled"] = json!(true);
+    }
+    for (field, number) in
+        [("code", entry.code), ("signal", entry.signal)].into_iter().filter(|(_, number)| *number > 0)
+    {
+        document[field] = json!(number);
     }
     if let Some(origin) = &entry.origin {
         document["run"] = origin_json(origin);
@@ -95,6 +100,9 @@ fn read_entry(entry: &Value) -> Result<RunEntry, String> {
         attempts: small(entry, "attempts"),
         is_cancelled: entry["cancelled"] == true,
         origin: entry.get("run").map(read_origin).transpose()?,
+        code: small(entry, "code"),
+        signal: small(entry, "signal"),
+        ..RunEntry::default()
     })
 }
 

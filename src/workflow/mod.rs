@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `mod` | [`Host`]: registering handlers |
 //! | `run`, `step` | [`Run`] and [`StepCall`]: the handler's API |
+//! | `object` | [`ObjectType`] and [`Object`]: durable objects, and calls between handlers |
 //! | `calls`, `signals` | which call completes next |
 //! | `turns` | replaying a journal through a handler |
 //! | `records`, `execution` | what a run tells the cluster |
@@ -22,6 +23,7 @@ mod drive;
 mod execution;
 mod gate;
 pub mod history;
+mod object;
 mod records;
 mod run;
 mod serve;
@@ -38,6 +40,7 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use object::{HandlerCall, Object, ObjectType, SharedObject};
 pub use run::{Call, Restart, Run, Stop, TaskResult};
 pub use step::{Step, StepCall};
 
@@ -64,8 +67,8 @@ impl Host {
     /// Creates a workflow host that reaches its cluster through `client`. Outside simulation, `io` is
     /// [`os::client_io`](crate::os::client_io); [`Host::connect`] sets up both.
     pub fn new(io: Io, client: Client) -> Self {
-        let (label, handlers, limits, log) = Default::default();
-        let options = Options { io, client, label, handlers, limits, grace: GRACE, log };
+        let (label, handlers, objects, limits, log) = Default::default();
+        let options = Options { io, client, label, handlers, objects, limits, grace: GRACE, log };
         Self { options, stop: Box::pin(std::future::pending()) }
     }
 
@@ -127,6 +130,15 @@ impl Host {
         self
     }
 
+    /// Registers one version of a kind of durable objects.
+    pub fn object(mut self, object: ObjectType) -> Self {
+        let service = object.service.clone();
+        self.options.handlers.insert((service.name.clone(), service.version), object.dispatcher());
+        self.options.objects.retain(|other| (&other.name, other.version) != (&service.name, service.version));
+        self.options.objects.push(service);
+        self
+    }
+
     /// Serves the registered workflows until stopped, retrying across member failures and leader changes.
     ///
     /// # Errors
@@ -140,7 +152,7 @@ impl Host {
     fn check(&self) -> Result<(), String> {
         let Options { handlers, limits, .. } = &self.options;
         if handlers.is_empty() {
-            return Err("this workflow host serves nothing: call Host::workflow".into());
+            return Err("this workflow host serves nothing: call Host::workflow, or Host::object".into());
         }
         if limits.steps_of.values().chain(&limits.steps).chain(&limits.runs).any(|limit| *limit == 0) {
             return Err("a limit of this workflow host is 0; at least 1".into());

@@ -56,12 +56,17 @@ pub(super) fn word(kind: Kind) -> &'static str {
         Kind::Start => "start",
         Kind::Cancel => "cancel",
         Kind::SetAside => "set aside",
+        Kind::Command => "command",
+        Kind::Answer => "answer",
         Kind::End => "end",
         Kind::Unspecified => "something of a newer version",
     }
 }
 
 pub(super) fn named(kind: Kind, name: &str) -> String {
+    if kind == Kind::Answer && !name.is_empty() {
+        return format!("{name:?}");
+    }
     if name.is_empty() { word(kind).into() } else { format!("{} {name:?}", word(kind)) }
 }
 

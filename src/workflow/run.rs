@@ -20,7 +20,7 @@ use super::step::{Step, StepCall};
 use super::testing::World;
 use crate::ids::{Revision, TaskId};
 use crate::io::Clock;
-use crate::limits::{RUN_ERROR_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
+use crate::limits::{REQUEST_BYTES_MAX, RUN_ERROR_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind as Command;
 use crate::proto::v1::run_entry::Kind;
@@ -29,7 +29,7 @@ use crate::proto::v1::{
     self, ChangeRun, Reply, RunName, SignalRun, Sleep, StartChild, StartRun, SubmitWith, change_run::Change, rejection,
     reply,
 };
-use crate::state::workflow::child_call_name;
+use crate::state::workflow::{child_call_name, object, operation_text};
 use crate::state::{command, task};
 use crate::time::WallTime;
 
@@ -94,6 +94,8 @@ pub(super) struct Shared {
     id: String,
     key: Bytes,
     generation: u32,
+    /// The default unless the run is a call of a handler.
+    pub(super) invocation: v1::Invocation,
     pub(super) fence: u64,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) place: Place,
@@ -104,7 +106,8 @@ impl Shared {
     pub(super) fn new(run: &v1::Run, clock: Arc<dyn Clock>, place: Place) -> Self {
         let (workflow, id, key) = (run.workflow.clone(), run.id.clone(), run.key.clone());
         let calls = Mutex::new(Calls::new(run));
-        Self { workflow, id, key, generation: run.generation, fence: run.fence, clock, place, calls }
+        let invocation = run.invocation.clone().unwrap_or_default();
+        Self { workflow, id, key, generation: run.generation, invocation, fence: run.fence, clock, place, calls }
     }
 
     pub(super) fn calls(&self) -> MutexGuard<'_, Calls> {
@@ -243,6 +246,24 @@ impl Run {
     /// Cancelling this run stops the task.
     pub fn task(&self, task: SubmitWith) -> Call<TaskResult> {
         decoded(self.ask(Kind::Task, "", records::command(Command::SubmitWith(task)).map(Said::Task)))
+    }
+
+    /// Makes a call that `state::workflow::object` answers.
+    pub(super) fn operate<T: DeserializeOwned + 'static>(&self, kind: Result<v1::operation::Kind, String>) -> Call<T> {
+        let operation = kind.map(|kind| v1::Operation { kind: Some(kind), ..v1::Operation::default() });
+        let name = operation.as_ref().map(operation_text).unwrap_or_default();
+        let checked = operation.and_then(|operation| {
+            let call =
+                if let Some(v1::operation::Kind::Call(call)) = &operation.kind { call.invoke.as_ref() } else { None };
+            let checked = object::check_operation(&operation).and(call.map_or(Ok(()), object::check_invoke));
+            match operation.encoded_len() {
+                bytes if checked.is_ok() && bytes > REQUEST_BYTES_MAX => {
+                    Err(format!("the call has {bytes} bytes; at most {REQUEST_BYTES_MAX}"))
+                }
+                _ => checked.map(|()| Said::Operation(operation)).map_err(|reject| reject.to_string()),
+            }
+        });
+        decoded(self.ask(Kind::Answer, &name, checked))
     }
 
     /// Applies a command atomically with its journal entry, and therefore exactly once.

@@ -24,7 +24,7 @@ use crate::ids::ClusterId;
 use crate::io::{Io, TaskHandle};
 use crate::limits::{BATCH_BYTES_MAX, HOST_LEASE, HOST_RENEWAL, RUN_RECORDS_MAX, TICK, WATCH_PATIENCE, WORKER_ATTEMPT};
 use crate::proto::v1::command::Kind;
-use crate::proto::v1::{FollowReply, KeepHost, RecordRuns, RunRecord, RunState, Served, reply};
+use crate::proto::v1::{DurableService, FollowReply, KeepHost, RecordRuns, RunRecord, RunState, Served, reply};
 use crate::state::command;
 use crate::state::workflow::PROTOCOL;
 use crate::time::Monotonic;
@@ -56,6 +56,8 @@ pub(super) struct Options {
     pub(super) client: Client,
     pub(super) label: String,
     pub(super) handlers: Handlers,
+    /// Those of `handlers` that are durable objects.
+    pub(super) objects: Vec<DurableService>,
     pub(super) limits: Limits,
     pub(super) grace: Duration,
     pub(super) log: Log,
@@ -160,8 +162,15 @@ fn is_final(error: &ClientError) -> bool {
 async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, ClientError> {
     let Options { io, client, label, handlers, log, .. } = options;
     let serves = handlers.keys().map(|(workflow, version)| Served { workflow: workflow.clone(), version: *version });
-    let keep =
-        KeepHost { id, label: label.clone(), serves: serves.collect(), leaves: false, protocol: PROTOCOL, survived };
+    let keep = KeepHost {
+        id,
+        label: label.clone(),
+        serves: serves.collect(),
+        protocol: PROTOCOL,
+        survived,
+        objects: options.objects.clone(),
+        ..KeepHost::default()
+    };
     let repeats = Repeats::new();
     loop {
         let registered = async {

@@ -176,7 +176,7 @@ impl Turns {
         {
             return Err(Ended::Stuck(stuck));
         }
-        let (unused, seen) = (calls.unused(), calls.seen);
+        let (unused, seen, code) = (calls.unused(), calls.seen, calls.failure_code);
         // Remaining entries either answer abandoned calls or show that the code has diverged.
         self.entries.drain(..).try_for_each(|entry| calls.take(entry)).map_err(mismatch)?;
         drop(calls);
@@ -184,7 +184,7 @@ impl Turns {
         Ok(match result {
             Ok(value) => RunEnd { value, ..RunEnd::default() },
             Err(Stop::Cancelled) => RunEnd { cancelled: true, error: "cancelled".into(), ..RunEnd::default() },
-            Err(Stop::Failed(why)) => RunEnd { error: error(&why), ..RunEnd::default() },
+            Err(Stop::Failed(why)) => RunEnd { error: error(&why), code, ..RunEnd::default() },
             Err(Stop::Restart(restart)) => RunEnd {
                 value: restart.input,
                 restart: true,

@@ -79,6 +79,10 @@ pub(super) async fn wait(
             );
         }
         if looks.is_multiple_of(10) {
+            let error = job.rollout.as_ref().map(|it| &it.deployment_error).filter(|error| !error.is_empty());
+            if let Some(error) = error.filter(|error| told.insert(0, (*error).clone()).as_ref() != Some(error)) {
+                tell!("{error}; this is tried again");
+            }
             let tasks = reply.hook.iter().chain(&reply.instances);
             for waiting in tasks.filter(|task| task.phase() == TaskPhase::Pending).take(10) {
                 let why = client.get_task(By::Id(waiting.id)).await?.waiting_for;
@@ -157,6 +161,9 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
     }
     if let Some(error) = job.rollout.as_ref().map(|rollout| &rollout.hook_error).filter(|error| !error.is_empty()) {
         return failure("does not get healthy", &format!("{error}; see: cairn job logs {name}"));
+    }
+    if let Some(rollout) = job.rollout.as_ref().filter(|rollout| rollout.is_deployment_refused) {
+        return failure("is no deployment", &rollout.deployment_error);
     }
     if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Restart && !it.blocked.is_empty()) {
         return failure("is not restarted yet", &status.blocked);

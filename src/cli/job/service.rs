@@ -26,6 +26,7 @@ pub(super) fn json(service: &Service) -> Value {
         "rule": service.rule,
         "exclusive": service.exclusive,
         "on_all_workers": service.on_all_workers,
+        "deployment": service.deployment,
     })
 }
 
@@ -146,6 +147,9 @@ pub(super) async fn status(
             say!("role: {role}");
         }
         say!("instances: {}", wanted(job, spec));
+        for it in &job.deployments {
+            say!("deployment {}: version {}", it.id, it.version);
+        }
         if !blocked.is_empty() {
             say!("blocked: {blocked}");
         }

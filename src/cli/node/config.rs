@@ -18,6 +18,8 @@ pub struct Config {
     pub listen: Option<String>,
     /// Address at which other nodes and clients reach the node.
     pub advertise: Option<String>,
+    /// Address of the ingress.
+    pub ingress: Option<String>,
     /// Threads that serve connections.
     pub connection_threads: Option<usize>,
     /// Log filter; reloaded when the file changes.

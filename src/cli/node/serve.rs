@@ -53,6 +53,7 @@ pub struct Options {
     pub lease_reads: bool,
     pub format_max: u32,
     pub otlp: Option<String>,
+    pub ingress: Option<Address>,
     pub log_level: Option<String>,
     pub config: Option<PathBuf>,
     /// Whether files are reloaded; if not, SIGHUP always stops the node.
@@ -120,6 +121,7 @@ pub(in crate::cli) async fn serve(
     if let Some(collector) = collector {
         builder = builder.otlp(collector);
     }
+    builder = options.ingress.into_iter().fold(builder, NodeBuilder::ingress);
     let advertises = options.advertise.is_some();
     if let Some(advertise) = options.advertise {
         builder = builder.advertise(advertise);
@@ -247,7 +249,10 @@ fn check_exposure(options: &Options, has_token: bool) -> Result<(), Fault> {
         (true, false) => "no token is required",
         (true, true) => return Ok(()),
     };
-    let exposed = [Some(listen), advertise.as_ref()].into_iter().flatten().find(|address| !address.is_loopback());
+    let exposed = [Some(listen), advertise.as_ref(), options.ingress.as_ref()]
+        .into_iter()
+        .flatten()
+        .find(|address| !address.is_loopback());
     match exposed {
         Some(address) if !options.insecure => Err(Fault::new(format!(
             "{address} can be reached from other machines, and {missing}: anyone there could control this node. Make \

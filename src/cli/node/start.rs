@@ -68,6 +68,9 @@ pub struct Dev {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:7400")]
     listen: Address,
+    /// Serve calls of durable objects and deployments over HTTP on this address, such as 127.0.0.1:8080
+    #[arg(long, value_name = "ADDRESS")]
+    ingress: Option<Address>,
     /// Serve the dashboard from this directory, a copy of the repository's ui/, to see changes without compiling
     #[arg(long, value_name = "DIR")]
     ui: Option<PathBuf>,
@@ -140,6 +143,9 @@ pub struct Start {
     /// Address at which other nodes and clients reach the node [default: that of --listen]
     #[arg(long, env = "CAIRN_ADVERTISE")]
     advertise: Option<Address>,
+    /// Serve calls of durable objects and deployments over HTTP on this address, such as 127.0.0.1:8080
+    #[arg(long, env = "CAIRN_INGRESS", value_name = "ADDRESS")]
+    ingress: Option<Address>,
     /// Threads that serve the connections of a member; with 0 they share Raft's thread [default: one for each core]
     #[arg(long, value_parser = whole::<usize>("number of threads", 0..=CONNECTION_THREADS_MAX as u64))]
     connection_threads: Option<usize>,
@@ -266,6 +272,7 @@ impl Dev {
             advertise: None,
             threads: 1,
             otlp: self.otlp,
+            ingress: self.ingress,
             log_level: None,
             config: None,
             reloads: false,
@@ -294,6 +301,9 @@ impl Dev {
         let listen = options.listen.clone();
         serve(&data_dir, options, |node| {
             say!("Cairn is ready on {}; data in {}", node.address(), data_dir.display());
+            if let Some(ingress) = node.ingress() {
+                say!("The ingress is on http://{ingress}");
+            }
             let endpoints = match listen.as_str() {
                 "127.0.0.1:7400" => String::new(),
                 _ => format!(" --endpoints {}", node.address()),
@@ -336,6 +346,10 @@ impl Start {
         let listen = match self.listen {
             Some(listen) => listen,
             None => address(config.listen, "listen")?.unwrap_or("127.0.0.1:7400".parse().expect("an address")),
+        };
+        let ingress = match self.ingress {
+            Some(ingress) => Some(ingress),
+            None => address(config.ingress, "ingress")?,
         };
         let advertise = match self.advertise {
             Some(advertise) => Some(advertise),
@@ -479,6 +493,7 @@ impl Start {
             format_max: format_max.unwrap_or(format::NEWEST),
             listen,
             advertise,
+            ingress,
             otlp: self.otlp.or(config.otlp),
             log_level: config.log_level,
             config: self.config,

@@ -12,7 +12,7 @@ use crate::state::secret::{Part, parts};
 use crate::worker::resolve::TEMPLATE_DIR;
 
 /// The keys of task and job files. In TOML, a line below `[env]` belongs to that table.
-const SETTINGS: &str = "after command count cpu cpu_max dir disk exclusive features health kill_grace kill_signal \
+const SETTINGS: &str = "after command count cpu cpu_max deployment dir disk exclusive features health kill_grace kill_signal \
     memory memory_max missed name no_rerun overlap pids_max ports publish retries role rule run run_as spread timeout \
     timezone update volumes when";
 

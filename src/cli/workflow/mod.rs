@@ -1,6 +1,8 @@
 //! `cairn workflow`.
 
+pub(super) mod deployment;
 mod filter;
+pub(super) mod object;
 mod show;
 
 use clap::{Args, Subcommand};
@@ -215,6 +217,9 @@ fn after_cancel(run: Option<&Run>, force: bool, is_repeat: bool) -> String {
         _ if force => "has ended".into(),
         Some(RunState::Stuck) => "is stuck, and learns of its cancellation after a retry; --force ends it now".into(),
         _ if is_repeat => "was told before that it is cancelled; --force ends it now".into(),
+        _ if run.is_some_and(|run| run.invocation.is_some() && !is_ended(run) && !run.trouble.is_empty()) => {
+            "is told that it is cancelled, but its handler fails, and may never see that; --force ends it now".into()
+        }
         _ => "is told that it is cancelled".into(),
     }
 }

@@ -5,8 +5,10 @@ use serde_json::{Value, json};
 use crate::cli::units::{bytes_text, time_text};
 use crate::cli::{Output, output};
 use crate::limits::{RUN_BYTES_MAX, RUN_ENTRIES_MAX};
+use crate::proto::v1::invocation::Stage;
 use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::{GetRunReply, Run, RunEntry, RunState, WorkflowRow};
+use crate::state::workflow::object::is_deployed;
 use crate::state::workflow::{is_ended, state_name};
 use crate::workflow::{describe, history};
 
@@ -18,6 +20,9 @@ fn time(at_ms: u64) -> String {
 fn waits(run: &Run) -> String {
     let what = describe::waits(run);
     match run.timers.iter().map(|timer| timer.due_ms).min() {
+        Some(due) if run.invocation.as_ref().is_some_and(|it| it.stage() == Stage::Delayed) => {
+            format!("{what}, {}", time_text(due))
+        }
         Some(due) if run.idle && !what.is_empty() && what == run.waits_for => {
             format!("{what} until {}", time_text(due))
         }
@@ -54,23 +59,33 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
         ("failing", format!("step {name:?}: attempt {attempts} has failed; the next is due at {next}"))
     });
     let is_cancelling = run.cancelled && !is_ended(run);
+    let fails = is_deployed(run) && !(run.trouble.is_empty() && run.blocked.is_empty());
+    let force = if fails { ", and may never see it; to end the run at once: cancel --force" } else { "" };
     let set_aside = format!("{} of its signals did not decode; its history has them", run.signals_set_aside);
     let rows = [
         ("run", format!("{}/{}", run.workflow, run.id)),
         ("state", state_name(run.state()).into()),
-        ("cancel", if is_cancelling { "requested; its handler has not ended yet".into() } else { String::new() }),
-        ("version", run.version.to_string()),
+        (
+            "cancel",
+            if is_cancelling { format!("requested; its handler has not ended yet{force}") } else { String::new() },
+        ),
+        ("handler", run.invocation.as_ref().map(|it| it.handler.clone()).unwrap_or_default()),
+        ("invocation", describe::invocation_id(run)),
+        (if is_deployed(run) { "deployment" } else { "version" }, run.version.to_string()),
         ("host", found.host.clone()),
         ("started", time(run.started_at_ms)),
         ("ended", time(run.ended_at_ms)),
         ("waits for", waits(run)),
-        ("since", if waits(run).is_empty() { String::new() } else { time(run.waits_since_ms) }),
+        (
+            "since",
+            if waits(run).is_empty() || run.waits_since_ms == 0 { String::new() } else { time(run.waits_since_ms) },
+        ),
         ("last error", if run.state() == RunState::Failed { error.into() } else { run.trouble.clone() }),
         ("set aside", if run.signals_set_aside > 0 { set_aside } else { String::new() }),
         ("journal", format!("{} entries, {}B", run.entries, bytes_text(run.bytes))),
     ];
     fields(output, rows.into_iter().chain(failing));
-    if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes >= RUN_BYTES_MAX / 10 * 9 {
+    if !is_deployed(run) && (run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes >= RUN_BYTES_MAX / 10 * 9) {
         say!("\nIts journal is nearly full: have its code use run.restart(input) before it is stuck.");
     }
     if run.state() == RunState::Stuck {
@@ -105,7 +120,7 @@ pub(super) fn history(output: Output, entries: &[RunEntry]) {
     }
     let row = |entry: &RunEntry| {
         let result = match (&*entry.error, entry.kind()) {
-            ("", Kind::Change | Kind::Sleep | Kind::Cancel) => String::new(),
+            ("", Kind::Change | Kind::Command | Kind::Sleep | Kind::Cancel) => String::new(),
             ("", _) => String::from_utf8_lossy(&entry.value).into_owned(),
             (error, _) => format!("error: {error}"),
         };

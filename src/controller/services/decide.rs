@@ -30,6 +30,12 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
     } else {
         decision.change.retire.extend(view.instances.iter().filter(|seen| seen.counts()).map(|seen| seen.task.id));
     }
+    if view.tend_deployments(&mut decision.change)? {
+        decision.next = decision.next.min(view.cluster.now + UNSETTLED_PERIOD);
+    }
+    if let Some(error) = view.deployment_error().filter(|_| !view.wanted.is_empty()) {
+        decision.blocked = Some(error.into());
+    }
     if view.cluster.has_rollouts() && view.job.published > 0 {
         let places = view.instances.chunk_by(|one, other| one.instance.place == other.instance.place);
         let places = places.map(|place| place.iter().map(|seen| &seen.task));
@@ -102,7 +108,7 @@ impl<'a> Decision<'a> {
             }
             _ => {}
         }
-        if seen.instance.retired_ms > 0 && !seen.task.stop_wanted {
+        if seen.instance.retired_ms > 0 && !seen.task.stop_wanted && !self.view.keeps(seen) {
             let is_reachable = seen.task.phase() == TaskPhase::Running && !seen.instance.ports.is_empty();
             // The pause lets clients move to another instance. Without one it would only lengthen the gap.
             let is_last = is_awaited && self.view.job.published == 0;
@@ -120,7 +126,8 @@ impl<'a> Decision<'a> {
         let (cluster, instance) = (self.view.cluster, &seen.instance);
         let is_unhealthy = !instance.healthy && instance.health_since_ms > 0 && !instance.restart_wanted;
         // A worker that is draining or away would not start it again.
-        let may_restart = seen.counts() && worker::is_available(cluster.worker(seen.worker)?, cluster.now);
+        let is_used = seen.counts() || !seen.task.stop_wanted && self.view.keeps(seen);
+        let may_restart = is_used && worker::is_available(cluster.worker(seen.worker)?, cluster.now);
         let after = service::restart_after(seen.task.options.as_ref()?).filter(|_| is_unhealthy && may_restart)?;
         let started = ClusterTime(task::current(&seen.task)?.started_ms);
         Some((ClusterTime(instance.health_since_ms) + after).max(started + seen.start_period()))
@@ -237,7 +244,7 @@ impl<'a> Decision<'a> {
         let (right, wrong): (Vec<&Seen>, Vec<&Seen>) =
             view.in_place(place).filter(|seen| seen.counts()).partition(|seen| is_right(seen));
         if let Some(kept) = right.iter().find(|seen| seen.is_healthy()) {
-            let is_proven = self.is_due(view.proven_at(kept));
+            let is_proven = self.is_due(view.proven_at(kept)) && !view.awaits_registration(kept);
             progress.unproven += u32::from(!is_proven);
             let others = right.iter().filter(|seen| seen.task.id != kept.task.id);
             // The predecessor takes the address back if the successor fails early.
@@ -398,6 +405,9 @@ impl<'a> Decision<'a> {
         if !rollout.hook_error.is_empty() {
             return Ok(Some(rollout.hook_error));
         }
+        if rollout.is_deployment_refused {
+            return Ok(Some(rollout.deployment_error));
+        }
         let newest = || view.instances.iter().filter(|seen| seen.is_newest && seen.is_wanted());
         for seen in newest().filter(|seen| !seen.is_healthy()) {
             let is_refusal = |(_, exit): &(u64, &_)| is_port_refusal(exit);
@@ -453,11 +463,13 @@ impl<'a> Decision<'a> {
         let newest = || view.instances.iter().filter(|seen| seen.is_newest && seen.is_wanted());
         let hook = service::hook(view.cluster.rows, view.job)?;
         let is_hook_running = hook.as_ref().is_some_and(|hook| task::current(hook).is_some());
-        let is_ending = |seen: &Seen| !seen.is_wanted() && !seen.is_silent() && seen.worker > 0;
+        let is_ending =
+            |seen: &Seen| !seen.is_wanted() && !seen.is_silent() && seen.worker > 0 && !view.outlasts_update(seen);
         let waits_for_end = newest().any(|new| new.worker == 0 && view.in_place(new.instance.place).any(is_ending));
         let has_canaries = service::awaits_promotion(view.job, view.spec);
         let canaries = view.wanted.len().min(view.update.canary as usize);
-        let awaits_operator = has_canaries && newest().filter(|seen| seen.is_healthy()).count() >= canaries;
+        let awaits_operator = has_canaries
+            && newest().filter(|seen| seen.is_healthy() && !view.awaits_registration(seen)).count() >= canaries;
         if is_hook_running || waits_for_end || awaits_operator {
             return Ok(None);
         }

@@ -122,17 +122,23 @@ impl<'a> Room<'a> {
         let choose = |workers: &[Worker]| scheduler::choose(new, workers, now, &crowds).map(|worker| worker.id);
         let crowd =
             |id: u64| view.cluster.worker(id).map(|it| scheduler::crowd(new, it, &view.cluster.workers, &crowds));
-        let afterwards = without(&self.workers, [old]);
+        let outlasts =
+            view.outlasts_update(old) && new.instance.as_ref().is_some_and(|it| it.program != old.instance.program);
+        let afterwards = without(&self.workers, Some(old).filter(|_| !outlasts));
         // Data that a program keeps outside a volume is on the worker where it runs.
         let stays = afterwards.iter().any(|it| it.id == old.worker && scheduler::unfit(new, it, now).is_none());
-        let after = if stays { Some(old.worker) } else { choose(&afterwards) };
+        let after = if stays { Some(old.worker) } else { choose(&afterwards) }.filter(|_| !outlasts);
         let is_single = service::is_single(new) || service::is_single(&old.task);
         let beside = choose(&self.workers).filter(|_| !is_single);
 
         let has_successor =
             |seen: &Seen| view.in_place(seen.instance.place).any(|it| it.task.id > seen.task.id && it.worker > 0);
         let is_ending = |seen: &&Seen| !seen.is_silent() && (!seen.is_wanted() || has_successor(seen));
-        let ending = view.instances.iter().filter(is_ending).filter(|seen| seen.task.id != old.task.id);
+        let ending = view
+            .instances
+            .iter()
+            .filter(is_ending)
+            .filter(|seen| seen.task.id != old.task.id && !view.outlasts_update(seen));
         let later = choose(&without(&self.workers, ending)).filter(|_| !is_single || after.is_none());
         let is_better = |one: u64, other: Option<u64>| other.is_none_or(|other| crowd(one) < crowd(other));
         // Where the zone has no room for both, the spread counts for more than one instance of several.
@@ -153,6 +159,9 @@ impl<'a> Room<'a> {
                 self.workers = afterwards;
                 self.take(place, id, new);
                 Way::After(id)
+            }
+            (_, None) if outlasts => {
+                Way::Blocked(format!("a deployment's versions run side by side: {}", self.explain(new, &afterwards)))
             }
             (_, None) => Way::Blocked(self.explain(new, &afterwards)),
         };
@@ -190,7 +199,8 @@ pub(crate) fn plan(head: &Head, rows: &View, spec: &JobSpec) -> Result<PlanJobRe
     let mut room = Room::new(&view);
     let is_surplus =
         |seen: &&Seen| seen.worker == 0 || !seen.is_wanted() || !view.wanted.contains(&seen.instance.place);
-    room.workers = without(&room.workers, view.instances.iter().filter(is_surplus));
+    room.workers =
+        without(&room.workers, view.instances.iter().filter(is_surplus).filter(|it| !view.outlasts_update(it)));
     let mut reply = PlanJobReply { wanted: view.wanted.len() as u32, ..PlanJobReply::default() };
     reply.refusal = template::check_cycles(rows, spec)?.err().map(|reject| reject.to_string()).unwrap_or_default();
     if view.is_on_all_workers() && view.wanted.is_empty() {
@@ -209,7 +219,7 @@ pub(crate) fn plan(head: &Head, rows: &View, spec: &JobSpec) -> Result<PlanJobRe
         let why = match old.map(|old| Ok::<_, Fault>((old, room.replace(old, &new)?))).transpose()? {
             None => room.begin(place, &new)?,
             Some((old, Way::Beside)) => {
-                room.workers = without(&room.workers, [old]);
+                room.workers = without(&room.workers, Some(old).filter(|old| !view.outlasts_update(old)));
                 None
             }
             Some((_, Way::After(_))) => {

@@ -8,14 +8,17 @@
 //! | this one | which jobs need a decision |
 //! | `view` | a service as the leader sees it |
 //! | `decide` | what happens in each place, and when an update has succeeded or failed |
+//! | `deployments` | which instances of a deployment are asked for their services, and which stay for their runs |
 //! | `fit` | whether and where a successor can run |
 
 mod decide;
+mod deployments;
 mod fit;
 mod view;
 
 use std::collections::BTreeMap;
 
+pub(crate) use self::deployments::Discovery;
 pub(crate) use self::fit::plan;
 use self::view::{Cluster, ServiceView};
 use crate::error::Fault;
@@ -29,7 +32,11 @@ use crate::time::ClusterTime;
 
 /// What the leader knows of the services.
 #[derive(Default)]
-pub struct Services(BTreeMap<String, Known>);
+pub struct Services {
+    known: BTreeMap<String, Known>,
+    /// By job, as of the last look.
+    pub(crate) discoveries: BTreeMap<String, Discovery>,
+}
 
 /// How a job was when nothing was to be done.
 struct Known {
@@ -74,24 +81,28 @@ impl Services {
     /// The database failed.
     pub fn due(&mut self, head: &v1::Head, rows: &View, soon: ClusterTime) -> Result<Vec<v1::Command>, Fault> {
         if head.jobs == 0 {
-            self.0.clear();
+            *self = Self::default();
             return Ok(Vec::new());
         }
         let cluster = Cluster::read(head, rows, soon)?;
         let workers = cluster.fingerprint();
         let jobs = job::all(rows)?;
-        self.0.retain(|name, _| jobs.iter().any(|job| job.name == *name));
+        self.known.retain(|name, _| jobs.iter().any(|job| job.name == *name));
+        self.discoveries.retain(|name, _| jobs.iter().any(|job| job.name == *name));
         let mut due = Vec::new();
         for job in jobs {
             // The whole row is compared: a job that is removed and put again starts its counters anew.
             let is_known = |known: &Known| known.job == job && known.workers == workers && soon < known.next;
-            if self.0.get(&job.name).is_some_and(is_known) {
+            if self.known.get(&job.name).is_some_and(is_known) {
                 continue;
             }
             let spec = job::spec(rows, &job)?;
-            let (change, next) = decide::decide(&ServiceView::read(&cluster, &job, &spec)?)?;
+            let view = ServiceView::read(&cluster, &job, &spec)?;
+            let (change, next) = decide::decide(&view)?;
+            self.discoveries.remove(&job.name);
+            self.discoveries.extend(view.discovery()?.map(|discovery| (job.name.clone(), discovery)));
             if change == (ChangeInstances { job: job.name.clone(), seen: job.changes, ..Default::default() }) {
-                self.0.insert(job.name.clone(), Known { job, workers, next });
+                self.known.insert(job.name.clone(), Known { job, workers, next });
             } else {
                 due.push(command::plain(ROOT, Kind::ChangeInstances(change)));
             }

@@ -172,6 +172,8 @@ pub(super) struct ServiceView<'a> {
     pub(super) instances: Vec<Seen>,
     /// The places that are to have an instance.
     pub(super) wanted: BTreeSet<u32>,
+    /// Of the newest version, if that is a deployment; otherwise 0.
+    pub(super) program: u64,
 }
 
 impl<'a> ServiceView<'a> {
@@ -202,6 +204,7 @@ impl<'a> ServiceView<'a> {
             may_roll_back: service.is_some() && good.as_ref().is_some_and(|good| !is_alike(good, spec)),
             good,
             instances,
+            program: service::program_of(spec),
             wanted: (0..service.map_or(0, |service| service.count)).collect(),
         };
         if view.is_on_all_workers() {
@@ -297,6 +300,6 @@ impl<'a> ServiceView<'a> {
     }
 
     pub(super) fn is_proven(&self, seen: &Seen) -> bool {
-        seen.is_healthy() && self.cluster.now >= self.proven_at(seen)
+        seen.is_healthy() && self.cluster.now >= self.proven_at(seen) && !self.awaits_registration(seen)
     }
 }

@@ -2,6 +2,7 @@
 
 mod listener;
 pub(super) mod tls;
+mod web;
 
 use std::io;
 use std::net::SocketAddr;
@@ -66,6 +67,10 @@ impl Network for Sockets {
             Some(Ok(tls)) => channel(address, Some((&tls.settings(), PINNED_HOST))),
             Some(Err(fault)) => refusing(format!("{address} has no valid certificate: {fault}")),
         }
+    }
+
+    fn connect_url(&self, url: &http::Uri, is_http1: bool) -> Channel {
+        web::channel(url, is_http1, self.tls.as_ref().map(Tls::settings).as_ref().map_or("", |it| &it.authorities))
     }
 
     fn scheme(&self) -> &'static str {

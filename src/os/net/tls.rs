@@ -33,7 +33,7 @@ pub struct Tls(Arc<RwLock<Arc<Settings>>>);
 /// The settings for new connections.
 #[derive(Clone)]
 pub(super) struct Settings {
-    authorities: String,
+    pub(super) authorities: String,
     pub(super) trusted: ClientTlsConfig,
     /// The server's certificate; `None` in a client.
     pub(super) shown: Option<Shown>,

@@ -14,6 +14,8 @@ pub(crate) enum Principal<'a> {
     Token { id: u64, role: &'a str },
     /// An attempt of a task with a role.
     Attempt { task: u64, token: u64, role: &'a str },
+    /// A deployment's handlers. They have no credential: apply acts for them.
+    Deployment { id: u64, role: &'a str },
     /// Of a join token.
     Joining { id: u64 },
     /// A worker, with the join token that its credential was issued for.
@@ -31,6 +33,7 @@ impl<'a> Principal<'a> {
         match self {
             Self::Token { id, role } => format!("{PREFIX}token {id} 0 {role}"),
             Self::Attempt { task, token, role } => format!("{PREFIX}attempt {task} {token} {role}"),
+            Self::Deployment { id, role } => format!("{PREFIX}deployment {id} 0 {role}"),
             Self::Joining { id } => format!("{PREFIX}joining {id} 0 "),
             Self::Worker { id, credential } => format!("{PREFIX}worker {id} {credential} "),
         }
@@ -44,6 +47,7 @@ impl<'a> Principal<'a> {
         match kind {
             "token" => Some(Self::Token { id, role }),
             "attempt" => Some(Self::Attempt { task: id, token: second, role }),
+            "deployment" => Some(Self::Deployment { id, role }),
             "joining" => Some(Self::Joining { id }),
             "worker" => Some(Self::Worker { id, credential: second }),
             _ => None,
@@ -53,7 +57,7 @@ impl<'a> Principal<'a> {
     /// The role that it acts with. Workers have none.
     pub(crate) fn role(self) -> Option<&'a str> {
         match self {
-            Self::Token { role, .. } | Self::Attempt { role, .. } => Some(role),
+            Self::Token { role, .. } | Self::Attempt { role, .. } | Self::Deployment { role, .. } => Some(role),
             Self::Joining { .. } | Self::Worker { .. } => None,
         }
     }
@@ -64,6 +68,7 @@ pub(crate) fn label(user: &str, since: Option<u64>) -> String {
     match Principal::of(user) {
         Some(Principal::Token { id, role }) => format!("token {id} (role {role})"),
         Some(Principal::Attempt { task, token, role }) => format!("task {task} (attempt {token}, role {role})"),
+        Some(Principal::Deployment { id, role }) => format!("deployment {id} (role {role})"),
         Some(Principal::Joining { id }) => format!("join token {id}"),
         Some(Principal::Worker { id, .. }) => format!("worker {id}"),
         None if user.is_empty() => "(anonymous)".into(),

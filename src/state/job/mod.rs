@@ -257,6 +257,11 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     {
         return Ok(Err(reject));
     }
+    if let Some(job) = &found
+        && let Err(reject) = workflow::object::jobs::check_version(&apply.rows, job, spec)?
+    {
+        return Ok(Err(reject));
+    }
     if let Err(reject) = template::check_cycles(&apply.rows, spec)? {
         return Ok(Err(reject));
     }
@@ -341,6 +346,7 @@ pub(super) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     apply.rows.put(Table::JobVersions, &job_key(&job.name, job.version), &row.encode_to_vec())?;
     let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
     in_use.push(job.good_version);
+    in_use.extend(job.deployments.iter().map(|deployment| deployment.version));
     let instances = service::instances(&apply.rows, &job.name)?;
     let instances = instances.iter().filter(|task| !task::is_ended(task));
     in_use.extend(instances.filter_map(|task| Some(task.instance.as_ref()?.version)));
@@ -365,6 +371,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         runs::forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
+    workflow::object::jobs::on_removed(apply, job)?;
     if job.hook > 0 {
         task::forget(apply, TaskId(job.hook))?;
     }

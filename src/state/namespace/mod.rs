@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::auth::{self, Auth, Rights};
 use super::machine::Apply;
 use super::table::{self, ALL, Read, Table};
-use super::{job, publish, task, vm, volume};
+use super::{job, publish, task, vm, volume, workflow};
 use crate::error::{Fault, Reject};
 use crate::limits::{AUTH_NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, NAMESPACE_USERS_MAX, NAMESPACES_MAX};
 use crate::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus, Task};
@@ -216,6 +216,8 @@ pub(super) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
     } else if let Some(volume) = volume::all(rows)?.iter().find(|volume| !volume.is_deleted && of(&volume.job) == name)
     {
         format!("has the volume {0}; first: cairn volume delete {0}", volume.name)
+    } else if let Some(it) = workflow::object::deployments(rows)?.iter().find(|it| it.namespace == name) {
+        format!("has the deployment {0}; first: cairn deployment remove {0}", it.id)
     } else {
         apply.rows.remove(Table::Namespaces, name.as_bytes())?;
         return auth::forget_namespace(apply, name).map(Ok);

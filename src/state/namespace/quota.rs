@@ -104,10 +104,10 @@ fn of_job(rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
     for run in job::live_runs(rows, &job.name)? {
         running = running.plus(of_version(run.version)?);
     }
-    // An instance and its successor count once.
-    let mut places: BTreeMap<u32, Amounts> = BTreeMap::new();
+    // An instance and its successor count once, but the versions of a deployment each.
+    let mut places: BTreeMap<(u32, u64), Amounts> = BTreeMap::new();
     for task in service::instances(rows, &job.name)?.iter().filter(|task| !task::is_ended(task)) {
-        let place = places.entry(task.instance.as_ref().map_or(0, |instance| instance.place)).or_default();
+        let place = places.entry(task.instance.as_ref().map_or((0, 0), |it| (it.place, it.program))).or_default();
         *place = place.max(Amounts::of_task(task::wanted(task)));
     }
     let manifest = volume::find(rows, &job.volume)?.and_then(|volume| volume.manifest);
@@ -218,9 +218,21 @@ pub(super) fn check_job(
     if let Err(reject) = check_states_disk(namespace, earlier.as_ref(), spec) {
         return Ok(Err(reject));
     }
-    // A new version takes over what the job has, unless it runs beside the earlier runs.
-    let had = before.filter(|_| !spec.overlap).map(|job| of_job(rows, job)).transpose()?.unwrap_or_default();
-    check(rows, namespace, of_spec(rows, spec)?.with(had, u64::saturating_sub))
+    // A new version takes over what the job has, unless it runs beside the earlier runs. One old version of a
+    // deployment may stay beyond the quota, but no second one.
+    let program = service::program_of(spec);
+    let is_further = |job: &Job| job.deployments.len() > 1 && job.deployments.iter().all(|it| it.program != program);
+    let had = before
+        .filter(|job| !spec.overlap && !is_further(job))
+        .map(|job| of_job(rows, job))
+        .transpose()?
+        .unwrap_or_default();
+    Ok(check(rows, namespace, of_spec(rows, spec)?.with(had, u64::saturating_sub))?.map_err(|reject| match reject {
+        Reject::Conflict(why) if before.is_some_and(is_further) => Reject::Conflict(format!(
+            "{why}. The job's old versions count until their runs end; see: cairn deployment list"
+        )),
+        reject => reject,
+    }))
 }
 
 pub(super) fn check_trigger(rows: &impl Read, namespace: &Namespace, job: &Job) -> Result<Result<(), Reject>, Fault> {

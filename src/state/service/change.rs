@@ -1,12 +1,13 @@
 //! Applies the leader's decisions about a service, if its instances are still as the leader saw them.
 
-use super::{in_place, name, note, on_put, reserve, rollout, volume_names, write};
+use super::{in_place, name, note, on_put, program_of, reserve, rollout, volume_names, write};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{EXIT_MESSAGE_BYTES_MAX, TASKS_LIVE_MAX};
 use crate::proto::v1::{self, Instance, Job, JobSpec, ServiceStatus, Task, TaskOptions, TaskPhase, TaskSpec};
 use crate::state::machine::Apply;
 use crate::state::table::Read;
+use crate::state::workflow::object;
 use crate::state::{job, task, volume, worker};
 
 /// The task that an instance of a version would be in a place.
@@ -22,14 +23,18 @@ pub(crate) fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpe
         false => (job.volume.clone(), job.home),
     };
     let pinned_to = if service.on_all_workers { place.into() } else { 0 };
-    let instance = Instance { place, version, spread: service.spread, volume, home, pinned_to, ..Instance::default() };
+    let (spread, program) = (service.spread, program_of(spec));
+    let instance = Instance { place, version, spread, volume, home, pinned_to, program, ..Instance::default() };
     let options = (options != TaskOptions::default()).then_some(options);
     Ok(Task { spec: Some(task), options, job: job.name.clone(), instance: Some(instance), ..Task::default() })
 }
 
 /// A new instance of the newest or the last good version; `None` if there can be none.
 fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Result<Option<Task>, Fault> {
-    let version = if is_good { job.good_version } else { job.version };
+    instance_of(apply, job, if is_good { job.good_version } else { job.version }, place)
+}
+
+fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Result<Option<Task>, Fault> {
     let spec = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some());
     let Some(spec) = spec.filter(|_| !job.stopped && apply.head.tasks_live < TASKS_LIVE_MAX) else { return Ok(None) };
     if !volume_names(&spec).is_empty() && !volume::ensure(apply, &job.name, place)? {
@@ -71,6 +76,14 @@ pub(in crate::state) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstanc
             }
         }
     }
+    for kept in job.deployments.iter().filter(|it| change.begin_kept.contains(&it.id)) {
+        if let Some(mut task) = instance_of(apply, &job, kept.version, 0)? {
+            sometimes!("an instance of an old version began for its runs");
+            task.instance.iter_mut().for_each(|instance| instance.retired_ms = apply.head.cluster_time_ms.max(1));
+            task::create(apply, task)?;
+        }
+    }
+    change.undeploy.iter().try_for_each(|id| object::jobs::undeploy(apply, *id))?;
     // What was done above has changed the row.
     let Some(mut job) = job::find(&apply.rows, &change.job)? else { return Ok(true) };
     if let Some(status) = &change.status {
@@ -109,7 +122,8 @@ fn retire(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let Some(mut task) = task::find(&apply.rows, id)? else { return Ok(()) };
     let Some(instance) = task.instance.as_mut().filter(|instance| instance.retired_ms == 0) else { return Ok(()) };
     instance.retired_ms = apply.head.cluster_time_ms.max(1);
-    let text = format!("{} has no address any more, and is stopped soon", name(&task));
+    let when = if instance.program == 0 { "soon" } else { "when no run needs it" };
+    let text = format!("{} has no address any more, and is stopped {when}", name(&task));
     note(apply, &task, "retired", text)?;
     write(apply, &task)
 }

@@ -37,7 +37,7 @@ pub(super) use self::reserve::release as release_reserves;
 pub(crate) use self::rollout::{awaits_promotion, hook};
 pub(super) use self::rollout::{drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started};
 pub(super) use self::spec::{check, check_ports, needs_rollouts};
-pub(crate) use self::spec::{check_change, hook_command, restart_after, volume_names};
+pub(crate) use self::spec::{check_change, hook_command, program_of, restart_after, volume_names};
 pub use self::spec::{is_alike, is_needed};
 use super::event::{self, job_prefix};
 use super::machine::Apply;
@@ -71,7 +71,16 @@ pub(crate) fn is_single(task: &Task) -> bool {
 /// The instance that must end before this one may be assigned.
 pub(crate) fn predecessor(rows: &impl Read, task: &Task) -> Result<Option<Task>, Fault> {
     let Some(instance) = &task.instance else { return Ok(None) };
+    let deployments =
+        if instance.reserved_on > 0 { job::find(rows, &task.job)?.map(|job| job.deployments) } else { None };
+    // An instance that stays for its deployment's runs neither waits for another, nor is it waited for.
+    let is_kept =
+        |it: &v1::Instance| it.retired_ms > 0 && deployments.iter().flatten().any(|one| one.program == it.program);
     let blocks = |other: &Task| {
+        if other.instance.as_ref().is_some_and(|it| is_kept(it) && it.program != instance.program) || is_kept(instance)
+        {
+            return false;
+        }
         let is_silent = other.instance.as_ref().is_some_and(|other| other.silent);
         let is_retired = other.instance.as_ref().is_some_and(|other| other.retired_ms > 0);
         let must_wait = (is_single(task) || instance.reserved_on > 0 && is_retired) && !is_silent;

@@ -17,6 +17,7 @@ use crate::proto::v1::{
 use crate::state::event::job_key;
 use crate::state::machine::Apply;
 use crate::state::table::{self, Read, Table};
+use crate::state::workflow::object;
 use crate::state::{format, job, task};
 
 /// The most that a hook reserves. It runs beside the old instances, which may leave no room for another of their size.
@@ -84,6 +85,7 @@ pub(in crate::state) fn on_started(
             Rollout { is_promoted: false, hook_succeeded, is_cold, ..unguarded(apply, spec) }
         }
     };
+    let rollout = Rollout { deployment_error: String::new(), is_deployment_refused: false, ..rollout };
     if job.rollout.as_ref() != Some(&rollout) {
         job.rollout = Some(rollout);
         job.changes += 1;
@@ -172,6 +174,7 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
     }
     reserve::release(apply, job)?;
     job.good_version = job.version;
+    object::jobs::on_good(apply, job)?;
     job.changes += 1;
     job::write(apply, job)?;
     job::note(apply, &job.name, "good", format!("version {} is healthy in all places", job.version))

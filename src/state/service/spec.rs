@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use prost::Message as _;
+use xxhash_rust::xxh3::xxh3_64;
+
 use crate::error::Reject;
 use crate::limits::{
     CHECK_TIME_MIN, FEATURE_BYTES_MAX, INSTANCES_MAX, JOB_NAME_BYTES_MAX, PORTS_MAX, RESTART_AFTER, SERVICE_TIME_MAX,
@@ -82,7 +85,29 @@ pub(in crate::state) fn check(spec: &JobSpec) -> Result<(), Reject> {
     if let Some(check) = &options.health {
         check_health(check, &options)?;
     }
-    Ok(())
+    if service.deployment.is_empty() { Ok(()) } else { check_deployment(service, &options) }
+}
+
+fn check_deployment(service: &Service, options: &TaskOptions) -> Result<(), Reject> {
+    let name = &service.deployment;
+    let obstacle = match () {
+        () if options.ports.iter().all(|port| port.name != *name) => {
+            return invalid(
+                "deployment",
+                format!("\"{:.100}\"; the job has no such port", name.escape_debug().to_string()),
+            );
+        }
+        () if service.exclusive => "exclusive",
+        () if service.on_all_workers => "count = \"all\"",
+        () if options.guest.is_some() => "a vm",
+        () if !options.volumes.is_empty() => "volumes",
+        () if options.ports.iter().any(|port| port.number > 0) => "a fixed port",
+        () => return Ok(()),
+    };
+    invalid(
+        "deployment",
+        format!("not with {obstacle}: its old versions run beside the new one until their runs have ended"),
+    )
 }
 
 /// Checks a time in milliseconds, of which 0 stands for the default.
@@ -192,7 +217,7 @@ pub(in crate::state) fn check_ports(ports: &[v1::Port]) -> Result<(), Reject> {
 
 /// Whether a service uses settings that format 7 has added.
 pub(in crate::state) fn needs_rollouts(service: &Service) -> bool {
-    service.count == 0 || service.update.is_some() || service.on_all_workers
+    service.count == 0 || service.update.is_some() || service.on_all_workers || !service.deployment.is_empty()
 }
 
 /// The command that must succeed before a version's first instance starts; empty if there is none.
@@ -216,8 +241,17 @@ pub(crate) fn restart_after(options: &TaskOptions) -> Option<Duration> {
 
 /// Whether two specifications run the same, however often, and wherever that is published.
 pub fn is_alike(one: &JobSpec, other: &JobSpec) -> bool {
-    let kind = |spec: &JobSpec| spec.service.as_ref().map(|service| (service.exclusive, service.on_all_workers));
+    let kind =
+        |spec: &JobSpec| spec.service.as_ref().map(|it| (it.exclusive, it.on_all_workers, it.deployment.clone()));
     one.steps == other.steps && kind(one) == kind(other) && hook_command(one) == hook_command(other)
+}
+
+/// A number that deployments share if they are [alike](is_alike); 0 for other jobs. It is a stored format.
+pub(crate) fn program_of(spec: &JobSpec) -> u64 {
+    let Some(service) = spec.service.as_ref().filter(|service| !service.deployment.is_empty()) else { return 0 };
+    let update = Some(v1::Update { before: hook_command(spec).into(), ..v1::Update::default() });
+    let service = Some(Service { deployment: service.deployment.clone(), update, ..Service::default() });
+    xxh3_64(&JobSpec { steps: spec.steps.clone(), service, ..JobSpec::default() }.encode_to_vec()).max(1)
 }
 
 /// Refuses a change that would take a service's instances or data away from it.

@@ -5,7 +5,7 @@
 
 use super::change::Answer;
 use super::index::Tag;
-use super::{FORCED, append, end, find, first_rows, is_durable, is_ended, key, missing, put, take};
+use super::{FORCED, append, end, find, first_rows, is_durable, is_ended, key, missing, object, put, take};
 use crate::error::Fault;
 use crate::ids::TaskId;
 use crate::limits::CANCEL_RUNS_MAX;
@@ -17,7 +17,7 @@ use crate::state::task;
 /// Appends a cancellation to the journals of a run and its descendants; with `force`, ends them at once.
 pub(super) fn cancel(apply: &mut Apply<'_>, workflow: &str, id: &str, force: bool) -> Answer {
     let Some(run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
-    let is_repeat = is_durable(apply) && (is_ended(&run) || run.cancelled && !force);
+    let is_repeat = is_durable(apply) && (is_ended(&run) || run.cancelled && !force && !object::is_deployed(&run));
     let mut keys = vec![key(workflow, id)];
     for _ in 0..CANCEL_RUNS_MAX {
         let Some(key) = keys.pop() else { break };
@@ -38,7 +38,9 @@ fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<
     let Some(mut run) = take(apply, key)? else { return Ok(Vec::new()) };
     let mut children: Vec<_> = run.children.iter().map(|child| super::key(&child.workflow, &child.id)).collect();
     let mut tasks: Vec<_> = run.pending.iter().map(|pending| pending.task).filter(|task| *task > 0).collect();
-    if is_ended(&run) || run.cancelled && !force {
+    if !is_ended(&run) && !force && object::cancel(apply, &mut run)? {
+        children.clear();
+    } else if is_ended(&run) || run.cancelled && !force {
         // What it waits for now may be its compensation.
         tasks.clear();
         children.retain(|_| !is_durable(apply));

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    append, cancel, check_name, check_value, check_workflow, find, host, invalid, is_durable, key, missing, put,
-    quarantine, reset, retention, settings, signal, take,
+    append, cancel, check_name, check_value, check_workflow, find, host, invalid, is_durable, key, missing, object,
+    put, quarantine, reset, retention, settings, signal, take,
 };
 use crate::error::{Fault, Reject};
 use crate::limits::{RUNS_LIVE_MAX, WORKFLOW_NAME_BYTES_MAX};
@@ -82,17 +82,31 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
     if let Err(reject) = retention::make_room(apply)?.and_then(|()| check_live(apply)) {
         return Ok(Err(reject));
     }
-    let Some(version) = host::newest(apply, workflow)? else { return Ok(Err(settings::never_served(workflow))) };
+    let (version, invocation) = match (object::as_main(apply, &new)?, host::newest(apply, workflow)?) {
+        (Err(reject), _) => return Ok(Err(reject)),
+        (Ok(Some(invocation)), _) => (0, Some(invocation)),
+        (Ok(None), Some(version)) => (version, None),
+        (Ok(None), None) => return Ok(Err(settings::never_served(workflow))),
+    };
+    let input = RunEntry { value: Bytes::copy_from_slice(input), ..RunEntry::default() };
+    let mut run = create(apply, Run { version, invocation, ..new }, input)?;
+    match run.invocation {
+        Some(_) => object::started(apply, &mut run, 0)?,
+        None => settings::admit(apply, &mut run)?,
+    }
+    put(apply, &mut run)?;
+    Ok(Ok(ChangeRunReply { number: run.number, started: true, is_repeat: false }))
+}
+
+/// Numbers a new run, and begins its journal. It is not admitted yet.
+pub(super) fn create(apply: &mut Apply<'_>, new: Run, input: RunEntry) -> Result<Run, Fault> {
     apply.head.runs_started += 1;
     apply.head.runs_live += 1;
     let started_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    let mut run = Run { number: apply.head.runs_started, version, started_at_ms, ..new };
+    let mut run = Run { number: apply.head.runs_started, started_at_ms, ..new };
     run.set_state(RunState::Running);
-    let kind = run_entry::Kind::Start.into();
-    append(apply, &mut run, RunEntry { kind, value: Bytes::copy_from_slice(input), ..RunEntry::default() })?;
-    settings::admit(apply, &mut run)?;
-    put(apply, &mut run)?;
-    Ok(Ok(ChangeRunReply { number: run.number, started: true, is_repeat: false }))
+    append(apply, &mut run, RunEntry { kind: run_entry::Kind::Start.into(), ..input })?;
+    Ok(run)
 }
 
 pub(super) fn check_live(apply: &Apply<'_>) -> Result<(), Reject> {

@@ -14,12 +14,14 @@ use super::reset::reset;
 use super::signal::NO_MORE_SIGNALS;
 use super::{
     append, check_name, check_value, count_pending, derived_key, find, first_rows, is_durable, is_ended, key, key_of,
-    path, put, set_pending, short, tail, take,
+    object, path, put, set_pending, short, tail, take,
 };
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::TaskId;
 use crate::limits::RUN_CHILDREN_MAX;
 use crate::metrics::spans;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::command::Kind as Command;
 use crate::proto::v1::run_entry::Kind;
@@ -35,6 +37,7 @@ use crate::state::table::{Table, key_number, number_key};
 use crate::state::task;
 
 /// What came of a record's effect.
+#[allow(clippy::large_enum_variant)] // there is one at a time, and most are answers
 pub(super) enum Outcome {
     /// It has none, or has had it before.
     Nothing,
@@ -44,6 +47,8 @@ pub(super) enum Outcome {
     Child(RunName),
     /// A task is there, whose end answers the call.
     Task(TaskId),
+    /// An invocation or a promise answers the call.
+    Awaiting(object::Awaited),
     /// Why it has to wait.
     Deferred(String),
     /// The log entry's budget is used up: the host sends the record again.
@@ -56,6 +61,7 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
         Some(Said::Change(_)) => Kind::Change,
         Some(Said::Child(_)) => Kind::Child,
         Some(Said::Task(_)) => Kind::Task,
+        Some(Said::Operation(_)) => Kind::Answer,
         _ => return Ok(Outcome::Nothing),
     };
     let is_new = host.protocol > 0;
@@ -77,6 +83,7 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
         }
         Some(Said::Child(child)) => start_child(apply, run, record, child, &host.user)?,
         Some(Said::Task(command)) => start_task(apply, run, record, command, &host.user)?,
+        Some(Said::Operation(operation)) => object::operate_for_host(apply, run, (record, operation), &host.user)?,
         Some(Said::Change(command)) => {
             let reply = change(apply, run, record.call, command, &host.user)?;
             match rejection(&reply) {
@@ -89,7 +96,13 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
     };
     Ok(done.unwrap_or_else(|reject| match kind {
         _ if is_new && is_temporary(&reject) => Outcome::Deferred(reject.to_string()),
+        // A service may be deployed after its caller.
+        Kind::Answer if matches!(reject, Reject::NotFound(_)) => Outcome::Deferred(reject.to_string()),
         Kind::Change => Outcome::Answer(entry(record, kind, &refusal(&reject).encode_to_vec(), "")),
+        Kind::Answer => Outcome::Answer(RunEntry {
+            code: object::code_of(&reject),
+            ..entry(record, kind, &[], &reject.to_string())
+        }),
         _ => Outcome::Answer(entry(record, kind, &[], &reject.to_string())),
     }))
 }
@@ -101,11 +114,10 @@ pub(super) fn conclude(
     record: &RunRecord,
     outcome: Outcome,
 ) -> Result<(), Fault> {
-    let pending = |kind: Kind, task| PendingCall {
+    let pending = |kind: Kind| PendingCall {
         call: record.call,
         kind: kind.into(),
         name: record.name.clone(),
-        task,
         ..PendingCall::default()
     };
     match outcome {
@@ -120,19 +132,34 @@ pub(super) fn conclude(
                 run.children.push(name);
             }
             if is_durable(apply) {
-                set_pending(run, pending(Kind::Child, 0));
+                set_pending(run, pending(Kind::Child));
             }
         }
-        Outcome::Task(id) => {
-            let waiter = Tag::TaskWaiter.key(&[&number_key(id.0), &number_key(run.number), &number_key(record.call)]);
-            apply.rows.put(Table::RunIndexes, &waiter, &key_of(run))?;
-            set_pending(run, pending(Kind::Task, id.0));
+        Outcome::Task(id) => await_task(apply, run, (record.call, &record.name), id)?,
+        Outcome::Awaiting(awaited) => {
+            let topic = object::note_awaited(apply, run, record.call, awaited)?;
+            set_pending(run, PendingCall { topic, ..pending(Kind::Answer) });
         }
     }
     if record.is_repeat {
         run.blocked.clear();
     }
     Ok(())
+}
+
+/// Has a task's end answer a call.
+pub(super) fn await_task(
+    apply: &mut Apply<'_>,
+    run: &mut Run,
+    (call, name): (u64, &str),
+    id: TaskId,
+) -> Result<(), Fault> {
+    let waiter = Tag::TaskWaiter.key(&[&number_key(id.0), &number_key(run.number), &number_key(call)]);
+    set_pending(
+        run,
+        PendingCall { call, kind: Kind::Task.into(), name: name.into(), task: id.0, ..PendingCall::default() },
+    );
+    apply.rows.put(Table::RunIndexes, &waiter, &key_of(run))
 }
 
 /// Tells a run's host to ask again later.
@@ -142,7 +169,7 @@ pub(super) fn defer(run: &mut Run, why: &str) {
     run.deferrals += 1;
 }
 
-fn rejection(reply: &v1::Reply) -> Option<Reject> {
+pub(super) fn rejection(reply: &v1::Reply) -> Option<Reject> {
     match &reply.kind {
         Some(reply::Kind::Rejection(rejection)) => command::reject(rejection),
         _ => None,
@@ -150,7 +177,7 @@ fn rejection(reply: &v1::Reply) -> Option<Reject> {
 }
 
 /// Whether time or an operator can lift a refusal.
-fn is_temporary(reject: &Reject) -> bool {
+pub(super) fn is_temporary(reject: &Reject) -> bool {
     match reject {
         Reject::LimitReached { .. } | Reject::Kv(KvReject::NoSpace | KvReject::Corrupt) => true,
         Reject::Auth(AuthReject::Denied) => true,
@@ -170,7 +197,13 @@ fn trace_of(apply: &Apply<'_>, run: &Run) -> String {
 }
 
 /// Applies a command of a run as its host's user.
-fn change(apply: &mut Apply<'_>, run: &Run, call: u64, command: &Bytes, user: &str) -> Result<v1::Reply, Fault> {
+pub(super) fn change(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    call: u64,
+    command: &Bytes,
+    user: &str,
+) -> Result<v1::Reply, Fault> {
     let command = v1::Command::decode(command.clone()).context(|| "decode a change that a run makes".into())?;
     let kind = match command.kind {
         Some(Command::ChangeRun(change)) if !matches!(change.change, Some(Change::Reset(_) | Change::Delete(_))) => {
@@ -183,6 +216,8 @@ fn change(apply: &mut Apply<'_>, run: &Run, call: u64, command: &Bytes, user: &s
             | Command::SubmitTask(_)
             | Command::SubmitWith(_)),
         ) if traits(&kind).has_short_reply => kind,
+        // A deployment has no client of its own to read a key with.
+        Some(Command::Txn(txn)) if object::is_deployed(run) && reads_one_key(&txn) => Command::Txn(txn),
         _ => {
             let why = "a run changes keys, without asking for values, and starts tasks and runs".into();
             return Ok(refusal(&Reject::Invalid { field: "change".into(), why }));
@@ -192,6 +227,12 @@ fn change(apply: &mut Apply<'_>, run: &Run, call: u64, command: &Bytes, user: &s
         Ok(()) => run_one(apply, user, &kind),
         Err(reject) => Ok(refusal(&reject)),
     }
+}
+
+fn reads_one_key(txn: &TxnRequest) -> bool {
+    let is_one =
+        |it: &RequestOp| matches!(&it.request, Some(Request::RequestRange(range)) if range.range_end.is_empty());
+    txn.compare.is_empty() && txn.failure.is_empty() && matches!(&txn.success[..], [only] if is_one(only))
 }
 
 fn start_child(
@@ -275,7 +316,7 @@ fn adopt(
     Ok(Ok(outcome))
 }
 
-fn start_task(
+pub(super) fn start_task(
     apply: &mut Apply<'_>,
     run: &Run,
     record: &RunRecord,

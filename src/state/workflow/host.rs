@@ -1,16 +1,19 @@
 //! Workflow hosts, which serve workflows under a lease, and the assignment of runs to them. When a lease expires, the
 //! runs are reassigned without waiting for the host to exit: its later records carry a stale fencing token.
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use prost::Message;
 
 use super::{
-    PROTOCOL, check_workflow, first_key, first_rows, invalid, is_durable, put, quarantine, settings, take, version_key,
+    PROTOCOL, check_workflow, first_key, first_rows, invalid, is_durable, object, put, quarantine, served_by, settings,
+    take, version_key,
 };
 use crate::error::{Fault, Reject};
-use crate::limits::{HOST_LEASE, HOST_SERVES_MAX, RUN_HOSTS_MAX, TURN_RUNS_MAX, WORKFLOWS_MAX};
-use crate::proto::v1::{KeepHost, KeepHostReply, Run, RunHost, RunState, Served, ServedRow};
+use crate::limits::{
+    DEPLOYMENT_SERVICES_MAX, HOST_LEASE, HOST_SERVES_MAX, RUN_HOSTS_MAX, TURN_RUNS_MAX, WORKFLOWS_MAX,
+};
+use crate::proto::v1::{KeepHost, KeepHostReply, Run, RunHost, RunState, Served, ServedRow, durable_service};
 use crate::state::calendar;
 use crate::state::machine::Apply;
 use crate::state::table::{self, ALL, Read, Table, key_number, number_key, prefix_range};
@@ -28,6 +31,16 @@ pub fn check_host(keep: &KeepHost) -> Result<(), Reject> {
     }
     if keep.label.len() > 255 {
         return invalid("label", format!("{} bytes; at most 255", keep.label.len()));
+    }
+    if keep.objects.len() > DEPLOYMENT_SERVICES_MAX {
+        return invalid("objects", format!("{}; at most {DEPLOYMENT_SERVICES_MAX}", keep.objects.len()));
+    }
+    for object in &keep.objects {
+        object::check_service(object)?;
+        let is_served = keep.serves.iter().any(|it| (&it.workflow, it.version) == (&object.name, object.version));
+        if object.kind() != durable_service::Kind::Object || !is_served {
+            return invalid("objects", format!("{} is no object that the host serves", object.name));
+        }
     }
     keep.serves.iter().try_for_each(|served| check_workflow(&served.workflow))
 }
@@ -62,11 +75,21 @@ pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, F
     Ok(live.or(ever))
 }
 
+/// Whether a live host serves any version of a workflow.
+pub(super) fn has_live(rows: &impl Read, workflow: &str) -> Result<bool, Fault> {
+    let mut is_live = false;
+    rows.scan(Table::Served, prefix_range(&[workflow.as_bytes(), &[0]].concat()), &mut |key, _| {
+        is_live = !key.ends_with(&number_key(0));
+        Ok(if is_live { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(is_live)
+}
+
 /// Assigns a run, round-robin, to a workflow host that serves its version and speaks its protocol, if there is one.
 pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     run.host = 0;
     run.blocked.clear();
-    let version = version_key(&run.workflow, run.protocol, run.version);
+    let version = served_by(run);
     let Some(mut served) = served_row(&apply.rows, &version)?.filter(|row| row.hosts > 0) else { return Ok(()) };
     let after = |host: u64| {
         let range = (Bound::Excluded(served_key(&version, host)), Bound::Included(served_key(&version, u64::MAX)));
@@ -91,7 +114,8 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
 pub(super) fn fence(apply: &mut Apply<'_>, run: &mut Run) {
     apply.head.run_fences += 1;
     (run.fence, run.recorded) = (apply.head.run_fences, 0);
-    if is_durable(apply) {
+    // A suspended run need not be replayed for a new invoker.
+    if is_durable(apply) && !object::is_deployed(run) {
         run.idle = run.losses > 0;
     }
 }
@@ -129,7 +153,7 @@ pub(in crate::state) fn keep_host(
         Some(host) if keep.leaves => leave(apply, host, false).map(|_| Ok(reply)),
         Some(host) => Ok(renew(apply, host, protocol)?.map(|()| reply)),
         // Runs need calendar time, which a new cluster does not have at once.
-        None if keep.serves.is_empty() || keep.leaves || calendar::now(&apply.head).is_none() => {
+        None if keep.serves.is_empty() && keep.member == 0 || keep.leaves || calendar::now(&apply.head).is_none() => {
             Ok(Err(Reject::NotFound(name)))
         }
         None => Ok(register(apply, keep, user, protocol)?.map(|()| reply)),
@@ -156,7 +180,17 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
     let mut serves = keep.serves.clone();
     serves.sort_by(|one, other| (&one.workflow, one.version).cmp(&(&other.workflow, other.version)));
     serves.dedup();
-    if let Err(reject) = check_permissions(apply, user, &serves) {
+    let member = if is_durable(apply) { keep.member } else { 0 };
+    if member > 0 {
+        if let Err(reject) = apply.auth.rights(user).and_then(|rights| rights.all()) {
+            return Ok(Err(reject.into()));
+        }
+        serves = vec![Served { workflow: object::DEPLOYED.into(), version: 0 }];
+        let all: Vec<RunHost> = table::collect(&apply.rows, Table::RunHosts, ALL)?;
+        for earlier in all.into_iter().filter(|host| host.member == member && !host.gone) {
+            leave(apply, earlier, false)?;
+        }
+    } else if let Err(reject) = check_permissions(apply, user, &serves).and(object::check_hosted(&apply.rows, keep)?) {
         return Ok(Err(reject));
     }
     if first_rows(&apply.rows, Table::RunHosts, ALL, RUN_HOSTS_MAX)?.len() >= RUN_HOSTS_MAX {
@@ -170,11 +204,14 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         return Ok(Err(Reject::LimitReached { what: "versions of workflows".into(), limit: WORKFLOWS_MAX }));
     }
     apply.head.workflows += new;
-    serves.iter().try_for_each(|served| settings::ensure(apply, &served.workflow))?;
+    serves.iter().filter(|_| member == 0).try_for_each(|served| settings::ensure(apply, &served.workflow))?;
     let (id, label, renewed_ms) = (keep.id, keep.label.clone(), apply.head.cluster_time_ms);
-    let host = RunHost { id, label, user: user.into(), serves, renewed_ms, protocol, ..RunHost::default() };
+    let host = RunHost { id, label, user: user.into(), serves, renewed_ms, protocol, member, ..RunHost::default() };
     set_listed(apply, &host, true)?;
     write(apply, &host)?;
+    if protocol > 0 {
+        object::put_hosted(apply, &keep.objects)?;
+    }
     if protocol > 0 && keep.survived > 0 {
         quarantine::pardon(apply, &host, keep.survived)?;
     }

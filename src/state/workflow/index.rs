@@ -10,7 +10,7 @@
 //! | `SignalKey` | run, hash of the idempotency key | hash of the signal |
 //! | `SignalOrder` | run, number of the idempotency key | hash of the key |
 
-use super::{quarantine, version_key};
+use super::{object, quarantine, served_by};
 use crate::proto::v1::{Run, RunState};
 use crate::state::table::{KeyRange, Table, number_key, prefix_range};
 
@@ -47,8 +47,8 @@ pub(super) fn of(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
         keys.push((Table::RunsHosted, [number_key(run.host), number_key(run.change)].concat()));
     } else if is_running && run.is_queued {
         keys.push(named(Tag::Queued));
-    } else if is_running {
-        keys.push((Table::RunsWaiting, [&version_key(&run.workflow, run.protocol, run.version)[..], &number].concat()));
+    } else if is_running && object::is_admitted(run) {
+        keys.push((Table::RunsWaiting, [&served_by(run)[..], &number].concat()));
     }
     if !is_durable {
         return keys;

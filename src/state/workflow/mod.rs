@@ -24,12 +24,14 @@
 //! | `turn` | the work that becomes due with time |
 //! | `record` | the records that workflow hosts report for their runs |
 //! | `effect` | the records that change more than the run: keys, tasks and other runs |
+//! | `object` | runs that are calls of handlers: durable objects, and deployments |
 
 mod cancel;
 mod change;
 mod effect;
 mod host;
 mod index;
+pub(crate) mod object;
 mod quarantine;
 mod query;
 mod record;
@@ -51,7 +53,7 @@ pub(super) use effect::on_task_ended;
 pub use host::check_host;
 pub(super) use host::keep_host;
 pub(crate) use quarantine::is_on_trial;
-pub(crate) use query::{Counts, counts, matches};
+pub(crate) use query::{Counts, counts, entry, matches};
 pub use query::{changed, entries, get, has_host, list};
 pub use record::check_records;
 pub(crate) use record::needs_protocol;
@@ -103,6 +105,14 @@ fn entry_key(run: u64, place: u64) -> Vec<u8> {
 /// that it speaks, and a run waits under the one that it needs.
 fn version_key(workflow: &str, protocol: u32, version: u32) -> Vec<u8> {
     [workflow.as_bytes(), &[protocol.min(PROTOCOL) as u8], &version.to_be_bytes()].concat()
+}
+
+/// The [`version_key`] of the hosts that may have a run.
+fn served_by(run: &Run) -> Vec<u8> {
+    match object::is_deployed(run) {
+        true => version_key(object::DEPLOYED, PROTOCOL, 0),
+        false => version_key(&run.workflow, run.protocol, run.version),
+    }
 }
 
 fn is_durable(apply: &Apply<'_>) -> bool {
@@ -252,6 +262,38 @@ pub(crate) fn child_call_name(workflow: &str, id: &str) -> String {
     task::cut(&format!("{workflow}/{id}"), WORKFLOW_NAME_BYTES_MAX).into()
 }
 
+/// An operation in words.
+pub(crate) fn operation_text(operation: &v1::Operation) -> String {
+    use v1::operation::Kind;
+    let target = |target: Option<&v1::HandlerName>| {
+        target.map(|it| object::target_text(&it.service, &it.key, &it.handler)).unwrap_or_default()
+    };
+    let text = match &operation.kind {
+        Some(Kind::ReadState(name) | Kind::SawState(v1::operation::State { name, .. })) => format!("get {name}"),
+        Some(Kind::ListState(_) | Kind::SawNames(_)) => "list the state".into(),
+        Some(Kind::WriteState(it)) => format!("{} {}", if it.value.is_some() { "set" } else { "clear" }, it.name),
+        Some(Kind::ClearState(_)) => "clear the state".into(),
+        Some(Kind::AwaitPromise(name)) => format!("promise {name}"),
+        Some(Kind::PeekPromise(name)) => format!("peek at promise {name}"),
+        Some(Kind::CompletePromise(it)) => format!("complete promise {}", it.name),
+        Some(Kind::Sleep(_)) => format!("sleep {}", operation.name),
+        Some(Kind::Call(it)) => {
+            let name = target(it.invoke.as_ref().and_then(|invoke| invoke.target.as_ref()));
+            format!("{} {name}", if it.is_send { "send" } else { "call" })
+        }
+        Some(Kind::Signal(it)) if it.number == object::CANCEL_SIGNAL => format!("cancel {}", it.id),
+        Some(Kind::Signal(it)) => format!("signal {}", it.id),
+        Some(Kind::Attach(it)) => {
+            let name = it.name.clone().unwrap_or_default();
+            format!("attach {}{}", name.id, target(name.target.as_ref()).trim_end_matches('/'))
+        }
+        Some(Kind::Step(_) | Kind::StepResult(_)) => format!("step {}", operation.name),
+        Some(Kind::Custom(it)) => format!("custom command {:#x}", it.r#type),
+        None => "an operation of a newer version".into(),
+    };
+    task::cut(text.replace(char::is_control, "?").trim_end(), WORKFLOW_NAME_BYTES_MAX).into()
+}
+
 /// The name of a state, as commands and routes show and take it.
 pub(crate) fn state_name(state: RunState) -> &'static str {
     match state {
@@ -289,7 +331,7 @@ pub(crate) fn add_origin(run: &Run, entries: &mut [RunEntry]) {
 pub(crate) fn pending_calls(run: &Run) -> impl Iterator<Item = PendingCall> {
     let kind = run_entry::Kind::Sleep.into();
     let sleeps = run.timers.iter().map(move |timer| PendingCall { call: timer.call, kind, ..PendingCall::default() });
-    sleeps.chain(run.pending.iter().cloned())
+    sleeps.filter(|sleep| sleep.call != object::OWN_TIMER).chain(run.pending.iter().cloned())
 }
 
 /// Removes a run's journal.
@@ -311,6 +353,16 @@ fn timer_key(due_ms: u64, run: u64, call: u64) -> Vec<u8> {
     [number_key(due_ms), number_key(run), number_key(call)].concat()
 }
 
+/// Starts the timer of a call.
+fn set_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> Result<(), Fault> {
+    if run.timers.iter().any(|timer| timer.call == call) {
+        return Ok(());
+    }
+    let due_ms = steady(apply).0.saturating_add(span_ms);
+    run.timers.push(v1::RunTimer { call, due_ms });
+    apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key_of(run))
+}
+
 /// Removes the pending timers of a run's calls from number `first` on.
 fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> Result<(), Fault> {
     for timer in run.timers.extract_if(.., |timer| timer.call >= first) {
@@ -322,7 +374,7 @@ fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> Result<(), 
 /// Ends a run, and tells the parent or the job that waits for it.
 fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -> Result<(), Fault> {
     let (value, error) = (entry.value.clone(), entry.error.clone());
-    append(apply, run, RunEntry { kind: run_entry::Kind::End.into(), ..entry })?;
+    append(apply, run, RunEntry { kind: run_entry::Kind::End.into(), ..entry.clone() })?;
     clear_timers(apply, run, 0)?;
     run.set_state(state);
     run.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
@@ -331,6 +383,7 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
     // A reset must not submit these again.
     run.pending.retain(|pending| pending.task > 0);
     settings::on_ended(apply, run)?;
+    object::on_ended(apply, run, &entry)?;
     // The job may start a run, which may evict ended ones. This one is taken, and must not be among them yet.
     if let Some(job) = run.job.take() {
         job::on_workflow_ended(apply, &job, run)?;

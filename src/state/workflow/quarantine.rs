@@ -10,7 +10,7 @@
 //! executed there at all. Two strikes quarantine it. Losses and strikes are erased once its steps have returned.
 
 use super::index::Tag;
-use super::{first_rows, host, put, take};
+use super::{first_rows, host, object, put, take};
 use crate::error::Fault;
 use crate::limits::{RUN_LOSSES_CEILING, RUN_LOSSES_MAX, TURN_RUNS_MAX};
 use crate::proto::v1::{Run, RunHost, RunState};
@@ -55,7 +55,8 @@ fn was_alone(apply: &Apply<'_>, host: &RunHost, suspect: &[u8]) -> Result<bool, 
 
 /// Counts the departure of a run's host. Returns whether that has quarantined the run.
 pub(super) fn count_loss(run: &mut Run, host: &RunHost, is_lost: bool) -> bool {
-    if !is_lost || run.idle {
+    // A deployment's code does not run in the member.
+    if !is_lost || run.idle || host.member > 0 {
         // A host of protocol 0 does not report when a suspect is cleared.
         run.losses = if host.protocol == 0 { 0 } else { run.losses };
         return false;
@@ -104,5 +105,6 @@ pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> 
     run.set_state(RunState::Running);
     run.trouble.clear();
     clear(run);
+    object::on_resumed(apply, run)?;
     host::place(apply, run)
 }

@@ -30,6 +30,11 @@ pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, 
     Ok(found)
 }
 
+/// The entry at a position of a run's journal.
+pub(crate) fn entry(rows: &impl Read, run: &Run, place: u64) -> Result<Option<RunEntry>, Fault> {
+    table::find(rows, Table::RunEntries, &entry_key(run.number, place))
+}
+
 /// A run, a page of its journal, and the label of its workflow host.
 ///
 /// # Errors
@@ -40,13 +45,20 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
     let host = match host {
         Some(host) => host.label,
         None if run.state() != RunState::Running => String::new(),
+        None if !super::object::is_admitted(&run) => String::new(),
         None if run.is_queued => format!("none yet: {} is at its limit of concurrent runs", run.workflow),
+        None if super::object::is_deployed(&run) => "none yet: no member has taken it".into(),
         None if run.protocol > 0 && super::host::is_served(rows, &run.workflow, run.version)? => {
             format!("the hosts of version {} of {} are built with a library older than 0.3", run.version, run.workflow)
         }
         None => format!("no host serves version {} of {}", run.version, run.workflow),
     };
-    Ok(v1::GetRunReply { entries: entries(rows, &run, asked.from)?, host, run: Some(as_shown(head, run)) })
+    let mut entries = entries(rows, &run, asked.from)?;
+    // A deployment's command is stored without words.
+    for entry in entries.iter_mut().filter(|entry| entry.kind() == v1::run_entry::Kind::Command) {
+        entry.name = super::operation_text(&prost::Message::decode(entry.value.clone()).unwrap_or_default());
+    }
+    Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)) })
 }
 
 /// Limit on the runs scanned for one page.

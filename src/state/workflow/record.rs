@@ -6,17 +6,17 @@ use prost::Message;
 use super::effect::{self, Outcome};
 use super::{
     append, check_value, clear, clear_timers, count_pending, end, entry_key, host, invalid, is_durable, is_ended, key,
-    put, quarantine, set_pending, short, tail, take, timer_key,
+    object, put, quarantine, set_pending, set_timer, short, tail, take, timer_key,
 };
 use crate::error::{Fault, Reject};
 use crate::limits::{
-    RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, WORKFLOW_NAME_BYTES_MAX,
+    OPERATIONS_MAX, RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX,
+    WORKFLOW_NAME_BYTES_MAX,
 };
 use crate::proto::v1::run_entry::Kind;
 use crate::proto::v1::run_record::Kind as Said;
 use crate::proto::v1::{
-    self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState, RunTimer,
-    StepDone,
+    self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState, StepDone,
 };
 use crate::state::calendar;
 use crate::state::machine::Apply;
@@ -45,6 +45,11 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
             },
             Some(Said::Sleep(_) | Said::Child(_) | Said::Stuck(_) | Said::Waits(_) | Said::Woken(_)) => Ok(()),
             Some(Said::StepFailed(_) | Said::SetAside(_) | Said::Release(_)) => Ok(()),
+            Some(Said::Operation(operation)) => object::check_operation(operation),
+            Some(Said::Progress(it)) if it.operations.len() > OPERATIONS_MAX => {
+                invalid("operations", format!("{}; at most {OPERATIONS_MAX}", it.operations.len()))
+            }
+            Some(Said::Progress(_)) => Ok(()),
         }
     })
 }
@@ -53,6 +58,7 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
 pub(crate) fn needs_protocol(said: &Said) -> bool {
     match said {
         Said::StepFailed(_) | Said::Task(_) | Said::SetAside(_) | Said::Release(_) => true,
+        Said::Operation(_) | Said::Progress(_) => true,
         Said::Step(_) | Said::Sleep(_) | Said::Change(_) | Said::Child(_) | Said::End(_) => false,
         Said::Stuck(_) | Said::Waits(_) | Said::Woken(_) => false,
     }
@@ -81,6 +87,12 @@ pub(in crate::state) fn record(
             None => reply.fenced.push(record.fence),
             Some(run) if record.number <= run.recorded => {
                 sometimes!("a host said again what was recorded");
+            }
+            Some(run) if object::is_deployed(&run) => {
+                if let (Some(Said::Progress(progress)), RunState::Running) = (&record.kind, run.state()) {
+                    let is_over = !is_current(&object::on_progress(apply, &run, record, progress)?);
+                    reply.fenced.extend(is_over.then_some(record.fence));
+                }
             }
             Some(run) => {
                 // The effect comes before the run is taken: it may modify any run, including this one.
@@ -119,6 +131,7 @@ fn apply_record(
     let is_status = matches!(record.kind, Some(Said::Waits(_) | Said::StepFailed(_) | Said::Release(_)));
     if !is_status {
         (run.waits_for, run.idle) = Default::default();
+        run.invocation.iter_mut().for_each(|it| it.is_pinned = true);
     }
     if if host.protocol > 0 { record.is_cleared } else { !is_status } {
         quarantine::clear(run);
@@ -134,7 +147,10 @@ fn apply_record(
             )?;
         }
         Said::StepFailed(failed) => note_failure(run, record, failed),
-        Said::Change(_) | Said::Child(_) | Said::Task(_) => effect::conclude(apply, run, record, outcome)?,
+        Said::Change(_) | Said::Child(_) | Said::Task(_) | Said::Operation(_) => {
+            effect::conclude(apply, run, record, outcome)?
+        }
+        Said::Progress(_) => be_stuck(run, "its host has sent an invoker's record"),
         // The result is already in the journal; the workflow host had not seen it yet.
         Said::Sleep(_) if effect::is_answered(apply, run, record)? => {}
         Said::Sleep(sleep) => start_timer(apply, run, record.call, sleep.span_ms, host)?,
@@ -158,7 +174,8 @@ fn apply_record(
                 (false, false) => RunState::Failed,
             };
             run.host = 0;
-            end(apply, run, state, entry(record, Kind::End, &it.value, &it.error))?;
+            let code = if run.invocation.is_some() && !it.error.is_empty() { it.code } else { 0 };
+            end(apply, run, state, RunEntry { code, ..entry(record, Kind::End, &it.value, &it.error) })?;
         }
         Said::Stuck(why) => be_stuck(run, why),
         Said::Waits(waits) => note_status(apply, run, record, waits, host),
@@ -168,18 +185,20 @@ fn apply_record(
             host::place(apply, run)?;
         }
     }
-    let is_full = run.entries >= RUN_ENTRIES_MAX || run.bytes >= RUN_BYTES_MAX;
-    if is_full && run.state() == RunState::Running {
-        let has = format!("its journal has {} entries and {} bytes", run.entries, run.bytes);
-        be_stuck(
-            run,
-            &format!("{has}, at most {RUN_ENTRIES_MAX} and {RUN_BYTES_MAX}: have its code use run.restart(input)"),
-        );
+    if let Some(why) = fullness(run).filter(|_| run.state() == RunState::Running) {
+        be_stuck(run, &format!("its journal has {why}: have its code use run.restart(input)"));
     }
     Ok(())
 }
 
-fn be_stuck(run: &mut Run, why: &str) {
+/// The size and the bound of a journal that is full.
+pub(super) fn fullness(run: &Run) -> Option<String> {
+    (run.entries >= RUN_ENTRIES_MAX || run.bytes >= RUN_BYTES_MAX).then(|| {
+        format!("{} entries and {} bytes, at most {RUN_ENTRIES_MAX} and {RUN_BYTES_MAX}", run.entries, run.bytes)
+    })
+}
+
+pub(super) fn be_stuck(run: &mut Run, why: &str) {
     run.set_state(RunState::Stuck);
     (run.trouble, run.host) = (short(why), 0);
 }
@@ -192,7 +211,14 @@ fn note_failure(run: &mut Run, record: &RunRecord, failed: &v1::StepFailed) {
         let (call, kind, name) = (record.call, Kind::Step.into(), record.name.clone());
         set_pending(
             run,
-            PendingCall { call, kind, name, attempts: failed.attempts, retry_at_ms: failed.retry_at_ms, task: 0 },
+            PendingCall {
+                call,
+                kind,
+                name,
+                attempts: failed.attempts,
+                retry_at_ms: failed.retry_at_ms,
+                ..PendingCall::default()
+            },
         );
     }
 }
@@ -231,10 +257,7 @@ fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64, ho
         }
         return Ok(());
     }
-    let due_ms = super::steady(apply).0.saturating_add(span_ms);
-    run.timers.push(RunTimer { call, due_ms });
-    let key = super::key_of(run);
-    apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key)
+    set_timer(apply, run, call, span_ms)
 }
 
 /// Restarts a run with a new journal, which keeps unconsumed signals and a cancellation that the handler has not had.

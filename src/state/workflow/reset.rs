@@ -16,6 +16,9 @@ use crate::state::task;
 
 pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetRun) -> Answer {
     let Some(run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
+    if run.invocation.is_some() {
+        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} is a call of a handler, and cannot be reset"))));
+    }
     let entries = tail(&apply.rows, &run, 0)?;
     let has_room = if is_ended(&run) { check_live(apply) } else { Ok(()) };
     let first = match has_room.and_then(|()| resolve(&run, &entries, to)) {

@@ -7,7 +7,7 @@ use std::ops::{Bound, ControlFlow};
 use prost::Message;
 
 use super::index::{self, Tag};
-use super::{check_workflow, first_key, first_rows, host, invalid, is_durable, is_ended, key_of, put, take};
+use super::{check_workflow, first_key, first_rows, host, invalid, is_durable, is_ended, key_of, object, put, take};
 use crate::error::{Fault, Reject};
 use crate::limits::{RUN_KEPT_MAX, RUN_KEPT_MIN, RUNS_LIVE_MAX};
 use crate::proto::v1::{ConfigureWorkflow, Run, RunState, WorkflowRow};
@@ -19,7 +19,7 @@ pub(super) fn find(rows: &impl Read, workflow: &str) -> Result<WorkflowRow, Faul
     Ok(found.unwrap_or_else(|| WorkflowRow { name: workflow.into(), ..WorkflowRow::default() }))
 }
 
-fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
+pub(super) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
     apply.rows.put(Table::Workflows, row.name.as_bytes(), &row.encode_to_vec())
 }
 
@@ -49,7 +49,7 @@ pub(in crate::state) fn configure(
     if let Err(reject) = host::check_permission(apply, user, workflow) {
         return Ok(Err(reject));
     }
-    if host::newest(apply, workflow)?.is_none() {
+    if host::newest(apply, workflow)?.is_none() && object::service(&apply.rows, workflow)?.is_none() {
         return Ok(Err(never_served(workflow)));
     }
     let mut row = find(&apply.rows, workflow)?;
@@ -85,7 +85,8 @@ pub(super) fn on_ended(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
         return Ok(());
     }
     let mut row = find(&apply.rows, &run.workflow)?;
-    *(if std::mem::take(&mut run.is_queued) { &mut row.queued } else { &mut row.admitted }) -= 1;
+    let is_counted = u64::from(object::is_admitted(run));
+    *(if std::mem::take(&mut run.is_queued) { &mut row.queued } else { &mut row.admitted }) -= is_counted;
     row.failed += u64::from(run.state() == RunState::Failed);
     write(apply, &row)
 }
@@ -114,7 +115,7 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
             sometimes!("a queued run was admitted");
             run.is_queued = false;
             // The version that was the newest at its start may be retired by now.
-            run.version = newest.filter(|_| run.fence == 0).unwrap_or(run.version);
+            run.version = newest.filter(|_| run.fence == 0 && !object::is_deployed(&run)).unwrap_or(run.version);
             host::place(apply, &mut run)?;
             put(apply, &mut run)?;
             row.queued -= 1;

@@ -60,10 +60,8 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     if is_ended(&run) {
         return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has ended"))));
     }
-    // The last tenth of the journal is reserved for the run's own records.
-    if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes + signal.value.len() as u64 > RUN_BYTES_MAX / 10 * 9 {
-        let what = format!("the journal of {workflow}/{id} is nearly full: {} entries", run.entries);
-        return Ok(Err(Reject::Conflict(format!("{what}, {} bytes; {NO_MORE_SIGNALS}", run.bytes))));
+    if let Err(reject) = check_room(&run, signal.value.len()) {
+        return Ok(Err(reject));
     }
     let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
     let (kind, name) = (run_entry::Kind::Signal.into(), signal.name.clone());
@@ -74,6 +72,15 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     }
     put(apply, &mut run)?;
     Ok(Ok(ChangeRunReply { number: run.number, started, is_repeat: false }))
+}
+
+/// The last tenth of a journal is reserved for the run's own records.
+pub(super) fn check_room(run: &Run, bytes: usize) -> Result<(), Reject> {
+    if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes + bytes as u64 > RUN_BYTES_MAX / 10 * 9 {
+        let what = format!("the journal of {}/{} is nearly full: {} entries", run.workflow, run.id, run.entries);
+        return Err(Reject::Conflict(format!("{what}, {} bytes; {NO_MORE_SIGNALS}", run.bytes)));
+    }
+    Ok(())
 }
 
 /// What is remembered of a signal with an idempotency key.

@@ -4,7 +4,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use super::index::Tag;
-use super::{append, cancel, first_key, first_rows, host, is_durable, put, retention, settings, steady, take};
+use super::{append, cancel, first_key, first_rows, host, is_durable, object, put, retention, settings, steady, take};
 use crate::error::Fault;
 use crate::limits::{HOST_LEASE, TURN_RUNS_MAX};
 use crate::proto::v1::{Head, RunEntry, RunHost, run_entry};
@@ -18,12 +18,14 @@ use crate::time::{ClusterTime, WallTime};
 /// # Errors
 /// The database failed.
 pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, Fault> {
-    if head.workflows == 0 {
+    if head.workflows == 0 && head.objects.is_none() {
         return Ok(false);
     }
     let sleepers = calendar::steady_at(head, now).unwrap_or_default();
     Ok(next_due(rows)?.is_some_and(|due| due <= sleepers)
         || retention::is_due(head, rows, calendar::at(head, now).unwrap_or_default())?
+        || object::has_old_results(rows, calendar::at(head, now).unwrap_or_default())?
+        || object::has_orphans(rows)?
         || hosts(rows)?.iter().any(|host| host.gone || is_lost(head, host, now))
         || !placeable(rows)?.is_empty()
         || !settings::admissible(rows)?.is_empty()
@@ -64,9 +66,11 @@ pub(in crate::state) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
         }
     }
     left -= cancel::go_on(apply, left)?;
+    left -= object::tell_orphans(apply, left)?;
     left -= wake(apply, left)?;
     left -= settings::admit_queued(apply, left)?;
     left -= retention::forget(apply, left)?;
+    left -= object::forget_results(apply, left)?;
     Ok((TURN_RUNS_MAX - left) as u64)
 }
 
@@ -103,10 +107,19 @@ fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
     let over = first_rows(&apply.rows, Table::RunTimers, due, most)?;
     for (place, key) in &over {
         let call = key_number(&place[16..])?;
+        // The end of an earlier run of this round may have removed it.
+        if apply.rows.get(Table::RunTimers, place)?.is_none() {
+            continue;
+        }
         let Some(mut run) = take(apply, key)? else { continue };
         apply.rows.remove(Table::RunTimers, place)?;
         run.timers.retain(|timer| timer.call != call);
-        append(apply, &mut run, RunEntry { kind: run_entry::Kind::Sleep.into(), call, ..RunEntry::default() })?;
+        match call {
+            object::OWN_TIMER if run.invocation.is_some() => object::on_timer(apply, &mut run)?,
+            _ => {
+                append(apply, &mut run, RunEntry { kind: run_entry::Kind::Sleep.into(), call, ..RunEntry::default() })?
+            }
+        }
         put(apply, &mut run)?;
     }
     Ok(over.len())

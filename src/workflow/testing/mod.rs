@@ -22,7 +22,10 @@
 //!
 //! Tests run the real replay code and the real state machine, without a network.
 
+#[cfg(test)]
+mod deployments;
 mod memory;
+mod objects;
 #[cfg(test)]
 mod tests;
 mod world;
@@ -98,6 +101,7 @@ pub struct TestCluster {
     rng: RngStream,
     crashes: u32,
     handlers: Handlers,
+    objects: Vec<v1::DurableService>,
     host: u64,
     /// The runs on the current workflow host, by number.
     active: BTreeMap<u64, Execution>,
@@ -119,6 +123,7 @@ impl TestCluster {
             rng: rng.stream("test cluster"),
             crashes: 0,
             handlers: Handlers::new(),
+            objects: Vec::new(),
             host: 0,
             active: BTreeMap::new(),
             after: 0,
@@ -144,6 +149,10 @@ impl TestCluster {
         Fut: Future<Output = Result<O, Stop>> + Send + 'static,
     {
         self.handlers.insert((name.into(), version), untyped(handler));
+        self.deploy()
+    }
+
+    fn deploy(mut self) -> Self {
         if self.host > 0 {
             self.apply(Kind::KeepHost(KeepHost { id: self.host, leaves: true, ..KeepHost::default() }));
             self.keep_host();
@@ -358,8 +367,8 @@ impl TestCluster {
         self.active.clear();
         let serves =
             self.handlers.keys().map(|(workflow, version)| Served { workflow: workflow.clone(), version: *version });
-        let keep =
-            KeepHost { id: self.host, serves: serves.collect(), protocol: workflow::PROTOCOL, ..KeepHost::default() };
+        let (serves, objects) = (serves.collect(), self.objects.clone());
+        let keep = KeepHost { id: self.host, serves, objects, protocol: workflow::PROTOCOL, ..KeepHost::default() };
         let kept = self.apply(Kind::KeepHost(keep));
         assert!(matches!(kept, Some(reply::Kind::KeepHost(_))), "a host is refused: {kept:?}");
     }

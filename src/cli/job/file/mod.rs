@@ -63,7 +63,7 @@ fn beside(path: &Path) -> &Path {
 
 /// The keys that a job has beside those of a task.
 const JOB_KEYS: &str = "`run`, `count`, `ports`, `health`, `volumes`, `update`, `template`, `spread`, `exclusive`, \
-    `publish`, `rule`, `timezone`, `missed`, `overlap`, `step`, `var`, `vm`, `workflow`";
+    `publish`, `rule`, `deployment`, `timezone`, `missed`, `overlap`, `step`, `var`, `vm`, `workflow`";
 
 fn read_step(
     name: &str,
@@ -158,7 +158,7 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
     let service = match (take_service(&mut table, path)?, &*run) {
         (service, "always") => Some(service.unwrap_or(Service { count: 1, ..Service::default() })),
         (Some(_), _) => {
-            let text = "count, spread, publish, rule, exclusive and update are for a service: write run = \"always\" beside them";
+            let text = "count, spread, publish, rule, exclusive, update and deployment are for a service: write run = \"always\" beside them";
             return Err(Fault::new(text));
         }
         (None, _) => None,

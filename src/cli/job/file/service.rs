@@ -136,9 +136,17 @@ fn take_update(table: &mut Table, path: &Path) -> Result<Option<Update>, Fault> 
     Ok((update != Update::default()).then_some(update))
 }
 
+fn take_deployment(table: &mut Table) -> Result<String, Fault> {
+    match table.remove("deployment") {
+        None => Ok(String::new()),
+        Some(toml::Value::String(port)) if !port.is_empty() => Ok(port),
+        Some(other) => Err(Fault::new(format!("deployment = {other}: write the name of a port, such as \"http\""))),
+    }
+}
+
 /// What only a service has; `None` if none of it is there.
 pub(super) fn take_service(table: &mut Table, path: &Path) -> Result<Option<Service>, Fault> {
-    const KEYS: [&str; 6] = ["count", "spread", "publish", "rule", "exclusive", "update"];
+    const KEYS: [&str; 7] = ["count", "spread", "publish", "rule", "exclusive", "update", "deployment"];
     if !KEYS.iter().any(|key| table.contains_key(*key)) {
         return Ok(None);
     }
@@ -154,5 +162,6 @@ pub(super) fn take_service(table: &mut Table, path: &Path) -> Result<Option<Serv
         rule: take(table, "rule")?.unwrap_or_default(),
         exclusive: take(table, "exclusive")?.unwrap_or_default(),
         update: take_update(table, path)?,
+        deployment: take_deployment(table)?,
     }))
 }

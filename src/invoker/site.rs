@@ -1,0 +1,67 @@
+//! What a member's attempts at one deployment share. No bound is shared between deployments.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{Notify, Semaphore};
+
+use super::endpoint::Endpoint;
+use crate::error::Fault;
+use crate::io::Io;
+use crate::limits::DEPLOYMENT_BUFFER_BYTES;
+use crate::proto::v1::Deployment;
+use crate::state::job;
+use crate::state::table::Read;
+use crate::state::workflow::object::jobs;
+
+pub(super) struct Site {
+    pub(super) deployment: Deployment,
+    io: Io,
+    endpoints: Mutex<Endpoints>,
+    pub(super) buffer: Arc<Semaphore>,
+    /// Runs wait for their turn, or the member stops: handlers that only wait are to suspend.
+    is_crowded: AtomicBool,
+    pub(super) crowded: Notify,
+}
+
+#[derive(Default)]
+struct Endpoints {
+    all: Vec<Arc<Endpoint>>,
+    /// The job's count of changes when they were read.
+    changes: Option<u64>,
+}
+
+impl Site {
+    pub(super) fn new(io: &Io, deployment: Deployment) -> Self {
+        let own = deployment.job.is_empty().then(|| Arc::new(Endpoint::new(io, &deployment.url, deployment.is_http1)));
+        let endpoints = Mutex::new(Endpoints { all: own.into_iter().collect(), changes: None });
+        let buffer = Arc::new(Semaphore::new(DEPLOYMENT_BUFFER_BYTES));
+        Self { deployment, io: io.clone(), endpoints, buffer, is_crowded: false.into(), crowded: Notify::new() }
+    }
+
+    /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none.
+    pub(super) fn endpoint(&self, rows: &impl Read, number: u64) -> Result<Option<Arc<Endpoint>>, Fault> {
+        let known = &mut *self.endpoints.lock().expect("no code panics while it holds the endpoints");
+        if !self.deployment.job.is_empty() {
+            let changes = job::find(rows, &self.deployment.job)?.map(|job| job.changes);
+            if changes != known.changes {
+                let endpoint = |url: &String| {
+                    let open = known.all.iter().find(|it| it.url == *url).cloned();
+                    open.unwrap_or_else(|| Arc::new(Endpoint::new(&self.io, url, self.deployment.is_http1)))
+                };
+                *known = Endpoints { all: jobs::urls(rows, &self.deployment)?.iter().map(endpoint).collect(), changes };
+            }
+        }
+        Ok(number.checked_rem(known.all.len() as u64).map(|at| known.all[at as usize].clone()))
+    }
+
+    pub(super) fn is_crowded(&self) -> bool {
+        self.is_crowded.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_crowded(&self, is_crowded: bool) {
+        if !self.is_crowded.swap(is_crowded, Ordering::Relaxed) && is_crowded {
+            self.crowded.notify_waiters();
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Calls of handlers: to durable objects, and to the services and workflows of deployments. Each call is a run.
+//!
+//! ```text
+//!   invoke ──► delayed ──► queued behind its object's exclusive calls ──► admitted, as any run ──► ended
+//! ```
+//!
+//! Nothing here knows Restate's protocol. Rust hosts and members' invokers send the same [`Operation`](v1::Operation)s.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `directory` | deployments, and the handlers of each service |
+//! | `names` | to whom the name of a service belongs |
+//! | `jobs` | deployments that a job's instances serve |
+//! | `invoke` | a call's start and its end |
+//! | `queue` | the order of an object's exclusive calls, and cycles among them |
+//! | `store` | an object's state and promises |
+//! | `results` | invocation ids, idempotency keys, and the runs that wait for a result |
+//! | `share` | how much of the cluster's bounds one service may take |
+//! | `operate` | what a handler asks for |
+//! | `attempt` | the records of attempts at deployments |
+//!
+//! | tag in `Objects`, after the service and the key | key | value |
+//! |---|---|---|
+//! | `c` | | [`v1::ObjectSize`] |
+//! | `p` | name | the promise's [`v1::CallOutcome`] |
+//! | `q` | ticket | the run's key |
+//! | `s` | name | the state's value |
+//!
+//! | tag in `Invocations` | key | value |
+//! |---|---|---|
+//! | `i` | invocation id | [`v1::InvocationRow`] |
+//! | `k` | hash of the handler and the idempotency key | invocation id |
+//! | `e` | calendar time, that hash | invocation id |
+//! | `w` | invocation id, or hash of a promise's name; run, call | the waiting run's key |
+//! | `d` | deployment, run | the key of a run that has not ended |
+//! | `r` | removed deployment | the key under `d` of the last run that was told |
+
+mod attempt;
+mod directory;
+mod invoke;
+pub(crate) mod jobs;
+mod names;
+mod operate;
+mod queue;
+mod results;
+mod share;
+mod store;
+
+pub(super) use self::attempt::{on_progress, on_resumed};
+pub(in crate::state) use self::directory::change_deployment;
+pub(crate) use self::directory::{
+    BUILT_IN, all as deployments, check_change, check_service, deployment, first_run, handler_of, list_deployments,
+    service, service_at,
+};
+pub(super) use self::directory::{check_hosted, has_orphans, put_hosted, tell_orphans};
+pub(in crate::state) use self::invoke::invoke_from_outside;
+pub(super) use self::invoke::{as_main, cancel, on_ended, on_removed, on_timer, started};
+pub(crate) use self::invoke::{check_invoke, check_key};
+pub(super) use self::names::release as release_name;
+pub(in crate::state) use self::operate::signal_from_outside;
+pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
+pub(crate) use self::operate::{check_operation, check_signal};
+pub(crate) use self::results::{find_invocation, id_of, parse_id};
+pub(super) use self::results::{forget_results, has_old_results};
+pub(crate) use self::store::{get_object, state_page};
+use crate::error::{AuthReject, Fault, KvReject, Reject};
+use crate::proto::v1::{self, CallOutcome, Head, Invocation, ObjectCounters, Run, RunEntry, run_entry};
+use crate::state::machine::Apply;
+
+/// The workflow that invokers serve, in place of the services of deployments.
+pub(crate) const DEPLOYED: &str = "*";
+/// The number of the timer that is a run's own: for its delay, its next attempt, or a look for a cycle.
+pub(super) const OWN_TIMER: u64 = u64::MAX;
+/// The signal that cancels an invocation.
+pub(crate) const CANCEL_SIGNAL: u32 = 1;
+/// The failure code of a cancelled call, as the SDKs expect it.
+pub(crate) const CANCELLED: u32 = 409;
+
+/// The failure of a second call of a workflow, as the SDKs' users know it.
+pub(crate) const ALREADY_INVOKED: &str = "the workflow method was already invoked";
+
+type Refusable<T> = Result<Result<T, Reject>, Fault>;
+
+pub(crate) fn counters(head: &Head) -> ObjectCounters {
+    head.objects.unwrap_or_default()
+}
+
+pub(super) fn counters_mut<'a>(apply: &'a mut Apply<'_>) -> &'a mut ObjectCounters {
+    apply.head.objects.get_or_insert_default()
+}
+
+/// Whether a deployment executes the run.
+pub(crate) fn is_deployed(run: &Run) -> bool {
+    run.invocation.as_ref().is_some_and(|it| it.is_deployed)
+}
+
+/// Whether the run counts against its workflow's limit of concurrent runs, or queues for that.
+pub(crate) fn is_admitted(run: &Run) -> bool {
+    run.invocation.as_ref().is_none_or(|it| it.stage() == v1::invocation::Stage::Admitted)
+}
+
+/// Whether the run is a call, and not a workflow.
+pub(crate) fn is_call(run: &Run) -> bool {
+    run.invocation.as_ref().is_some_and(|it| it.access() != v1::HandlerAccess::Main)
+}
+
+fn invocation(run: &mut Run) -> &mut Invocation {
+    run.invocation.as_mut().expect("the run is an invocation")
+}
+
+/// `SERVICE/KEY/HANDLER`, as the ingress has it.
+pub(crate) fn target_text(service: &str, key: &str, handler: &str) -> String {
+    if key.is_empty() { format!("{service}/{handler}") } else { format!("{service}/{key}/{handler}") }
+}
+
+/// The prefix whose permissions apply to the calls of a handler.
+pub(crate) fn prefix_of(v1::HandlerName { service, key, .. }: &v1::HandlerName) -> String {
+    String::from_utf8_lossy(&super::path(service, key)).into()
+}
+
+pub(crate) fn failure(code: u32, message: impl ToString) -> CallOutcome {
+    CallOutcome { code, message: message.to_string(), ..CallOutcome::default() }
+}
+
+fn value(value: impl Into<bytes::Bytes>) -> CallOutcome {
+    CallOutcome { value: Some(value.into()), ..CallOutcome::default() }
+}
+
+/// The HTTP status of a refusal.
+pub(crate) fn code_of(reject: &Reject) -> u32 {
+    match reject {
+        Reject::NotFound(_) => 404,
+        Reject::Conflict(_) => 409,
+        Reject::Auth(AuthReject::Denied) => 403,
+        Reject::Auth(_) => 401,
+        Reject::LimitReached { .. } => 429,
+        Reject::Kv(KvReject::NoSpace) => 507,
+        Reject::Kv(KvReject::Corrupt | KvReject::EntryFull) => 503,
+        _ => 400,
+    }
+}
+
+/// An outcome as an entry of a journal.
+fn entry_of(kind: run_entry::Kind, call: u64, outcome: &CallOutcome) -> RunEntry {
+    let entry = RunEntry { kind: kind.into(), call, ..RunEntry::default() };
+    match (outcome.code, &outcome.value) {
+        (0, Some(value)) => RunEntry { value: value.clone(), ..entry },
+        (0, None) => RunEntry { is_void: true, ..entry },
+        (code, _) => {
+            let error = if outcome.message.is_empty() { "failed".into() } else { super::short(&outcome.message) };
+            RunEntry { code, error, texts: outcome.details.clone(), ..entry }
+        }
+    }
+}
+
+/// The outcome that an entry has. Those of Rust handlers have no code.
+pub(crate) fn outcome_of(entry: &RunEntry) -> CallOutcome {
+    match entry.code {
+        0 if entry.error.is_empty() => {
+            CallOutcome { value: (!entry.is_void).then(|| entry.value.clone()), ..CallOutcome::default() }
+        }
+        code => {
+            CallOutcome { details: entry.texts.clone(), ..failure(if code == 0 { 500 } else { code }, &entry.error) }
+        }
+    }
+}
