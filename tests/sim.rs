@@ -30,7 +30,9 @@ fn passes(report: &Report) {
 
 #[test]
 fn a_seed_is_one_run_in_this_process_and_in_a_fresh_one_that_logs() {
-    for seed in [3, 11, 42] {
+    // The SDK's state machine has hash maps.
+    let with_objects = (0..).find(|seed| Mode::default().plan(Seed(*seed)).has_objects).unwrap();
+    for seed in [3, 11, 42, with_objects] {
         let first = run_seed(Seed(seed), Mode::default());
         assert!(first.trace.1 > 100, "seed {seed} did nothing: {first}");
         // After other seeds, on a thread that ran them:

@@ -79,6 +79,11 @@ impl Member {
         self.host.address(self.moves.load(Ordering::Relaxed))
     }
 
+    /// Where its ingress is, if the plan has objects.
+    pub fn ingress(&self) -> Address {
+        self.address().with_port(8080)
+    }
+
     /// Wherever it may ever be.
     pub fn addresses(&self) -> impl Iterator<Item = Address> {
         (0..=MOVES_MAX).map(|moves| self.host.address(moves))

@@ -197,6 +197,8 @@ impl Cluster {
             .voters_max(self.plan.voters_max);
         // There a few keys make a large answer, which is weighed, read after other entries were applied, and sent in pieces.
         let builder = if place.is_multiple_of(2) { builder.answer_budget(1 << 20) } else { builder };
+        let builder =
+            if self.plan.has_objects && place < self.plan.nodes { builder.ingress(member.ingress()) } else { builder };
         let (cluster, compacts) = (Arc::downgrade(self), self.plan.history != History::All);
         let life = async move {
             match builder.start().await {

@@ -9,6 +9,7 @@ pub mod jobs;
 pub mod json;
 pub mod keys;
 pub mod leases;
+pub mod objects;
 pub mod output;
 pub mod protocol;
 pub mod readers;
@@ -71,6 +72,7 @@ impl Loads {
             Arc::new(unauthenticated::Unauthenticated),
             Arc::new(keys::Keys),
             // These end before the next one waits until all tasks have.
+            Arc::<objects::Objects>::default(),
             Arc::<services::Services>::default(),
             Arc::<vms::Vms>::default(),
             Arc::<workflows::Workflows>::default(),

@@ -137,6 +137,12 @@ impl Served<'_> {
         self.lock().servers.iter().map(|(token, server)| (server.task, *token)).collect()
     }
 
+    /// The instances of a job that answer, with their addresses.
+    pub(crate) fn of_job(&self, job: &str) -> Vec<((HostId, u16), Answer)> {
+        let is_meant = |it: &&Server| it.answers && it.answer.name.split('/').next() == Some(job);
+        self.lock().servers.values().filter(is_meant).map(|it| (it.at, it.answer.clone())).collect()
+    }
+
     /// Checks the output of a command that has ended.
     pub(crate) fn check_output(&self, token: Token, input: &str, output: &[u8]) {
         if output != format!("{token}:{input}").as_bytes() {

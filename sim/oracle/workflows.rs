@@ -323,10 +323,12 @@ impl Check<'_> {
                 let now = shared.first().map_or(0, |row| row.version as u32);
                 patience.extend(PUT_UNDER_QUOTA * now.saturating_sub(puts.replace(now).unwrap_or(now)));
             }
-            let Ok(runs) = list(&self.client, ListRuns::default()).await else {
+            let Ok(mut runs) = list(&self.client, ListRuns::default()).await else {
                 patience.pause("the runs cannot be listed").await?;
                 continue;
             };
+            // `objects` judges the calls of handlers.
+            runs.retain(|run| run.invocation.is_none());
             let live: Vec<&Run> =
                 runs.iter().filter(|run| matches!(run.state(), RunState::Running | RunState::Stuck)).collect();
             if live.is_empty() {

@@ -597,6 +597,15 @@ const AIMS: &[(&str, Aim)] = &[
         let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
         add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
     }),
+    ("objects-whose-members-are-cut-off", |rng, plan| {
+        (plan.has_objects, plan.submitters, plan.tasks) = (true, 1, 2);
+        super::draw::users(rng, plan);
+        add(rng, plan, 15_000, Fault::Transfer { to: 1 });
+        for within in [15_000, 35_000] {
+            let (node, span) = (member(rng, plan), millis(rng, 500, 14_000));
+            add(rng, plan, within, Fault::Cut { links: Links::Isolate { node }, span });
+        }
+    }),
     ("a-schedule-through-a-long-outage", |rng, plan| {
         (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
         let fault =

@@ -128,6 +128,9 @@ pub struct Plan {
     /// Whether clients use a tuple space.
     #[serde(default)]
     pub has_tuples: bool,
+    /// Whether clients call durable objects and a deployment.
+    #[serde(default)]
+    pub has_objects: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -311,6 +314,7 @@ impl Plan {
             has_team: false,
             has_actors: false,
             has_tuples: false,
+            has_objects: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -396,6 +400,7 @@ impl Plan {
             has_team: false,
             has_actors: false,
             has_tuples: false,
+            has_objects: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),
@@ -431,6 +436,7 @@ impl Plan {
             draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
             draw::team(&mut rng.stream("plan/team"), &mut plan);
             plan.has_tuples |= rng.stream("plan/tuples").chance(120);
+            plan.has_objects |= rng.stream("plan/objects").chance(120);
             plan.has_actors |= rng.stream("plan/actors").chance(120);
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
@@ -505,6 +511,9 @@ impl fmt::Display for Plan {
         writeln!(f, "{:?}", self.weather)?;
         if self.has_team {
             writeln!(f, "a team deploys into its namespace, and workers get credentials")?;
+        }
+        if self.has_objects {
+            writeln!(f, "clients call durable objects")?;
         }
         if let Some(aim) = &self.aim {
             writeln!(f, "it aims at {aim}")?;

@@ -19,12 +19,12 @@ pub(super) const PROXY: &str = "proxy";
 pub(super) const NAMES: [&str; 4] = [MANY, ONE, DB, PROXY];
 
 /// A program that runs until it is stopped.
-pub(super) const GOOD: &str = "sim 1000000000 0";
+pub(in crate::sim::load) const GOOD: &str = "sim 1000000000 0";
 pub(super) const SLOW: &str = "sim 1000000000 0 slow";
 pub(super) const SICK: &str = "sim 1000000000 0 sick";
 pub(super) const CRASHES: &str = "sim 300 1";
 /// It is healthy first, but not for `min_healthy`.
-pub(super) const CRASHES_LATE: &str = "sim 7000 1";
+pub(in crate::sim::load) const CRASHES_LATE: &str = "sim 7000 1";
 pub(super) const MISSING: &str = "no such program";
 
 pub(super) fn words(command: &str) -> Vec<String> {
@@ -43,13 +43,13 @@ pub(in crate::sim::load) fn service(name: &str, command: &str, count: u32) -> Jo
 }
 
 /// The parts of a service's specification.
-pub(super) fn parts(spec: &mut JobSpec) -> (&mut Service, &mut TaskSpec, &mut TaskOptions) {
+pub(in crate::sim::load) fn parts(spec: &mut JobSpec) -> (&mut Service, &mut TaskSpec, &mut TaskOptions) {
     let JobStep { task, options, .. } = &mut spec.steps[0];
     (spec.service.get_or_insert_default(), task.get_or_insert_default(), options.get_or_insert_default())
 }
 
 /// A version of one of the four, which answers with `label`. It reserves nothing, so there is always room for it.
-pub(super) fn version(name: &str, command: &str, label: &str) -> JobSpec {
+pub(in crate::sim::load) fn version(name: &str, command: &str, label: &str) -> JobSpec {
     let mut spec = service(name, command, if name == MANY { 2 } else { 1 });
     let (service, task, options) = parts(&mut spec);
     task.resources = Some(Resources::default());
