@@ -4,7 +4,8 @@
 //! `restate/`, the same load as a service of Restate's, both below `target`. Both servers write to disks there, with every write synced.
 //!
 //! What is compared: how long a run takes from its start to its result, steps a second, and how much processor time and memory the server
-//! needs. Handlers and clients are processes of their own, written in Rust for both.
+//! needs. Handlers and clients are processes of their own, written in Rust for both. The first two loads are the same program
+//! on both servers: calls of durable objects, and runs of steps. In the third, Cairn's runs are in a workflow host.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 
@@ -25,6 +26,7 @@ use futures_util::future::join_all;
 /// The version that is installed.
 const RESTATE: &str = "@restatedev/restate-server@1.8.1";
 const PATIENCE: Duration = Duration::from_secs(60);
+const IDLE: Duration = Duration::from_secs(10);
 
 /// Measures Restate and Cairn in turns.
 #[derive(Parser)]
@@ -41,6 +43,9 @@ struct Options {
     /// Seconds of a turn
     #[arg(long, default_value_t = 5)]
     seconds: u64,
+    /// Afterwards, create so many objects on Cairn, and measure what they cost when idle
+    #[arg(long, default_value_t = 0)]
+    idle: usize,
     /// Passed by cargo
     #[arg(long, hide = true)]
     bench: bool,
@@ -96,6 +101,7 @@ struct Restate {
     _service: Process,
     load: PathBuf,
     ingress: String,
+    service: String,
 }
 
 impl Restate {
@@ -128,23 +134,29 @@ impl Restate {
         let server = Process::start(command.env("RESTATE_BIND_ADDRESS", node));
         let ingress = format!("http://{ingress}");
         let _service = Process::start(Command::new(&load).args([&ingress, &service, "0", "0", "0"]));
-        let deployment = format!(r#"{{"uri":"http://{service}"}}"#);
+        let restate = Self { server, _service, load, ingress, service };
+        restate.register(&format!("http://{admin}")).await;
+        restate
+    }
+
+    /// Registers the program with either server.
+    async fn register(&self, url: &str) {
+        let deployment = format!(r#"{{"uri":"http://{}"}}"#, self.service);
         let register = || {
             let mut command = Command::new("curl");
             command.args(["-sf", "-o", "/dev/null", "-H", "content-type: application/json", "-d", &deployment]);
-            command.arg(format!("http://{admin}/deployments")).status().unwrap().success()
+            command.arg(format!("{url}/deployments")).status().unwrap().success()
         };
         let began = Instant::now();
         while !register() {
-            assert!(began.elapsed() < PATIENCE, "Restate does not get ready");
+            assert!(began.elapsed() < PATIENCE, "{url} does not get ready");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        Self { server, _service, load, ingress }
     }
 
-    fn run(&self, clients: u64, steps: u64, seconds: u64) -> Vec<u64> {
+    fn run(&self, ingress: &str, clients: u64, steps: u64, seconds: u64) -> Vec<u64> {
         let numbers = [clients, steps, seconds].map(|number| number.to_string());
-        let output = Command::new(&self.load).args([&self.ingress, ""]).args(numbers).output().unwrap();
+        let output = Command::new(&self.load).args([ingress, ""]).args(numbers).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     }
@@ -186,7 +198,7 @@ struct Measured {
 
 fn measured(mut took: Vec<u64>, steps: u64, seconds: u64, spent: Duration) -> Measured {
     took.sort_unstable();
-    let all = (took.len() as u64 * steps) as f64;
+    let all = (took.len() as u64 * steps.max(1)) as f64;
     let p50 = took[took.len() / 2] as f64 / 1e3;
     Measured { p50, steps: all / seconds as f64, cost: spent.as_secs_f64() * 1e6 / all }
 }
@@ -197,15 +209,60 @@ fn median(turns: &[Measured], of: fn(&Measured) -> f64) -> f64 {
     values[values.len() / 2]
 }
 
+/// Prints a row for each number of clients. `ours` takes a turn with so many.
+async fn compare(
+    options: &Options,
+    (restate, node): (&Restate, &Process),
+    steps: u64,
+    ours: impl AsyncFn(u64) -> Vec<u64>,
+) {
+    let unit = if steps == 0 { "call" } else { "step" };
+    println!("runs at once  p50 ms: Restate  cairn   {unit}s/s: Restate  cairn   µs/{unit}: Restate  cairn");
+    for &clients in &options.clients {
+        let (mut their_turns, mut our_turns) = (Vec::new(), Vec::new());
+        for _ in 0..options.rounds {
+            let before = restate.server.spent();
+            let took = restate.run(&restate.ingress, clients, steps, options.seconds);
+            their_turns.push(measured(took, steps, options.seconds, restate.server.spent() - before));
+            let before = node.spent();
+            let took = ours(clients).await;
+            our_turns.push(measured(took, steps, options.seconds, node.spent() - before));
+        }
+        let [p50, steps, cost] = [|m: &Measured| m.p50, |m: &Measured| m.steps, |m: &Measured| m.cost]
+            .map(|of| (median(&their_turns, of), median(&our_turns, of)));
+        println!(
+            "{clients:>12}  {:>15.2}  {:>5.2}  {:>16.0}  {:>5.0}  {:>16.0}  {:>5.0}",
+            p50.0, p50.1, steps.0, steps.1, cost.0, cost.1
+        );
+    }
+    println!("memory: Restate {} MiB, cairn {} MiB\n", restate.server.memory(), node.memory());
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let options = Options::parse();
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (dir, Options { steps, seconds, .. }) = (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), &options);
     let restate = Restate::start(&dir.path().join("restate")).await;
-    let address = free();
+    let (address, ingress, data) = (free(), free(), dir.path().join("cairn"));
     let mut command = Command::new(env!("CARGO_BIN_EXE_node"));
-    command.args(["start", "--bootstrap", "--role", "server", "--listen", &address, "--data-dir"]);
-    let node = Process::start(command.arg(dir.path().join("cairn")));
+    command.args([
+        "start",
+        "--bootstrap",
+        "--role",
+        "server",
+        "--listen",
+        &address,
+        "--ingress",
+        &ingress,
+        "--data-dir",
+    ]);
+    let (node, ingress) = (Process::start(command.arg(&data)), format!("http://{ingress}"));
+    restate.register(&ingress).await;
+    for (load, steps) in [("calls of objects", 0), ("runs of steps", *steps)] {
+        println!("{load}, with the same program");
+        compare(&options, (&restate, &node), steps, async |clients| restate.run(&ingress, clients, steps, *seconds))
+            .await;
+    }
     let client = || Client::new(os::client_io(None).unwrap(), &[address.parse().unwrap()], PATIENCE);
     let host = Host::new(os::client_io(None).unwrap(), client()).workflow("work", 1, work);
     let serves = tokio::spawn(host.serve());
@@ -214,24 +271,26 @@ async fn main() {
         assert!(began.elapsed() < PATIENCE, "our node does not get ready");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    println!("runs at once  p50 ms: Restate  cairn   steps/s: Restate  cairn   µs/step: Restate  cairn");
-    for &clients in &options.clients {
-        let (mut theirs, mut ours) = (Vec::new(), Vec::new());
-        for _ in 0..options.rounds {
-            let before = restate.server.spent();
-            let took = restate.run(clients, options.steps, options.seconds);
-            theirs.push(measured(took, options.steps, options.seconds, restate.server.spent() - before));
-            let before = node.spent();
-            let took = run(&client, clients, options.steps, options.seconds).await;
-            ours.push(measured(took, options.steps, options.seconds, node.spent() - before));
-        }
-        let [p50, steps, cost] = [|m: &Measured| m.p50, |m: &Measured| m.steps, |m: &Measured| m.cost]
-            .map(|of| (median(&theirs, of), median(&ours, of)));
-        println!(
-            "{clients:>12}  {:>15.2}  {:>5.2}  {:>16.0}  {:>5.0}  {:>16.0}  {:>5.0}",
-            p50.0, p50.1, steps.0, steps.1, cost.0, cost.1
-        );
-    }
-    println!("memory: Restate {} MiB, cairn {} MiB", restate.server.memory(), node.memory());
+    println!("runs of steps, on Cairn in a workflow host");
+    compare(&options, (&restate, &node), *steps, async |clients| run(&client, clients, *steps, *seconds).await).await;
     assert!(!serves.is_finished(), "the host has ended");
+    serves.abort();
+    if options.idle > 0 {
+        let (size, mut made) = (|| std::fs::metadata(data.join("state-0.redb")).unwrap().len() >> 20, 0);
+        let idle = async |objects: usize| {
+            tokio::time::sleep(IDLE).await;
+            let before = node.spent();
+            tokio::time::sleep(IDLE).await;
+            let (spent, memory) = (node.spent() - before, node.memory());
+            println!(
+                "{objects} more objects: {spent:?} of CPU time in {IDLE:?}, {memory} MiB of memory, {} MiB of state",
+                size()
+            );
+        };
+        idle(0).await;
+        while made < options.idle {
+            made += restate.run(&ingress, 256, 0, *seconds).len();
+        }
+        idle(made).await;
+    }
 }

@@ -1,5 +1,6 @@
 //! Serves a handler of so many steps, and calls it from so many clients at once for some seconds. Prints how long each call took, in
-//! microseconds, as JSON: `restate-load INGRESS SERVICE_ADDRESS CLIENTS STEPS SECONDS`. With 0 clients it only serves.
+//! microseconds, as JSON: `restate-load INGRESS SERVICE_ADDRESS CLIENTS STEPS SECONDS`. With 0 clients it only serves. With 0 steps, each
+//! call adds to another counter.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,18 @@ impl Load {
     }
 }
 
+struct Counter;
+
+#[object]
+impl Counter {
+    #[handler]
+    async fn add(&self, ctx: ObjectContext<'_>, more: u64) -> HandlerResult<u64> {
+        let total = ctx.get::<u64>("total").await?.unwrap_or(0) + more;
+        ctx.set("total", total);
+        Ok(total)
+    }
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let arguments: Vec<String> = std::env::args().collect();
@@ -27,18 +40,23 @@ async fn main() {
     let numbers: Vec<u64> = numbers.iter().map(|text| text.parse().expect("a number")).collect();
     let [clients, steps, seconds] = numbers[..] else { panic!("three numbers") };
     if clients == 0 {
-        let endpoint = Endpoint::builder().bind(Load).build();
+        let endpoint = Endpoint::builder().bind(Load).bind(Counter).build();
         return HttpServer::new(endpoint).listen_and_serve(service.parse().expect("an address")).await;
     }
     let until = Instant::now() + Duration::from_secs(seconds);
     let client = ReqwestClient::connect(ingress.parse().expect("an address")).expect("a client");
+    let calls = std::cell::Cell::new(0_u64);
     let call = || async {
         let load = LoadIngressClient::from_client(client.clone());
         let mut took = Vec::new();
         while Instant::now() < until {
             let began = Instant::now();
-            let answer = load.work(steps).call().await.expect("a call is answered");
-            assert_eq!(answer.into_body().expect("an answer has a body"), steps);
+            let key = format!("{}-{}", std::process::id(), calls.replace(calls.get() + 1));
+            let answer = match steps {
+                0 => CounterIngressClient::from_client(client.clone(), key).add(1).call().await,
+                _ => load.work(steps).call().await,
+            };
+            assert_eq!(answer.expect("a call is answered").into_body().expect("an answer has a body"), steps.max(1));
             took.push(began.elapsed().as_micros() as u64);
         }
         took
