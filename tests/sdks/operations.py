@@ -89,7 +89,7 @@ def a_backup_has_state_queues_reminders_and_idempotency_keys(stack):
     cairn, program, it = one_member(stack)
     it.call("Box/a/run", ["add", "n", 1], once="first")
     holder = it.send("Box/a/run", ["awakeable", "id"])
-    queued, late = it.send("Box/a/run", ["add", "n", 10], once="b"), it.send("Plain/run", ["value", 1], query="?delay=3s")
+    queued, late = it.send("Box/a/run", ["add", "n", 10], once="b"), it.send("Plain/run", ["value", 1], query="?delay=3000")
     awakeable, backup = it.state("id"), Path(stack.enter_context(tempfile.TemporaryDirectory())) / "backup"
     queue = [f"Box/a/{holder}", f"Box/a/{queued}"]
     same(cairn.json("object", "get", "Box/a"), {"state": {"id": awakeable, "n": 1}, "promises": [], "queue": queue, "queued": 2})

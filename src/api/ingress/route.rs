@@ -133,6 +133,8 @@ pub(super) fn delay(query: &str) -> Result<Option<Duration>, Refusal> {
     };
     let span = match &*name {
         "delaysec" => text.parse().ok().map(Duration::from_secs),
+        // The Python SDK's ingress client sends milliseconds without a unit.
+        _ if let Ok(millis) = text.parse() => Some(Duration::from_millis(millis)),
         _ => text
             .parse::<jiff::Span>()
             .ok()
