@@ -54,7 +54,7 @@ export class Cluster {
    * @param {string[]} args
    */
   spawn(program, ...args) {
-    const child = spawn(join(TARGET, "release", program), args, {
+    const child = spawn(join(TARGET, "debug", program), args, {
       cwd: this.dir,
       env: this.env,
       stdio: ["ignore", "pipe", "ignore"],
@@ -68,7 +68,7 @@ export class Cluster {
    * @param {string[]} args
    */
   async cairn(...args) {
-    const running = promisify(execFile)(join(TARGET, "release/cairn"), args, {
+    const running = promisify(execFile)(join(TARGET, "debug/cairn"), args, {
       cwd: this.dir,
       env: this.env,
       timeout: 120_000,

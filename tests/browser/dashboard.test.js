@@ -1,5 +1,5 @@
 // The dashboard in Chromium, against a real cluster. The tests run in order, on one page that is never reloaded while it watches.
-// They need the release build with the example `orders`, and the guest that `cargo test --test guests` makes.
+// They need the debug build with the example `orders`, and the guest that `cargo test --test guests` makes.
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
