@@ -411,6 +411,28 @@ pub const FILE_BYTES_MAX: u64 = 1 << 40;
 pub const FILES_BYTES_KEPT: u64 = 20 << 30;
 /// Size of a piece in which they are sent, in bytes.
 pub const FILE_PIECE_BYTES: usize = 512 * 1024;
+/// How long a blob or a prepared package is safe from eviction after its last use.
+pub(crate) const CACHE_GRACE: Duration = Duration::from_secs(300);
+/// Blobs that a worker downloads at once.
+pub(crate) const DOWNLOADS_MAX: usize = 8;
+/// How long a worker retries a download while a server that may have the blob is unreachable.
+pub(crate) const DOWNLOAD_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a download may receive nothing.
+pub(crate) const DOWNLOAD_STALL: Duration = Duration::from_secs(20);
+/// Artifacts of a task; and its mounts, and the addresses that its WebAssembly program may reach.
+pub(crate) const ARTIFACTS_MAX: usize = 32;
+/// Layers of a container image.
+pub(crate) const LAYERS_MAX: usize = 128;
+/// Size of a package's description, in bytes.
+pub(crate) const PACKAGE_BYTES_MAX: usize = 64 * 1024;
+/// Size of an artifact, and of an unpacked archive or layer, in bytes.
+pub(crate) const ARTIFACT_BYTES_MAX: u64 = 32 << 30;
+/// Files, directories and links in an archive or layer.
+pub(crate) const ARCHIVE_ENTRIES_MAX: u64 = 1_000_000;
+/// The timeout of a request to a WebAssembly service, which the runner has too.
+pub(crate) const WASM_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size of a WebAssembly program, in bytes.
+pub(crate) const WASM_BYTES_MAX: u64 = 256 << 20;
 /// Length of a public key, and of a kernel's command line, in bytes.
 pub const SSH_KEY_BYTES_MAX: usize = 8 * 1024;
 /// Volumes on one worker.

@@ -245,7 +245,7 @@ impl Runner for StateRunner {
                 let healthy = word(&mut args, "good or bad")? == "good";
                 let change = v1::HealthChange { task, token, healthy, trouble: String::new() };
                 let (worker, epoch) = (word(&mut args, "worker")?.parse()?, number(&mut args, "epoch")?.unwrap_or(1));
-                Kind::ReportHealth(v1::ReportHealth { worker, epoch, changes: vec![change], templates: Vec::new() })
+                Kind::ReportHealth(v1::ReportHealth { worker, epoch, changes: vec![change], ..Default::default() })
             }
             "drain" => Kind::SetWorkerStatus(v1::SetWorkerStatus {
                 worker: word(&mut args, "id")?.parse()?,

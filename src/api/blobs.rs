@@ -1,4 +1,4 @@
-//! Blobs, such as VM images: clients upload them, servers replicate them, and workers download them.
+//! Blobs, such as artifacts and VM images: clients upload them, servers replicate them, and workers download them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,13 @@ use crate::ids::NodeId;
 use crate::io::as_member;
 use crate::limits::REQUEST_TIMEOUT;
 use crate::proto::v1::files_client::FilesClient;
-use crate::proto::v1::{FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, files_server};
+use crate::proto::v1::{FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, TaskOptions, files_server};
 use crate::server::{Caller, FORWARDED, Server, internal};
+use crate::state::table::View;
 use crate::state::{format, job, task, vm, volume};
 use crate::worker::Desired;
-use crate::worker::blobs::{BlobStore, fetch, pieces};
+use crate::worker::blobs::{BlobStore, pieces};
+use crate::worker::downloads::fetch;
 
 /// How long another server may take to fetch a blob.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -41,7 +43,10 @@ impl FilesService {
     async fn ensure(&self, file: &File) -> Result<(), Status> {
         match self.has(&file.hash).await? {
             true => Ok(()),
-            false => fetch(&self.0.io, &*self.0, self.store()?, file).await.map_err(Status::unavailable),
+            false => {
+                let fetched = fetch(&self.0.io, &*self.0, self.store()?, file, &Default::default()).await;
+                fetched.map_err(|failure| Status::unavailable(failure.text))
+            }
         }
     }
 
@@ -70,30 +75,40 @@ impl FilesService {
         Ok(Ok(()))
     }
 
-    /// Keeps the blobs here that VMs may still need, for as long as the server lives. Looking for one also protects it
+    /// Keeps the blobs here that jobs and tasks may still need, for as long as the server lives. Looking for one also protects it
     /// from eviction.
     pub(crate) async fn repair(self) {
-        while self.0.files.is_some() {
+        while let Some(store) = &self.0.files {
             self.0.io.clock.sleep(REPAIR_PERIOD).await;
-            for file in self.needed().unwrap_or_default() {
+            let Ok((_, rows)) = self.0.reader.view() else { continue };
+            // It reads all jobs and live tasks, which is too much for the runtime's thread.
+            for file in store.ask(move |_| Ok(needed(&rows).unwrap_or_default())).await.unwrap_or_default() {
                 if let Err(status) = self.ensure(&file).await {
                     tracing::info!(file = file.name, why = status.message(), "cannot replicate a blob");
                 }
             }
         }
     }
+}
 
-    fn needed(&self) -> Result<Vec<File>, Fault> {
-        let (_, rows) = self.0.reader.view()?;
-        let mut needed = Vec::new();
-        for job in job::all(&rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
-            let is_made = volume::find(&rows, &job.volume)?.map_or(job.home > 0, |volume| volume.is_made);
-            if let Some(guest) = vm::of(&job::spec(&rows, &job)?) {
-                needed.extend(vm::files(guest).filter(|file| !is_made || vm::origin(guest) != Some(file)).cloned());
-            }
+fn needed(rows: &View) -> Result<Vec<File>, Fault> {
+    let mut needed = task::live_files(rows)?;
+    for job in job::all(rows)? {
+        let steps = job::current_specs(rows, &job)?.into_iter().flat_map(|spec| spec.steps);
+        for package in steps.filter_map(|step| step.options?.package) {
+            needed.extend(package.files().cloned());
         }
-        Ok(needed)
+        if job.volume.is_empty() {
+            continue;
+        }
+        let is_made = volume::find(rows, &job.volume)?.map_or(job.home > 0, |volume| volume.is_made);
+        if let Some(guest) = vm::of(&job::spec(rows, &job)?) {
+            needed.extend(vm::files(guest).filter(|file| !is_made || vm::origin(guest) != Some(file)).cloned());
+        }
     }
+    needed.sort_by(|one, other| one.hash.cmp(&other.hash));
+    needed.dedup_by(|one, other| one.hash == other.hash);
+    Ok(needed)
 }
 
 #[tonic::async_trait]
@@ -104,11 +119,14 @@ impl files_server::Files for FilesService {
         let is_from_server = request.metadata().contains_key(FORWARDED) && Caller::of(&request).is_member;
         let FindFile { hash, fetch } = request.into_inner();
         if let Some(file) = &fetch {
-            self.ensure(file).await?;
+            // A client would retry an error, although no server may have the blob.
+            self.ensure(file).await.or_else(|status| if is_from_server { Err(status) } else { Ok(()) })?;
         }
+        let asked = hash.clone();
+        let bytes = self.store()?.ask(move |files| Ok(files.size(&asked))).await.ok().flatten();
         let found = self.has(&hash).await?
             && (is_from_server || self.check_majority(FindFile { hash, fetch }, REQUEST_TIMEOUT / 5).await?.is_ok());
-        Ok(Response::new(FindFileReply { found }))
+        Ok(Response::new(FindFileReply { found, bytes }))
     }
 
     async fn send(&self, request: Request<Streaming<FilePiece>>) -> Result<Response<SendFileReply>, Status> {
@@ -129,8 +147,7 @@ impl files_server::Files for FilesService {
         if let Some(worker) = caller.worker() {
             let check = self.0.authorize(deadline, |_, rows| {
                 let tasks = task::of_worker(rows, NodeId(worker))?;
-                let mut files =
-                    tasks.iter().filter_map(|task| task.options.as_ref()?.guest.as_ref()).flat_map(vm::files);
+                let mut files = tasks.iter().flat_map(|task| &task.options).flat_map(TaskOptions::files);
                 if files.any(|file| file.hash == hash) { Ok(()) } else { Err(AuthReject::Denied.into()) }
             });
             check.await?;

@@ -34,10 +34,12 @@ mod generate;
 mod job;
 mod node;
 mod output;
+mod package;
 mod parse;
 mod store;
 mod task;
 mod units;
+mod upload;
 mod vm;
 mod workflow;
 
@@ -97,7 +99,7 @@ enum Command {
         cairn start --data-dir n2 --listen 127.0.0.1:7401\n  \
         cairn start --data-dir w1 --listen 127.0.0.1:7410 --join 127.0.0.1:7400 --role worker\n  \
         cairn start --config cairn.toml")]
-    Start(start::Start),
+    Start(Box<start::Start>),
     /// Stop the services and VMs that a stopped node has left running, as before a shutdown of the machine
     ///
     /// Each gets its kill signal, or its power button, and its whole grace. The package's unit cairn-tasks.service runs this at shutdown.
@@ -115,7 +117,7 @@ enum Command {
         141  the reader of the output has gone")]
     Run {
         #[command(flatten)]
-        spec: task::Spec,
+        spec: Box<task::Spec>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -184,10 +186,10 @@ enum Command {
         #[command(subcommand)]
         command: actor::ActorCommand,
     },
-    /// List, start and stop the applications of actor nodes
+    /// List, start and stop the applications of actor nodes; deploy WebAssembly applications
     #[command(
         after_help = "Examples:\n  cairn app list\n  cairn app status shop\n  cairn app stop shop --node node1\n  \
-        cairn app start shop"
+        cairn app start shop\n  cairn app deploy hello hello.wasm"
     )]
     App {
         #[command(flatten)]
@@ -421,6 +423,9 @@ enum Command {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
+    /// Run a step between a shim and runc; started by a shim
+    #[command(hide = true, subcommand)]
+    ShimContainer(os::driver::container::stages::Stage),
 }
 
 /// The name that the program was called by: `cairn` or `node`. Usage lines and `--version` show it.
@@ -442,6 +447,7 @@ pub fn main() -> i32 {
     match &cli.command {
         Command::Shim { dir } => return os::shim::run(dir),
         Command::ShimExec { dir, shim, command } => return os::shim::become_program(dir, *shim, command),
+        Command::ShimContainer(stage) => return stage.run(),
         Command::Beside { parent, command } => return os::process::child::become_program(*parent, command),
         // At a shutdown it must outlive the instances, to report their end.
         Command::Watchdog(_) => os::block_stop_signals(),
@@ -500,7 +506,7 @@ pub fn main() -> i32 {
             Command::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Bench { connection, load } => load.run(&connection).await.map(|()| 0),
             Command::Cluster { connection, command } => command.run(&connection).await.map(|()| 0),
-            Command::Shim { .. } | Command::ShimExec { .. } | Command::Beside { .. } => {
+            Command::Shim { .. } | Command::ShimExec { .. } | Command::ShimContainer(_) | Command::Beside { .. } => {
                 unreachable!("handled before the runtime was made")
             }
         }

@@ -13,7 +13,7 @@ use crate::state::actor::{APPLICATIONS, INBOXES, NODES};
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 7] = ["run", "task", "job", "vm", "volume", "events", "deployment"];
+const NAMESPACED: [&str; 8] = ["run", "task", "job", "vm", "volume", "events", "deployment", "app"];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 
@@ -100,6 +100,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
                 node.filter(|node| *node != "global").or(Some("NODE, where NODE has the actor")),
             );
         }
+        ("app", "deploy") => "deploy",
         ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),
         ("actor" | "app", _) => return key("read", NODES, text(leaf, "node")),
         ("auth", "whoami") => return "The role of this token was deleted".into(),

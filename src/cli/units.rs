@@ -14,7 +14,7 @@ use crate::limits::LEASE_TTL_MAX;
 use crate::state::task::SIGNALS;
 
 /// An amount in a file: a text as on the command line, or a bare number.
-#[derive(Debug, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Deserialize, PartialEq)]
 #[serde(untagged)]
 pub enum Amount {
     /// `2`

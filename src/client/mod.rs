@@ -20,6 +20,7 @@ mod tasks;
 pub(crate) mod troubles;
 mod tuples;
 mod volumes;
+pub(crate) mod wasm;
 mod watch;
 mod workflows;
 

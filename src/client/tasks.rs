@@ -212,11 +212,25 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn has_file(&self, hash: &str) -> Result<bool, ClientError> {
+        Ok(self.find_file(hash).await?.found)
+    }
+
+    pub(crate) async fn find_file(&self, hash: &str) -> Result<crate::proto::v1::FindFileReply, ClientError> {
+        self.ask_for_file(FindFile { hash: hash.into(), fetch: None }).await
+    }
+
+    /// Has a majority of the servers fetch a blob from any that has it. False if that fails.
+    pub(crate) async fn restore_file(&self, file: &File) -> Result<bool, ClientError> {
+        let restore = FindFile { hash: file.hash.clone(), fetch: Some(file.clone()) };
+        Ok(self.has_file(&file.hash).await? || self.ask_for_file(restore).await.is_ok_and(|reply| reply.found))
+    }
+
+    async fn ask_for_file(&self, asked: FindFile) -> Result<crate::proto::v1::FindFileReply, ClientError> {
         let found = self.attempts(|channel, _| {
-            let request = Request::new(FindFile { hash: hash.into(), fetch: None });
+            let request = Request::new(asked.clone());
             Box::pin(async move { FilesClient::new(channel).find(request).await })
         });
-        found.await.map(|reply| reply.found).map_err(ClientError::of_read)
+        found.await.map_err(ClientError::of_read)
     }
 
     /// Uploads a blob to a majority of the servers, from which workers fetch it. `pieces` is called for each attempt, and must start

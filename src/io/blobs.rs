@@ -1,4 +1,4 @@
-//! Storage for blobs: files addressed by SHA-256, such as VM images.
+//! Storage for blobs: files addressed by SHA-256, such as artifacts and VM images.
 
 use std::io;
 
@@ -13,6 +13,14 @@ pub trait Blobs: Send + Sync + 'static {
     /// # Errors
     /// An I/O error.
     fn has(&self, hash: &str) -> io::Result<bool>;
+
+    /// The length of a stored blob in bytes, if it is known.
+    fn size(&self, _hash: &str) -> Option<u64> {
+        None
+    }
+
+    /// Deletes a blob that was found damaged, so that it is fetched or uploaded again.
+    fn discard(&self, _hash: &str) {}
 
     /// Returns the first blob that the VM needs and that is missing. A VM needs none once its disk and boot files exist
     /// in `volume`.

@@ -11,8 +11,8 @@ use super::{Blobs, Volumes};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{
-    ExecInput, ExecOutput, Exit, Guest, HealthCheck, Limits, OrderResult, Placement, Resources, Snapshot, TaskOptions,
-    TemplateInputs, VmStatus, VolumeOrder, exit::Reason,
+    ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Limits, OrderResult, Placement, Resources, Snapshot,
+    TaskOptions, TemplateInputs, VmStatus, VolumeOrder, exit::Reason,
 };
 use crate::time::Monotonic;
 
@@ -106,6 +106,20 @@ impl From<Launch> for LaunchRequest {
     }
 }
 
+/// Whether the files of an attempt are ready on its worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Readiness {
+    /// It can start.
+    Ready,
+    /// These blobs must be fetched first.
+    Lacks(Vec<File>),
+    /// What is being unpacked or compiled.
+    Preparing(String),
+    /// Why it cannot start.
+    Failed(String),
+}
+
 /// A port with its name.
 pub type NamedPort = (String, u16);
 
@@ -167,6 +181,15 @@ impl Launch {
     }
 }
 
+/// Whether an attempt that may be a VM has its blobs.
+pub(crate) fn vm_readiness(blobs: &dyn Blobs, request: &LaunchRequest) -> Readiness {
+    match request.options.guest.as_ref().map(|guest| blobs.lacks(guest, &request.launch.volume)) {
+        None | Some(Ok(None)) => Readiness::Ready,
+        Some(Ok(Some(file))) => Readiness::Lacks(vec![file]),
+        Some(Err(error)) => Readiness::Failed(format!("cannot check for the VM's blobs: {error}")),
+    }
+}
+
 /// A running or ended attempt on this worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
@@ -222,6 +245,20 @@ pub trait Launcher: Send + Sync + 'static {
     /// The machine's detected features.
     fn features(&self) -> Vec<String> {
         Vec::new()
+    }
+
+    /// Whether [`Self::features`] is complete. The worker registers only then.
+    fn is_probed(&self) -> bool {
+        true
+    }
+
+    /// Checks whether an attempt has its files, and begins to unpack or compile them in the background. The worker
+    /// repeats the call until the attempt is ready or has failed.
+    fn prepare(&self, request: &LaunchRequest) -> Readiness {
+        match request.options.package {
+            Some(_) => Readiness::Failed("this worker's launcher supports no artifacts, images or wasm".into()),
+            None => self.files().map_or(Readiness::Ready, |blobs| vm_readiness(&*blobs, request)),
+        }
     }
 
     /// The blob store, if there is one.

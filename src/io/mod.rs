@@ -30,9 +30,9 @@ pub use clock::{Clock, Elapsed};
 pub use disk::{Backend, Disk, open_for_database};
 pub(crate) use doorbell::Doorbell;
 pub use launcher::{
-    FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Rendered, SnapshotOrder,
+    FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Readiness, Rendered, SnapshotOrder,
 };
-pub(crate) use launcher::{lookup, port_variables, substitute, variable};
+pub(crate) use launcher::{lookup, port_variables, substitute, variable, vm_readiness};
 pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
 pub(crate) use rng::scale;
 pub use rng::{Rng, RngStream};

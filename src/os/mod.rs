@@ -11,6 +11,7 @@ mod launcher;
 mod net;
 pub(crate) mod process;
 pub mod shim;
+pub(crate) mod source;
 pub(crate) mod storage;
 pub(crate) mod terminal;
 

@@ -12,6 +12,7 @@ use crate::limits::ASSIGN_TASKS_MAX;
 use crate::proto::v1::assign_tasks::Assignment;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{Attempt, Exit, Resources, Task, Worker, WorkerStatus};
+use crate::state::package::{CONTAINER, WASM};
 use crate::state::service::silent_from;
 use crate::state::task::{NAMESPACES, current, is_ended, understanding, wanted};
 use crate::state::vm::is_at_home;
@@ -92,6 +93,15 @@ impl Unfit {
             Self::Features(missing) if missing.iter().any(|name| name == VM) => {
                 format!("install qemu-system-x86_64 and qemu-img on worker {worker}, and start it again")
             }
+            Self::Features(missing) if missing.iter().any(|name| name == CONTAINER) => format!(
+                "install runc and tini on worker {worker}, and start it again; if it has them, its log says what fails"
+            ),
+            Self::Features(missing) if missing.iter().any(|name| name.starts_with("container/")) => {
+                format!("use an image for the architecture of worker {worker}; image.platform selects one")
+            }
+            Self::Features(missing) if missing.iter().any(|name| name == WASM) => {
+                format!("install the runner on worker {worker}; in Cairn's source: cargo install --locked --path wasm")
+            }
             Self::Features(missing) if missing.iter().any(|name| name == LIMITS) => {
                 format!("worker {worker} must be started by root, on a system with cgroup v2")
             }
@@ -148,7 +158,8 @@ pub fn unfit(task: &Task, worker: &Worker, now: ClusterTime) -> Option<Unfit> {
         return Some(Unfit::Features(missing));
     }
     if !is_at_home(task, worker) {
-        return Some(Unfit::Disk(task.instance.as_ref().map_or(0, |instance| instance.home.max(instance.pinned_to))));
+        let home = task.instance.as_ref().map_or(task.prepares_on, |instance| instance.home.max(instance.pinned_to));
+        return Some(Unfit::Disk(home));
     }
     if let Some(port) = taken_port(worker, task) {
         return Some(Unfit::Port(port));

@@ -291,7 +291,7 @@ impl Query for v1::GetTask {
                 "the pause after an attempt that failed, or was lost again".into()
             }
             Some(task) => scheduler::explain_text(task, &worker::of_members(rows)?, now),
-            None => String::new(),
+            None => found.as_ref().and_then(task::progress).unwrap_or_default().into(),
         };
         let mut workers = Vec::new();
         for worker in pending.map(|_| worker::of_members(rows)).transpose()?.unwrap_or_default() {

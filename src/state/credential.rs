@@ -62,9 +62,12 @@ pub(crate) fn of_worker(head: &Head, Member { id, credential, .. }: &Member) -> 
 
 /// Gives a task with a role, which is to be started, its token and the servers' addresses.
 pub(crate) fn supply(head: &Head, rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
-    let Some(attempt) = task::current(task).filter(|_| !role_of(task).is_empty()) else { return Ok(()) };
-    let text = format!("{CREDENTIAL_PREFIX}attempt-{}-{}", task.id, attempt.token);
-    task.credential = sign(head, text).unwrap_or_default();
+    let is_client = task.options.as_ref().is_some_and(|options| options.is_client());
+    let Some(attempt) = task::current(task).filter(|_| is_client) else { return Ok(()) };
+    if !role_of(task).is_empty() {
+        let text = format!("{CREDENTIAL_PREFIX}attempt-{}-{}", task.id, attempt.token);
+        task.credential = sign(head, text).unwrap_or_default();
+    }
     task.endpoints = member::all(rows)?.into_iter().filter(member::is_server).map(|server| server.address).collect();
     Ok(())
 }
@@ -153,7 +156,9 @@ pub(crate) fn allows_worker(rows: &impl Read, id: u64, kind: &Kind) -> Result<bo
         Kind::ReportVolumes(report) => (report.worker, report.vms.iter().map(|vm| (vm.task, vm.token)).collect()),
         Kind::ReportHealth(report) => {
             let health = report.changes.iter().map(|change| (change.task, change.token));
-            (report.worker, health.chain(report.templates.iter().map(|it| (it.task, it.token))).collect())
+            let templates = report.templates.iter().map(|it| (it.task, it.token));
+            let progress = report.progress.iter().map(|it| (it.task, it.token));
+            (report.worker, health.chain(templates).chain(progress).collect())
         }
         _ => return Ok(false),
     };

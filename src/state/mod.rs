@@ -24,6 +24,7 @@ pub mod lease;
 pub mod machine;
 pub mod member;
 pub(crate) mod namespace;
+pub(crate) mod package;
 pub(crate) mod publish;
 pub mod schedule;
 pub mod secret;

@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, credential, format, job, namespace, service, template, vm, volume, worker};
+use super::{calendar, credential, format, job, namespace, package, service, template, vm, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{
@@ -85,6 +85,7 @@ fn is_of_format_7(options: &v1::TaskOptions) -> bool {
         || !options.volumes.is_empty()
         || !options.templates.is_empty()
         || !options.role.is_empty()
+        || options.package.is_some()
 }
 
 /// The signals that a specification may name.
@@ -105,6 +106,12 @@ pub fn current(task: &Task) -> Option<&Attempt> {
     task.attempts.last().filter(|_| under_way)
 }
 
+/// What a task's worker is doing before it can start the attempt.
+pub(crate) fn progress(task: &Task) -> Option<&str> {
+    let attempt = task.attempts.last().filter(|_| task.phase() == TaskPhase::Assigned)?;
+    Some(&*attempt.progress).filter(|text| !text.is_empty())
+}
+
 /// A task's name, which begins with its namespace.
 pub(crate) fn name(task: &Task) -> &str {
     task.spec.as_ref().map_or("", |spec| &spec.name)
@@ -113,7 +120,9 @@ pub(crate) fn name(task: &Task) -> &str {
 /// The features that a task's worker must have.
 pub(crate) fn features(task: &Task) -> impl Iterator<Item = &str> {
     let asked = task.spec.iter().flat_map(|spec| &spec.features).map(String::as_str);
-    asked.chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
+    let driver = package::of(task).and_then(v1::Package::driver);
+    let platform = package::of(task).and_then(|it| package::platform(&it.image.as_ref()?.architecture));
+    asked.chain(driver).chain(platform).chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
 }
 
 /// The feature of workers that take the tasks of namespaces other than `default`.
@@ -244,6 +253,7 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
         check_signal("kill_signal", &options.kill_signal)?;
     }
     template::check(&options.templates)?;
+    package::check(options)?;
     service::check_ports(&options.ports)
 }
 
@@ -347,17 +357,23 @@ pub(crate) fn list_in(
 /// All tasks that have not ended, without their commands, variables and options.
 pub(super) fn live(rows: &impl Read) -> Result<Vec<Task>, Fault> {
     let mut tasks = Vec::new();
+    each_live(rows, |task| {
+        let TaskSpec { name, resources, .. } = task.spec.unwrap_or_default();
+        let spec = Some(TaskSpec { name, resources, ..TaskSpec::default() });
+        tasks.push(Task { spec, job: task.job, ..Task::default() });
+    })?;
+    Ok(tasks)
+}
+
+fn each_live(rows: &impl Read, mut visit: impl FnMut(Task)) -> Result<(), Fault> {
     for index in [Table::Pending, Table::Assigned] {
         rows.scan(index, table::ALL, &mut |key, _| {
             // The keys of both end with the task's id.
-            let task = find(rows, TaskId(key_number(&key[key.len().saturating_sub(8)..])?))?.unwrap_or_default();
-            let TaskSpec { name, resources, .. } = task.spec.unwrap_or_default();
-            let spec = Some(TaskSpec { name, resources, ..TaskSpec::default() });
-            tasks.push(Task { spec, job: task.job, ..Task::default() });
+            visit(find(rows, TaskId(key_number(&key[key.len().saturating_sub(8)..])?))?.unwrap_or_default());
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    Ok(tasks)
+    Ok(())
 }
 
 /// The tasks that wait for a worker and whose pause is over, the oldest first: all that placing them takes, and not what they run.
@@ -401,6 +417,16 @@ pub fn of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<Task>, Fault> {
     };
     let found = ids_of_worker(rows, worker)?.into_iter().map(|id| find(rows, id));
     found.filter_map(Result::transpose).map(|task| task.and_then(with_input)).collect()
+}
+
+/// The blobs of the tasks that have not ended.
+pub(crate) fn live_files(rows: &impl Read) -> Result<Vec<v1::File>, Fault> {
+    let mut files = std::collections::BTreeMap::new();
+    each_live(rows, |task| {
+        let packaged = package::of(&task).into_iter().flat_map(v1::Package::files);
+        files.extend(packaged.map(|file| (file.hash.clone(), file.clone())));
+    })?;
+    Ok(files.into_values().collect())
 }
 
 /// Which they are: all of them at once may be large.

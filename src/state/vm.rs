@@ -98,10 +98,15 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     Ok(())
 }
 
-fn check_file(field: &str, file: &File) -> Result<(), Reject> {
-    if file.hash.len() != 64 || !file.hash.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte)) {
-        return invalid(field, format!("{:?}; a file is named by its SHA-256", file.hash));
+pub(crate) fn check_hash(field: &str, hash: &str) -> Result<(), Reject> {
+    if hash.len() != 64 || !hash.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte)) {
+        return invalid(field, format!("{hash:?}; a file is named by its SHA-256"));
     }
+    Ok(())
+}
+
+fn check_file(field: &str, file: &File) -> Result<(), Reject> {
+    check_hash(field, &file.hash)?;
     if !(1..=FILE_BYTES_MAX).contains(&file.bytes) {
         return invalid(field, format!("{} has {} bytes; from 1 to {FILE_BYTES_MAX}", file.name, file.bytes));
     }
@@ -124,7 +129,7 @@ pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
 
 /// Whether a worker has the disk that a task needs, or may create it.
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
-    let Some(instance) = &task.instance else { return true };
+    let Some(instance) = &task.instance else { return [0, worker.id].contains(&task.prepares_on) };
     if ![0, worker.id].contains(&instance.pinned_to) {
         return false;
     }

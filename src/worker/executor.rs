@@ -10,12 +10,12 @@ use tokio::sync::oneshot;
 
 use super::template::Follower;
 use crate::ids::Token;
-use crate::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, SnapshotOrder, Worker};
+use crate::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, Readiness, SnapshotOrder, Worker};
 use crate::limits::{
     EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_PIECE_BYTES, OUTPUTS_BYTES_KEPT, OUTPUTS_KEPT,
     SERVICE_LASTS,
 };
-use crate::proto::v1::{Exit, Snapshot, TemplateStatus, exit::Reason};
+use crate::proto::v1::{Exit, File, Snapshot, TemplateStatus, exit::Reason};
 use crate::state::task;
 use crate::time::Monotonic;
 
@@ -37,6 +37,8 @@ pub(super) struct Wanted {
     pub(super) stop: Option<Reason>,
     /// It is to end without its grace.
     pub(super) kills: bool,
+    /// It succeeds once its files are ready, and is not started.
+    pub(super) only_prepares: bool,
 }
 
 /// What a round has found.
@@ -44,14 +46,28 @@ pub(super) struct Wanted {
 pub(super) struct Observed {
     pub(super) attempts: Vec<Found>,
     pub(super) templates: BTreeMap<Token, TemplateStatus>,
+    /// The blobs that attempts wait for.
+    pub(super) lacking: BTreeMap<Token, Vec<File>>,
+    /// What is being prepared for others.
+    pub(super) progress: BTreeMap<Token, String>,
+}
+
+/// What a round is to bring about.
+pub(super) struct Goal {
+    pub(super) wanted: Vec<Wanted>,
+    /// Without one, nothing is started or extended.
+    pub(super) deadline: Option<Monotonic>,
+    pub(super) may_begin: bool,
+    /// Why blobs could not be downloaded, by hash.
+    pub(super) unfetched: BTreeMap<String, String>,
 }
 
 /// What came of an order, if anything has.
 type Answer = Option<Result<Vec<Snapshot>, String>>;
 
 pub(super) enum Job {
-    /// What should be; the reply is what is. Without a deadline nothing is started or extended.
-    Round { wanted: Vec<Wanted>, deadline: Option<Monotonic>, may_begin: bool, reply: oneshot::Sender<Observed> },
+    /// What should be; the reply is what is.
+    Round { goal: Goal, reply: oneshot::Sender<Observed> },
     /// Has everything that runs dead at a time, unless it is to be dead sooner; the reply is whether that is so.
     Hasten { deadline: Monotonic, reply: oneshot::Sender<bool> },
     /// A piece of output; `None` if there is no such attempt here. The program waits for one that `holds` it.
@@ -86,7 +102,8 @@ impl Executor {
         Self { launcher, clock, started, failing, not_started, followers }
     }
 
-    fn round(&mut self, wanted: &[Wanted], deadline: Option<Monotonic>, may_begin: bool) -> io::Result<Vec<Found>> {
+    fn round(&mut self, goal: &Goal) -> io::Result<Observed> {
+        let (wanted, deadline) = (&goal.wanted, goal.deadline);
         let tokens: BTreeSet<Token> = wanted.iter().map(|wanted| wanted.request.launch.token).collect();
         self.not_started.retain(|token, _| tokens.contains(token));
         self.failing.retain(|token, _| tokens.contains(token));
@@ -115,25 +132,33 @@ impl Executor {
         let began = self.clock.now();
         // What began shortly before the end of the lease would be ended at once, and lost each time it is given back here.
         let lasts = |deadline: Monotonic| deadline > began + 2 * LEASE_KILL_GRACE;
-        let mut new = Vec::new();
-        for Wanted { request, lacks, begun, stop, .. } in
+        let begins_until = deadline.filter(|deadline| goal.may_begin && lasts(*deadline));
+        let (mut new, mut observed) = (Vec::new(), Observed::default());
+        for Wanted { request, lacks, begun, stop, only_prepares, .. } in
             wanted.iter().filter(|wanted| !found.contains_key(&wanted.request.launch.token))
         {
             let token = request.launch.token;
-            match (stop, deadline) {
+            match stop {
                 _ if self.not_started.contains_key(&token) => {}
-                (stop, _) if *begun || self.started.contains(&token) => {
+                stop if *begun || self.started.contains(&token) => {
                     sometimes!("what an attempt ran in was gone");
                     self.launcher.end_unlisted(token);
                     self.note_not_started(token, stop.unwrap_or(Reason::Lost), "its directory was removed");
                 }
-                (Some(reason), _) => self.note_not_started(token, *reason, "it had not started"),
-                (None, Some(deadline)) if may_begin && lasts(deadline) => match lacks {
-                    Some(lacks) if lacks.is_empty() => {}
-                    Some(lacks) => self.note_not_started(token, Reason::NotStarted, lacks),
-                    None => new.push((request, deadline)),
+                Some(reason) => self.note_not_started(token, *reason, "it had not started"),
+                // Downloads go on without a lease, so that an election does not cancel them.
+                None => match (self.prepare(request, goal, &mut observed), lacks, begins_until) {
+                    (_, _, None) => {}
+                    (_, Some(lacks), _) if lacks.is_empty() => {}
+                    (_, Some(why), _) => self.note_not_started(token, Reason::NotStarted, why),
+                    (Err(why), None, _) => self.note_not_started(token, Reason::NotStarted, &why),
+                    (Ok(false), None, _) => {}
+                    (Ok(true), None, _) if *only_prepares => {
+                        let exit = Exit { reason: Reason::Exited.into(), code: Some(0), ..Exit::default() };
+                        self.not_started.insert(token, Found::new(token, Some(exit)));
+                    }
+                    (Ok(true), None, Some(deadline)) => new.push((request, deadline)),
                 },
-                (None, _) => {}
             }
         }
         for some in new.chunks(LAUNCHES_AT_ONCE) {
@@ -163,7 +188,26 @@ impl Executor {
             exit.message = cut(&exit.message);
         }
         now.extend(self.not_started.values().cloned());
-        Ok(now)
+        observed.lacking.retain(|token, _| !self.not_started.contains_key(token));
+        let templates = self.followers.iter().filter_map(|(token, it)| Some((*token, it.status.clone()?))).collect();
+        Ok(Observed { attempts: now, templates, ..observed })
+    }
+
+    /// Whether an attempt's files are ready. If they are not, `observed` gets what it waits for.
+    fn prepare(&self, request: &LaunchRequest, goal: &Goal, observed: &mut Observed) -> Result<bool, String> {
+        match self.launcher.prepare(request) {
+            Readiness::Ready => Ok(true),
+            Readiness::Failed(why) => Err(why),
+            Readiness::Preparing(text) => {
+                observed.progress.insert(request.launch.token, text);
+                Ok(false)
+            }
+            Readiness::Lacks(files) => {
+                let failure = files.iter().find_map(|file| goal.unfetched.get(&file.hash));
+                observed.lacking.insert(request.launch.token, files);
+                failure.cloned().map_or(Ok(false), Err)
+            }
+        }
     }
 
     /// Ended attempts whose output is to go: the oldest. Where bytes run out, those that ended well go first.
@@ -263,12 +307,8 @@ impl Worker for Executor {
         for job in jobs.drain(..) {
             // Who asks hears of a failure by getting no answer.
             match job {
-                Job::Round { wanted, deadline, may_begin, reply } => match self.round(&wanted, deadline, may_begin) {
-                    Ok(attempts) => {
-                        let statuses =
-                            self.followers.iter().filter_map(|(token, it)| Some((*token, it.status.clone()?)));
-                        let _ = reply.send(Observed { attempts, templates: statuses.collect() });
-                    }
+                Job::Round { goal, reply } => match self.round(&goal) {
+                    Ok(observed) => drop(reply.send(observed)),
                     Err(error) => tracing::error!(%error, "this worker's attempts cannot be listed"),
                 },
                 Job::Hasten { deadline, reply } => {

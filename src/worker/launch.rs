@@ -25,8 +25,7 @@ pub(super) fn launch(task: &Task) -> Option<Launch> {
     // The job's own values take precedence.
     let defaults =
         [("CAIRN_ENDPOINTS", task.endpoints.join(",")), ("CAIRN_NAMESPACE", namespace::of_task(task).into())];
-    let is_wanted =
-        |(name, _): &(&str, String)| !options.role.is_empty() && spec.env.iter().all(|var| var.name != *name);
+    let is_wanted = |(name, _): &(&str, String)| options.is_client() && spec.env.iter().all(|var| var.name != *name);
     let defaults: Vec<_> =
         defaults.into_iter().filter(is_wanted).map(|(name, value)| (name.to_owned(), value)).collect();
     let token = (!task.credential.is_empty()).then(|| (TOKEN_VARIABLE.to_owned(), task.credential.clone()));

@@ -14,6 +14,7 @@
 //! its attempts to end in time. And before it asks for a lease, what it sees must be up to date.
 
 pub(crate) mod blobs;
+pub(crate) mod downloads;
 mod executor;
 mod launch;
 pub(crate) mod mask;
@@ -36,8 +37,9 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
 
-use self::blobs::{BlobStore, Fetches};
-use self::executor::{Executor, Job, Observed, Wanted};
+use self::blobs::BlobStore;
+use self::downloads::Downloads;
+use self::executor::{Executor, Goal, Job, Observed, Wanted};
 pub(crate) use self::launch::TOKEN_VARIABLE;
 use self::launch::launch;
 use self::mask::Masks;
@@ -47,12 +49,13 @@ use crate::ids::{Address, Index, NodeId, Token};
 use crate::io::{Channel, Clock, Found, Io, Launch, LaunchRequest, LogPiece, SnapshotOrder, TaskHandle, own};
 use crate::limits::{
     CONTROL_PERIOD, EXIT_MESSAGE_BYTES_MAX, FEATURES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE,
-    REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD, WORKER_RENEWAL,
+    REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_AWAY, WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD,
+    WORKER_RENEWAL,
 };
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
-    Exit, HealthChange, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
-    SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
+    Exit, FilesProgress, HealthChange, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth,
+    Resources, SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
     command::Kind, exit::Reason, reply,
 };
 use crate::state::{self, command, credential, service, task};
@@ -228,6 +231,10 @@ struct Round {
     epoch: u64,
     found: Vec<(Task, Found)>,
     templates: BTreeMap<Token, TemplateStatus>,
+    /// Some attempt waits for its files.
+    is_preparing: bool,
+    /// What the state does not know yet of those attempts.
+    progress: Vec<FilesProgress>,
 }
 
 struct Shared {
@@ -250,9 +257,8 @@ struct Shared {
     is_watched: AtomicBool,
     /// What it is called in this life.
     life: u64,
-    /// What virtual machines are made from, and what of that is on its way.
     files: Option<BlobStore>,
-    fetches: Fetches,
+    downloads: Mutex<Downloads>,
     volumes: Option<VolumeStore>,
     tracer: Option<Arc<Tracer>>,
 }
@@ -285,7 +291,9 @@ impl Worker {
         hands: Outputs,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
-        let (lease, looked, draining, removed, hastened, has_reported, is_watched, fetches) = Default::default();
+        let (lease, looked, draining, removed, hastened, has_reported, is_watched, downloads) = Default::default();
+        // The drivers' trials run while the worker catches up.
+        io.launcher.iter().for_each(|launcher| _ = launcher.is_probed());
         let files = BlobStore::open(&io);
         let volumes = transfer::open_store(&io);
         let shared = Shared {
@@ -303,7 +311,7 @@ impl Worker {
             is_watched,
             life,
             files,
-            fetches,
+            downloads,
             volumes,
             tracer,
         };
@@ -438,6 +446,10 @@ impl Shared {
         self.lease.lock().expect("no code panics while it holds the lease")
     }
 
+    fn downloads(&self) -> std::sync::MutexGuard<'_, Downloads> {
+        self.downloads.lock().expect("no code panics while it holds the downloads")
+    }
+
     /// Registers, or renews the lease. Counted from before the request was sent: whatever the cluster counts from is
     /// later.
     async fn renew(&self) -> Result<(), Refusal> {
@@ -455,6 +467,10 @@ impl Shared {
         // A registration gives instances their addresses back, and makes the reports of the old epoch void.
         if !self.has_reported.load(Ordering::Relaxed) {
             return Err(Refusal::Failed("this worker has not yet reported the instances that have ended".into()));
+        }
+        // A feature that is missing for a moment would end the instances of `count = "all"`.
+        if self.io.launcher.as_ref().is_some_and(|launcher| !launcher.is_probed()) {
+            return Err(Refusal::Failed("this worker is still trying its drivers".into()));
         }
         let before = *self.lease();
         if before.is_none() && self.draining.load(Ordering::Relaxed) {
@@ -539,10 +555,6 @@ impl Shared {
         // What nobody looks after ends with its deadline.
         let Some(look) = self.desired.look()? else { return Ok(Round::default()) };
         let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
-        let mut files = BTreeMap::new();
-        for task in tasks.iter() {
-            files.extend(blobs::lacks(self, task).await.map(|lacks| (task.id, lacks)));
-        }
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
             let span = self.tracer.as_ref().and_then(|_| trace::context(task));
@@ -551,29 +563,48 @@ impl Shared {
             let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len()) + usize::from(has_role);
             let lacks = match &*task.missing_key {
                 "" if task.inputs.is_none() && !state::template::of(task).is_empty() => Some(String::new()),
-                "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| files.remove(&task.id)),
+                "" => (launch.secrets.len() < secrets).then(String::new),
                 key => Some(format!("the key {key} is missing, which it needs as a secret")),
             };
             let placement = task.instance.as_ref().and_then(|instance| instance.placement.clone());
             let options = task.options.clone().unwrap_or_default();
             let request = LaunchRequest { launch, options, placement, inputs: task.inputs.clone() };
             let begun = task.phase() == TaskPhase::Running;
-            Some(Wanted { request, lacks, begun, stop: self.stop_reason(task), kills: task.kill_wanted })
+            let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
+            Some(Wanted { request, lacks, begun, stop, kills: task.kill_wanted, only_prepares })
         });
         let (reply, found) = oneshot::channel();
-        let job = Job::Round { wanted: wanted.collect(), deadline, may_begin: look.live, reply };
+        let unfetched = self.downloads().failures();
+        let job =
+            Job::Round { goal: Goal { wanted: wanted.collect(), deadline, may_begin: look.live, unfetched }, reply };
         if self.hands.0.send(job).await.is_err() {
             return Ok(Round::default());
         }
-        let Ok(Observed { attempts, templates }) = found.await else { return Ok(Round::default()) };
+        let Ok(Observed { attempts, templates, lacking, mut progress }) = found.await else {
+            return Ok(Round::default());
+        };
+        if let Some(store) = &self.files {
+            progress.extend(self.downloads().follow((&self.io, &self.desired, store), &lacking));
+        }
         *self.looked.lock().expect("no code panics while it holds the time") = Some(self.io.clock.now());
         let has = |task: &&Task, token: Token| task::current(task).is_some_and(|attempt| attempt.token == token.0);
         let of_task = |found: Found| Some((tasks.iter().find(|task| has(task, found.token))?.clone(), found));
-        Ok(Round { epoch, found: attempts.into_iter().filter_map(of_task).collect(), templates })
+        let news = |task: &Task| {
+            let token = task::current(task)?.token;
+            let text = task::cut(progress.get(&Token(token))?, TROUBLE_BYTES_MAX);
+            (task::progress(task) != Some(text)).then(|| FilesProgress { task: task.id, token, text: text.into() })
+        };
+        Ok(Round {
+            epoch,
+            found: attempts.into_iter().filter_map(of_task).collect(),
+            templates,
+            is_preparing: !progress.is_empty(),
+            progress: tasks.iter().filter_map(news).take(HEALTH_CHANGES_MAX).collect(),
+        })
     }
 
     /// Tells the cluster whose health is not what the state has, in one command. True if there was something to tell.
-    async fn report_health(&self, Round { epoch, found, templates }: &Round) -> bool {
+    async fn report_health(&self, Round { epoch, found, templates, progress, .. }: &Round) -> bool {
         let changed = found.iter().filter_map(|(task, found)| {
             let (healthy, trouble) = found.health.clone()?;
             let is_news = task.phase() == TaskPhase::Running && task.instance.as_ref()?.healthy != healthy;
@@ -587,11 +618,11 @@ impl Shared {
             is_news.then(|| TemplateChange { task: task.id, token: found.token.0, status: Some(status.clone()) })
         });
         let templates: Vec<_> = outdated.take(HEALTH_CHANGES_MAX).collect();
-        if changes.is_empty() && templates.is_empty() {
+        if changes.is_empty() && templates.is_empty() && progress.is_empty() {
             return false;
         }
         // What does not get through is told again.
-        let report = ReportHealth { worker: self.id.0, epoch: *epoch, changes, templates };
+        let report = ReportHealth { worker: self.id.0, epoch: *epoch, changes, templates, progress: progress.clone() };
         if let Err(refusal) = self.desired.execute(Kind::ReportHealth(report), WORKER_RENEWAL).await {
             tracing::info!(?refusal, "a change of health did not get through");
         }
@@ -664,9 +695,9 @@ async fn run_rounds(shared: Arc<Shared>) {
         if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round).await {
             health_told = clock.now();
         }
-        let Round { epoch, found, .. } = round;
+        let Round { epoch, found, is_preparing, .. } = round;
         told.retain(|token, _| found.iter().any(|(_, found)| found.token == *token));
-        let period = if found.is_empty() { WORKER_PERIOD * 10 } else { WORKER_PERIOD };
+        let period = if found.is_empty() && !is_preparing { WORKER_PERIOD * 10 } else { WORKER_PERIOD };
         let has_ended = |(task, found): &&(Task, Found)| task.instance.is_some() && found.exit.is_some();
         let ended: Vec<Token> = found.iter().filter(has_ended).map(|(_, found)| found.token).collect();
         let news = found.into_iter().filter(|(task, found)| match (&found.exit, told.get(&found.token)) {

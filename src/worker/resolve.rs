@@ -4,6 +4,7 @@ use std::io;
 
 use super::template;
 use crate::io::{Launch, LaunchRequest, NamedPort, Rendered, lookup, port_variables, substitute, variable};
+use crate::state::package::ARTIFACT_DIR;
 use crate::state::secret::{Part, parts};
 
 /// The variable with the directory of the rendered templates.
@@ -13,6 +14,7 @@ pub(crate) const TEMPLATE_DIR: &str = "TEMPLATE_DIR";
 pub(crate) struct Directories {
     /// Has a directory for each name in `volumes`.
     pub(crate) volumes: String,
+    /// Has the templates and the artifacts.
     pub(crate) templates: String,
 }
 
@@ -30,6 +32,8 @@ pub(crate) fn resolve(
     let volume = |name: &String| (variable("VOLUME", name), format!("{}/{name}", directories.volumes));
     variables.extend(options.volumes.iter().map(volume));
     variables.extend(options.templates.first().map(|_| (TEMPLATE_DIR.into(), directories.templates.clone())));
+    let artifacts = options.package.iter().flat_map(|package| &package.artifacts);
+    variables.extend(artifacts.take(1).map(|_| (ARTIFACT_DIR.into(), directories.templates.clone())));
     let secrets = compose_secrets(request, &variables);
     let launch = Launch { ports, secrets, ..request.launch.clone().with_variables(&variables) };
     let rendered =

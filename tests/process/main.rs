@@ -4,6 +4,8 @@
 #![cfg(not(feature = "sim"))]
 
 mod actors;
+mod artifacts;
+mod containers;
 mod embedded;
 mod embedded_actors;
 mod instances;
@@ -24,6 +26,7 @@ mod privilege;
 mod running;
 mod secured;
 mod services;
+mod shipping;
 mod shop;
 mod tasks;
 mod users;

@@ -3,15 +3,22 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::{report, report_silent};
+use super::{report, report_silent, wasm};
+use crate::cli::job::JobCommand;
 use crate::cli::{Connection, Failure, Output, output};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
+use crate::error::Reject;
 use crate::proto::v1::{ApplicationRequest, ApplicationStatus, NodeReport};
+
+/// What stands for the node of a WebAssembly application, which is a job. No actor node has this name.
+const JOB: &str = "(job)";
 
 /// The commands for applications.
 #[derive(Subcommand)]
 pub enum AppCommand {
-    /// List the applications of all actor nodes
+    /// Run a wasi:http component as a service, or upgrade it; an upgrade keeps the options that are not given
+    Deploy(wasm::Deploy),
+    /// List the applications of all actor nodes, and the WebAssembly services
     List {
         /// Only on this actor node
         #[arg(long)]
@@ -38,6 +45,7 @@ impl AppCommand {
     pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let (client, output) = (connection.client()?, connection.output);
         let (wanted, node) = match self {
+            Self::Deploy(deploy) => return deploy.run(connection).await,
             Self::List { node } => (None, node),
             Self::Status(it) | Self::Start(it) | Self::Stop(it) => (Some(&it.application), &it.node),
         };
@@ -46,7 +54,24 @@ impl AppCommand {
         if let (Self::Start(it) | Self::Stop(it), Some(node)) = (self, node) {
             return Ok(change(&client, output, &[node], &it.application, starts).await?.unwrap_or(0));
         }
-        let nodes = client.actor_nodes(node.as_deref().unwrap_or_default()).await?;
+        let jobs = if node.is_none() { wasm::all(&client).await? } else { Vec::new() };
+        let mut nodes = match client.actor_nodes(node.as_deref().unwrap_or_default()).await {
+            // A deployer need not be allowed to view any actor node.
+            Err(ClientError::Rejected(Reject::Auth(_))) if !jobs.is_empty() => Vec::new(),
+            nodes => nodes?,
+        };
+        let has = |all: &[ApplicationStatus], name: &str| all.iter().any(|it| it.name == name);
+        let is_job =
+            |name: &&String| has(&jobs, &client.qualified(name)) && !nodes.iter().any(|it| has(&it.applications, name));
+        match (self, wanted.filter(is_job).map(|name| client.qualified(name))) {
+            (Self::Status(_), Some(job)) => return JobCommand::Status { job }.run(connection).await,
+            (Self::Start(_), Some(job)) => return JobCommand::Start { job }.run(connection).await,
+            (Self::Stop(_), Some(job)) => return JobCommand::Stop { job, remove: false }.run(connection).await,
+            (Self::List { .. }, _) => {
+                nodes.push(NodeReport { name: JOB.into(), applications: jobs, ..Default::default() })
+            }
+            _ => {}
+        }
         let all = nodes.iter().flat_map(|node| node.applications.iter().map(move |it| (node, it)));
         let found: Vec<_> = all.filter(|(_, it)| wanted.is_none_or(|name| it.name == *name)).collect();
         let silent = report_silent(&nodes);
@@ -54,7 +79,7 @@ impl AppCommand {
             return Err(Failure::Refused(format!("no actor node that you may view has an application {name:?}")));
         }
         match self {
-            Self::List { .. } | Self::Status(_) => show(output, &found, wanted.is_some()),
+            Self::Deploy(_) | Self::List { .. } | Self::Status(_) => show(output, &found, wanted.is_some()),
             Self::Start(it) | Self::Stop(it) => {
                 let nodes: Vec<_> = found.iter().map(|(node, _)| &node.name).collect();
                 return Ok(change(&client, output, &nodes, &it.application, starts).await?.unwrap_or(silent));

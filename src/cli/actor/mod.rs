@@ -1,6 +1,7 @@
 //! `cairn actor`.
 
 pub(super) mod app;
+mod wasm;
 
 use std::collections::BTreeMap;
 

@@ -19,7 +19,7 @@ use self::rollout::Goal;
 use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
 use super::output;
 use super::units::{time_text, whole};
-use super::vm::spec::Sources;
+use super::upload::{self, Sources};
 use super::{Connection, Failure, Output};
 use crate::client::Client;
 use crate::limits::INSTANCES_MAX;
@@ -155,10 +155,10 @@ impl JobCommand {
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         match self {
             Self::Run { file } => {
-                let (spec, sources) = file.read()?;
+                let (spec, sources) = file.read(connection).await?;
                 return run(connection, spec, None, &sources).await;
             }
-            Self::Plan { file } => plan::plan(connection, file.read()?.0).await?,
+            Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0).await?,
             Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
             Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
             Self::Start { job } => {
@@ -256,7 +256,7 @@ pub(super) async fn run(
     {
         return Err(Failure::Refused(placed.refusal));
     }
-    crate::cli::vm::spec::send(&client, sources).await?;
+    upload::send(&client, sources).await?;
     plan::warn(&client, &spec).await?;
     let after = rollout::newest_event(&client, &spec.name).await?;
     let was_stopped = client.get_job(&spec.name).await?.job.is_some_and(|job| job.stopped);
@@ -382,6 +382,7 @@ fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
             "when": when,
             "workflow": workflow,
             "role": role(step),
+            "package": super::package::json(step.options.as_ref()),
         })
     });
     json!({
@@ -433,6 +434,7 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
             let workflow = step.workflow.as_ref().map(|it| format!("workflow {} with {}", it.name, it.input));
             let role = role(step).map(|role| format!("  (role {role})")).unwrap_or_default();
             say!("{name}: {}{after}{role}", workflow.unwrap_or_else(|| task.command.join(" ")));
+            super::package::describe(step.options.as_ref());
         }
         if !runs.is_empty() {
             say!("");

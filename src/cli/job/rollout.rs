@@ -12,7 +12,7 @@ use crate::limits::UPDATE_FAILURES;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{GetJobReply, Job, ListEvents, Task, TaskPhase, get_task::By};
 use crate::state::service::{awaits_promotion, is_alike, wanted};
-use crate::state::task::is_ended;
+use crate::state::task::{is_ended, progress};
 
 /// What a command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,12 @@ pub(super) async fn wait(
             if let Some(error) = error.filter(|error| told.insert(0, (*error).clone()).as_ref() != Some(error)) {
                 tell!("{error}; this is tried again");
             }
-            let tasks = reply.hook.iter().chain(&reply.instances);
+            let tasks = reply.hook.iter().chain(&reply.preparations).chain(&reply.instances);
+            for (id, name, text) in tasks.clone().filter_map(|it| Some((it.id, task::name(it), progress(it)?))) {
+                if told.insert(id, text.into()).as_deref() != Some(text) {
+                    tell!("{name}: {text}");
+                }
+            }
             for waiting in tasks.filter(|task| task.phase() == TaskPhase::Pending).take(10) {
                 let why = client.get_task(By::Id(waiting.id)).await?.waiting_for;
                 if !why.is_empty() && told.insert(waiting.id, why.clone()).as_ref() != Some(&why) {

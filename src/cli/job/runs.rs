@@ -8,7 +8,7 @@ use crate::cli::units::time_text;
 use crate::cli::{Failure, task};
 use crate::client::Client;
 use crate::ids::TaskId;
-use crate::proto::v1::{JobRun, RunPhase, RunStep, TaskPhase};
+use crate::proto::v1::{JobRun, RunPhase, RunStep, TaskPhase, exit::Reason, get_task::By};
 
 pub(super) fn phase_name(phase: RunPhase) -> &'static str {
     match phase {
@@ -63,7 +63,7 @@ pub(super) const RUN_HEAD: [&str; 6] = ["RUN", "PHASE", "DUE", "BEGAN", "TOOK", 
 
 /// Waits until a run has ended, and tells how its steps go.
 pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobRun, Failure> {
-    let mut told = Vec::new();
+    let (mut told, mut progress, mut looks) = (Vec::new(), String::new(), 0_u32);
     loop {
         let (_, reply) = find(client, job).await?;
         let run = reply.runs.into_iter().find(|run| run.run == number);
@@ -74,7 +74,20 @@ pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobR
         for ((step, now), before) in run.steps.iter().zip(&steps).zip(&told) {
             if now != before {
                 let name = if step.name.is_empty() { job } else { &step.name };
-                tell!("{name}: {now}");
+                tell!(
+                    "{name}: {now}{}",
+                    why_not_started(client, step).await?.map(|why| format!(": {why}")).unwrap_or_default()
+                );
+            }
+        }
+        looks += 1;
+        let waits =
+            |step: &&RunStep| step.task > 0 && [TaskPhase::Pending, TaskPhase::Assigned].contains(&step.phase());
+        // A short wait is not worth a line.
+        if let Some(step) = run.steps.iter().find(waits).filter(|_| looks.is_multiple_of(10)) {
+            let why = client.get_task(By::Id(step.task)).await?.waiting_for;
+            if !why.is_empty() && std::mem::replace(&mut progress, why) != progress {
+                tell!("{} waits: {progress}", if step.name.is_empty() { job } else { &step.name });
             }
         }
         told = steps;
@@ -83,6 +96,15 @@ pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobR
         }
         client.pause(LOOK).await;
     }
+}
+
+/// Why a failed step has no output.
+async fn why_not_started(client: &Client, step: &RunStep) -> Result<Option<String>, Failure> {
+    if step.task == 0 || step.phase() != TaskPhase::Failed {
+        return Ok(None);
+    }
+    let exit = client.get_task(By::Id(step.task)).await?.found.and_then(|mut task| task.attempts.pop()?.exit);
+    Ok(exit.filter(|exit| exit.reason() == Reason::NotStarted).as_ref().map(task::exit_text))
 }
 
 /// Prints the output of a run: of one step, or of all.
@@ -114,7 +136,9 @@ pub(super) async fn logs(
             let Some(run) = reply.runs.into_iter().find(|other| other.run == run.run) else { return Ok(()) };
             now = run.steps[at].clone();
         }
-        if now.task > 0 {
+        if let Some(why) = why_not_started(client, &now).await? {
+            tell!("it {why}");
+        } else if now.task > 0 {
             show(client, TaskId(now.task), None, (follow, None)).await?;
         } else if !now.workflow_run.is_empty() {
             tell!("a workflow has no output; see: cairn workflow history {}", now.workflow_run);

@@ -12,7 +12,7 @@ use crate::limits::SERVICE_LASTS;
 use crate::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Service, Task, TaskPhase, get_task::By};
 use crate::state::publish::healthy_places;
 use crate::state::service::wanted;
-use crate::state::task::{current, is_ended};
+use crate::state::task::{current, is_ended, progress};
 
 /// For so many waiting instances, `status` asks why they wait.
 const EXPLAINED_MAX: usize = 20;
@@ -54,7 +54,7 @@ pub(in crate::cli) fn trouble(task: &Task) -> String {
         _ if instance.silent => "its worker is silent; it may still run there".into(),
         _ if instance.healthy => instance.templates.unwrap_or_default().error,
         TaskPhase::Pending => last.map(task::exit_text).unwrap_or_default(),
-        _ => instance.trouble,
+        _ => progress(task).map_or(instance.trouble, str::to_owned),
     }
 }
 
@@ -143,12 +143,16 @@ pub(super) async fn status(
         say!("job {}  version {} of {}  {state}", job.name, job.version, time_text(job.updated_ms));
         let command = spec.steps.first().and_then(|step| step.task.as_ref()).map(|task| task.command.join(" "));
         say!("command: {}", command.unwrap_or_default());
+        spec.steps.iter().for_each(|step| crate::cli::package::describe(step.options.as_ref()));
         for role in spec.steps.iter().filter_map(super::role) {
             say!("role: {role}");
         }
         say!("instances: {}", wanted(job, spec));
         for it in &job.deployments {
             say!("deployment {}: version {}", it.id, it.version);
+        }
+        for (name, text) in reply.preparations.iter().filter_map(|it| Some((task::name(it), progress(it)?))) {
+            say!("{name}: {text}");
         }
         if !blocked.is_empty() {
             say!("blocked: {blocked}");

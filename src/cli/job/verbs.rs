@@ -53,6 +53,10 @@ pub(super) async fn revert(connection: &Connection, name: &str, version: Option<
     let spec = reply.versions.into_iter().find(|version| version.version == wanted).and_then(|one| one.spec);
     let missing = || Failure::Refused(format!("version {wanted} of job {name} is not in its history; {see}"));
     let mut spec = spec.ok_or_else(missing)?;
+    // The workers of an update under way still have the good version.
+    if wanted != job.good_version && wanted != job.version {
+        crate::cli::package::check_stored(&connection.client()?, &spec).await?;
+    }
     if let Some((service, count)) = spec.service.as_mut().filter(|it| !it.on_all_workers).zip(scaled_to) {
         service.count = count;
     }

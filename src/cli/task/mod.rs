@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use self::follow::show;
-pub(super) use self::spec::{DEFAULT_CPU, Spec, SpecFile, with_absolute_program};
+pub(super) use self::spec::{DEFAULT_CPU, Spec, SpecFile, variable, with_absolute_program};
 use super::output;
 use super::units::{bytes_text, span, time_text, whole};
 use super::{Connection, Failure, Output};
@@ -160,7 +160,7 @@ impl TaskCommand {
         let as_json = connection.output == Output::Json;
         match self {
             Self::Submit(spec) => {
-                let submission = spec.submission()?;
+                let submission = spec.submission(&client).await?;
                 warn_of_limits(&client, submission.spec.as_ref(), submission.options.as_ref()).await;
                 let is_plain =
                     submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
@@ -281,7 +281,9 @@ fn why(output: Output, task: &Task, waiting_for: &str, workers: &[WorkerAnswer])
     if output == Output::Table {
         match (task.phase(), current(task)) {
             (TaskPhase::Pending, _) if waiting_for.is_empty() => say!("task {} is about to be placed", name(task)),
-            (TaskPhase::Pending, _) => say!("task {} waits: {waiting_for}", name(task)),
+            (TaskPhase::Pending | TaskPhase::Assigned, _) if !waiting_for.is_empty() => {
+                say!("task {} waits: {waiting_for}", name(task))
+            }
             (_, Some(attempt)) if task.instance.as_ref().is_some_and(|instance| instance.silent) => {
                 say!("task {} is on worker {}, which is silent; see: cairn worker list", name(task), attempt.worker);
             }
@@ -430,6 +432,7 @@ fn describe(task: &Task, waiting_for: &str) {
         say!("waits: {waiting_for}");
     }
     say!("command: {}", spec.command.join(" "));
+    super::package::describe(task.options.as_ref());
     if task.submitted_at_ms > 0 {
         let began = task.attempts.first().map_or(0, |attempt| attempt.started_at_ms);
         let [submitted, began, ended] = [task.submitted_at_ms, began, task.ended_at_ms].map(time_text);
@@ -489,6 +492,7 @@ fn task_json(task: &Task) -> Value {
         "dir": options.dir,
         "run_as": options.run_as,
         "role": options.role,
+        "package": super::package::json(task.options.as_ref()),
         "no_rerun": options.no_rerun,
         "kill_grace_ms": spec.kill_grace_ms,
         "failures": task.failures,

@@ -9,7 +9,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::env;
+use crate::cli::package::{ArtifactFile, ImageFile, PackageFile, Short, WasmFile};
 use crate::cli::units::{Amount, bytes, cpu, memory, signal, span, whole};
+use crate::cli::{Failure, upload};
+use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::limits::{INPUT_BYTES_MAX, TASK_RETRIES_MAX};
 use crate::os;
@@ -56,6 +59,15 @@ pub struct Spec {
     /// precedence
     #[arg(long)]
     file: Option<PathBuf>,
+    /// File, directory or URL to ship into the working directory; archives are unpacked; repeatable
+    #[arg(long = "artifact", value_name = "PATH|URL[#sha256=HASH]")]
+    artifacts: Vec<ArtifactFile>,
+    /// Container image to run; the command replaces the image's, and follows its entrypoint
+    #[arg(long, conflicts_with = "wasm")]
+    image: Option<ImageFile>,
+    /// WebAssembly program to run; the command is its arguments
+    #[arg(long, value_name = "FILE")]
+    wasm: Option<WasmFile>,
     /// Working directory, the same on each worker [default: a new one, removed when the attempt has ended]
     #[arg(long)]
     dir: Option<String>,
@@ -110,6 +122,10 @@ pub struct SpecFile {
     memory_max: Option<Amount>,
     cpu_max: Option<Amount>,
     pids_max: Option<u32>,
+    artifacts: Vec<Short<ArtifactFile>>,
+    image: Option<Short<ImageFile>>,
+    wasm: Option<Short<WasmFile>>,
+    mounts: BTreeMap<String, String>,
     /// Location of the file, if any, for resolving a relative program path.
     #[serde(skip)]
     beside: Option<PathBuf>,
@@ -120,6 +136,18 @@ impl SpecFile {
     pub fn read_from(self, path: &Path) -> Self {
         let beside = path.parent().filter(|_| path != Path::new("-")).map(Path::to_owned);
         Self { beside, ..self }
+    }
+
+    /// Takes the keys that name its package.
+    pub(in crate::cli) fn take_package(&mut self) -> PackageFile {
+        let mut package = PackageFile {
+            artifacts: self.artifacts.drain(..).map(|short| short.0).collect(),
+            image: self.image.take().map(|short| short.0),
+            wasm: self.wasm.take().map(|short| short.0),
+            mounts: std::mem::take(&mut self.mounts),
+        };
+        package.image.iter_mut().for_each(|image| image.has_kill_signal = self.kill_signal.is_some());
+        package.beside(self.beside.as_deref().unwrap_or(Path::new("")))
     }
 
     /// The task options that the file sets, if any. Variables with secrets move there from its environment.
@@ -152,7 +180,7 @@ impl SpecFile {
     }
 }
 
-fn variable(text: &str) -> Result<(String, String), String> {
+pub(in crate::cli) fn variable(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not a variable: write NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -172,8 +200,8 @@ fn read_file(path: &Path) -> Result<SpecFile, Fault> {
 }
 
 impl Spec {
-    /// Builds the submission; reads standard input if the task receives it.
-    pub fn submission(&self) -> Result<SubmitWith, Fault> {
+    /// Builds the submission and uploads its package; reads standard input if the task receives it.
+    pub async fn submission(&self, client: &Client) -> Result<SubmitWith, Failure> {
         let mut file = self.file.as_deref().map(read_file).transpose()?.unwrap_or_default();
         file.dir = self.dir.clone().or(file.dir);
         file.run_as = self.run_as.clone().or(file.run_as);
@@ -184,17 +212,26 @@ impl Spec {
         file.pids_max = self.pids_max.or(file.pids_max);
         file.kill_signal = self.kill_signal.clone().or(file.kill_signal);
         file.env.retain(|name, _| !self.env.iter().any(|(own, _)| own == name));
-        let options = file.take_options()?;
+        let mut options = file.take_options()?;
+        let has_kill_signal = file.kill_signal.is_some();
+        let mut package = file.take_package();
+        package.artifacts.extend(self.artifacts.iter().cloned());
+        package.image = self.image.clone().or(package.image);
+        package.image.iter_mut().for_each(|image| image.has_kill_signal = has_kill_signal);
+        package.wasm = self.wasm.clone().or(package.wasm);
         let input = match self.stdin {
             true => os::terminal::stdout::read_input(INPUT_BYTES_MAX).context(|| "read standard input".into())?,
             false => Vec::new(),
         };
-        Ok(SubmitWith {
-            spec: Some(self.over(file)?),
-            options,
-            input: input.into(),
-            once: self.once.clone().unwrap_or_default(),
-        })
+        let mut spec = self.over(file, &package)?;
+        let sources = package.pin(client, &mut spec, &mut options).await?;
+        let once = self.once.clone().unwrap_or_default();
+        let submission = SubmitWith { spec: Some(spec), options, input: input.into(), once };
+        if !sources.is_empty() {
+            crate::state::task::check_with(&submission).map_err(Failure::usage)?;
+            upload::send(client, &sources).await?;
+        }
+        Ok(submission)
     }
 
     /// Whether the task receives standard input.
@@ -203,7 +240,7 @@ impl Spec {
     }
 
     /// Merges these options over the specification from a file.
-    pub fn over(&self, file: SpecFile) -> Result<TaskSpec, Fault> {
+    pub(in crate::cli) fn over(&self, file: SpecFile, package: &PackageFile) -> Result<TaskSpec, Fault> {
         let millis = |span: Option<Duration>| span.map_or(0, |span| span.as_millis() as u64);
         let (command, beside) = match self.command.is_empty() {
             true => (file.command, file.beside.as_deref()),
@@ -214,7 +251,7 @@ impl Spec {
         let env: BTreeMap<String, String> = of_file.chain(own).collect::<Result<_, Fault>>()?;
         Ok(TaskSpec {
             name: self.name.clone().or(file.name).unwrap_or_default(),
-            command: with_absolute_program(command, beside)?,
+            command: package.locate(command, beside)?,
             env: env.into_iter().map(|(name, value)| EnvVar { name, value }).collect(),
             resources: Some(Resources {
                 cpu_milli: self.cpu.or(Amount::read("cpu", file.cpu.as_ref(), cpu)?).unwrap_or(DEFAULT_CPU),

@@ -18,9 +18,9 @@ use ring::digest::{Context as Sha256, SHA256};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::spec::{Source, Sources};
 use super::status::find;
 use crate::cli::Failure;
+use crate::cli::upload::{Source, Sources};
 use crate::client::{Client, ClientError};
 use crate::error::{Context, Fault};
 use crate::limits::JOB_SPEC_BYTES_MAX;
@@ -214,7 +214,7 @@ pub(super) fn read(path: &Path) -> Result<(JobSpec, Sources), Fault> {
         let range = member(name)?;
         let (hash, bytes) = digest_part(path, range.clone()).context(|| format!("read {name}"))?;
         match checksums.get(name) == Some(&&*hash) {
-            true => Ok(Source { file: File { hash, bytes, name: name.into() }, path: path.into(), range }),
+            true => Ok(Source { file: File { hash, bytes, name: name.into() }, path: path.into(), range, _held: None }),
             false => Err(invalid(format!("{name} does not match its checksum"))),
         }
     };

@@ -1,34 +1,21 @@
 //! The specification of a VM, from a job file or the command line.
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::cli::Failure;
 use crate::cli::units::{Amount, bytes};
-use crate::client::Client;
+use crate::cli::upload::{Source, Sources};
 use crate::error::{Context, Fault};
-use crate::limits::{EMULATOR_BYTES, FILE_PIECE_BYTES, POWER_OFF_GRACE};
+use crate::limits::{EMULATOR_BYTES, POWER_OFF_GRACE};
 use crate::os::driver::qemu::image;
-use crate::os::storage::user_files::{WHOLE, digest, pieces_of_part};
-use crate::os::terminal::progress::Bar;
+use crate::os::storage::user_files::{WHOLE, digest};
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
 use crate::scheduler::{UEFI, VM};
 use crate::state::vm::EMULATOR;
 
 /// Memory of a VM whose specification sets none.
 pub(in crate::cli) const DEFAULT_MEMORY: u64 = 512 << 20;
-
-/// A blob that a specification names, and where its bytes are on this machine.
-#[derive(Debug)]
-pub(in crate::cli) struct Source {
-    pub(super) file: File,
-    pub(super) path: PathBuf,
-    pub(super) range: Range<u64>,
-}
-
-pub(in crate::cli) type Sources = Vec<Source>;
 
 /// The VM in a job file: `vm = { … }`.
 #[derive(Default, Deserialize)]
@@ -90,7 +77,7 @@ impl VmSpec {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let (hash, bytes) = digest(&path).context(|| format!("read {key}"))?;
             let file = File { hash, bytes, name };
-            sources.push(Source { file: file.clone(), path, range: WHOLE });
+            sources.push(Source { file: file.clone(), path, range: WHOLE, _held: None });
             Ok::<_, Fault>(Some(file))
         };
         let disk_bytes = Amount::read("vm.disk", self.disk.as_ref(), bytes)?.unwrap_or(0);
@@ -142,23 +129,4 @@ impl VmSpec {
         options.guest = Some(guest);
         Ok(sources)
     }
-}
-
-/// Uploads the blobs that the cluster's servers lack.
-pub(in crate::cli) async fn send(client: &Client, sources: &Sources) -> Result<(), Failure> {
-    for Source { file, path, range } in sources {
-        if client.has_file(&file.hash).await? {
-            continue;
-        }
-        tell!("sending {} ({} MiB)", file.name, file.bytes.div_ceil(1 << 20));
-        let pieces = || {
-            let (mut bar, total) = (Bar::new(), file.bytes);
-            pieces_of_part(path, range.clone(), FILE_PIECE_BYTES).zip(0..).map(move |(piece, count)| {
-                bar.show(count * FILE_PIECE_BYTES as u64, total);
-                piece
-            })
-        };
-        client.send_file(file, pieces).await?;
-    }
-    Ok(())
 }

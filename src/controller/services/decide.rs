@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Condition;
 use super::fit::{self, Room, Way};
+use super::prepare::{self, Preparations, Readiness};
 use super::view::{Seen, ServiceView, Version, is_port_refusal};
 use crate::error::Fault;
 use crate::limits::{EXIT_MESSAGE_BYTES_MAX, RETIRE_PAUSE, UPDATE_FAILURES, UPDATE_PATIENCE};
@@ -23,13 +24,15 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 /// What is to be done, and when to look again if that is nothing.
 pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, ClusterTime), Fault> {
     let change = ChangeInstances { job: view.job.name.clone(), seen: view.job.changes, ..Default::default() };
-    let mut decision = Decision { view, change, next: ClusterTime(u64::MAX), blocked: None };
+    let preparations = Preparations::new(view);
+    let mut decision = Decision { view, change, preparations, next: ClusterTime(u64::MAX), blocked: None };
     view.instances.iter().for_each(|seen| decision.tend(seen));
     if view.spec.service.is_some() && !view.job.stopped {
         decision.reconcile()?;
     } else {
         decision.change.retire.extend(view.instances.iter().filter(|seen| seen.counts()).map(|seen| seen.task.id));
     }
+    decision.preparations.finish(&mut decision.change);
     if view.tend_deployments(&mut decision.change)? {
         decision.next = decision.next.min(view.cluster.now + UNSETTLED_PERIOD);
     }
@@ -54,6 +57,7 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
 struct Decision<'a> {
     view: &'a ServiceView<'a>,
     change: ChangeInstances,
+    preparations: Preparations<'a>,
     next: ClusterTime,
     /// Why the first instance that cannot be replaced stays.
     blocked: Option<String>,
@@ -354,8 +358,16 @@ impl<'a> Decision<'a> {
                 true
             }
             Way::After(worker) if is_turn(busy) => {
-                stuck.iter().for_each(|stuck| self.retire(stuck));
-                self.replace_after(old, *version, worker);
+                match self.preparations.require(&new, *version, worker) {
+                    Readiness::Ready => {
+                        stuck.iter().for_each(|stuck| self.retire(stuck));
+                        self.replace_after(old, *version, worker);
+                    }
+                    Readiness::UnderWay => {}
+                    Readiness::Failing(why) => {
+                        self.blocked.get_or_insert(format!("{} stays, and has no successor: {why}", old.name()));
+                    }
+                }
                 true
             }
             Way::After(_) => {
@@ -407,6 +419,9 @@ impl<'a> Decision<'a> {
         }
         if rollout.is_deployment_refused {
             return Ok(Some(rollout.deployment_error));
+        }
+        if let Some(why) = view.newest_preparations().find_map(prepare::failure) {
+            return Ok(Some(why));
         }
         let newest = || view.instances.iter().filter(|seen| seen.is_newest && seen.is_wanted());
         for seen in newest().filter(|seen| !seen.is_healthy()) {
@@ -470,17 +485,22 @@ impl<'a> Decision<'a> {
         let canaries = view.wanted.len().min(view.update.canary as usize);
         let awaits_operator = has_canaries
             && newest().filter(|seen| seen.is_healthy() && !view.awaits_registration(seen)).count() >= canaries;
-        if is_hook_running || waits_for_end || awaits_operator {
+        let is_preparing = view.newest_preparations().any(|task| task::current(task).is_some())
+            || newest().any(|seen| !seen.is_silent() && task::progress(&seen.task).is_some());
+        if is_hook_running || waits_for_end || awaits_operator || is_preparing {
             return Ok(None);
         }
         let of_instance = |seen: &Seen| {
             // A canary may be days old, and gets the time of a new instance to recover.
             let ended = seen.task.attempts.iter().map(|attempt| attempt.ended_ms).max().unwrap_or(0);
             let changed = if has_canaries { ended.max(seen.instance.health_since_ms) } else { 0 };
-            seen.task.submitted_ms.max(seen.instance.placed_ms).max(changed)
+            let prepared = seen.task.attempts.iter().filter(|attempt| !attempt.progress.is_empty());
+            let prepared = prepared.map(|attempt| attempt.started_ms).max().unwrap_or(0);
+            seen.task.submitted_ms.max(seen.instance.placed_ms).max(changed).max(prepared)
         };
         let began = view.job.rollout.as_ref().map(|rollout| rollout.progress_ms);
         let retried = hook.and_then(|hook| Some(hook.attempts.last()?.ended_ms.max(hook.not_before_ms)));
-        Ok(newest().map(of_instance).chain(began).chain(retried).max().map(ClusterTime))
+        let prepared = view.newest_preparations().map(|task| task.ended_ms);
+        Ok(newest().map(of_instance).chain(began).chain(retried).chain(prepared).max().map(ClusterTime))
     }
 }

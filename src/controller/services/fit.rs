@@ -88,7 +88,9 @@ impl<'a> Room<'a> {
             return (!self.view.cluster.workers.is_empty())
                 .then(|| "another program has its port on every worker".into());
         }
-        never_fits(&self.workers, task, now)
+        let is_refused = self.workers.len() < self.view.cluster.workers.len();
+        let port = if is_refused { "; another program has its port on the other workers" } else { "" };
+        never_fits(&self.workers, task, now).map(|why| why + port)
     }
 
     /// Why a task cannot start, whatever the workers have.

@@ -10,10 +10,12 @@
 //! | `decide` | what happens in each place, and when an update has succeeded or failed |
 //! | `deployments` | which instances of a deployment are asked for their services, and which stay for their runs |
 //! | `fit` | whether and where a successor can run |
+//! | `prepare` | which workers fetch a package before an instance is stopped |
 
 mod decide;
 mod deployments;
 mod fit;
+mod prepare;
 mod view;
 
 use std::collections::BTreeMap;

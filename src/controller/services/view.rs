@@ -170,6 +170,7 @@ pub(super) struct ServiceView<'a> {
     pub(super) may_roll_back: bool,
     /// In the order of their places, and then of their ids.
     pub(super) instances: Vec<Seen>,
+    pub(super) preparations: Vec<Task>,
     /// The places that are to have an instance.
     pub(super) wanted: BTreeSet<u32>,
     /// Of the newest version, if that is a deployment; otherwise 0.
@@ -204,6 +205,7 @@ impl<'a> ServiceView<'a> {
             may_roll_back: service.is_some() && good.as_ref().is_some_and(|good| !is_alike(good, spec)),
             good,
             instances,
+            preparations: service::preparation::all(cluster.rows, job)?,
             program: service::program_of(spec),
             wanted: (0..service.map_or(0, |service| service.count)).collect(),
         };

@@ -37,10 +37,16 @@ pub(super) const CONSOLE: &str = "keys";
 pub(super) const NOT_STARTED: &str = "not-started";
 /// The default working directory.
 pub(super) const WORK: &str = "work";
+/// Private files that go when the attempt ends, such as a container's upper layer.
+pub(super) const SCRATCH: &str = "scratch";
+/// The file in [`WORK`] with the cluster's authority, for a program that is told how to reach the cluster.
+pub(super) const AUTHORITY_FILE: &str = ".cairn-ca.pem";
 /// Other users cannot enter the data directory. In an attempt's mount namespace, this directory has [`WORK`] and
 /// [`MOUNTED_VOLUMES`].
 pub(super) const MOUNT_POINT: &str = "/run/cairn-task";
 pub(super) const MOUNTED_VOLUMES: &str = "volumes";
+/// [`LaunchFile::program`] in that directory.
+pub(super) const MOUNTED_PROGRAM: &str = "program";
 /// The variable that holds the attempt's directory, and so identifies its processes.
 pub(super) const MARK: &str = "CAIRN_TASK_DIR";
 /// The variable that gives the shim the attempt's [`Masks`](crate::worker::mask::Masks), as JSON.
@@ -99,6 +105,23 @@ pub(super) struct LaunchFile {
     pub(super) secrets: Vec<String>,
     #[serde(default)]
     pub(super) confinement: Option<user::Confinement>,
+    #[serde(default)]
+    pub(super) artifacts: Vec<ArtifactSource>,
+    /// What the driver's recipe has made.
+    #[serde(default)]
+    pub(super) program: Option<PathBuf>,
+    /// The program runs inside a runtime, which its variables must not affect.
+    #[serde(default)]
+    pub(super) is_sandboxed: bool,
+}
+
+/// An artifact on the worker: a blob, or a prepared directory.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ArtifactSource {
+    pub(super) name: String,
+    pub(super) from: PathBuf,
+    pub(super) is_directory: bool,
+    pub(super) is_executable: bool,
 }
 
 /// The volume of a service's instance.
@@ -120,6 +143,9 @@ struct ExitFile {
 /// Fills an empty directory with the files that a shim needs.
 pub(super) fn create(dir: &Path, launch: &Launch, file: &LaunchFile, deadline: Monotonic) -> io::Result<()> {
     fs::create_dir(dir.join(WORK))?;
+    if file.program.is_some() || !file.artifacts.is_empty() {
+        fs::create_dir(dir.join(SCRATCH))?;
+    }
     if file.check.is_some() {
         health::create(dir)?;
     }

@@ -49,6 +49,11 @@ impl LaunchFile {
         find(&self.run_as, self.confinement)
     }
 
+    /// Whether its variables are kept from the shim and its child.
+    pub(in crate::os) fn hides_variables(&self) -> bool {
+        self.confinement.is_some() || self.is_sandboxed
+    }
+
     /// The groups that its user is a member of.
     pub(in crate::os) fn groups(&self, user: &User) -> io::Result<Vec<Gid>> {
         match self.confinement {
@@ -73,7 +78,10 @@ pub(in crate::os) fn write_accounts(
     Ok(())
 }
 
-/// The variable in which the shim of a confined attempt holds one of its secrets.
+/// The start of the variables in which a runtime gets those of its program, each as `NAME=VALUE`. A number follows.
+pub(in crate::os) const WRAPPED_VARIABLE: &str = "CAIRN_VARIABLE_";
+
+/// The variable in which the shim of a confined or sandboxed attempt holds one of its secrets.
 pub(in crate::os) fn secret_variable(index: usize) -> String {
     format!("CAIRN_SECRET_{index}")
 }

@@ -3,25 +3,30 @@
 //! A driver turns an attempt into one process tree. Deadlines, stopping, health, output, limits and users are the same
 //! for all drivers, and none of their business. `docs/internals/drivers.md` has the steps to add one.
 
+pub(crate) mod container;
 mod process;
 pub(crate) mod qemu;
+mod wasm;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use nix::unistd::Gid;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::attempt::{LaunchFile, read_launch};
+use super::attempt::{LaunchFile, MOUNT_POINT, MOUNTED_VOLUMES, WORK, read_launch};
 use super::storage::blobs::BlobDir;
+use super::storage::prepared::{PreparedDir, Recipe};
+use super::storage::volumes::DATA;
 use crate::io::LaunchRequest;
-use crate::proto::v1::{Manifest, VmStatus};
+use crate::proto::v1::{Manifest, TaskOptions, VmStatus};
 use crate::supervisor::vm;
 
 /// The first driver that accepts an attempt runs it. The last accepts all.
-const DRIVERS: &[&dyn Driver] = &[&qemu::Qemu, &process::Process];
+const DRIVERS: &[&dyn Driver] = &[&qemu::Qemu, &container::Container, &wasm::Wasm, &process::Process];
 
 /// A way to run attempts. Its methods run in three processes, which share only the attempt's directory.
 pub(super) trait Driver: Sync {
@@ -29,15 +34,36 @@ pub(super) trait Driver: Sync {
     fn name(&self) -> &'static str;
 
     /// In the node: the features that the worker announces, if this machine can use the driver and tasks must ask for it.
-    fn features(&self) -> Vec<&'static str>;
+    fn features(&self, machine: &Machine) -> Vec<&'static str>;
 
-    /// In the node: the [settings](Attempt::settings) of an attempt whose ports are allocated, or `None` if the attempt
-    /// is for another driver.
-    fn configure(&self, request: &LaunchRequest, blobs: &BlobDir) -> Option<serde_json::Result<Value>>;
+    /// In the node, once and in the background: tries the driver. After an error, its features are not announced.
+    fn trial(&self, _machine: &Machine) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// In the node: whether tasks with these options are for this driver.
+    fn accepts(&self, options: &TaskOptions) -> bool;
+
+    /// In the node: whether the program runs inside a runtime. It then sees its directories under [`MOUNT_POINT`], and
+    /// the runtime gets its variables as [wrapped ones](super::attempt::user::WRAPPED_VARIABLE).
+    fn is_sandboxed(&self) -> bool {
+        false
+    }
+
+    /// In the node: what must be unpacked or compiled before an attempt starts. The result is [`LaunchFile::program`].
+    /// An untrusted attempt must not get the privileges of the node's user.
+    fn recipe(&self, _options: &TaskOptions, _machine: &Machine, _is_untrusted: bool) -> io::Result<Option<Recipe>> {
+        Ok(None)
+    }
+
+    /// In the node: the settings of a prepared attempt whose ports are allocated. `InvalidData` fails it as not started.
+    fn configure(&self, request: &LaunchRequest, machine: &Machine, is_untrusted: bool) -> io::Result<Configured>;
 
     /// In the shim: connects standard input and any control channel to the child that is about to start. It must be
     /// quick, and is called again if the start fails. An attempt without a hypervisor is stopped by its kill signal.
-    fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>>;
+    fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {
+        process::attach_input(attempt, child).map(|()| None)
+    }
 
     /// In the child: prepares what the task's `command` needs, and returns what to execute. It may take long, and may
     /// be killed at any point. An error fails the attempt as not started.
@@ -54,9 +80,25 @@ pub(super) trait Driver: Sync {
     }
 
     /// In the child: what to execute for the `command` of a health check or of `task exec`. By default it runs on the worker itself.
-    fn probe(&self, _attempt: &Attempt, command: &[String]) -> Command {
-        process::command(command)
+    fn probe(&self, _attempt: &Attempt, command: &[String]) -> Result<Command, String> {
+        Ok(process::command(command))
     }
+}
+
+/// What drivers use of their worker.
+pub(super) struct Machine {
+    /// The `cairn` that runs as the shim.
+    pub(super) binary: PathBuf,
+    pub(super) blobs: Arc<BlobDir>,
+    pub(super) prepared: Arc<PreparedDir>,
+}
+
+#[derive(Default)]
+pub(super) struct Configured {
+    /// See [`Attempt::settings`].
+    pub(super) settings: Value,
+    /// The user and the group that own the working directory and the volumes, if the driver chooses them.
+    pub(super) owner: Option<(u32, u32)>,
 }
 
 /// The control channel of a VM. It executes single commands; [`vm`] decides their order.
@@ -96,16 +138,64 @@ impl Attempt {
     fn settings<T: DeserializeOwned>(&self) -> serde_json::Result<T> {
         T::deserialize(&self.launch.settings)
     }
+
+    /// The directories that a sandboxed program sees, given the names and paths of its task's mounts.
+    fn shares(&self, mounts: &[(String, String)]) -> Vec<Share> {
+        let (inside, volume) = (Path::new(MOUNT_POINT), self.launch.volume.as_ref());
+        let (work, volumes) = match self.launch.has_mounts {
+            true => (inside.join(WORK), inside.join(MOUNTED_VOLUMES)),
+            false => (self.dir.join(WORK), volume.map(|volume| volume.dir.join(DATA)).unwrap_or_default()),
+        };
+        let names = volume.map_or(&[][..], |volume| &volume.names);
+        let share = |name: &String, to: PathBuf| {
+            let is_volume = names.contains(name);
+            Share { from: if is_volume { &volumes } else { &work }.join(name), to, is_volume }
+        };
+        // Volumes are shared one by one. With their parent, a program could replace one by a link for its successor.
+        let usual = names.iter().map(|name| share(name, inside.join(MOUNTED_VOLUMES).join(name)));
+        let mut all: Vec<Share> = usual.chain(mounts.iter().map(|(name, path)| share(name, path.into()))).collect();
+        all.push(Share { from: work, to: inside.join(WORK), is_volume: false });
+        all.sort_by(|one, other| one.to.cmp(&other.to));
+        all
+    }
 }
 
-/// The driver of a new attempt, and its settings.
-pub(super) fn select(request: &LaunchRequest, blobs: &BlobDir) -> io::Result<(&'static dyn Driver, Value)> {
-    let accepted = DRIVERS.iter().find_map(|driver| Some((*driver, driver.configure(request, blobs)?)));
-    let (driver, settings) = accepted.expect("the last driver accepts every attempt");
-    Ok((driver, settings?))
+/// A file or directory of the worker, and where a sandboxed program sees it.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Share {
+    from: PathBuf,
+    to: PathBuf,
+    is_volume: bool,
+}
+
+/// The names and paths of a task's mounts.
+fn mounts(options: &TaskOptions) -> Vec<(String, String)> {
+    options.package.iter().flat_map(|it| &it.mounts).map(|mount| (mount.name.clone(), mount.path.clone())).collect()
+}
+
+/// Looks for a program in `PATH`.
+fn find_program(name: &str) -> Option<PathBuf> {
+    let paths = std::env::var_os("PATH").unwrap_or_default();
+    std::path::absolute(std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file())?).ok()
+}
+
+/// The driver of a new attempt.
+pub(super) fn select(options: &TaskOptions) -> &'static dyn Driver {
+    *DRIVERS.iter().find(|driver| driver.accepts(options)).expect("the last driver accepts every attempt")
+}
+
+/// The names of the drivers that are installed here, and do not work.
+pub(super) fn try_all(machine: &Machine) -> Vec<&'static str> {
+    let fails = |driver: &&&dyn Driver| {
+        let tried = if driver.features(machine).is_empty() { Ok(()) } else { driver.trial(machine) };
+        tried
+            .inspect_err(|error| tracing::warn!(driver = driver.name(), %error, "this worker cannot use a driver"))
+            .is_err()
+    };
+    DRIVERS.iter().filter(fails).map(|driver| driver.name()).collect()
 }
 
 /// The features of the drivers that this machine can use.
-pub(super) fn features() -> impl Iterator<Item = &'static str> {
-    DRIVERS.iter().flat_map(|driver| driver.features())
+pub(super) fn features(machine: &Machine, unusable: &[&str]) -> Vec<&'static str> {
+    DRIVERS.iter().filter(|it| !unusable.contains(&it.name())).flat_map(|driver| driver.features(machine)).collect()
 }

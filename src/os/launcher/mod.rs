@@ -2,9 +2,10 @@
 //! report.
 
 mod orphans;
+mod package;
 mod ports;
 mod resources;
-mod users;
+pub(super) mod users;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -14,7 +15,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 
 use futures_util::stream::BoxStream;
 
@@ -23,17 +24,19 @@ use self::users::{Chosen, Users};
 use super::attempt::health::{self, Check};
 use super::attempt::user::{self, Confinement};
 use super::attempt::{
-    self, ALIVE, CONSOLE, DirectoryVolume, LaunchFile, MARK, MASKS, MOUNT_POINT, MOUNTED_VOLUMES, WORK, files, output,
-    read_exit, read_launch, snapshots, write_exit,
+    self, ALIVE, AUTHORITY_FILE, CONSOLE, DirectoryVolume, LaunchFile, MARK, MASKS, MOUNT_POINT, MOUNTED_VOLUMES,
+    SCRATCH, WORK, files, output, read_exit, read_launch, snapshots, write_exit,
 };
+use super::driver::Machine;
 use super::shim::cgroup::{self, Bounds};
 use super::storage::blobs::BlobDir;
+use super::storage::prepared::PreparedDir;
 use super::storage::volumes::{DATA, VolumeDir};
 use super::{SystemClock, driver};
 use crate::ids::Token;
 use crate::io::{
-    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Rendered, SnapshotOrder,
-    Volumes,
+    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Readiness, Rendered,
+    SnapshotOrder, Volumes, vm_readiness,
 };
 use crate::proto::v1::{
     ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, exit::Reason,
@@ -46,8 +49,7 @@ use crate::worker::resolve::{Directories, resolve};
 
 /// The extension of a directory that is being removed.
 const REMOVED: &str = "removed";
-/// The file in the working directory of an attempt with a role, and the variable that names it: the cluster's authority.
-const AUTHORITY_FILE: &str = ".cairn-ca.pem";
+/// The variable that names [`AUTHORITY_FILE`].
 const AUTHORITY_VARIABLE: &str = "CAIRN_TLS_CA";
 
 /// The real [`Launcher`]: runs each attempt under a shim process.
@@ -60,7 +62,11 @@ pub struct Shims {
     /// The file with the certificates that the node trusts.
     authority: Option<PathBuf>,
     blobs: Arc<BlobDir>,
+    prepared: Arc<PreparedDir>,
     volumes: Arc<VolumeDir>,
+    trials: Once,
+    /// The drivers whose trial has failed, once all have ended.
+    unusable: Arc<OnceLock<Vec<&'static str>>>,
     inner: Mutex<Inner>,
 }
 
@@ -97,8 +103,11 @@ impl Shims {
         }
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
         let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
-        let (installed, users, authority, inner) = Default::default();
-        let shims = Self { dir, binary, installed, users, authority, blobs, volumes, inner };
+        let prepared = Arc::new(PreparedDir::new(dir.parent().unwrap_or(&dir)));
+        let (installed, users, authority, unusable, inner) = Default::default();
+        let trials = Once::new();
+        let shims =
+            Self { dir, binary, installed, users, authority, blobs, prepared, volumes, trials, unusable, inner };
         // Removals that the last stop of the node interrupted.
         let names = fs::read_dir(&shims.dir)?.flatten().map(|entry| entry.path());
         names.filter(|path| path.extension().is_some_and(|end| end == REMOVED)).for_each(remove_in_background);
@@ -133,6 +142,11 @@ impl Shims {
         Self { authority: Some(file), ..self }
     }
 
+    fn machine(&self) -> Machine {
+        let binary = self.installed.clone().unwrap_or_else(self.binary);
+        Machine { binary, blobs: self.blobs.clone(), prepared: self.prepared.clone() }
+    }
+
     fn dir_of(&self, token: Token) -> PathBuf {
         self.dir.join(token.to_string())
     }
@@ -155,15 +169,15 @@ impl Shims {
         let dir = self.dir_of(launch.token);
         let options = &request.options;
         let is_unset = || launch.env.iter().chain(&launch.secrets).all(|(name, _)| name != AUTHORITY_VARIABLE);
-        let authority = self.authority.as_ref().filter(|_| !options.role.is_empty() && is_unset());
+        let authority = self.authority.as_ref().filter(|_| options.is_client() && is_unset());
         let authority = authority.map(fs::read_to_string).transpose()?;
         let needs_directories = !options.volumes.is_empty() || !options.templates.is_empty() || authority.is_some();
-        let user = self.users.choose(launch, needs_directories);
+        let user = self.users.choose(request, needs_directories || options.package.is_some());
         // Before secrets are joined into longer values.
         let masks = Masks::of(request);
-        let (volumes, templates) = match user.owner {
-            Some(_) => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
-            None => (self.volumes.0.join(&launch.volume).join(DATA), dir.join(WORK)),
+        let (volumes, templates) = match user.owner.is_some() || driver::select(options).is_sandboxed() {
+            true => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
+            false => (self.volumes.0.join(&launch.volume).join(DATA), dir.join(WORK)),
         };
         let directories =
             Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
@@ -172,9 +186,9 @@ impl Shims {
         request.launch.env.extend(authority.as_ref().map(|_| (AUTHORITY_VARIABLE.into(), named)));
         let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
         fs::create_dir(&dir).map_err(at)?;
-        let started = self.fill(&dir, &request, &rendered, &user, deadline).and_then(|()| {
+        let started = self.fill(&dir, &request, &rendered, &user, deadline).and_then(|file| {
             authority.iter().try_for_each(|text| files::write(&dir, AUTHORITY_FILE, text))?;
-            self.start_shim(&dir, &request.launch, &user, &masks)
+            self.start_shim(&dir, &request.launch, &file, &masks)
         });
         match started {
             Ok(child) => {
@@ -194,11 +208,15 @@ impl Shims {
         dir: &Path,
         request: &LaunchRequest,
         rendered: &Rendered,
-        Chosen { run_as, confinement, owner }: &Chosen,
+        Chosen { run_as, confinement, owner, is_untrusted }: &Chosen,
         deadline: Monotonic,
-    ) -> io::Result<()> {
+    ) -> io::Result<LaunchFile> {
         let LaunchRequest { launch, options, .. } = request;
-        let (driver, settings) = driver::select(request, &self.blobs)?;
+        let (driver, machine) = (driver::select(options), self.machine());
+        let program = driver.recipe(options, &machine, *is_untrusted)?.map(|recipe| self.prepared.content(&recipe));
+        let configured = driver.configure(request, &machine, *is_untrusted)?;
+        let artifacts = options.package.iter().flat_map(|package| &package.artifacts);
+        let artifacts = artifacts.map(|artifact| package::source(artifact, &self.blobs, &self.prepared));
         let file = LaunchFile {
             command: launch.command.clone(),
             env: launch.env.iter().cloned().chain([(MARK.to_owned(), dir.display().to_string())]).collect(),
@@ -212,7 +230,7 @@ impl Shims {
             lasts: launch.lasts,
             bounds: launch.limits.as_ref().map(Bounds::of).filter(|_| cgroup::top().is_some()),
             driver: Some(driver.name().into()),
-            settings,
+            settings: configured.settings,
             kill_signal: options.kill_signal.clone(),
             reload_signal: template::reload_signal(&options.templates).unwrap_or_default().into(),
             fixed_hash: rendered.fixed_hash,
@@ -223,34 +241,37 @@ impl Shims {
             }),
             has_mounts: owner.is_some(),
             secrets: launch.secrets.iter().map(|(name, _)| name.clone()).collect(),
+            artifacts: artifacts.collect::<io::Result<_>>()?,
+            program,
+            is_sandboxed: driver.is_sandboxed(),
         };
         if launch.limits.is_some() && file.bounds.is_none() {
             tracing::warn!(task = launch.name, "its limits are not enforced: this needs root and cgroup v2");
         }
         attempt::create(dir, launch, &file, deadline)?;
-        if let Some(owner) = owner {
-            chown(dir.join(WORK), Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
-            if let Some(Confinement::Namespace(_)) = confinement {
-                user::write_accounts(dir, owner)?;
-            }
+        if let Some((user, group)) = owner.as_ref().map(|it| (it.uid.as_raw(), it.gid.as_raw())).or(configured.owner) {
+            chown(dir.join(WORK), Some(user), Some(group))?;
+        }
+        if let (Some(owner), Some(Confinement::Namespace(_))) = (owner, confinement) {
+            user::write_accounts(dir, owner)?;
         }
         if !options.templates.is_empty() {
             files::create(dir, rendered)?;
         }
-        Ok(())
+        Ok(file)
     }
 
-    fn start_shim(&self, dir: &Path, launch: &Launch, user: &Chosen, masks: &Masks) -> io::Result<Child> {
+    fn start_shim(&self, dir: &Path, launch: &Launch, file: &LaunchFile, masks: &Masks) -> io::Result<Child> {
         // An attempt that a power cut erased would start again under the same token.
         File::open(&self.dir)?.sync_all()?;
         let alive = File::create(dir.join(ALIVE))?;
         alive.try_lock().map_err(io::Error::from)?;
-        let mut command = Command::new(self.installed.clone().unwrap_or_else(self.binary));
+        let mut command = Command::new(self.machine().binary);
         // Its own process group keeps a Ctrl-C on the node's terminal away.
         command.arg("shim").arg(dir).process_group(0);
         // Secrets travel in the environment, so that they never reach the disk.
         for (index, (name, value)) in launch.secrets.iter().enumerate() {
-            command.env(user.confinement.map_or_else(|| name.clone(), |_| user::secret_variable(index)), value);
+            command.env(if file.hides_variables() { user::secret_variable(index) } else { name.clone() }, value);
         }
         command.env(MASKS, serde_json::to_string(masks)?);
         command.stdin(alive).stdout(Stdio::null()).stderr(Stdio::null());
@@ -312,6 +333,7 @@ impl Shims {
         }
         // Its templates may hold secrets.
         remove_in_background(dir.join(WORK));
+        Some(dir.join(SCRATCH)).filter(|scratch| scratch.exists()).into_iter().for_each(remove_in_background);
         let message = "its machine went down, or its shim process was killed".to_string();
         let exit = Exit { reason: Reason::Lost.into(), message, ..Exit::default() };
         // If this fails, the next poll has the same result.
@@ -326,11 +348,31 @@ impl Launcher for Shims {
     }
 
     fn features(&self) -> Vec<String> {
-        driver::features()
+        driver::features(&self.machine(), self.unusable.get().map_or(&[], |names| names))
+            .into_iter()
             .chain(cgroup::top().map(|_| LIMITS))
             .chain(self.users.features())
             .map(str::to_owned)
             .collect()
+    }
+
+    fn is_probed(&self) -> bool {
+        self.trials.call_once(|| {
+            self.prepared.leftovers().into_iter().for_each(remove_in_background);
+            let (machine, unusable) = (self.machine(), self.unusable.clone());
+            if std::thread::Builder::new().spawn(move || unusable.set(driver::try_all(&machine))).is_err() {
+                let _ = self.unusable.set(driver::try_all(&self.machine()));
+            }
+        });
+        self.unusable.get().is_some()
+    }
+
+    fn prepare(&self, request: &LaunchRequest) -> Readiness {
+        let options = &request.options;
+        let Some(package) = &options.package else { return vm_readiness(&*self.blobs, request) };
+        let program = driver::select(options).recipe(options, &self.machine(), self.users.distrusts(&request.launch));
+        let prepared = program.and_then(|program| package::prepare(package, program, &self.blobs, &self.prepared));
+        prepared.unwrap_or_else(|error| Readiness::Failed(error.to_string()))
     }
 
     fn files(&self) -> Option<Arc<dyn Blobs>> {

@@ -5,6 +5,8 @@
 //! | names `run_as` | that user |
 //! | is in a namespace other than `default`, on a privileged node | the namespace's own user |
 //! | otherwise | `--task-user`, or else the node's user |
+//!
+//! A container has its image's users, and its runtime is the node's user.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +15,7 @@ use std::sync::LazyLock;
 use nix::unistd::{Uid, User};
 use rustix::thread::{CapabilitySet, capabilities};
 
-use crate::io::Launch;
+use crate::io::{Launch, LaunchRequest};
 use crate::os::attempt::user::{self, Confinement};
 use crate::scheduler::TASK_USER;
 use crate::state::namespace;
@@ -26,7 +28,7 @@ static IS_PRIVILEGED: LazyLock<bool> = LazyLock::new(|| {
 });
 
 /// Whether it can also use the ids of namespaces, which a user namespace rarely maps.
-static HAS_ALL_IDS: LazyLock<bool> = LazyLock::new(|| {
+pub(in crate::os) static HAS_ALL_IDS: LazyLock<bool> = LazyLock::new(|| {
     let is_whole = |map: String| map.split_whitespace().eq(["0", "0", "4294967295"]);
     *IS_PRIVILEGED && std::fs::read_to_string("/proc/self/uid_map").map_or(true, is_whole)
 });
@@ -42,6 +44,8 @@ pub(super) struct Chosen {
     pub(super) confinement: Option<Confinement>,
     /// The owner of its directories, if that is not the node's user.
     pub(super) owner: Option<User>,
+    /// It must not have the privileges of the node's user.
+    pub(super) is_untrusted: bool,
 }
 
 impl Users {
@@ -65,8 +69,16 @@ impl Users {
         HAS_ALL_IDS.then_some(NAMESPACES).into_iter().chain(self.task_user.as_ref().map(|_| TASK_USER))
     }
 
+    pub(super) fn distrusts(&self, launch: &Launch) -> bool {
+        self.task_user.is_some() || *HAS_ALL_IDS && namespace::of(&launch.name) != namespace::DEFAULT
+    }
+
     /// `needs_directories`: the task reads volumes or files that the node makes.
-    pub(super) fn choose(&self, launch: &Launch, needs_directories: bool) -> Chosen {
+    pub(super) fn choose(&self, request: &LaunchRequest, needs_directories: bool) -> Chosen {
+        let (launch, is_untrusted) = (&request.launch, self.distrusts(&request.launch));
+        if request.options.image().is_some() {
+            return Chosen { run_as: String::new(), confinement: None, owner: None, is_untrusted };
+        }
         let namespace = Some(namespace::of(&launch.name)).filter(|name| *name != namespace::DEFAULT && *HAS_ALL_IDS);
         let (run_as, confinement) = match (&*launch.run_as, namespace, &self.task_user) {
             ("", Some(name), _) => (format!("cairn.{name}"), Some(Confinement::Namespace(namespace::uid(name)))),
@@ -77,6 +89,6 @@ impl Users {
         let is_wanted = confinement.is_some() || needs_directories && !run_as.is_empty() && Uid::effective().is_root();
         // The attempt itself reports a user that does not exist.
         let owner = is_wanted.then(|| user::find(&run_as, confinement).ok()?).flatten();
-        Chosen { run_as, confinement, owner: owner.filter(|user| !user.uid.is_root()) }
+        Chosen { run_as, confinement, owner: owner.filter(|user| !user.uid.is_root()), is_untrusted }
     }
 }

@@ -1,11 +1,14 @@
 //! Child processes: one that inherits this process's standard streams and dies with it, and one that outlives it.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getppid};
@@ -32,6 +35,39 @@ pub(crate) fn detach(arguments: Vec<OsString>, input: &[u8]) -> io::Result<()> {
     let mut command = Command::new(own_binary());
     command.args(arguments).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn()?.stdin.take().expect("it is piped").write_all(input)
+}
+
+/// Runs a program for at most `timeout`, and returns its standard output. If it fails, the error is the end of its
+/// standard error.
+pub(in crate::os) fn output_within(command: &mut Command, timeout: Duration) -> io::Result<Vec<u8>> {
+    const OUTPUT_BYTES_MAX: u64 = 8 << 20;
+    const ERROR_CHARS: usize = 600;
+    let program = command.get_program().display().to_string();
+    // Files cannot fill up as pipes do.
+    let mut files = [memory_file()?, memory_file()?];
+    command.stdout(files[0].try_clone()?).stderr(files[1].try_clone()?);
+    let mut child = command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
+    let began = Instant::now();
+    while child.try_wait()?.is_none() && began.elapsed() < timeout {
+        std::thread::sleep((began.elapsed() / 10).clamp(Duration::from_millis(1), Duration::from_millis(50)));
+    }
+    let Some(status) = child.try_wait()? else {
+        child.kill().and_then(|()| child.wait())?;
+        return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{program} has not ended within {timeout:?}")));
+    };
+    let (file, mut bytes) = (&mut files[usize::from(!status.success())], Vec::new());
+    file.rewind().and_then(|()| file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes))?;
+    if status.success() {
+        return Ok(bytes);
+    }
+    let text = String::from_utf8_lossy(&bytes);
+    let line = text.lines().rfind(|line| !line.trim().is_empty()).map(|line| line.trim_start_matches("error: "));
+    Err(io::Error::other(line.map_or(format!("{program}: {status}"), |line| line.chars().take(ERROR_CHARS).collect())))
+}
+
+/// A file that is never written to a disk.
+pub(in crate::os) fn memory_file() -> io::Result<File> {
+    Ok(memfd_create("cairn", MFdFlags::MFD_CLOEXEC)?.into())
 }
 
 /// A running program.

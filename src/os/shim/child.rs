@@ -13,7 +13,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{getppid, setsid};
 
 use super::cgroup::{self, GROUP};
-use super::{directories, surroundings};
+use super::{artifacts, directories, surroundings};
 use crate::os::attempt::{MARK, MASKS, NOT_STARTED, WORK};
 use crate::os::driver::Attempt;
 use crate::os::process::own_binary;
@@ -49,7 +49,7 @@ fn command(Attempt { dir, launch, .. }: &Attempt, cgroup: Option<&Path>, words: 
     let mut command = Command::new(own_binary());
     command.arg("shim-exec").arg(dir).arg(std::process::id().to_string()).arg("--").args(words);
     // The child of a confined attempt is root until it executes the program.
-    let env = launch.env.iter().filter(|(name, _)| launch.confinement.is_none() || name == MARK);
+    let env = launch.env.iter().filter(|(name, _)| !launch.hides_variables() || name == MARK);
     command.env_remove(MASKS).envs(env.map(|(name, value)| (name, value))).current_dir(dir.join(WORK));
     command.env_remove(GROUP).envs(cgroup.map(|path| (GROUP, path)));
     command
@@ -89,6 +89,9 @@ fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, St
     let attempt = Attempt::open(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     // Without limits the group only helps to find the processes.
     cgroup::enter().or_else(|error| attempt.launch.bounds.map_or(Ok(()), |_| Err(error)))?;
+    if !is_probe {
+        artifacts::place_all(&attempt)?;
+    }
     if attempt.launch.has_mounts {
         directories::mount_for_user(&attempt).map_err(|error| {
             let user = &attempt.launch.run_as;
@@ -96,7 +99,7 @@ fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, St
         })?;
     }
     let mut program = match is_probe {
-        true => attempt.driver.probe(&attempt, command),
+        true => attempt.driver.probe(&attempt, command)?,
         false => attempt.driver.prepare(&attempt, command)?,
     };
     program.env_remove(GROUP).env_remove(BESIDE);

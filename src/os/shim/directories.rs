@@ -10,10 +10,11 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::limits::VOLUMES_MAX;
 use crate::os::attempt::user::ACCOUNT_FILES;
-use crate::os::attempt::{DirectoryVolume, MOUNT_POINT, MOUNTED_VOLUMES, WORK};
-use crate::os::driver::Attempt;
+use crate::os::attempt::{DirectoryVolume, MOUNT_POINT, MOUNTED_PROGRAM, MOUNTED_VOLUMES, WORK};
+use crate::os::driver::{Attempt, container};
 use crate::os::storage::volumes::{DATA, NEW, create_parent, publish, read_manifest, store_manifest, sync_dir};
 use crate::proto::v1::{Manifest, Shape};
+use crate::state::package::CONTAINER;
 use crate::state::volume::manifest::check_create;
 
 /// Creates the volume if it is new, and claims it for the attempt. Returns its directory, locked.
@@ -45,6 +46,9 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
         // PostgreSQL refuses a directory that others can read.
         DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
         if fs::metadata(&path)?.uid() != owner.uid() {
+            if attempt.driver.name() == CONTAINER {
+                container::move_owners(&path, owner.uid())?;
+            }
             lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
         }
     }
@@ -72,7 +76,8 @@ pub(super) fn mount_for_user(attempt: &Attempt) -> io::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     mount(Some("tmpfs"), point, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=755,size=64k"))?;
     let volumes = attempt.launch.volume.as_ref().map(|volume| (volume.dir.join(DATA), MOUNTED_VOLUMES));
-    for (from, name) in volumes.into_iter().chain([(attempt.dir.join(WORK), WORK)]) {
+    let program = attempt.launch.program.clone().map(|program| (program, MOUNTED_PROGRAM));
+    for (from, name) in volumes.into_iter().chain(program).chain([(attempt.dir.join(WORK), WORK)]) {
         fs::create_dir(point.join(name))?;
         mount(Some(&from), &point.join(name), NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
     }

@@ -5,6 +5,7 @@
 //! While the program runs, the main thread only sends signals. Files, probes and the hypervisor have other threads, so
 //! the deadline holds when any of them hangs.
 
+mod artifacts;
 pub(super) mod cgroup;
 mod child;
 mod directories;
@@ -33,7 +34,7 @@ use self::program::{Program, was_shim_signalled};
 pub(super) use self::reap::descendants;
 use super::SystemClock;
 use super::attempt::health::Check;
-use super::attempt::{self, ALIVE, WORK};
+use super::attempt::{self, ALIVE, SCRATCH, WORK};
 use super::driver::Attempt;
 use super::process::signals::{block_stop_signals, is_pending};
 use super::terminal::stderr::tell;
@@ -70,7 +71,7 @@ pub fn run(dir: &Path) -> i32 {
     let is_recorded = locked.exists() && attempt::write_exit(dir, &exit).is_ok();
     // The worker does not wait for this, so the directory may have been replaced by now.
     if locked.exists() {
-        let _ = attempt::remove_all(&dir.join(WORK));
+        [WORK, SCRATCH].into_iter().for_each(|name| drop(attempt::remove_all(&dir.join(name))));
     }
     i32::from(!is_recorded)
 }

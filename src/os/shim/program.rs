@@ -22,6 +22,7 @@ use crate::os::attempt::output::{STDERR, STDOUT, Writer};
 use crate::os::attempt::processes::{self, Marks};
 use crate::os::driver::Attempt;
 use crate::os::process::signals::is_pending;
+use crate::os::storage::prepared::InUse;
 use crate::supervisor::{Termination, vm};
 
 /// How long output may still arrive after the attempt's last process has ended.
@@ -36,6 +37,7 @@ pub(super) struct Program {
     prober: Option<Sender<probe::Job>>,
     vm: Option<VmThread>,
     _volume_lock: Option<File>,
+    _prepared: Vec<InUse>,
 }
 
 impl Program {
@@ -43,6 +45,8 @@ impl Program {
     pub(super) fn start(attempt: &Attempt, inbox: &Sender<Message>) -> io::Result<(Self, Option<vm::Boot>)> {
         let name = format!("{}-{}", attempt.token(), std::process::id());
         let volume = attempt.launch.volume.as_ref().map(|volume| directories::open(attempt, volume)).transpose()?;
+        let unpacked = attempt.launch.artifacts.iter().filter(|it| it.is_directory).map(|it| &it.from);
+        let prepared = unpacked.chain(&attempt.launch.program).map(|it| InUse::new(it)).collect::<io::Result<_>>()?;
         let cgroup = match attempt.launch.bounds {
             Some(bounds) => Some(Group::new(&name, bounds)?),
             None => Group::below_own(&name),
@@ -70,7 +74,7 @@ impl Program {
         if vm.is_none() {
             exec::serve(attempt.clone(), cgroup_path);
         }
-        Ok((Self { pid, cgroup, output, copying, prober, vm, _volume_lock: volume }, boot))
+        Ok((Self { pid, cgroup, output, copying, prober, vm, _volume_lock: volume, _prepared: prepared }, boot))
     }
 
     /// Signals the program's process group.

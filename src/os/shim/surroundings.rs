@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{SFlag, fstat};
 use nix::unistd::{Uid, User, getppid, setgid, setgroups, setuid};
 
-use crate::os::attempt::user::secret_variable;
+use crate::os::attempt::user::{WRAPPED_VARIABLE, secret_variable};
 use crate::os::attempt::{LaunchFile, MARK, MOUNT_POINT, WORK};
 use crate::os::driver::Attempt;
 use crate::os::process::notify::NOTIFY_SOCKET;
@@ -26,7 +26,10 @@ const INHERITED: [&str; 5] = ["PATH", "LANG", "LC_ALL", "TZ", "TERM"];
 pub(super) fn enter(program: &mut Command, attempt: &Attempt, is_probe: bool) -> Result<(), String> {
     let launch = &attempt.launch;
     let is_set = |name: &str| launch.env.iter().map(|(other, _)| other).chain(&launch.secrets).any(|it| it == name);
-    if launch.confinement.is_some() {
+    if launch.is_sandboxed {
+        confine_environment(program, launch, false);
+        wrap_variables(program, launch);
+    } else if launch.confinement.is_some() {
         confine_environment(program, launch, is_probe || attempt.driver.takes_variables());
     }
     for name in NOT_INHERITED.iter().filter(|name| !is_set(name)) {
@@ -43,7 +46,7 @@ pub(super) fn enter(program: &mut Command, attempt: &Attempt, is_probe: bool) ->
                 .map_err(|error| format!("run as {}: {error}; the node must run as root", user.name))?;
         }
     }
-    if !launch.dir.is_empty() {
+    if !launch.dir.is_empty() && !launch.is_sandboxed {
         work = launch.dir.clone().into();
     }
     std::env::set_current_dir(&work).map_err(|error| format!("run in {}: {error}", work.display()))?;
@@ -59,6 +62,16 @@ fn confine_environment(program: &mut Command, launch: &LaunchFile, takes_variabl
     program.envs(secrets.filter_map(|(index, name)| Some((name, std::env::var_os(secret_variable(index))?))));
     let variables = launch.env.iter().filter(|(name, _)| takes_variables || name == MARK);
     program.envs(variables.map(|(name, value)| (name, value)));
+}
+
+/// Gives a runtime its program's variables under other names. Later ones take precedence.
+fn wrap_variables(runtime: &mut Command, launch: &LaunchFile) {
+    let secrets = launch.secrets.iter().enumerate();
+    let secrets = secrets.filter_map(|(index, name)| Some((name.clone(), std::env::var(secret_variable(index)).ok()?)));
+    let variables = secrets.chain(launch.env.iter().filter(|(name, _)| name != MARK).cloned());
+    for (index, (name, value)) in variables.enumerate() {
+        runtime.env(format!("{WRAPPED_VARIABLE}{index}"), format!("{name}={value}"));
+    }
 }
 
 /// Other users cannot enter the attempt's directory. System users often have no home.

@@ -14,9 +14,9 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
+use super::eviction::{Cached, victims};
 use super::volumes::DISK;
 use crate::io::Blobs;
-use crate::limits::FILES_BYTES_KEPT;
 use crate::proto::v1::{self, Guest};
 use crate::state::vm;
 
@@ -36,11 +36,20 @@ pub(super) fn plain(name: &str) -> io::Result<&str> {
     crate::state::volume::check_name(name).map(|()| name).map_err(invalid)
 }
 
-/// Checks that the file system of `dir` has room for `bytes` more.
-pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = nix::sys::statvfs::statvfs(dir)?;
     #[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
-    let free = disk.blocks_available() as u64 * disk.fragment_size() as u64;
+    Ok(disk.blocks_available() as u64 * disk.fragment_size() as u64)
+}
+
+/// How much the file system of `dir` lacks to take `bytes` more.
+pub(super) fn lacking_bytes(dir: &Path, bytes: u64) -> io::Result<u64> {
+    Ok(bytes.saturating_add(SPARE).saturating_sub(free_bytes(dir)?))
+}
+
+/// Checks that the file system of `dir` has room for `bytes` more.
+pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+    let free = free_bytes(dir)?;
     if bytes.saturating_add(SPARE) > free {
         let text = format!(
             "it needs {} MiB, and {} MiB are free, of which {} MiB are reserved",
@@ -51,6 +60,15 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
     Ok(())
+}
+
+/// Checks a blob against its name, and deletes it if it is damaged.
+pub(in crate::os) fn verify(blob: &Path) -> io::Result<()> {
+    if blob.ends_with(super::user_files::digest(blob)?.0) {
+        return Ok(());
+    }
+    fs::remove_file(blob)?;
+    Err(io::Error::other("this worker's copy was damaged, and is fetched again for the next attempt"))
 }
 
 impl BlobDir {
@@ -68,25 +86,20 @@ impl BlobDir {
         self.files.join(format!("{part}.part"))
     }
 
-    /// Evicts the least recently used blobs, down to [`FILES_BYTES_KEPT`].
-    fn evict(&self) -> io::Result<()> {
+    /// Where a blob is, or would be.
+    pub(in crate::os) fn path(&self, file: &v1::File) -> io::Result<PathBuf> {
+        Ok(self.files.join(plain(&file.hash)?))
+    }
+
+    /// Makes room for a blob of `bytes` bytes.
+    fn evict(&self, bytes: u64) -> io::Result<()> {
         let mut all = Vec::new();
         for entry in fs::read_dir(&self.files)? {
             let entry = entry?;
             let found = entry.metadata()?;
-            all.push((found.modified()?, found.len(), entry.path()));
+            all.push(Cached { used: found.modified()?, bytes: found.len(), path: entry.path() });
         }
-        all.sort();
-        let mut bytes: u64 = all.iter().map(|(_, len, _)| len).sum();
-        // The newest is about to be used.
-        for (_, len, path) in &all[..all.len().saturating_sub(1)] {
-            if bytes <= FILES_BYTES_KEPT {
-                break;
-            }
-            fs::remove_file(path)?;
-            bytes -= len;
-        }
-        Ok(())
+        victims(all, lacking_bytes(&self.files, bytes)?).into_iter().try_for_each(fs::remove_file)
     }
 }
 
@@ -98,6 +111,14 @@ impl Blobs for BlobDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    fn discard(&self, hash: &str) {
+        let _ = plain(hash).and_then(|name| fs::remove_file(self.files.join(name)));
+    }
+
+    fn size(&self, hash: &str) -> Option<u64> {
+        Some(fs::metadata(self.files.join(plain(hash).ok()?)).ok()?.len())
     }
 
     fn lacks(&self, guest: &Guest, volume: &str) -> io::Result<Option<v1::File>> {
@@ -115,6 +136,7 @@ impl Blobs for BlobDir {
 
     fn begin(&self, bytes: u64) -> io::Result<u64> {
         fs::create_dir_all(&self.files)?;
+        self.evict(bytes)?;
         check_space(&self.files, bytes)?;
         fs::set_permissions(&self.files, fs::Permissions::from_mode(0o700))?;
         let part = self.parts.fetch_add(1, Ordering::Relaxed);
@@ -130,8 +152,7 @@ impl Blobs for BlobDir {
             Some(hash) => {
                 File::open(self.part(part))?.sync_all()?;
                 fs::rename(self.part(part), self.files.join(plain(hash)?))?;
-                File::open(&self.files)?.sync_all()?;
-                self.evict()
+                File::open(&self.files)?.sync_all()
             }
             None => fs::remove_file(self.part(part)),
         }

@@ -167,7 +167,24 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let instances = service::outline(rows, name)?;
     let volume = volume::find(rows, &job.volume)?;
     let hook = service::hook(rows, &job)?;
-    Ok(v1::GetJobReply { job: Some(job), versions, runs: runs.collect::<Result<_, Fault>>()?, instances, volume, hook })
+    let mut preparations = service::preparation::all(rows, &job)?;
+    preparations.iter_mut().for_each(|task| task.options = None);
+    let runs = runs.collect::<Result<_, Fault>>()?;
+    Ok(v1::GetJobReply { job: Some(job), versions, runs, instances, volume, hook, preparations })
+}
+
+/// The versions that may start again without being put from a file: the newest, those that runs and deployments use,
+/// and the last two good ones, between which `job revert` goes.
+pub(crate) fn current_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault> {
+    let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, &job.name)?;
+    let good = versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.clone());
+    let is_other =
+        |it: &&JobVersion| it.spec.as_ref().zip(good.as_ref()).is_some_and(|(a, b)| !service::is_alike(a, b));
+    let earlier = versions.iter().rev().filter(|it| it.was_good).find(is_other);
+    let mut numbers = vec![job.version, job.good_version, earlier.map_or(job.version - 1, |it| it.version)];
+    numbers.extend(live(rows, &job.name)?.iter().map(|run| run.version));
+    numbers.extend(job.deployments.iter().map(|deployment| deployment.version));
+    Ok(versions.into_iter().filter(|it| numbers.contains(&it.version)).filter_map(|it| it.spec).collect())
 }
 
 /// A page of jobs, in the order of their names.
@@ -362,6 +379,7 @@ pub(super) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
 pub(super) fn remove_if_over(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     let is_over = job.removed && live(&apply.rows, &job.name)?.is_empty() && !service::is_live(&apply.rows, &job.name)?;
     let is_over = is_over && service::hook(&apply.rows, job)?.as_ref().is_none_or(task::is_ended);
+    let is_over = is_over && service::preparation::all(&apply.rows, job)?.iter().all(task::is_ended);
     if is_over { remove(apply, job) } else { Ok(()) }
 }
 
@@ -375,6 +393,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     if job.hook > 0 {
         task::forget(apply, TaskId(job.hook))?;
     }
+    job.preparations.iter().try_for_each(|id| task::forget(apply, TaskId(*id)))?;
     match apply.has(format::VOLUMES) {
         true => volume::on_removed(apply, job)?,
         false => vm::on_removed(apply, job)?,

@@ -241,6 +241,9 @@ fn has_begun(step: &RunStep) -> bool {
 
 /// A task of a job has ended.
 pub(in crate::state) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    if task.prepares_on > 0 {
+        return service::preparation::on_ended(apply, task);
+    }
     if task.run == 0 {
         return service::on_hook_ended(apply, task);
     }

@@ -26,7 +26,7 @@ use crate::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, Namespace
 /// The namespace of names without a prefix.
 pub(crate) const DEFAULT: &str = "default";
 /// The drivers that a namespace can allow.
-pub(crate) const DRIVERS: [&str; 2] = [PROCESS, vm::DRIVER];
+pub(crate) const DRIVERS: [&str; 4] = [PROCESS, vm::DRIVER, super::package::CONTAINER, super::package::WASM];
 const PROCESS: &str = "process";
 
 /// The Unix ids of namespaces. systemd's table of id ranges lists those from 0x7000_0000 to 0x7ffd_ffff as unused.
@@ -153,7 +153,7 @@ pub(crate) fn list(rows: &impl Read, auth: &Auth, rights: Rights<'_>) -> Result<
 pub(super) fn check(row: &Namespace) -> Result<(), Reject> {
     check_name(&row.name)?;
     if let Some(unknown) = row.drivers.iter().find(|driver| !DRIVERS.contains(&&***driver)) {
-        return invalid("drivers", format!("{:?}; there are {}", task::cut(unknown, 64), DRIVERS.join(" and ")));
+        return invalid("drivers", format!("{:?}; there are {}", task::cut(unknown, 64), DRIVERS.join(", ")));
     }
     if row.drivers.len() > DRIVERS.len() {
         return invalid("drivers", "one is listed twice".into());

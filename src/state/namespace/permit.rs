@@ -6,7 +6,7 @@ use crate::ids::TaskId;
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::control_job::Verb;
 use crate::proto::v1::health_check::Way;
-use crate::proto::v1::{JobSpec, Namespace, NamespacePermission, TaskOptions, TaskSpec};
+use crate::proto::v1::{JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec};
 use crate::state::auth::{Auth, Rights};
 use crate::state::kv::prefix_end;
 use crate::state::table::Read;
@@ -179,12 +179,14 @@ fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reje
         )
     };
     let lacks = |driver: &str| !namespace.drivers.iter().any(|allowed| allowed == driver);
-    let driver = if options.guest.is_some() { vm::DRIVER } else { PROCESS };
+    let packaged = options.package.as_ref().and_then(Package::driver);
+    let driver = packaged.unwrap_or(if options.guest.is_some() { vm::DRIVER } else { PROCESS });
     if lacks(driver) {
         return refuse("driver", driver.into(), &namespace.drivers);
     }
     // Both reach the worker as a process does.
     let has_exec_check = matches!(options.health.as_ref().and_then(|check| check.way.as_ref()), Some(Way::Exec(_)));
+    let has_exec_check = has_exec_check && options.image().is_none();
     if lacks(PROCESS) && (has_exec_check || options.guest.as_ref().is_some_and(|guest| guest.loopback)) {
         return refuse("driver", format!("vm.loopback and health.exec need {PROCESS}"), &namespace.drivers);
     }

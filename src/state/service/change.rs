@@ -1,6 +1,6 @@
 //! Applies the leader's decisions about a service, if its instances are still as the leader saw them.
 
-use super::{in_place, name, note, on_put, program_of, reserve, rollout, volume_names, write};
+use super::{in_place, name, note, on_put, preparation, program_of, reserve, rollout, volume_names, write};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{EXIT_MESSAGE_BYTES_MAX, TASKS_LIVE_MAX};
@@ -84,8 +84,13 @@ pub(in crate::state) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstanc
         }
     }
     change.undeploy.iter().try_for_each(|id| object::jobs::undeploy(apply, *id))?;
+    change.unprepare.iter().try_for_each(|id| preparation::discard(apply, &change.job, TaskId(*id)))?;
     // What was done above has changed the row.
     let Some(mut job) = job::find(&apply.rows, &change.job)? else { return Ok(true) };
+    for wanted in &change.prepare {
+        preparation::begin(apply, &mut job, wanted)?;
+        job::write(apply, &job)?;
+    }
     if let Some(status) = &change.status {
         set_status(apply, &mut job, status)?;
     }

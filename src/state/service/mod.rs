@@ -15,10 +15,12 @@
 //! | `spec` | what a specification may say |
 //! | `change` | applying the leader's decisions |
 //! | `rollout` | the state of an update, its hook, and rollback |
+//! | `preparation` | the tasks that fetch a package before an instance is stopped |
 //! | `reserve` | the room that an update keeps for its rollback |
 //! | `reports` | what workers and watchdogs report |
 
 mod change;
+pub(crate) mod preparation;
 mod reports;
 mod reserve;
 mod rollout;
@@ -129,7 +131,7 @@ pub fn instances(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
     within(rows, job, &job_prefix(job))
 }
 
-/// Like [`instances`], without their commands, variables and templates, which may be large.
+/// Like [`instances`], without their commands, variables, templates and packages, which may be large.
 ///
 /// # Errors
 /// The database failed.
@@ -139,7 +141,9 @@ pub fn outline(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
         if let Some(spec) = task.spec.as_mut() {
             (spec.command, spec.env) = Default::default();
         }
-        task.options.iter_mut().for_each(|options| options.templates.clear());
+        for options in task.options.iter_mut() {
+            (options.templates, options.package) = Default::default();
+        }
     }
     Ok(tasks)
 }

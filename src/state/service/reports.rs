@@ -37,7 +37,18 @@ pub(in crate::state) fn report_health(
             set_templates(apply, task, change.status.clone().unwrap_or_default())?;
         }
     }
+    for progress in report.progress.iter().take(HEALTH_CHANGES_MAX).filter(|_| has_templates) {
+        set_progress(apply, progress)?;
+    }
     Ok(Ok(v1::ReportHealthReply {}))
+}
+
+fn set_progress(apply: &mut Apply<'_>, progress: &v1::FilesProgress) -> Result<(), Fault> {
+    let found = task::find(&apply.rows, TaskId(progress.task))?;
+    let Some(mut task) = found.filter(|task| task.phase() == TaskPhase::Assigned) else { return Ok(()) };
+    let Some(attempt) = task.attempts.last_mut().filter(|it| it.token == progress.token) else { return Ok(()) };
+    attempt.progress = task::cut(&progress.text, TROUBLE_BYTES_MAX).into();
+    write(apply, &task)
 }
 
 fn set_health(apply: &mut Apply<'_>, mut task: Task, on: NodeId, is_healthy: bool, trouble: &str) -> Result<(), Fault> {

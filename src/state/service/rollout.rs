@@ -113,7 +113,9 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
     let task =
         TaskSpec { name: format!("{}/before", job.name), command: hook_command(&spec).into(), resources, ..task };
     let ports = options.ports.iter().map(|port| Port { number: 0, ..port.clone() }).collect();
-    let options = Some(TaskOptions { ports, health: None, volumes: Vec::new(), ..options });
+    let mut package = options.package.clone();
+    package.iter_mut().for_each(|package| package.mounts.retain(|mount| !options.volumes.contains(&mount.name)));
+    let options = Some(TaskOptions { ports, health: None, volumes: Vec::new(), package, ..options });
     rollout.hook = task::create(apply, Task { spec: Some(task), options, job: job.name.clone(), ..Task::default() })?.0;
     job.hook = rollout.hook;
     job.changes += 1;
@@ -123,7 +125,7 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
 
 /// Whether a task is the hook of a version that was replaced or rolled back. Such a task does not start again.
 pub(in crate::state) fn is_obsolete_hook(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
-    if task.job.is_empty() || task.run > 0 || task.instance.is_some() {
+    if task.job.is_empty() || task.run > 0 || task.instance.is_some() || task.prepares_on > 0 {
         return Ok(false);
     }
     Ok(job::find(rows, &task.job)?.and_then(|job| job.rollout).is_none_or(|rollout| rollout.hook != task.id))

@@ -64,6 +64,9 @@ pub(in crate::state) fn check(spec: &JobSpec) -> Result<(), Reject> {
         }
         vm::check(guest, &step.task.unwrap_or_default(), &options)?;
     }
+    if options.wasm().is_some() && !hook_command(spec).is_empty() {
+        return invalid("update.before", "it does not go with wasm".into());
+    }
     if service.spread.len() > FEATURE_BYTES_MAX || service.spread.contains('=') {
         return invalid("spread", format!("{:?}; write the name of a label, such as \"zone\"", service.spread));
     }

@@ -12,8 +12,12 @@ use toml::Table;
 
 use self::service::{take_health, take_ports, take_service};
 use self::vars::Vars;
+use crate::cli::Connection;
+use crate::cli::Failure;
+use crate::cli::package::PackageFile;
 use crate::cli::task::{Spec, SpecFile, env};
-use crate::cli::vm::spec::{DEFAULT_MEMORY, Sources, VmSpec};
+use crate::cli::upload::Sources;
+use crate::cli::vm::spec::{DEFAULT_MEMORY, VmSpec};
 use crate::error::{Context, Fault};
 use crate::os;
 use crate::proto::v1::health_check::Way;
@@ -29,14 +33,30 @@ pub struct JobFile {
     vars: Vec<(String, String)>,
 }
 
+/// What a job's file names on this machine, or outside the cluster.
+#[derive(Debug, Default)]
+struct Local {
+    sources: Sources,
+    /// By the names of their steps.
+    packages: Vec<(String, PackageFile)>,
+}
+
 impl JobFile {
-    /// Reads the specification, and the files that are to be uploaded for it.
+    /// Reads the specification and pins its packages. Returns it with the files that are to be uploaded for it.
     ///
     /// # Errors
     /// What in it makes no sense.
-    pub(super) fn read(&self) -> Result<(JobSpec, Sources), Fault> {
+    pub(super) async fn read(&self, connection: &Connection) -> Result<(JobSpec, Sources), Failure> {
         let what = || format!("read the job {}", self.file.display());
-        read_job(&os::read_text(&self.file).context(what)?, &self.file, &self.vars).context(what)
+        let text = os::read_text(&self.file).context(what)?;
+        let (mut spec, Local { mut sources, packages }) = read_job(&text, &self.file, &self.vars).context(what)?;
+        let client = connection.client()?;
+        for JobStep { name, task, options, .. } in &mut spec.steps {
+            if let Some(((_, package), task)) = packages.iter().find(|(step, _)| step == name).zip(task.as_mut()) {
+                sources.extend(package.pin(&client, task, options).await?);
+            }
+        }
+        Ok((spec, sources))
     }
 }
 
@@ -65,13 +85,7 @@ fn beside(path: &Path) -> &Path {
 const JOB_KEYS: &str = "`run`, `count`, `ports`, `health`, `volumes`, `update`, `template`, `spread`, `exclusive`, \
     `publish`, `rule`, `deployment`, `timezone`, `missed`, `overlap`, `step`, `var`, `vm`, `workflow`";
 
-fn read_step(
-    name: &str,
-    mut table: Table,
-    path: &Path,
-    vars: &mut Vars,
-    sources: &mut Sources,
-) -> Result<JobStep, Fault> {
+fn read_step(name: &str, mut table: Table, path: &Path, vars: &mut Vars, local: &mut Local) -> Result<JobStep, Fault> {
     let after = take(&mut table, "after")?.unwrap_or_default();
     let when_failed = choice(&mut table, "when", ["done", "failed"])?;
     if let Some(workflow) = take_workflow(&mut table)? {
@@ -86,7 +100,9 @@ fn read_step(
     if machine.is_some() && !table.contains_key("memory") {
         table.insert("memory".into(), format!("{}Mi", DEFAULT_MEMORY >> 20).into());
     }
-    let with_job_keys = |error: toml::de::Error| match error.message().starts_with("unknown field") {
+    let with_job_keys = |error: toml::de::Error| match error.message().starts_with("unknown field")
+        && error.message().contains("`retries`")
+    {
         true => format!("{}, {JOB_KEYS}", error.message()),
         false => error.to_string(),
     };
@@ -95,9 +111,12 @@ fn read_step(
         step => format!("read the step {step:?}"),
     })?;
     let options = TaskOptions { ports, health, volumes, templates, ..file.take_options()?.unwrap_or_default() };
-    let (mut options, mut task) = (options, Spec::default().over(file.read_from(path))?);
+    let mut file = file.read_from(path);
+    let package = file.take_package();
+    let (mut options, mut task) = (options, Spec::default().over(file, &package)?);
+    local.packages.push((name.into(), package));
     if let Some(machine) = machine {
-        sources.extend(machine.settle((&mut task, &mut options), forwards, beside(path))?);
+        local.sources.extend(machine.settle((&mut task, &mut options), forwards, beside(path))?);
     }
     let check = match options.health.as_ref().and_then(|check| check.way.as_ref()) {
         Some(Way::Exec(program)) => &program.command[..],
@@ -137,8 +156,8 @@ fn json_of(value: toml::Value) -> Result<serde_json::Value, Fault> {
 }
 
 /// Reads the specification of a job, from a file at this path.
-fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobSpec, Sources), Fault> {
-    let mut sources = Sources::new();
+fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobSpec, Local), Fault> {
+    let mut local = Local::default();
     let mut table: Table = toml::from_str(text).context(|| "read it as TOML".into())?;
     env::warn_of_numbers(text);
     let mut vars = Vars::new(take(&mut table, "var")?.unwrap_or_default(), given)?;
@@ -155,7 +174,7 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
             "run = {run:?}: write \"once\", \"always\", or a schedule such as \"0 3 * * *\""
         )));
     }
-    let service = match (take_service(&mut table, path)?, &*run) {
+    let mut service = match (take_service(&mut table)?, &*run) {
         (service, "always") => Some(service.unwrap_or(Service { count: 1, ..Service::default() })),
         (Some(_), _) => {
             let text = "count, spread, publish, rule, exclusive, update and deployment are for a service: write run = \"always\" beside them";
@@ -168,24 +187,28 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
     let skip_missed = choice(&mut table, "missed", ["run", "skip"])?;
     let overlap = choice(&mut table, "overlap", ["skip", "allow"])?;
     let steps = match take::<Table>(&mut table, "step")? {
-        None => vec![read_step("", table, path, &mut vars, &mut sources)?],
+        None => vec![read_step("", table, path, &mut vars, &mut local)?],
         Some(steps) => {
             if let Some(key) = table.keys().next() {
                 return Err(Fault::new(format!("{key:?} is set outside the steps: write it in each [step.NAME]")));
             }
             let tables = steps.into_iter().map(|(name, step)| match step {
-                toml::Value::Table(step) => read_step(&name, step, path, &mut vars, &mut sources),
+                toml::Value::Table(step) => read_step(&name, step, path, &mut vars, &mut local),
                 _ => Err(Fault::new(format!("step.{name} is not a table: write [step.{name}]"))),
             });
             tables.collect::<Result<_, _>>()?
         }
     };
     vars.check_used()?;
+    if let Some((update, (_, package))) = service.as_mut().and_then(|it| it.update.as_mut()).zip(local.packages.first())
+    {
+        update.before = package.locate(std::mem::take(&mut update.before), Some(beside(path)))?;
+    }
     let hook = service.as_ref().and_then(|service| service.update.as_ref()).filter(|update| !update.before.is_empty());
     if let Some((update, JobStep { task: Some(task), options, .. })) = hook.zip(steps.first()) {
         env::warn_of_hook(&update.before, &task.env, &options.clone().unwrap_or_default());
     }
-    Ok((JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service }, sources))
+    Ok((JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service }, local))
 }
 
 #[cfg(test)]

@@ -1,13 +1,11 @@
 //! The keys that only a service's file has.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
 use toml::Table;
 
-use super::{beside, take};
-use crate::cli::task::with_absolute_program;
+use super::take;
 use crate::cli::units::{Amount, span, span_or_off};
 use crate::error::Fault;
 use crate::limits::INSTANCES_MAX;
@@ -121,7 +119,7 @@ fn instances(text: &str, least: u32) -> Result<u32, String> {
     count.ok_or_else(|| format!("{text:?} is not a number from {least} to {INSTANCES_MAX}"))
 }
 
-fn take_update(table: &mut Table, path: &Path) -> Result<Option<Update>, Fault> {
+fn take_update(table: &mut Table) -> Result<Option<Update>, Fault> {
     let file = take::<UpdateFile>(table, "update")?.unwrap_or_default();
     if file.before.as_ref().is_some_and(Vec::is_empty) {
         return Err(Fault::new("update.before is empty: write a program and its arguments, or leave it out"));
@@ -131,7 +129,7 @@ fn take_update(table: &mut Table, path: &Path) -> Result<Option<Update>, Fault> 
         canary: Amount::read("update.canary", file.canary.as_ref(), |text| instances(text, 0))?.unwrap_or(0),
         min_healthy_ms: millis("update.min_healthy", file.min_healthy, span_or_off)?,
         deadline_ms: millis("update.deadline", file.deadline, span)?.unwrap_or(0),
-        before: with_absolute_program(file.before.unwrap_or_default(), Some(beside(path)))?,
+        before: file.before.unwrap_or_default(),
     };
     Ok((update != Update::default()).then_some(update))
 }
@@ -145,7 +143,7 @@ fn take_deployment(table: &mut Table) -> Result<String, Fault> {
 }
 
 /// What only a service has; `None` if none of it is there.
-pub(super) fn take_service(table: &mut Table, path: &Path) -> Result<Option<Service>, Fault> {
+pub(super) fn take_service(table: &mut Table) -> Result<Option<Service>, Fault> {
     const KEYS: [&str; 7] = ["count", "spread", "publish", "rule", "exclusive", "update", "deployment"];
     if !KEYS.iter().any(|key| table.contains_key(*key)) {
         return Ok(None);
@@ -161,7 +159,7 @@ pub(super) fn take_service(table: &mut Table, path: &Path) -> Result<Option<Serv
         publish: take(table, "publish")?.unwrap_or_default(),
         rule: take(table, "rule")?.unwrap_or_default(),
         exclusive: take(table, "exclusive")?.unwrap_or_default(),
-        update: take_update(table, path)?,
+        update: take_update(table)?,
         deployment: take_deployment(table)?,
     }))
 }

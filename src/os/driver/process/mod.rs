@@ -4,12 +4,10 @@ use std::fs::File;
 use std::io;
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
-
-use super::{Attempt, Driver, Hypervisor};
+use super::{Attempt, Configured, Driver, Machine};
 use crate::io::LaunchRequest;
 use crate::os::attempt::INPUT;
-use crate::os::storage::blobs::BlobDir;
+use crate::proto::v1::TaskOptions;
 
 pub(super) struct Process;
 
@@ -18,21 +16,16 @@ impl Driver for Process {
         "process"
     }
 
-    fn features(&self) -> Vec<&'static str> {
+    fn features(&self, _: &Machine) -> Vec<&'static str> {
         Vec::new()
     }
 
-    fn configure(&self, _: &LaunchRequest, _: &BlobDir) -> Option<serde_json::Result<Value>> {
-        Some(Ok(Value::Null))
+    fn accepts(&self, _: &TaskOptions) -> bool {
+        true
     }
 
-    fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {
-        match File::open(attempt.dir.join(INPUT)) {
-            Ok(input) => child.stdin(input),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => child.stdin(Stdio::null()),
-            Err(error) => return Err(error),
-        };
-        Ok(None)
+    fn configure(&self, _: &LaunchRequest, _: &Machine, _: bool) -> io::Result<Configured> {
+        Ok(Configured::default())
     }
 
     fn prepare(&self, _: &Attempt, words: &[String]) -> Result<Command, String> {
@@ -45,4 +38,13 @@ pub(super) fn command(words: &[String]) -> Command {
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]);
     command
+}
+
+pub(super) fn attach_input(attempt: &Attempt, child: &mut Command) -> io::Result<()> {
+    match File::open(attempt.dir.join(INPUT)) {
+        Ok(input) => child.stdin(input),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => child.stdin(Stdio::null()),
+        Err(error) => return Err(error),
+    };
+    Ok(())
 }

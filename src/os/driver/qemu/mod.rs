@@ -22,15 +22,13 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, mkfifo};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use self::qmp::Qmp;
-use super::{Attempt, Driver, Hypervisor};
+use super::{Attempt, Configured, Driver, Hypervisor, Machine, find_program};
 use crate::io::LaunchRequest;
 use crate::os::attempt::CONSOLE;
-use crate::os::storage::blobs::BlobDir;
 use crate::os::storage::volumes::{DISK, create_parent, read_manifest, store_manifest};
-use crate::proto::v1::{self, Manifest, Placement, Shape, VmStatus};
+use crate::proto::v1::{self, Manifest, Placement, Shape, TaskOptions, VmStatus};
 use crate::scheduler::{UEFI, VM};
 use crate::state::namespace;
 use crate::state::vm::{DRIVER, EMULATOR};
@@ -84,22 +82,24 @@ impl Driver for Qemu {
         DRIVER
     }
 
-    fn features(&self) -> Vec<&'static str> {
-        let paths = std::env::var_os("PATH").unwrap_or_default();
-        let is_installed = |program: &str| std::env::split_paths(&paths).any(|dir| dir.join(program).exists());
-        match is_installed(EMULATOR) && is_installed(image::TOOL) {
+    fn features(&self, _: &Machine) -> Vec<&'static str> {
+        match find_program(EMULATOR).is_some() && find_program(image::TOOL).is_some() {
             true => [VM].into_iter().chain(arguments::firmware().map(|_| UEFI)).collect(),
             false => Vec::new(),
         }
     }
 
-    fn configure(&self, request: &LaunchRequest, blobs: &BlobDir) -> Option<serde_json::Result<Value>> {
-        let launch = &request.launch;
-        let guest = request.options.guest.clone()?;
+    fn accepts(&self, options: &TaskOptions) -> bool {
+        options.guest.is_some()
+    }
+
+    fn configure(&self, request: &LaunchRequest, machine: &Machine, _: bool) -> io::Result<Configured> {
+        let (launch, blobs) = (&request.launch, &machine.blobs);
+        let guest = request.options.guest.clone().unwrap_or_default();
         let hash = |file: Option<v1::File>| file.map(|file| file.hash);
         let inner = |name: &str| guest.ports.iter().find(|port| port.name == name).map(|port| port.number as u16);
         let forwards = launch.ports.iter().filter_map(|(name, number)| Some((*number, inner(name)?))).collect();
-        Some(serde_json::to_value(Settings {
+        let settings = serde_json::to_value(Settings {
             name: namespace::split(&launch.name).1.split('/').next().unwrap_or_default().to_owned(),
             files: blobs.files.clone(),
             volumes: blobs.volumes.clone(),
@@ -120,7 +120,8 @@ impl Driver for Qemu {
             imported_disk: hash(guest.imported_disk),
             imported: guest.imported,
             placement: request.placement.clone(),
-        }))
+        })?;
+        Ok(Configured { settings, owner: None })
     }
 
     fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {

@@ -1,0 +1,119 @@
+//! A container's `config.json`, by the OCI runtime specification.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use nix::libc;
+use serde_json::{Value, json};
+
+use super::ids::{Ids, SHIFT, SHIFTED_IDS};
+use super::mounts::{BUNDLE, Bind, ROOT};
+use super::{INIT, Plan};
+
+/// What entrypoints need to set up files and change to another user. `NET_RAW` is absent because the network is the
+/// worker's, and `MKNOD` because no cgroup limits devices.
+const CAPABILITIES: &str =
+    "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETGID SETPCAP SETUID SYS_CHROOT";
+/// System calls that change the machine, leave a namespace, or expose much of the kernel to an unprivileged caller.
+const DENIED_CALLS: &str = "acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount \
+    fsopen fspick init_module io_uring_enter io_uring_register io_uring_setup ioperm iopl kcmp kexec_file_load \
+    kexec_load keyctl lookup_dcookie mount mount_setattr move_mount open_by_handle_at open_tree perf_event_open \
+    pivot_root quotactl reboot request_key setns settimeofday swapoff swapon syslog umount umount2 unshare uselib \
+    userfaultfd";
+/// Parts of /proc and /sys that show the worker's memory, keys or hardware.
+const HIDDEN: &str = "/proc/acpi /proc/asound /proc/kcore /proc/keys /proc/latency_stats /proc/sched_debug /proc/scsi \
+    /proc/timer_list /sys/devices/virtual/powercap /sys/firmware";
+/// Parts of /proc that root can write without any capability.
+const READ_ONLY: &str = "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Writes it into the bundle. `variables` are the task's, as `NAME=VALUE`.
+pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, binds: &[Bind]) -> io::Result<()> {
+    let (settings, account) = (&plan.settings, &plan.settings.account);
+    let given = settings.env.iter().chain(&variables).filter_map(|variable| variable.split_once('='));
+    let env: BTreeMap<&str, &str> =
+        [("PATH", DEFAULT_PATH), ("HOME", &*account.home)].into_iter().chain(given).collect();
+    let bounding: Vec<String> = words(CAPABILITIES).iter().map(|name| format!("CAP_{name}")).collect();
+    let held = if account.is_root { &bounding[..] } else { &[] };
+    let namespaces =
+        ["pid", "mount", "ipc", "cgroup"].into_iter().chain((settings.ids == Ids::Shifted).then_some("user"));
+    let arguments: Vec<&str> = [INIT, "--"].into_iter().chain(command.iter().map(String::as_str)).collect();
+    let mut config = json!({
+        "ociVersion": "1.0.2",
+        "root": { "path": ROOT },
+        "process": {
+            "args": arguments,
+            "env": env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(),
+            "cwd": settings.dir,
+            "user": { "uid": account.user, "gid": account.group, "additionalGids": account.groups },
+            "capabilities": { "bounding": bounding, "effective": held, "permitted": held },
+            "noNewPrivileges": true,
+        },
+        "mounts": mounts(settings.ids, binds),
+        "linux": {
+            "namespaces": namespaces.map(|kind| json!({ "type": kind })).collect::<Vec<_>>(),
+            "maskedPaths": words(HIDDEN),
+            "readonlyPaths": words(READ_ONLY),
+            "seccomp": seccomp(),
+        },
+    });
+    if settings.ids == Ids::Shifted {
+        for key in ["uidMappings", "gidMappings"] {
+            config["linux"][key] = json!([{ "containerID": 0, "hostID": SHIFT, "size": SHIFTED_IDS }]);
+        }
+    }
+    let mut file =
+        File::options().write(true).create_new(true).mode(0o600).open(Path::new(BUNDLE).join("config.json"))?;
+    file.write_all(config.to_string().as_bytes())
+}
+
+fn words(text: &str) -> Vec<&str> {
+    text.split_whitespace().collect()
+}
+
+fn mounts(ids: Ids, binds: &[Bind]) -> Vec<Value> {
+    let mount = |kind: &str, from: &Path, to: &Path, options: &str| json!({ "type": kind, "source": from, "destination": to, "options": words(options) });
+    let new = |kind: &str, to: &str, options: &str| mount(kind, Path::new(kind), Path::new(to), options);
+    let mut all = vec![
+        new("proc", "/proc", "nosuid noexec nodev"),
+        new("tmpfs", "/dev", "nosuid mode=755 size=1m"),
+        new("devpts", "/dev/pts", "nosuid noexec newinstance ptmxmode=0666 mode=0620"),
+        new("tmpfs", "/dev/shm", "nosuid noexec nodev mode=1777"),
+        new("mqueue", "/dev/mqueue", "nosuid noexec nodev"),
+        match ids {
+            Ids::Same => new("sysfs", "/sys", "nosuid noexec nodev ro"),
+            // Only the owner of the network may mount a new one.
+            Ids::Shifted | Ids::Single => {
+                mount("bind", Path::new("/sys"), Path::new("/sys"), "rbind nosuid noexec nodev ro")
+            }
+        },
+    ];
+    all.extend(
+        binds.iter().map(|it| mount("bind", &it.from, &it.to, if it.is_writable { "rbind" } else { "rbind ro" })),
+    );
+    all
+}
+
+fn seccomp() -> Value {
+    let deny = |names: &str, error: i32, args: Value| json!({ "names": words(names), "action": "SCMP_ACT_ERRNO", "errnoRet": error, "args": args });
+    let first_is = |value: i32, mask: i32| json!([{ "index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": mask.cast_unsigned(), "valueTwo": value }]);
+    let architectures = match std::env::consts::ARCH {
+        "x86_64" => "SCMP_ARCH_X86_64 SCMP_ARCH_X86",
+        "aarch64" => "SCMP_ARCH_AARCH64 SCMP_ARCH_ARM",
+        _ => "",
+    };
+    json!({
+        "defaultAction": "SCMP_ACT_ALLOW",
+        "architectures": words(architectures),
+        "syscalls": [
+            deny(DENIED_CALLS, libc::EPERM, json!([])),
+            deny("clone", libc::EPERM, first_is(libc::CLONE_NEWUSER, libc::CLONE_NEWUSER)),
+            // A filter cannot read its flags. This error makes C libraries fall back to `clone`.
+            deny("clone3", libc::ENOSYS, json!([])),
+            deny("socket", libc::EPERM, first_is(libc::AF_VSOCK, -1)),
+        ],
+    })
+}

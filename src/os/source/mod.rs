@@ -1,0 +1,55 @@
+//! Where the command line gets the files of a package: this machine, a URL, or a registry. Workers use none of this.
+
+pub(crate) mod download;
+pub(crate) mod registry;
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use super::storage::archive::artifact::pack;
+
+/// An open file, which needs no name. A temporary one disappears however this process ends.
+#[derive(Debug)]
+pub(crate) struct Held(File);
+
+impl Held {
+    /// A path that opens it anew.
+    pub(crate) fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+
+    pub(crate) fn len(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    pub(crate) fn starts_with(&self, magic: &[u8]) -> io::Result<bool> {
+        let mut start = Vec::new();
+        File::open(self.path())?.take(magic.len() as u64).read_to_end(&mut start)?;
+        Ok(start == magic)
+    }
+}
+
+/// What a path of this machine has led to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Local {
+    File,
+    Executable,
+    /// It is held as a tar archive.
+    Directory,
+}
+
+pub(crate) fn open(path: &Path) -> io::Result<(Held, Local)> {
+    let found = fs::metadata(path)?;
+    if found.is_dir() {
+        let file = tempfile::tempfile()?;
+        return pack(path, &file).map(|()| (Held(file), Local::Directory));
+    }
+    // A pipe could be read only once, and a device might never end.
+    if !found.is_file() {
+        return Err(io::Error::other("it is neither a file nor a directory"));
+    }
+    Ok((Held(File::open(path)?), if found.permissions().mode() & 0o111 == 0 { Local::File } else { Local::Executable }))
+}

@@ -1,0 +1,225 @@
+//! Containers, with an image that umoci builds and a registry on loopback. They need root.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use super::secured::{CLUSTER_TOKEN, Holder, Secured};
+use super::*;
+
+/// Serves its `/www`, and says how it was stopped.
+const ENTRYPOINT: &str = r#"#!/bin/sh
+[ "$1" = serve ] || exec "$@"
+trap 'echo stopped by USR1; exit' USR1
+httpd -f -p "$PORT_HTTP" -h /www &
+wait
+"#;
+
+/// A cluster, and a registry that wants a password.
+struct Harbour {
+    cluster: Secured,
+    registry: Running,
+}
+
+impl Harbour {
+    fn start(options: &[&str]) -> Self {
+        let cluster = Secured::start(options);
+        fs::write(cluster.path("entrypoint"), ENTRYPOINT).unwrap();
+        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let (store, users) = (cluster.path("registry"), cluster.path("users"));
+        let settings = serde_json::json!({
+            "version": "0.1",
+            "storage": { "filesystem": { "rootdirectory": store } },
+            "http": { "addr": address },
+            "auth": { "htpasswd": { "realm": "test", "path": users } },
+        });
+        fs::write(cluster.path("registry.yml"), settings.to_string()).unwrap();
+        cluster.shell(
+            "htpasswd -Bbc users ann sesame
+             mkdir -p base/bin base/etc base/www; cp $(which busybox) base/bin; install entrypoint base
+             for name in $(busybox --list | grep -vx busybox); do ln -s busybox base/bin/$name; done
+             echo web:x:101:102::/www: > base/etc/passwd; touch base/deleted; chown 101 base/www
+             umoci init --layout oci; umoci new --image oci:base; umoci insert --image oci:base base /
+             umoci insert --image oci:base --whiteout /deleted
+             umoci config --image oci:base --config.user web --config.env FROM=image --config.env BOTH=image \\
+                 --config.workingdir /www --config.stopsignal SIGUSR1 --config.entrypoint /entrypoint --config.cmd serve",
+        );
+        let mut registry = Command::new("docker-registry");
+        let child = registry.args(["serve", &cluster.path("registry.yml")]).stdout(Stdio::null()).stderr(Stdio::null());
+        let registry = Running { child: child.spawn().unwrap(), address };
+        until("the registry listens", || TcpStream::connect(&registry.address).is_ok());
+        cluster.root().does("kv put /secrets/registry ann:sesame");
+        Self { cluster, registry }
+    }
+
+    /// Moves the tag to an image that serves `text`.
+    fn push(&self, text: &str) {
+        self.cluster.shell(&format!(
+            "echo {text} > index.html; umoci insert --image oci:base --tag web index.html /www/index.html
+             skopeo copy -q --dest-tls-verify=false --dest-creds ann:sesame oci:oci:web docker://{}/shop/web:1",
+            self.registry.address
+        ));
+    }
+
+    fn service(&self, image: &str, lines: &str) -> String {
+        let name = format!("name = '{}/shop/web:1', credentials = '{{key:/secrets/registry}}'", self.registry.address);
+        self.cluster.service(&format!("image = {{ {name}{image} }}\n{lines}"))
+    }
+
+    fn run(&self, options: &str, script: &str) -> String {
+        format!("run --image oci:{}:base{options} -- {script}", self.cluster.path("oci"))
+    }
+}
+
+/// The processes whose command line or environment has a text.
+fn processes(text: &str) -> Vec<String> {
+    let has = |pid: &String, file: &str| {
+        fs::read(format!("/proc/{pid}/{file}")).is_ok_and(|it| super::text(&it).contains(text))
+    };
+    let pids = fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    pids.filter(|pid| has(pid, "cmdline") || has(pid, "environ")).collect()
+}
+
+#[test]
+fn an_image_is_pinned_run_updated_and_rolled_back() {
+    let harbour = Harbour::start(&[]);
+    let (cluster, root) = (&harbour.cluster, harbour.cluster.root());
+    harbour.push("one");
+    root.does("kv put /secrets/db hidden-in-memory");
+    let lines = "volumes = ['data']\nmounts.data = '/var/data'\nhealth.exec = ['test', '-f', '/www/index.html']
+                 env = { BOTH = 'job', DB = '{key:/secrets/db}' }";
+    root.does(&harbour.service("", lines));
+    until("it serves", || shipping::get(root.ports("web")[0], "/").is_ok_and(|answer| answer == "200 one"));
+    let inside =
+        root.does("task exec web/0 -- echo $(id -u):$(id -g) $PWD $FROM $BOTH $DB $(cat /proc/1/comm) $(ls /deleted)");
+    assert_eq!(inside, "101:102 /www image job hidden-in-memory init\n");
+    root.does(
+        "task exec web/0 -- echo kept > /var/data/file; echo lost > /www/file; grep -q 'Seccomp:.2' /proc/self/status",
+    );
+    root.is_refused("task exec web/0 -- unshare -U true", "not permitted");
+    assert_eq!(cluster.shell("grep -rl hidden-in-memory n1/tasks n1/prepared -D skip || true"), "");
+
+    harbour.push("two");
+    root.does("job restart web");
+    until("the tag has moved, and the job has not", || {
+        shipping::get(root.ports("web")[0], "/").is_ok_and(|it| it == "200 one")
+    });
+    let first = root.json("task status web/0")["id"].clone();
+    root.is_refused(&harbour.service(", user = 'nobody'", lines), "the image has no user \"nobody\"");
+    assert_eq!(root.json("task status web/0")["id"], first, "the running version stays");
+    root.does(&harbour.service("", lines));
+    assert_eq!(root.does("task exec web/0 -- cat /www/index.html /var/data/file; ls /www"), "two\nkept\nindex.html\n");
+    assert_eq!(root.does(&format!("task logs {first}")), "stopped by USR1\n");
+
+    root.does("kv put /secrets/registry ann:wrong");
+    root.is_refused(&harbour.service("", lines), "unauthorized");
+    let again = harbour.service("", lines);
+    harbour.registry.kill();
+    root.is_refused(&again, "connection refused");
+    root.does("job revert web");
+    assert_eq!(root.does("task exec web/0 -- cat /www/index.html"), "one\n");
+    root.does("job stop web");
+}
+
+/// Kills the shim of a container, and a command in another. Nothing of either may stay.
+fn check_kills(harbour: &Harbour, root: &Holder, namespace: &str) {
+    let mark = format!("{}-{namespace}", harbour.cluster.dir.path().display());
+    let leftovers = || {
+        harbour
+            .cluster
+            .shell("grep lowerdir=/proc /proc/self/mountinfo || true; find /sys/fs/cgroup -name cairn || true")
+    };
+    let before = leftovers();
+    let submit = harbour
+        .run(&format!(" -n {namespace} --name victim --no-rerun --env MARK={mark}"), "setsid sleep 600 & sleep 600");
+    root.does(&submit.replacen("run", "task submit", 1));
+    let exec = format!("task exec -n {namespace} victim");
+    until("it runs", || root.runs(&format!("{exec} -- true")).status.success());
+    let mut command = node();
+    command.args(exec.split(' ')).args([
+        "--",
+        "env",
+        &format!("OTHER=exec{mark}"),
+        "sh",
+        "-c",
+        "echo; sleep 600 & sleep 600",
+    ]);
+    command.env("CAIRN_ENDPOINTS", &harbour.cluster.server.address).env("CAIRN_TOKEN", CLUSTER_TOKEN);
+    let mut caller =
+        Running { child: command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap(), address: String::new() };
+    caller.child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    caller.kill();
+    until("the command dies with its caller", || processes(&format!("OTHER=exec{mark}")).is_empty());
+
+    let token = root.json(&format!("task status -n {namespace} victim"))["attempts"][0]["attempt"].clone();
+    assert!(processes(&format!("MARK={mark}")).len() > 3);
+    // The node would clean up after the shim.
+    harbour.cluster.server.signal("-STOP");
+    harbour
+        .cluster
+        .shell(&format!("pkill -KILL -f '[s]him {}/.*/tasks/{token}$'", harbour.cluster.dir.path().display()));
+    until("the container dies with its shim", || processes(&format!("MARK={mark}")).is_empty());
+    harbour.cluster.server.signal("-CONT");
+    until("its upper layer goes", || harbour.cluster.shell("find . -maxdepth 4 -name scratch").is_empty());
+    assert_eq!(leftovers(), before);
+}
+
+#[test]
+fn a_container_of_a_team_has_no_privilege_and_nothing_outlives_a_kill() {
+    let harbour = Harbour::start(&[]);
+    let (cluster, root) = (&harbour.cluster, harbour.cluster.root());
+    root.does("namespace create shop --drivers container");
+    let team = cluster.role("shop", "shop", "deploy");
+    team.is_refused("run -n shop true", "the namespace shop allows container");
+    let script =
+        "echo $(id -u) $(cat /proc/self/uid_map) $(cat ${ARTIFACT_DIR}/users | wc -l); touch /www/a $ARTIFACT_DIR/b";
+    let options = format!(" -n shop --artifact {} --env LD_PRELOAD=/absent.so", cluster.path("users"));
+    let ran = team.runs(&harbour.run(&options, script));
+    assert_eq!(text(&ran.stdout), "101 0 2147287040 65536 1\n");
+    assert!(ran.status.success() && !text(&ran.stderr).contains("absent.so"), "the worker's loader got the variable");
+    assert_eq!(root.runs(&harbour.run("", "exit 7")).status.code(), Some(7));
+    assert_eq!(root.runs(&harbour.run(" --dir /bin/busybox", "true")).status.code(), Some(125));
+    ["default", "shop"].into_iter().for_each(|namespace| check_kills(&harbour, &root, namespace));
+}
+
+#[test]
+fn a_volume_follows_its_container_into_other_ids() {
+    let harbour = Harbour::start(&["--role", "server"]);
+    let (cluster, root) = (&harbour.cluster, harbour.cluster.root());
+    harbour.push("one");
+    let (token, job) = (cluster.path("token"), harbour.service("", "volumes = ['data']\nhealth.http = '/'"));
+    let join = ["--role", "worker", "--join", &cluster.server.address, "--token-file", &token];
+    for more in [&[][..], &["--task-user", "daemon"]] {
+        let _worker = Running::member(cluster.dir.path(), "w", "127.0.0.1:0", &[&join, more].concat());
+        root.does(&job);
+        root.does("task exec web/0 -- cd $VOLUME_DATA; umask 77; mkdir -p dir; echo x >> dir/file");
+        root.does("job stop web");
+        until("it has stopped", || root.json("job status web")["instances"] == serde_json::json!([]));
+    }
+    assert_eq!(cluster.shell("stat -c '%u %s' w/volumes/*/*/data/dir/file"), "2147287141 4\n");
+}
+
+#[test]
+fn a_worker_without_root_runs_containers() {
+    use std::os::unix::process::CommandExt as _;
+    const NOBODY: u32 = 65_534;
+    let harbour = Harbour::start(&["--role", "server"]);
+    let (cluster, root) = (&harbour.cluster, harbour.cluster.root());
+    // That user may be unable to reach the build directory.
+    let program = env!("CARGO_BIN_EXE_cairn");
+    cluster.shell(&format!("chmod 755 .; install -d -o {NOBODY} w; install -o {NOBODY} -m 600 token w.token; ln {program} cairn || cp {program} ."));
+    let mut worker = Command::new(cluster.path("cairn"));
+    worker.args(["start", "--role", "worker", "--listen", "127.0.0.1:0", "--join", &cluster.server.address]);
+    worker.args(["--data-dir", &cluster.path("w"), "--token-file", &cluster.path("w.token")]);
+    worker.uid(NOBODY).gid(NOBODY).env("PATH", "/usr/sbin:/usr/bin");
+    let _worker = Running::spawn(worker);
+    until("it registers", || root.json("worker list")[0].is_object());
+    assert!(root.json("worker list")[0]["features"].as_array().unwrap().contains(&"container".into()));
+    harbour.push("one");
+    root.does(&harbour.service("", "volumes = ['data']\nhealth.http = '/'"));
+    assert_eq!(root.web("/"), "200 one");
+    root.does(
+        "task exec web/0 -- rm -r /www/index.html; touch $VOLUME_DATA/file; grep -q 'CapEff:.0*$' /proc/self/status",
+    );
+    assert_eq!(fs::metadata(cluster.path(cluster.shell("find w/volumes -name file").trim())).unwrap().uid(), NOBODY);
+    root.does("job stop web");
+    check_kills(&harbour, &root, "default");
+}
