@@ -82,6 +82,9 @@ pub struct Cluster {
 impl Cluster {
     /// Hosts that are off, with empty disks. The oracles see what leaves them until the network's wiretap is let go.
     pub fn new(world: Arc<World>, plan: Plan, watch: Arc<Watch>) -> Arc<Self> {
+        if plan.has_packages {
+            world.add_blobs();
+        }
         let member = |place| Member::new(world.host(), !plan.is_late(place), plan.old >> place & 1 == 1);
         let members: Vec<Arc<Member>> = plan.places().map(member).collect();
         let hosts: BTreeMap<HostId, Arc<Host>> =

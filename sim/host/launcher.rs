@@ -13,13 +13,14 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use madsim::runtime::NodeHandle;
 
+use super::blobs::SimBlobs;
 use super::shim::{AttemptDir, Shim};
 pub use super::shim::{Program, program};
 use super::volumes::SimVolumes;
 use crate::ids::Token;
 use crate::io::{
-    Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Rendered, Rng, RngStream, SnapshotOrder,
-    Volumes,
+    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Readiness, Rendered, Rng,
+    RngStream, SnapshotOrder, Volumes,
 };
 use crate::limits::WORKER_LEASE;
 use crate::proto::v1::{
@@ -30,6 +31,7 @@ use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
 use crate::sim::oracle::attempts::Ledger;
 use crate::sim::record::trace::Trace;
+use crate::state::package::{CONTAINER, WASM};
 use crate::state::task::NAMESPACES;
 use crate::supervisor::Orders;
 use crate::supervisor::health::Status;
@@ -60,6 +62,7 @@ pub struct SimLauncher {
     shims: Mutex<NodeHandle>,
     claim: Mutex<Claim>,
     volumes: Arc<SimVolumes>,
+    blobs: Option<Arc<SimBlobs>>,
     /// While its node is slow, what draws whether it stands still in the middle of a launch.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
@@ -75,7 +78,12 @@ impl SimLauncher {
         let label = format!("volumes of {host} at {:?}", clock.wall());
         let volumes = Arc::new(SimVolumes::new(&label, attempts.clone(), ledger.clone()));
         let slow = Mutex::default();
-        Self { host, attempts, clock, shims: Mutex::new(shims), claim, volumes, slow, ledger, trace }
+        Self { host, attempts, clock, shims: Mutex::new(shims), claim, volumes, blobs: None, slow, ledger, trace }
+    }
+
+    /// Gives the host a blob store and the drivers of packages, or none.
+    pub(super) fn with_blobs(self, has_blobs: bool) -> Self {
+        Self { blobs: has_blobs.then(Arc::default), ..self }
     }
 
     /// Has it say from now on that it has so many quarters of what it has.
@@ -116,6 +124,7 @@ impl SimLauncher {
     /// A node begins on the host: of attempts that are over, and whose directories are gone, it knows nothing. If nobody was told
     /// that they began, they begin again; whether somebody was is not looked at here.
     pub fn boot(&self) {
+        self.blobs.iter().for_each(|blobs| blobs.boot(self.clock.now()));
         self.attempts.lock().unwrap().retain(|token, attempt| {
             let known = attempt.orders.is_listed || attempt.exit.is_none();
             if !known {
@@ -129,6 +138,7 @@ impl SimLauncher {
     pub fn wipe(&self) {
         self.attempts.lock().unwrap().clear();
         self.volumes.wipe();
+        self.blobs.iter().for_each(|blobs| blobs.wipe());
     }
 
     fn launch_one(&self, request: &LaunchRequest, deadline: Monotonic) -> io::Result<()> {
@@ -166,6 +176,9 @@ impl SimLauncher {
             self.ledger.enter(&launch.name, task);
         }
         self.ledger.served().began(self.host, launch);
+        if let Some((blobs, package)) = self.blobs.as_ref().zip(request.options.package.as_ref()) {
+            self.ledger.served().found_files(launch, &blobs.contents(package, self.clock.now()));
+        }
         if !request.options.volumes.is_empty() {
             self.ledger.enter(&launch.volume, task);
         }
@@ -229,7 +242,20 @@ impl Launcher for SimLauncher {
     }
 
     fn features(&self) -> Vec<String> {
-        vec![VM.into(), NAMESPACES.into()]
+        [VM, NAMESPACES]
+            .into_iter()
+            .chain(self.blobs.iter().flat_map(|_| [CONTAINER, WASM]))
+            .map(String::from)
+            .collect()
+    }
+
+    fn prepare(&self, request: &LaunchRequest) -> Readiness {
+        let both = self.blobs.as_ref().zip(request.options.package.as_ref());
+        both.map_or(Readiness::Ready, |(blobs, package)| blobs.prepare(package, self.clock.now()))
+    }
+
+    fn files(&self) -> Option<Arc<dyn Blobs>> {
+        Some(self.blobs.clone()?)
     }
 
     fn volumes(&self) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! A world: hosts on one network, and what happens to them.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use madsim::runtime::{Handle, NodeHandle, Runtime};
@@ -103,6 +103,7 @@ pub struct World {
     pub ledger: Arc<Ledger>,
     executor: Handle,
     hosts: Mutex<Vec<Arc<Host>>>,
+    has_blobs: OnceLock<()>,
     fail_stops: Arc<Mutex<Vec<FailStop>>>,
 }
 
@@ -118,8 +119,14 @@ impl World {
             ledger: Arc::default(),
             executor: Handle::current(),
             hosts: Mutex::default(),
+            has_blobs: OnceLock::new(),
             fail_stops: Arc::default(),
         })
+    }
+
+    /// Gives a blob store to the hosts that are created from now on.
+    pub(crate) fn add_blobs(&self) {
+        self.has_blobs.get_or_init(|| ());
     }
 
     /// A new host with an empty disk, off.
@@ -139,7 +146,9 @@ impl World {
             stall: Stall::default(),
             crowd: Crowd::default(),
             shims: shims.id(),
-            launcher: Arc::new(SimLauncher::new(id, clock.clone(), shims, ledger, trace)),
+            launcher: Arc::new(
+                SimLauncher::new(id, clock.clone(), shims, ledger, trace).with_blobs(self.has_blobs.get().is_some()),
+            ),
             clock,
             rng,
             network: self.network.clone(),

@@ -17,6 +17,9 @@ pub(crate) const MIGRATION: &str = "MIGRATION";
 /// The variable of jobs that only their schedule starts.
 pub(crate) const UNTRIGGERED: &str = "UNTRIGGERED";
 
+/// The variable with the text that each of a program's files begins with.
+pub(crate) const CONTENT: &str = "CONTENT";
+
 const EXEC: &str = "a command runs once, in the attempt that was asked for";
 
 /// What a program answers.
@@ -92,6 +95,14 @@ impl Served<'_> {
             && let Some(other) = inner.scheduled.insert(key.clone(), *task).filter(|other| other != task)
         {
             self.violations.add("a scheduled time runs once", format!("{key:?} ran as the tasks {other} and {task}"));
+        }
+    }
+
+    /// A program has started, and has read its files.
+    pub(crate) fn found_files(&self, launch: &Launch, files: &[Option<bytes::Bytes>]) {
+        let wanted = launch.env.iter().find(|(name, _)| name == CONTENT).map(|(_, text)| text.as_bytes());
+        if !files.iter().all(|file| file.as_ref().zip(wanted).is_some_and(|(file, wanted)| file.starts_with(wanted))) {
+            self.violations.add("a program starts with its files", format!("{} found {files:?}", launch.name));
         }
     }
 

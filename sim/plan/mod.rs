@@ -131,6 +131,9 @@ pub struct Plan {
     /// Whether clients call durable objects and a deployment.
     #[serde(default)]
     pub has_objects: bool,
+    /// Whether hosts store blobs, and services bring artifacts, images and WebAssembly.
+    #[serde(default)]
+    pub has_packages: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -315,6 +318,7 @@ impl Plan {
             has_actors: false,
             has_tuples: false,
             has_objects: false,
+            has_packages: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -401,6 +405,7 @@ impl Plan {
             has_actors: false,
             has_tuples: false,
             has_objects: false,
+            has_packages: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),
@@ -437,9 +442,11 @@ impl Plan {
             draw::team(&mut rng.stream("plan/team"), &mut plan);
             plan.has_tuples |= rng.stream("plan/tuples").chance(120);
             plan.has_objects |= rng.stream("plan/objects").chance(120);
+            plan.has_packages = plan.submitters > 0 && rng.stream("plan/packages").chance(100);
             plan.has_actors |= rng.stream("plan/actors").chance(120);
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
+        plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
         plan.lease_reads &= plan.clocks_hold();
         plan
     }
@@ -511,6 +518,9 @@ impl fmt::Display for Plan {
         writeln!(f, "{:?}", self.weather)?;
         if self.has_team {
             writeln!(f, "a team deploys into its namespace, and workers get credentials")?;
+        }
+        if self.has_packages {
+            writeln!(f, "services bring packages")?;
         }
         if self.has_objects {
             writeln!(f, "clients call durable objects")?;

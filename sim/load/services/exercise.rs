@@ -32,7 +32,7 @@ use crate::state::task;
 /// Old instances end, new ones begin one by one, and a worker may be silent first.
 const HEALTHY_MAX: Duration = Duration::from_secs(240);
 /// Any one operation, on a cluster in which nothing else happens.
-const OPERATION_MAX: Duration = Duration::from_secs(90);
+pub(super) const OPERATION_MAX: Duration = Duration::from_secs(90);
 /// The successor of an exclusive instance is published after this. It starts only after the lost worker's lease (11 s),
 /// and then needs two passed checks.
 const EXCLUSIVE_REPLACED_MAX: Duration = Duration::from_secs(18);
@@ -76,18 +76,18 @@ const EXERCISES: [Exercise; 13] = {
 };
 
 pub(super) struct Exercises {
-    client: Client,
+    pub(super) client: Client,
     cluster: Arc<Cluster>,
-    rng: RngStream,
+    pub(super) rng: RngStream,
     /// The exercise under way.
     name: String,
 }
 
-fn failed(error: ClientError) -> String {
+pub(super) fn failed(error: ClientError) -> String {
     format!("a healed cluster has refused an operator: {error}")
 }
 
-fn tokens(answers: &[Answer]) -> BTreeSet<Token> {
+pub(super) fn tokens(answers: &[Answer]) -> BTreeSet<Token> {
     answers.iter().map(|answer| answer.token).collect()
 }
 
@@ -128,6 +128,15 @@ impl Exercises {
             }
             self.bring_up(Duration::ZERO).await?;
         }
+        if self.cluster.plan.has_packages {
+            self.name = "packages".into();
+            if self.rng.chance(500) {
+                self.slow_package().await?
+            } else {
+                self.broken_package().await?
+            }
+            self.bring_up(Duration::ZERO).await?;
+        }
         for name in NAMES {
             self.client.stop_job(name, true).await.map_err(failed)?;
         }
@@ -138,7 +147,7 @@ impl Exercises {
         &self.cluster.world.ledger
     }
 
-    fn expect(&self, holds: bool, promise: &'static str, seen: impl FnOnce() -> String) {
+    pub(super) fn expect(&self, holds: bool, promise: &'static str, seen: impl FnOnce() -> String) {
         if !holds {
             self.cluster.watch.violations.add(promise, format!("{}: {}", self.name, seen()));
         }
@@ -149,15 +158,15 @@ impl Exercises {
     }
 
     /// The answers of a service's published addresses.
-    async fn answers(&self, name: &str) -> Result<Vec<Answer>, String> {
+    pub(super) async fn answers(&self, name: &str) -> Result<Vec<Answer>, String> {
         Ok(self.published(name).await?.iter().filter_map(|row| call(row, self.ledger())).collect())
     }
 
-    async fn job(&self, name: &str) -> Result<GetJobReply, String> {
+    pub(super) async fn job(&self, name: &str) -> Result<GetJobReply, String> {
         self.client.get_job(name).await.map_err(failed)
     }
 
-    async fn put(&self, spec: JobSpec) -> Result<u64, String> {
+    pub(super) async fn put(&self, spec: JobSpec) -> Result<u64, String> {
         Ok(self.client.put_job(spec, None).await.map_err(failed)?.version)
     }
 
@@ -214,6 +223,7 @@ impl Exercises {
         let rows = self.client.list(format!("/services/{name}/")).await?;
         let answers = rows.len() == wanted && rows.iter().all(|row| call(row, self.ledger()).is_some());
         let is_over = job.good_version == job.version && live.len() == wanted && live.iter().all(is_settled) && answers;
+        let is_over = is_over && reply.preparations.iter().all(is_lost);
         Ok((!is_over).then(|| format!("{job:?} has {live:?} on {workers:?}")))
     }
 

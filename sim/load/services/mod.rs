@@ -4,6 +4,7 @@
 //! `oracle/services` and `oracle/served` judge the rest.
 
 mod exercise;
+mod packages;
 pub(super) mod specs;
 
 use std::sync::Arc;
@@ -35,6 +36,8 @@ const USER: &str = "user without permissions";
 #[derive(Clone, Copy, Debug)]
 enum Verb {
     Put,
+    /// A put with a package.
+    Ship,
     Plan,
     Scale,
     Revert,
@@ -87,7 +90,7 @@ pub struct Services {
 impl Load for Services {
     async fn prepare(self: Arc<Self>, run: &Run) {
         let plan = &run.cluster.plan;
-        if plan.submitters == 0 || !(plan.has_services || run.rng("services").chance(200)) {
+        if plan.submitters == 0 || !(plan.has_services || plan.has_packages || run.rng("services").chance(200)) {
             return;
         }
         self.is_active.store(true, Ordering::Relaxed);
@@ -105,6 +108,7 @@ impl Load for Services {
         if self.has_user.load(Ordering::Relaxed) && Users::is_enabled(run) {
             start_user(run);
         }
+        let has_packages = run.cluster.plan.has_packages;
         // In most runs the operators keep to one service, so that their commands meet.
         let favourite = *run.rng("favourite service").pick(&NAMES);
         for (id, verbs) in VERBS.into_iter().enumerate() {
@@ -113,7 +117,7 @@ impl Load for Services {
             run.background.start(&node, |goes_on| async move {
                 while goes_on() {
                     let name = if rng.chance(600) { favourite } else { *rng.pick(&NAMES) };
-                    let verb = *rng.pick(verbs);
+                    let verb = with_package(*rng.pick(verbs), has_packages, &mut rng);
                     let done = perform(&client, name, verb, &mut rng, &world.ledger).await;
                     world.trace.event(format_args!("service {name} {verb:?}: {done:?}"));
                     client.pause(Duration::from_millis(rng.range(1, 9_000))).await;
@@ -141,15 +145,20 @@ impl Load for Services {
     }
 }
 
+fn with_package(verb: Verb, has_packages: bool, rng: &mut RngStream) -> Verb {
+    if has_packages && matches!(verb, Verb::Put) && rng.chance(700) { Verb::Ship } else { verb }
+}
+
 /// Starts the user without permissions, who must be refused before anything is looked up.
 fn start_user(run: &Run) {
     let (io, node) = run.cluster.world.host().boot();
     let client = Client::new(io, &run.cluster.endpoints, CLIENT_TIMEOUT).as_user(USER, USER);
+    let has_packages = run.cluster.plan.has_packages;
     let (mut rng, world, watch) = (run.rng(USER), run.cluster.world.clone(), run.cluster.watch.clone());
     run.background.start(&node, |goes_on| async move {
         while goes_on() {
             let verbs = *rng.pick(&VERBS);
-            let (name, verb) = (*rng.pick(&NAMES), *rng.pick(verbs));
+            let (name, verb) = (*rng.pick(&NAMES), with_package(*rng.pick(verbs), has_packages, &mut rng));
             let done = perform(&client, name, verb, &mut rng, &world.ledger).await;
             if matches!(done, Ok(()) | Err(ClientError::Rejected(Reject::NotFound(_) | Reject::Conflict(_)))) {
                 watch.violations.add("users do what they may", format!("{verb:?} of {name} gave {done:?}"));
@@ -190,6 +199,11 @@ async fn perform(
 ) -> Result<(), ClientError> {
     match verb {
         Verb::Put => client.put_job(specs::draw(rng, name), None).await.map(drop),
+        Verb::Ship => {
+            let mut spec = specs::draw(rng, name);
+            packages::add_any(client, &mut spec, rng).await?;
+            client.put_job(spec, None).await.map(drop)
+        }
         Verb::Plan => client.plan_job(specs::draw(rng, name)).await.map(drop),
         Verb::Scale | Verb::Revert | Verb::Start => {
             let versions = client.get_job(name).await?.versions;

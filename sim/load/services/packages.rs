@@ -1,0 +1,121 @@
+//! The packages of the load's services, and what a healed cluster promises for them (docs/programs.md).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use madsim::time::TimeHandle;
+use ring::digest::{SHA256, digest};
+
+use super::exercise::{Exercises, OPERATION_MAX, failed, tokens};
+use super::specs::{GOOD, MANY, ONE, parts, version};
+use crate::client::{Client, ClientError};
+use crate::io::RngStream;
+use crate::proto::v1::artifact::Kind;
+use crate::proto::v1::{Artifact, EnvVar, File, Image, JobSpec, Package, Wasm};
+use crate::sim::host::blobs::{DAMAGED, SLOW, SLOW_PREPARATION};
+use crate::sim::host::timer::sleep;
+use crate::sim::oracle::served::CONTENT;
+
+const SOUND: &str = "sound";
+/// Its blobs are never uploaded.
+const ABSENT: &str = "absent";
+const LOOK: Duration = Duration::from_millis(250);
+/// How long an exclusive service is down in an update, if its successor is prepared.
+const GAP_MAX: Duration = Duration::from_secs(10);
+const _: () = assert!(GAP_MAX.as_secs() < SLOW_PREPARATION.as_secs());
+
+/// Gives a version a package of any kind and quality, and uploads it.
+pub(super) async fn add_any(client: &Client, spec: &mut JobSpec, rng: &mut RngStream) -> Result<(), ClientError> {
+    let quality = *rng.pick(&[SOUND, SOUND, SOUND, SLOW, DAMAGED, ABSENT]);
+    add(client, spec, quality, rng).await
+}
+
+async fn add(client: &Client, spec: &mut JobSpec, quality: &str, rng: &mut RngStream) -> Result<(), ClientError> {
+    let content = format!("{quality} {}", rng.bits());
+    let blobs = ["one", "two"].map(|name| {
+        let bytes = Bytes::from(format!("{content} {name}"));
+        let hash = crate::worker::blobs::hex(digest(&SHA256, &bytes).as_ref());
+        (File { hash, bytes: bytes.len() as u64, name: name.into() }, bytes)
+    });
+    let [one, two] = blobs.clone().map(|(file, _)| file);
+    let (service, task, options) = parts(spec);
+    let artifact =
+        |file: &File| Artifact { name: file.name.clone(), file: Some(file.clone()), kind: Kind::Archive.into() };
+    let suits_wasm = options.templates.is_empty() && service.update.as_ref().is_none_or(|it| it.before.is_empty());
+    let package = match rng.range(0, 4) {
+        0 => Package { image: Some(Image { layers: vec![one, two], ..Image::default() }), ..Package::default() },
+        1 if suits_wasm => {
+            let wasm = Some(Wasm { file: Some(one), ..Wasm::default() });
+            Package { wasm, artifacts: vec![artifact(&two)], ..Package::default() }
+        }
+        _ => Package { artifacts: vec![artifact(&one)], ..Package::default() },
+    };
+    task.env.push(EnvVar { name: CONTENT.into(), value: content });
+    let is_used = |file: &File| quality != ABSENT && package.files().any(|used| used == file);
+    for (file, bytes) in blobs.into_iter().filter(|(file, _)| is_used(file)) {
+        // An upload has an hour by itself.
+        let sent =
+            client.within(client.timeout(), client.send_file(&file, || std::iter::once(Ok(bytes.clone())))).await;
+        sent.unwrap_or_else(|| Err(ClientError::Unavailable("the upload does not end".into())))?;
+    }
+    options.package = Some(package);
+    Ok(())
+}
+
+impl Exercises {
+    /// Puts a version whose preparation takes longer than the update's deadline. Returns its number and its label.
+    async fn put_packaged(&mut self, name: &str, quality: &str) -> Result<(u64, String), String> {
+        let label = format!("packaged {}", self.rng.bits());
+        let mut spec = version(name, GOOD, &label);
+        parts(&mut spec).0.update.get_or_insert_default().deadline_ms = 12_000;
+        add(&self.client, &mut spec, quality, &mut self.rng).await.map_err(failed)?;
+        Ok((self.put(spec).await?, label))
+    }
+
+    /// Slow files neither fail an update, nor cost a request, nor lengthen the gap of an exclusive service.
+    pub(super) async fn slow_package(&mut self) -> Result<(), String> {
+        let name = *self.rng.pick(&[ONE, ONE, MANY]);
+        let (number, label) = self.put_packaged(name, SLOW).await?;
+        let now = || TimeHandle::current().now_instant();
+        let (until, mut answered) = (now() + OPERATION_MAX + 4 * SLOW_PREPARATION, now());
+        loop {
+            let (job, answers) = (self.job(name).await?.job.unwrap_or_default(), self.answers(name).await?);
+            if answers.len() >= if name == ONE { 1 } else { 2 } {
+                answered = now();
+            }
+            let gap = now() - answered;
+            self.expect(
+                gap <= if name == ONE { GAP_MAX } else { LOOK },
+                "files are prepared before an instance stops",
+                || format!("{name} is short for {gap:?}"),
+            );
+            if job.good_version == number && answers.iter().all(|it| it.label == label) {
+                return Ok(());
+            }
+            if job.version != number || now() >= until {
+                return Err(format!("an update with slow files does not succeed: {:?}", self.job(name).await?));
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    /// A version whose files are missing or damaged is rolled back with their name, and stops nothing.
+    pub(super) async fn broken_package(&mut self) -> Result<(), String> {
+        let (name, quality) = (*self.rng.pick(&[ONE, ONE, MANY]), *self.rng.pick(&[DAMAGED, ABSENT]));
+        let before = tokens(&self.answers(name).await?);
+        let (number, _) = self.put_packaged(name, quality).await?;
+        let until = TimeHandle::current().now_instant() + OPERATION_MAX;
+        while self.job(name).await?.job.is_some_and(|job| job.gone_back_from != number) {
+            if TimeHandle::current().now_instant() >= until {
+                return Err(format!("an update with {quality} files does not end: {:?}", self.job(name).await?));
+            }
+            sleep(LOOK).await;
+        }
+        let why = self.job(name).await?.versions.pop().unwrap_or_default().why;
+        let names_file = [" one", " two"].iter().any(|file| why.contains(file));
+        self.expect(names_file, "a failed update names its cause", || why.clone());
+        let after = tokens(&self.answers(name).await?);
+        self.expect(after == before, "a broken update stops nothing", || format!("{before:?} became {after:?}"));
+        Ok(())
+    }
+}
