@@ -1,14 +1,15 @@
 //! The frames of Restate's service protocol: a type, flags and a length in eight bytes, and then a protobuf message.
+//!
+//! The WebAssembly runner compiles this file too, so it imports nothing of the crate.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-
-use crate::limits::RUN_VALUE_BYTES_MAX;
 
 const HEADER_BYTES: usize = 8;
 /// The flag of a frame that wants an acknowledgement.
 const WANTS_ACK: u16 = 0x8000;
+pub(super) const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// A value with its names and headers.
-pub(super) const BODY_BYTES_MAX: usize = RUN_VALUE_BYTES_MAX + RUN_VALUE_BYTES_MAX / 4;
+pub(super) const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX + VALUE_BYTES_MAX / 4;
 
 /// The types of frames.
 pub(super) mod kind {
@@ -103,7 +104,7 @@ impl Decoder {
                     kind::CALL | kind::SEND => "the input of a call".into(),
                     other => format!("a frame of type {other:#06x}"),
                 };
-                Err(format!("{what} has {bytes} bytes; at most {RUN_VALUE_BYTES_MAX}"))
+                Err(format!("{what} has {bytes} bytes; at most {VALUE_BYTES_MAX}"))
             }
             Some(bytes) if self.0.len() >= HEADER_BYTES + bytes => {
                 let mut header = self.0.split_to(HEADER_BYTES);

@@ -49,6 +49,7 @@ use crate::state::workflow::{self, PROTOCOL, object};
 
 /// How long a member that stops waits for its handlers to suspend or end.
 const GRACE: Duration = Duration::from_secs(3);
+const _: () = assert!(frame::VALUE_BYTES_MAX == crate::limits::RUN_VALUE_BYTES_MAX);
 /// A journal of so many bytes counts as one more attempt: its frames wait in memory for a deployment that hangs.
 const WEIGHT_BYTES: u64 = 64 * 1024;
 

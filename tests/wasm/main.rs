@@ -188,6 +188,23 @@ fn components_of_two_languages_are_durable_objects() {
         let notes = call.join().unwrap();
         assert_eq!(notes, json!([notes[0], notes[0]]));
     });
+
+    // The replay begins with another part of the state.
+    root.does("object call Counter/cy/fill");
+    assert_eq!(root.json("object call Counter/cy/weigh"), json!([[200_000, 200_000, 200_000], 0, 200_000]));
+
+    // A cancellation reaches the callee, and a replay meets it at the same point.
+    root.does("object send Counter/di/saga");
+    until("the callee sleeps", || root.json("object call Audit/napper/read") == json!(["asleep"]));
+    let runs = root.does("workflow list Counter -o simple");
+    let saga = runs.split_whitespace().find(|word| word.starts_with("Counter/di/")).unwrap();
+    root.does(&format!("workflow cancel {saga}"));
+    until("the caller compensates", || root.json("object call Audit/di/read") == json!([409]));
+    assert_eq!(root.json("object call Counter/napper/add 1"), json!(["asleep", 1]));
+
+    root.does("object send Counter/ed/drift");
+    let mismatch = "operation 2 is a set with other arguments";
+    until("the mismatch is named", || root.does("workflow list Counter -o json").contains(mismatch));
     root.does("object send Counter/eve/spin");
     until("the loop is named", || root.does("workflow list Counter -o json").contains("timed out after 2s"));
     assert_eq!(root.json("object call Counter/ann/add 1"), json!([5, 7, 1]));

@@ -1,238 +1,251 @@
-//! One attempt at a call, and the interface `context` on top of it.
+//! One attempt at a call, and the interface `context` on top of its journal.
 //!
-//! When the state machine suspends or fails, the function that the handler has called traps. The next attempt replays
+//! When the attempt is suspended or fails, the function that the handler has called traps. The next attempt replays
 //! the journal in a fresh instance.
 
-use std::time::{Duration, SystemTime};
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::time::SystemTime;
 
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use restate_sdk_shared_core::{
-    self as core, AwaitResponse, CoreVM, NonEmptyValue, NotificationHandle, RetryPolicy, RunExitResult,
-    TerminalFailure, UnresolvedFuture, VM as _, Value,
-};
-use tokio::sync::{mpsc, watch};
-use wasmtime::{Result, bail, format_err};
+use wasmtime::{Result, ensure, format_err};
 
 pub(super) use super::cairn::object::context::Failure;
 use super::cairn::object::context::{Host, Target};
+use super::frame::kind;
+use super::journal::{Answer, CANCEL_SIGNAL, Journal};
+use super::stream::{Interrupted, Stream};
+use super::wire::{self, output, saw_state, send_signal, step_result};
 use crate::instance::Instance;
 
-const BUFFER_BYTES_MAX: usize = 64 << 10;
-/// More than the framing of a command takes.
-const COMMAND_BYTES: usize = 64;
-/// How long the end of the request is awaited. A reset of its stream could cost the member the last frames.
-const INPUT_END_TIMEOUT: Duration = Duration::from_secs(5);
+const CANCELLED: u16 = 409;
 
 pub struct Attempt {
-    vm: CoreVM,
-    input: Incoming,
-    output: Option<mpsc::Sender<Bytes>>,
-    is_waiting: watch::Sender<bool>,
-    /// The step between `begin-step` and `end-step`.
-    step: Option<NotificationHandle>,
-    buffered_bytes: usize,
-}
-
-/// The member has closed the connection, and will retry the call.
-#[derive(Debug)]
-struct Disconnected;
-
-impl std::fmt::Display for Disconnected {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the member has closed the connection")
-    }
-}
-
-impl std::error::Error for Disconnected {}
-
-/// What a wait has led to.
-enum Awaited {
-    /// `None` is a result without a value.
-    Result(Result<Option<String>, Failure>),
-    /// The awaited step has no result yet, and is to be executed.
-    Execute,
+    journal: Journal,
+    /// What is known of the object's state. `None` is a name that has been cleared.
+    state: BTreeMap<String, Option<Bytes>>,
+    is_state_partial: bool,
+    /// The completion id of the step between `begin-step` and `end-step`.
+    step: Option<u32>,
 }
 
 impl Attempt {
-    pub(super) fn new(
-        vm: CoreVM,
-        input: Incoming,
-        output: mpsc::Sender<Bytes>,
-        is_waiting: watch::Sender<bool>,
-    ) -> Self {
-        Self { vm, input, output: Some(output), is_waiting, step: None, buffered_bytes: 0 }
+    pub(super) fn new(stream: Stream) -> Self {
+        Self { journal: Journal::new(stream), state: BTreeMap::new(), is_state_partial: true, step: None }
     }
 
     /// Reads the journal, and returns the object's key and the input.
     pub(super) async fn begin(&mut self) -> Result<(String, Bytes)> {
-        while !self.vm.is_ready_to_execute()? {
-            self.read().await?;
-        }
-        let input = self.vm.sys_input()?;
-        Ok((input.key, input.input))
-    }
-
-    pub(super) fn succeed(&mut self, result: Result<String, Failure>) -> Result<()> {
-        let output =
-            result.map_or_else(|it| NonEmptyValue::Failure(terminal(it)), |it| NonEmptyValue::Success(it.into()));
-        self.outside_step()?.sys_write_output(output, Default::default())?;
-        Ok(self.vm.sys_end()?)
+        let (start, input) = self.journal.load().await?;
+        self.state = start.state.into_iter().map(|it| (it.key, Some(it.value))).collect();
+        self.is_state_partial = start.is_state_partial;
+        Ok((start.key, input))
     }
 
     /// Tells the member how the attempt has ended. Returns the error that is worth a line in the output.
-    pub(super) async fn finish(&mut self, ended: Result<()>) -> Result<()> {
-        let is_usual = |error: &wasmtime::Error| {
-            error.is::<Disconnected>()
-                || error.downcast_ref::<core::Error>().is_some_and(core::Error::is_suspended_error)
-        };
-        let ended = ended.or_else(|error| if is_usual(&error) { Ok(()) } else { Err(error) });
-        if let Some(error) = ended.as_ref().err().filter(|error| !error.is::<core::Error>()) {
-            self.vm.notify_error(core::Error::new(500_u16, error.root_cause().to_string()), None);
-        }
-        let _ = self.flush().await;
-        self.output = None;
-        let drain = async { while let Some(Ok(_)) = self.input.frame().await {} };
-        let _ = tokio::time::timeout(INPUT_END_TIMEOUT, drain).await;
-        ended
-    }
-
-    fn outside_step(&mut self) -> Result<&mut CoreVM> {
-        if self.step.is_some() {
-            bail!("a step is open: end-step must follow a begin-step that has returned none");
-        }
-        Ok(&mut self.vm)
-    }
-
-    /// Counts a command that needs no answer. It leaves with the next one that does, so that they share a commit.
-    async fn buffer(&mut self, bytes: usize) -> Result<()> {
-        self.buffered_bytes += bytes + COMMAND_BYTES;
-        if self.buffered_bytes > BUFFER_BYTES_MAX { self.flush().await } else { Ok(()) }
-    }
-
-    async fn flush(&mut self) -> Result<()> {
-        self.buffered_bytes = 0;
-        let bytes = self.vm.take_output();
-        match self.output.as_ref().filter(|_| !bytes.is_empty()) {
-            Some(output) => Ok(output.send(bytes).await.map_err(|_| Disconnected)?),
-            None => Ok(()),
-        }
-    }
-
-    async fn read(&mut self) -> Result<()> {
-        self.flush().await?;
-        self.is_waiting.send_replace(true);
-        let frame = self.input.frame().await;
-        self.is_waiting.send_replace(false);
-        match frame.transpose().map_err(|_| Disconnected)? {
-            Some(frame) => self.vm.notify_input(frame.into_data().unwrap_or_default()),
-            None => self.vm.notify_input_closed(),
+    pub(super) async fn finish(self, ended: Result<()>) -> Result<()> {
+        let stream = self.journal.stream;
+        match ended {
+            Ok(()) => stream.close(kind::END, &wire::Void {}).await,
+            Err(error) => match error.downcast_ref() {
+                // Any new entry wakes a run, so the frame need not say what the handler waits for.
+                Some(Interrupted::Closed) => stream.close(kind::SUSPENSION, &wire::Void {}).await,
+                Some(Interrupted::Disconnected) => {}
+                None => {
+                    let message = error.root_cause().to_string();
+                    stream.close(kind::ERROR, &wire::Error { code: 500, message, ..Default::default() }).await;
+                    return Err(error);
+                }
+            },
         }
         Ok(())
     }
 
-    async fn wait(&mut self, handle: NotificationHandle) -> Result<Awaited> {
-        while !self.vm.is_completed(handle) {
-            match self.vm.do_await(UnresolvedFuture::FirstCompleted(vec![handle.into()]))? {
-                AwaitResponse::WaitingExternalProgress { .. } => self.read().await?,
-                AwaitResponse::CancelSignalReceived => {
-                    return Ok(Awaited::Result(Err(Failure { code: 409, message: "cancelled".into() })));
-                }
-                AwaitResponse::ExecuteRun(_) => return self.flush().await.map(|()| Awaited::Execute),
-                AwaitResponse::AnyCompleted | AwaitResponse::EphemeralNotificationReady(_) => {}
-            }
-        }
-        Ok(Awaited::Result(match self.vm.take_notification(handle)? {
-            Some(Value::Success(bytes)) => Ok(Some(String::from_utf8_lossy(&bytes).into())),
-            Some(Value::Failure(failure)) => Err(Failure { code: failure.code, message: failure.message }),
-            _ => Ok(None),
-        }))
+    async fn record_step(&mut self, completion: u32, outcome: Result<String, Failure>) -> Result<Answer> {
+        let result = Some(match outcome {
+            Ok(value) => step_result::Result::Value(value.into()),
+            Err(failure) => step_result::Result::Failure(failure.into()),
+        });
+        self.journal.stream.write(kind::STEP_RESULT, &wire::StepResult { completion, result }).await?;
+        self.journal.answer(completion).await
     }
 
-    async fn result(&mut self, handle: NotificationHandle) -> Result<Result<Option<String>, Failure>> {
-        match self.wait(handle).await? {
-            Awaited::Result(result) => Ok(result),
-            Awaited::Execute => bail!("a step is open that the handler has left"),
-        }
+    /// A step that has failed as cancelled delivers the cancellation. After any other result the next wait does.
+    fn step_outcome(&mut self, answer: Answer) -> Result<String, Failure> {
+        let outcome = outcome(answer).map(Option::unwrap_or_default);
+        self.journal.is_cancelled &= !outcome.as_ref().is_err_and(|failure| failure.code == CANCELLED);
+        outcome
     }
 }
 
-fn terminal(Failure { code, message }: Failure) -> TerminalFailure {
-    TerminalFailure { code, message, metadata: Vec::new() }
+impl From<Failure> for wire::Failure {
+    fn from(Failure { code, message }: Failure) -> Self {
+        Self { code: code.into(), message, metadata: Vec::new() }
+    }
 }
 
-fn target(Target { service, key, handler }: Target) -> core::Target {
-    core::Target { service, handler, key, idempotency_key: None, scope: None, limit_key: None, headers: Vec::new() }
+fn cancelled() -> Failure {
+    Failure { code: CANCELLED, message: "cancelled".into() }
 }
 
-/// The Unix time after a span. The protocol has it in milliseconds, in 64 bits.
-fn after(span_ms: u64) -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + Duration::from_millis(span_ms.min(u64::MAX / 4))
+fn text(value: &wire::Value) -> String {
+    String::from_utf8_lossy(&value.content).into()
+}
+
+fn outcome(answer: Answer) -> Result<Option<String>, Failure> {
+    match answer {
+        Answer::Value(value) => Ok(Some(text(&value))),
+        Answer::Failure(it) => Err(Failure { code: it.code.try_into().unwrap_or(500), message: it.message }),
+        Answer::Void(_) | Answer::InvocationId(_) | Answer::Keys(_) => Ok(None),
+    }
+}
+
+/// The Unix time after a span, in milliseconds.
+fn after(span_ms: u64) -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64 + span_ms.min(u64::MAX / 4)
 }
 
 impl Instance {
     pub(super) fn attempt(&mut self) -> Result<&mut Attempt> {
         self.attempt.as_mut().ok_or_else(|| format_err!("cairn:object/context works only within a handler"))
     }
+
+    fn outside_step(&mut self) -> Result<&mut Attempt> {
+        let attempt = self.attempt()?;
+        ensure!(attempt.step.is_none(), "a step is open: end-step must follow a begin-step that has returned none");
+        Ok(attempt)
+    }
+
+    pub(super) async fn write_output(&mut self, result: Result<String, Failure>) -> Result<()> {
+        let result = Some(match result {
+            Ok(value) => output::Result::Value(wire::Value { content: value.into() }),
+            Err(failure) => output::Result::Failure(failure.into()),
+        });
+        self.outside_step()?.journal.command(kind::OUTPUT, wire::Output { result }).await
+    }
 }
 
 impl Host for Instance {
-    async fn get(&mut self, name: String) -> Result<Result<Option<String>, Failure>> {
-        let attempt = self.attempt()?;
-        let handle = attempt.outside_step()?.sys_state_get(name, None, Default::default())?;
-        attempt.result(handle).await
+    async fn get(&mut self, key: String) -> Result<Result<Option<String>, Failure>> {
+        let Attempt { journal, state, is_state_partial, .. } = self.outside_step()?;
+        // An earlier attempt may have begun with another part of the state, so a replay reads as the journal did.
+        let known = match state.get(&key) {
+            _ if journal.is_replaying() => {
+                journal.recorded::<wire::SawState>(kind::SAW_STATE)?.and_then(|it| it.result)
+            }
+            Some(Some(content)) => Some(saw_state::Result::Value(wire::Value { content: content.clone() })),
+            None if *is_state_partial => None,
+            Some(None) | None => Some(saw_state::Result::Void(wire::Void {})),
+        };
+        let Some(known) = known else {
+            let completion = journal.completion();
+            journal.command(kind::READ_STATE, wire::Keyed { key, completion, ..Default::default() }).await?;
+            return Ok(outcome(journal.answer(completion).await?));
+        };
+        let value = if let saw_state::Result::Value(value) = &known { Some(text(value)) } else { None };
+        journal.command(kind::SAW_STATE, wire::SawState { key, result: Some(known), ..Default::default() }).await?;
+        Ok(Ok(value))
     }
 
-    async fn set(&mut self, name: String, value: String) -> Result<()> {
-        let (attempt, bytes) = (self.attempt()?, name.len() + value.len());
-        attempt.outside_step()?.sys_state_set(name, value.into(), None, Default::default())?;
-        attempt.buffer(bytes).await
+    async fn set(&mut self, key: String, value: String) -> Result<()> {
+        let attempt = self.outside_step()?;
+        let content = Bytes::from(value);
+        attempt.state.insert(key.clone(), Some(content.clone()));
+        let value = Some(wire::Value { content });
+        attempt.journal.command(kind::SET_STATE, wire::SetState { key, value, ..Default::default() }).await
     }
 
-    async fn clear(&mut self, name: String) -> Result<()> {
-        let (attempt, bytes) = (self.attempt()?, name.len());
-        attempt.outside_step()?.sys_state_clear(name, None)?;
-        attempt.buffer(bytes).await
+    async fn clear(&mut self, key: String) -> Result<()> {
+        let attempt = self.outside_step()?;
+        attempt.state.insert(key.clone(), None);
+        attempt.journal.command(kind::CLEAR_STATE, wire::Keyed { key, ..Default::default() }).await
     }
 
     async fn call(&mut self, to: Target, input: String) -> Result<Result<String, Failure>> {
-        let attempt = self.attempt()?;
-        let call = attempt.outside_step()?.sys_call(target(to), input.into(), None, Default::default())?;
-        Ok(attempt.result(call.call_notification_handle).await?.map(Option::unwrap_or_default))
+        let journal = &mut self.outside_step()?.journal;
+        if take(&mut journal.is_cancelled) {
+            return Ok(Err(cancelled()));
+        }
+        let id_completion = journal.completion();
+        let completion = journal.completion();
+        let call = wire::Call {
+            service: to.service,
+            key: to.key.unwrap_or_default(),
+            handler: to.handler,
+            input: input.into(),
+            id_completion,
+            completion,
+            ..Default::default()
+        };
+        journal.command(kind::CALL, call).await?;
+        let mut callee = None;
+        let invocation_id = loop {
+            match journal.receive().await? {
+                Some((id, answer)) if id == completion => return Ok(outcome(answer).map(Option::unwrap_or_default)),
+                Some((id, Answer::InvocationId(invocation))) if id == id_completion => callee = Some(invocation),
+                _ => {}
+            }
+            if let Some(callee) = callee.take_if(|_| take(&mut journal.is_cancelled)) {
+                break callee;
+            }
+        };
+        // By the protocol, a caller cancels its callee itself.
+        let id = Some(send_signal::Id::Signal(CANCEL_SIGNAL));
+        let result = Some(send_signal::Result::Void(wire::Void {}));
+        journal.command(kind::SEND_SIGNAL, wire::SendSignal { invocation_id, id, result, name: String::new() }).await?;
+        Ok(Err(cancelled()))
     }
 
     async fn send(&mut self, to: Target, input: String, delay_ms: u64) -> Result<()> {
-        let (attempt, at) = (self.attempt()?, (delay_ms > 0).then(|| after(delay_ms)));
-        let bytes = input.len() + to.service.len() + to.handler.len() + to.key.as_ref().map_or(0, String::len);
-        attempt.outside_step()?.sys_send(target(to), input.into(), at, None, Default::default())?;
-        attempt.buffer(bytes).await
+        let journal = &mut self.outside_step()?.journal;
+        let recorded = journal.recorded::<wire::OneWayCall>(kind::SEND)?;
+        let send = wire::OneWayCall {
+            service: to.service,
+            key: to.key.unwrap_or_default(),
+            handler: to.handler,
+            input: input.into(),
+            until_ms: recorded.map_or(if delay_ms > 0 { after(delay_ms) } else { 0 }, |it| it.until_ms),
+            id_completion: journal.completion(),
+            ..Default::default()
+        };
+        journal.command(kind::SEND, send).await
     }
 
     async fn sleep(&mut self, duration_ms: u64) -> Result<Result<(), Failure>> {
-        let attempt = self.attempt()?;
-        let handle = attempt.outside_step()?.sys_sleep(String::new(), after(duration_ms), None)?;
-        Ok(attempt.result(handle).await?.map(drop))
+        let journal = &mut self.outside_step()?.journal;
+        let completion = journal.completion();
+        let until_ms = journal.recorded::<wire::Sleep>(kind::SLEEP)?.map_or(after(duration_ms), |it| it.until_ms);
+        journal.command(kind::SLEEP, wire::Sleep { until_ms, completion, name: String::new() }).await?;
+        while !take(&mut journal.is_cancelled) {
+            if journal.receive().await?.is_some_and(|(id, _)| id == completion) {
+                return Ok(Ok(()));
+            }
+        }
+        Ok(Err(cancelled()))
     }
 
     async fn begin_step(&mut self, name: String) -> Result<Result<Option<String>, Failure>> {
-        let attempt = self.attempt()?;
-        let handle = attempt.outside_step()?.sys_run(name)?.handle;
-        Ok(match attempt.wait(handle).await? {
-            Awaited::Result(result) => result.map(|value| Some(value.unwrap_or_default())),
-            Awaited::Execute => {
-                attempt.step = Some(handle);
-                Ok(None)
+        let attempt = self.outside_step()?;
+        let completion = attempt.journal.completion();
+        attempt.journal.command(kind::STEP, wire::Keyed { name, completion, ..Default::default() }).await?;
+        while attempt.journal.has_notifications() || attempt.journal.is_replaying() {
+            if let Some((_, answer)) = attempt.journal.receive().await?.filter(|(id, _)| *id == completion) {
+                return Ok(attempt.step_outcome(answer).map(Some));
             }
-        })
+        }
+        // Whether the step is skipped depends on when this attempt began, so that is recorded as its result.
+        if attempt.journal.is_cancelled {
+            let answer = attempt.record_step(completion, Err(cancelled())).await?;
+            return Ok(attempt.step_outcome(answer).map(Some));
+        }
+        attempt.step = Some(completion);
+        attempt.journal.stream.flush().await.map(|()| Ok(None))
     }
 
     async fn end_step(&mut self, outcome: Result<String, Failure>) -> Result<Result<String, Failure>> {
         let attempt = self.attempt()?;
-        let handle = attempt.step.take().ok_or_else(|| format_err!("end-step was called without an open step"))?;
-        let exit = outcome
-            .map_or_else(|it| RunExitResult::TerminalFailure(terminal(it)), |it| RunExitResult::Success(it.into()));
-        attempt.vm.propose_run_completion(handle, exit, RetryPolicy::Infinite)?;
-        Ok(attempt.result(handle).await?.map(Option::unwrap_or_default))
+        let completion = attempt.step.take().ok_or_else(|| format_err!("end-step was called without an open step"))?;
+        let answer = attempt.record_step(completion, outcome).await?;
+        Ok(attempt.step_outcome(answer))
     }
 }

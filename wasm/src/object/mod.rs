@@ -1,29 +1,35 @@
 //! Serves a component's durable objects as a deployment, by Restate's service protocol.
 //!
-//! The protocol's state machine, which Restate's SDKs share, runs here and not in the component. So any language with
-//! WIT bindings can write an object.
+//! The protocol runs here and not in the component, so any language with WIT bindings can write an object. The crate that
+//! Restate's SDKs share is not used: some of its files carry the Business Source License's header.
 
 mod context;
+#[path = "../../../src/invoker/frame.rs"]
+#[allow(dead_code)] // shared with the members' side of the protocol
+mod frame;
+mod journal;
 mod signature;
+mod stream;
+#[allow(dead_code)] // the same
+mod wire {
+    include!(concat!(env!("OUT_DIR"), "/restate.rs"));
+}
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::body::{Body, Frame, Incoming};
+use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Response, StatusCode};
-use restate_sdk_shared_core::{CoreVM, VM as _};
 use serde_json::json;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use wasmtime::{Result, Store};
 use wasmtime_wasi_http::WasiBody;
 
 pub use self::context::Attempt;
 use self::exports::cairn::object::handlers::ObjectType;
+use self::stream::Stream;
 use crate::instance::{Instance, Shared, report};
 use crate::server::{self, text};
 
@@ -34,6 +40,7 @@ wasmtime::component::bindgen!({
 });
 
 const MANIFEST_TYPE: &str = "application/vnd.restate.endpointmanifest.v3+json";
+const INVOCATION_TYPE: &str = "application/vnd.restate.invocation.v6";
 
 struct Deployment {
     shared: Arc<Shared>,
@@ -63,7 +70,7 @@ fn manifest(types: &[ObjectType]) -> String {
         json!({ "name": it.name, "ty": "VIRTUAL_OBJECT", "handlers": exclusive.chain(shared).collect::<Vec<_>>() })
     };
     let services: Vec<_> = types.iter().map(service).collect();
-    json!({ "protocolMode": "BIDI_STREAM", "minProtocolVersion": 6, "maxProtocolVersion": 7, "services": services })
+    json!({ "protocolMode": "BIDI_STREAM", "minProtocolVersion": 6, "maxProtocolVersion": 6, "services": services })
         .to_string()
 }
 
@@ -85,35 +92,36 @@ impl Deployment {
         let Some((object, handler)) = path.strip_prefix("/invoke/").and_then(|rest| rest.split_once('/')) else {
             return text(StatusCode::NOT_FOUND, "this is a deployment; call its objects through the ingress".into());
         };
-        let kind = parts.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-        let vm = match CoreVM::new(vec![(CONTENT_TYPE.to_string(), kind.to_owned())], Default::default()) {
-            Ok(vm) => vm,
-            Err(error) => return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, error.to_string()),
-        };
+        if parts.headers.get(CONTENT_TYPE).is_none_or(|kind| kind != INVOCATION_TYPE) {
+            return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("the content type must be {INVOCATION_TYPE}"));
+        }
         let permit = match server::admit(&self.shared).await {
             Ok(permit) => permit,
             Err(refusal) => return refusal,
         };
-        let ((output, frames), (waits, is_waiting)) = (mpsc::channel(1), watch::channel(false));
-        let (attempt, names) = (Attempt::new(vm, input, output, waits), (object.to_owned(), handler.to_owned()));
+        let (stream, body) = Stream::new(input);
+        let names = (object.to_owned(), handler.to_owned());
         tokio::spawn(async move {
-            if let Err(error) = self.run(attempt, is_waiting, &names).await {
+            if let Err(error) = self.run(stream, &names).await {
                 report(&format!("{}/{}", names.0, names.1), &error);
             }
             drop(permit);
         });
-        with_type(kind, Frames(frames).boxed_unsync())
+        with_type(INVOCATION_TYPE, body.boxed_unsync())
     }
 
-    async fn run(&self, attempt: Attempt, is_waiting: watch::Receiver<bool>, names: &(String, String)) -> Result<()> {
+    async fn run(&self, stream: Stream, names: &(String, String)) -> Result<()> {
         let mut store = self.shared.component(false)?;
-        store.data_mut().attempt = Some(attempt);
+        let is_waiting = stream.waits();
+        store.data_mut().attempt = Some(Attempt::new(stream));
         let ended = tokio::select! {
             biased;
             ended = self.handle(&mut store, names) => ended,
             () = self.overdue(is_waiting) => Err(server::timed_out(&self.shared)),
         };
-        store.data_mut().attempt()?.finish(ended).await
+        let attempt = store.data_mut().attempt.take().expect("it was set above");
+        drop(store);
+        attempt.finish(ended).await
     }
 
     async fn handle(&self, store: &mut Store<Instance>, (object, handler): &(String, String)) -> Result<()> {
@@ -125,26 +133,11 @@ impl Deployment {
             }
             Err(_) => Err(context::Failure { code: 400, message: "the input is not UTF-8".into() }),
         };
-        store.data_mut().attempt()?.succeed(result)
+        store.data_mut().write_output(result).await
     }
 
     /// Ends when the handler has run for its timeout without waiting for the cluster.
     async fn overdue(&self, mut is_waiting: watch::Receiver<bool>) {
         while timeout(self.shared.plan.request_timeout(), is_waiting.changed()).await.is_ok() || *is_waiting.borrow() {}
-    }
-}
-
-/// The body of a response.
-struct Frames(mpsc::Receiver<Bytes>);
-
-impl Body for Frames {
-    type Data = Bytes;
-    type Error = wasmtime_wasi_http::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        self.0.poll_recv(context).map(|bytes| bytes.map(Frame::data).map(Ok))
     }
 }
