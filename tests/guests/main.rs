@@ -10,12 +10,18 @@ mod small;
 mod volumes;
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use running::{Running, node, run, text, until};
 use small::{boot, free_port, small_guest};
+
+/// For a guest that boots, starts a node and runs tasks on it, without KVM.
+const EMULATED_NODE_PATIENCE: Duration = Duration::from_secs(300);
 
 /// A node with its virtual machines, which are gone with it.
 struct Host {
@@ -38,6 +44,26 @@ impl Host {
         let output = self.vm(args);
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
+    }
+
+    /// Follows a console up to a line with this text. Polling would take the CPU time that an emulated guest needs.
+    fn console_until(&self, vm: &str, end: &str) -> String {
+        let args = ["vm", "--endpoints", &self.node.address, "logs", "--follow", vm];
+        let mut follower = node().args(args).stdout(Stdio::piped()).spawn().unwrap();
+        let output = BufReader::new(follower.stdout.take().unwrap());
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || output.split(b'\n').map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        let deadline = Instant::now() + EMULATED_NODE_PATIENCE;
+        let mut said = String::new();
+        while !said.contains(end)
+            && let Ok(line) = lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
+            said += &(text(&line) + "\n");
+        }
+        follower.kill().unwrap();
+        follower.wait().unwrap();
+        assert!(said.contains(end), "{end:?} is missing: {said}");
+        said
     }
 
     /// A command that fails and says why.
@@ -210,8 +236,7 @@ fn limits_are_enforced_where_there_is_cgroup_v2() {
     let (kernel, initrd) = (guest.join("vmlinuz"), initrd.to_str().unwrap());
     let kernel = ["--kernel", kernel.to_str().unwrap(), "--initrd", initrd, "--append", "console=ttyS0 quiet"];
     host.done(&[&["create", "inner", "--memory", "1Gi", "--cpu", "2"], &kernel[..]].concat());
-    until("limits are tried", || host.done(&["logs", "inner"]).contains("limits were tried"));
-    let said = host.done(&["logs", "inner"]);
+    let said = host.console_until("inner", "limits were tried");
     for wanted in ["out of memory: it may use 32 MiB (memory_max)", "can't fork", "small enough"] {
         assert!(said.contains(wanted), "{wanted:?} is missing: {said}");
     }
