@@ -16,6 +16,7 @@
 pub(crate) mod blobs;
 pub(crate) mod downloads;
 mod executor;
+mod health_changes;
 mod launch;
 pub(crate) mod mask;
 mod offload;
@@ -54,8 +55,8 @@ use crate::limits::{
 };
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
-    Exit, FilesProgress, HealthChange, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth,
-    Resources, SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
+    Exit, FilesProgress, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
+    SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
     command::Kind, exit::Reason, reply,
 };
 use crate::state::{self, command, credential, service, task};
@@ -603,15 +604,11 @@ impl Shared {
         })
     }
 
-    /// Tells the cluster whose health is not what the state has, in one command. True if there was something to tell.
-    async fn report_health(&self, Round { epoch, found, templates, progress, .. }: &Round) -> bool {
-        let changed = found.iter().filter_map(|(task, found)| {
-            let (healthy, trouble) = found.health.clone()?;
-            let is_news = task.phase() == TaskPhase::Running && task.instance.as_ref()?.healthy != healthy;
-            let runs = found.exit.is_none();
-            (is_news && runs).then_some(HealthChange { task: task.id, token: found.token.0, healthy, trouble })
-        });
-        let changes: Vec<_> = changed.take(HEALTH_CHANGES_MAX).collect();
+    /// Reports the health, templates and progress that differ from the state's, in one command. True if there were any.
+    async fn report_health(&self, round: &Round, causes: &mut health_changes::Causes) -> bool {
+        let Round { epoch, found, templates, progress, .. } = round;
+        // Causes came with the same format as volumes.
+        let changes = causes.changes(found, self.io.clock.now(), || matches!(self.desired.volumes(), Ok(Some(_))));
         let outdated = found.iter().filter_map(|(task, found)| {
             let status = templates.get(&found.token).filter(|_| task.phase() == TaskPhase::Running)?;
             let is_news = *status != task.instance.as_ref()?.templates.clone().unwrap_or_default();
@@ -687,12 +684,13 @@ async fn run_rounds(shared: Arc<Shared>) {
     // What was told of each attempt: that it runs, or that it ended.
     let mut told: BTreeMap<Token, bool> = BTreeMap::new();
     let mut health_told = clock.now();
+    let mut causes = health_changes::Causes::default();
     loop {
         let round = match shared.look().await {
             Ok(round) => round,
             Err(fault) => return shared.io.spawn.fail_stop(fault),
         };
-        if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round).await {
+        if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round, &mut causes).await {
             health_told = clock.now();
         }
         let Round { epoch, found, is_preparing, .. } = round;

@@ -58,6 +58,20 @@ fn the_grace_and_the_kill_reach_every_process() {
 }
 
 #[test]
+fn an_instance_that_was_never_healthy_says_why() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path());
+    let file = dir.path().join("s.toml");
+    let health = "health.exec = ['sh', '-c', 'exit 3']";
+    fs::write(&file, format!("name = 's'\nrun = 'always'\ncommand = ['sleep', '1000']\n{health}")).unwrap();
+    let mut put = super::node();
+    put.args(["job", "--endpoints", &node.address, "run"]).arg(file).stdout(Stdio::null()).stderr(Stdio::null());
+    let _waiting = Running { child: put.spawn().unwrap(), address: String::new() };
+    until("the cause is shown", || text(&cairn(&node, &["job", "status", "s"]).stdout).contains("sh: exit status: 3"));
+    assert!(cairn(&node, &["job", "stop", "s"]).status.success());
+}
+
+#[test]
 fn a_command_runs_as_part_of_an_instance() {
     let dir = tempfile::tempdir().unwrap();
     let server = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--role", "server"]);

@@ -466,7 +466,10 @@ impl<'a> Decision<'a> {
         let blocked = view.job.status.as_ref().map(|status| &status.blocked).filter(|blocked| !blocked.is_empty());
         Ok(Some(match (newest().find(|seen| !view.is_proven(seen)), blocked) {
             (_, Some(blocked)) => format!("no progress within {seconds} s: {blocked}"),
-            (Some(seen), None) => format!("{} was not healthy within {seconds} s", seen.name()),
+            (Some(seen), None) => match &*seen.instance.trouble {
+                "" => format!("{} was not healthy within {seconds} s", seen.name()),
+                trouble => format!("{} was not healthy within {seconds} s: {trouble}", seen.name()),
+            },
             (None, None) => format!("no progress within {seconds} s"),
         }))
     }

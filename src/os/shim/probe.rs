@@ -21,6 +21,8 @@ use crate::supervisor::health::Status;
 
 /// How often the process of a probe is polled.
 const EXIT_POLL: Duration = Duration::from_millis(20);
+/// How a TLS record with an alert begins (RFC 8446, section 5.1).
+const TLS_ALERT: &[u8] = &[21, 3];
 
 /// Work for the thread. At most one of each kind is queued, because the supervisor waits for each result.
 pub(super) enum Job {
@@ -131,6 +133,9 @@ impl Check {
             // The first line is enough.
             if let Some(code) = response.code {
                 break code;
+            }
+            if answer.starts_with(TLS_ALERT) {
+                return Err(at(io::Error::other("the port speaks TLS; check it with tcp or exec")));
             }
             if parsed.is_err() || len == 0 || answer.len() > 16 * piece.len() {
                 return Err(at(io::Error::other("the response is not HTTP")));

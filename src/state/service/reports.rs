@@ -52,9 +52,15 @@ fn set_progress(apply: &mut Apply<'_>, progress: &v1::FilesProgress) -> Result<(
 }
 
 fn set_health(apply: &mut Apply<'_>, mut task: Task, on: NodeId, is_healthy: bool, trouble: &str) -> Result<(), Fault> {
-    let Some(instance) = task.instance.as_mut().filter(|instance| instance.healthy != is_healthy) else {
-        return Ok(());
-    };
+    let Some(instance) = task.instance.as_mut() else { return Ok(()) };
+    let trouble = task::cut(trouble, TROUBLE_BYTES_MAX);
+    if instance.healthy == is_healthy {
+        if is_healthy || trouble.is_empty() || instance.trouble == trouble || !apply.has(format::ROLLOUTS) {
+            return Ok(());
+        }
+        instance.trouble = trouble.into();
+        return write(apply, &task);
+    }
     if apply.has(format::ROLLOUTS) {
         let now = ClusterTime(apply.head.cluster_time_ms.max(1));
         if !is_healthy && now.since(ClusterTime(instance.health_since_ms)) >= FAILURES_APART {
@@ -64,7 +70,7 @@ fn set_health(apply: &mut Apply<'_>, mut task: Task, on: NodeId, is_healthy: boo
     }
     instance.healthy = is_healthy;
     instance.health_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    instance.trouble = task::cut(trouble, TROUBLE_BYTES_MAX).into();
+    instance.trouble = trouble.into();
     let (kind, why) = match is_healthy {
         true => ("healthy", String::new()),
         false => ("unhealthy", format!(": {}", instance.trouble)),
