@@ -49,7 +49,8 @@ impl SystemBuilder {
         Self { listen: Some(address), ..self }
     }
 
-    /// Sets the address at which others reach the node. Port 0 means the bound port. Default: the listen address.
+    /// Sets the address at which others reach the node. Port 0 means the bound port. Default: the listen address; with
+    /// [`connect`](Self::connect), a wildcard there becomes the address that reaches the cluster.
     pub fn advertise(self, address: Address) -> Self {
         Self { advertise: Some(address), ..self }
     }
@@ -79,7 +80,7 @@ impl SystemBuilder {
 
     pub(crate) fn check(&self) -> Result<(), Error> {
         check_node(&self.name).map_err(Error::invalid)?;
-        let why = match self.advertise.as_ref().or(self.listen.as_ref()) {
+        let why = match &self.advertise {
             _ if !(1..=ACTOR_NODES_MAX).contains(&self.max_connections) => {
                 format!("max_connections is {}; from 1 to {ACTOR_NODES_MAX}", self.max_connections)
             }
@@ -110,7 +111,8 @@ impl SystemBuilder {
     /// `Taken` if a running node has the name. `Invalid` for a bad setting, or an address that cannot be bound. `Denied`
     /// without permission for `/cairn/actors/`. `Unavailable` if the cluster does not answer, or does not reach the node at
     /// the address that it advertises.
-    pub async fn start(self, io: Io, client: Client) -> Result<System, Error> {
+    pub async fn start(mut self, io: Io, client: Client) -> Result<System, Error> {
+        self.advertise = self.advertise.or_else(|| self.listen.clone());
         self.check()?;
         let listen = self.listen.clone().unwrap_or_else(|| "127.0.0.1:0".parse().expect("it is an address"));
         let bound = io.network.bind_pinned(&listen).await;

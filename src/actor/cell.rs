@@ -199,6 +199,9 @@ impl<A: Actor> AnyCell for Cell<A> {
         };
         let status = lock(&self.control.status);
         described.is_running = status.is_running;
+        if let Some(since) = self.mailbox.busy_since().filter(|_| status.is_running) {
+            described.busy_ms = self.control.core.io.clock.now().since(since).as_millis() as u64;
+        }
         let Some(ties) = &status.ties else { return described };
         (described.supervisor, described.order) =
             ties.supervisor.as_ref().map(|(name, order)| (name.to_string(), *order)).unwrap_or_default();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::cell::{AnyCell, Cell};
 use super::cluster::saved::Saved;
@@ -184,13 +185,18 @@ impl<A: Actor> Context<A> {
     /// [`Activation::saved`](super::Activation::saved). The transaction fails unless this is still the newest activation.
     ///
     /// # Errors
-    /// The actor is not virtual, the state is too large, or the cluster did not commit it. If the activation was
-    /// fenced or the outcome is unknown, the activation also ends after this handler.
-    pub fn save<T: Serialize + ?Sized>(
+    /// The actor is not virtual, the cluster did not commit the state, or its JSON is too large or does not decode, as
+    /// with a NaN. If the activation was fenced or the outcome is unknown, the activation also ends after this handler.
+    pub fn save<T: Serialize + DeserializeOwned>(
         &mut self,
         state: &T,
     ) -> impl Future<Output = Result<(), Error>> + use<'_, A, T> {
-        let json = options::encode(state).map_err(|why| Error::invalid(format!("the state to save: {why}")));
+        // A state that does not decode would fail every later activation.
+        let json = options::encode(state).and_then(|json| match options::decode::<T>(&json) {
+            Ok(_) => Ok(json),
+            Err(why) => Err(format!("its JSON does not decode: {why}")),
+        });
+        let json = json.map_err(|why| Error::invalid(format!("the state to save: {why}")));
         async move { self.store(Some(json?)).await }
     }
 

@@ -10,7 +10,7 @@ use crate::limits::ACTOR_REASON_BYTES_MAX;
 use crate::proto::v1::{ActorExit, ActorFailure, actor_exit, actor_failure};
 
 /// Why a call did not succeed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Error {
     kind: ErrorKind,
@@ -54,7 +54,7 @@ impl Error {
         Self::new(ErrorKind::Unavailable, text)
     }
 
-    pub(super) fn unknown(text: impl fmt::Display) -> Self {
+    pub(crate) fn unknown(text: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Unknown, format!("the outcome is unknown: {text}"))
     }
 
@@ -77,6 +77,13 @@ impl Error {
     /// False if the message was certainly not delivered, so that sending it again cannot duplicate it.
     pub fn may_have_run(&self) -> bool {
         matches!(self.kind, ErrorKind::Unknown | ErrorKind::Refused | ErrorKind::Failed)
+    }
+}
+
+// `main` prints its error this way, and the text may have several lines.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.kind, self.text)
     }
 }
 

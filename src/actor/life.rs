@@ -64,6 +64,7 @@ pub(super) fn start<A: Actor>(cell: Arc<Cell<A>>, actor: A, owned: Option<Box<Ow
                 let living = living.as_mut().as_pin_mut().expect("it is dropped below");
                 let polled = catch_unwind(AssertUnwindSafe(|| living.poll(task)));
                 CURRENT.set(outer);
+                cell.mailbox.note_wait(&*cell.control.core.io.clock);
                 polled.unwrap_or_else(|panic| Poll::Ready(Exit::failed(ActorError::of_panic(&*panic))))
             })
             .await;

@@ -12,9 +12,14 @@ use super::facet::AnyFacet;
 use super::remote::inlet::Delivery;
 use super::reply::Responder;
 use super::{Actor, Down, Exit, lock};
+use crate::io::Clock;
+use crate::time::Monotonic;
 
 /// An idle actor gives back a larger buffer.
 const SLOTS_KEPT: usize = 64;
+/// The values of `busy_since` that are no times. The clock is read only for a handler that waits.
+const IDLE: u64 = u64::MAX;
+const HAS_NOT_WAITED: u64 = u64::MAX - 1;
 
 pub(super) enum Envelope<A: Actor> {
     Message(A::Message, Origin<A::Reply>),
@@ -73,6 +78,8 @@ pub(super) struct Mailbox<A: Actor> {
     is_killed: AtomicBool,
     /// Counts the starts. It changes only under the lock.
     life: AtomicU64,
+    /// When the current handler or hook first waited, in nanoseconds.
+    busy_since: AtomicU64,
     queue: Mutex<Queue<A>>,
 }
 
@@ -99,6 +106,7 @@ impl<A: Actor> Mailbox<A> {
             capacity: capacity as u32,
             is_killed: false.into(),
             life: 0.into(),
+            busy_since: IDLE.into(),
             queue,
         }
     }
@@ -124,6 +132,7 @@ impl<A: Actor> Mailbox<A> {
 
     /// After `Empty`, the next push wakes the actor.
     pub(super) fn pop(&self) -> Popped<A> {
+        self.busy_since.store(HAS_NOT_WAITED, Ordering::Relaxed);
         let mut guard = lock(&self.queue);
         let queue = &mut *guard;
         match &mut queue.stop {
@@ -133,6 +142,7 @@ impl<A: Actor> Mailbox<A> {
         }
         let Some(envelope) = queue.envelopes.pop_front() else {
             queue.is_idle = true;
+            self.busy_since.store(IDLE, Ordering::Relaxed);
             if queue.envelopes.capacity() > SLOTS_KEPT {
                 queue.envelopes = VecDeque::new();
             }
@@ -151,12 +161,24 @@ impl<A: Actor> Mailbox<A> {
     pub(super) fn begin(&self) {
         let mut queue = lock(&self.queue);
         (queue.stop, queue.is_idle) = (None, false);
+        self.busy_since.store(HAS_NOT_WAITED, Ordering::Relaxed);
         self.is_killed.store(false, Ordering::Relaxed);
         self.life.store(self.life() + 1, Ordering::Release);
     }
 
     pub(super) fn life(&self) -> u64 {
         self.life.load(Ordering::Acquire)
+    }
+
+    /// Notes that the actor's task has yielded.
+    pub(super) fn note_wait(&self, clock: &dyn Clock) {
+        if self.busy_since.load(Ordering::Relaxed) == HAS_NOT_WAITED {
+            self.busy_since.store(clock.now().as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn busy_since(&self) -> Option<Monotonic> {
+        Some(self.busy_since.load(Ordering::Relaxed)).filter(|it| *it < HAS_NOT_WAITED).map(Monotonic::from_nanos)
     }
 
     pub(super) fn set_waker(&self, waker: Option<Waker>) {

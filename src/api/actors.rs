@@ -1,7 +1,7 @@
 //! Actors, applications and actor nodes from outside. A member checks the permission, and calls the node with a ticket.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -18,7 +18,7 @@ use crate::proto::v1::applications_server::Applications;
 use crate::proto::v1::node_control::Verb;
 use crate::proto::v1::systems_server::Systems;
 use crate::proto::v1::{
-    ActorMessage, ActorReply, ActorTicket, ApplicationReply, ApplicationRequest, AuditRecord, ListActors,
+    ActorMessage, ActorReply, ActorTicket, ApplicationReply, ApplicationRequest, AuditRecord, KillActor, ListActors,
     ListActorsReply, NodeControl, NodeControlReply, NodeReport, NodeReports, SelectNodes,
 };
 use crate::server::forward::not_done;
@@ -31,6 +31,8 @@ use crate::time::Monotonic;
 /// How long a node may take to report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORTS_AT_ONCE: usize = 128;
+/// For how long after a failed connection a node gets no new activations from this member.
+const AVOIDED: Duration = Duration::from_secs(30);
 
 /// A node, and this member's ticket for it.
 type Target = (NodeEntry, ActorTicket);
@@ -42,6 +44,8 @@ pub(super) struct ActorsService {
     channels: Arc<Mutex<BTreeMap<String, (u64, Channel)>>>,
     /// The messages that this member is delivering.
     under_way: Arc<Burst>,
+    /// When the connections to nodes have last failed.
+    failures: Arc<Mutex<BTreeMap<String, Monotonic>>>,
 }
 
 fn may_view(rights: Rights<'_>, node: &str) -> Result<(), Reject> {
@@ -55,7 +59,13 @@ fn before_effect(status: Status) -> Status {
 
 impl ActorsService {
     pub(super) fn new(server: Arc<Server>) -> Self {
-        Self { server, channels: Arc::default(), under_way: Arc::default() }
+        Self { server, channels: Arc::default(), under_way: Arc::default(), failures: Arc::default() }
+    }
+
+    fn recent_failures(&self) -> MutexGuard<'_, BTreeMap<String, Monotonic>> {
+        let mut failures = self.failures.lock().expect("no code panics while it holds the failures");
+        failures.retain(|_, at| self.server.io.clock.now().since(*at) < AVOIDED);
+        failures
     }
 
     fn channel(&self, node: &NodeEntry) -> Result<Channel, String> {
@@ -114,14 +124,15 @@ impl ActorsService {
         let _counted = self.under_way.enter();
         let deliver = async {
             loop {
-                let attempt = match self.holder(&caller, &parsed, deadline).await? {
-                    None => Attempt::Ended(Err(nowhere(&parsed).undelivered())),
-                    Some((node, ticket)) => {
-                        let channel = self.channel(&node).map_err(Status::not_found)?;
-                        outsider.attempt(&node, channel, ticket).await
-                    }
+                let Some((node, ticket)) = self.holder(&caller, &parsed, deadline).await? else {
+                    return Ok(Err(nowhere(&parsed).undelivered()));
                 };
-                match attempt {
+                let channel = self.channel(&node).map_err(Status::not_found)?;
+                match outsider.attempt(&node, channel, ticket).await {
+                    Attempt::Unreachable(error) => {
+                        self.recent_failures().insert(node.name, clock.now());
+                        last = Some(error);
+                    }
                     Attempt::Again(error) => last = Some(error),
                     Attempt::Ended(outcome) => return Ok::<_, Status>(outcome),
                 }
@@ -144,8 +155,10 @@ impl ActorsService {
         deadline: Monotonic,
     ) -> Result<Option<Target>, Status> {
         let burst = self.under_way.others();
+        let unreachable: Vec<String> = self.recent_failures().keys().cloned().collect();
         let found = self.server.authorize(deadline, |head, rows| {
-            let (rights, name) = (caller.rights_in(head, rows)?, actor::locate(head, rows, address, burst)?.node);
+            let rights = caller.rights_in(head, rows)?;
+            let name = actor::locate(head, rows, address, burst, &unreachable)?.node;
             let named = if let ActorAddress::Named { node, .. } = address { node } else { &name };
             match named.is_empty() {
                 // That nothing has the address is for those who may see the directory.
@@ -217,6 +230,22 @@ impl Actors for ActorsService {
 
     async fn tell(&self, request: Request<ActorMessage>) -> Result<Response<ActorReply>, Status> {
         self.message(request, false).await
+    }
+
+    async fn kill(&self, request: Request<KillActor>) -> Result<Response<ActorReply>, Status> {
+        let (caller, deadline) = (Caller::of(&request), self.server.deadline(&request));
+        let address = request.into_inner().address;
+        let parsed = ActorAddress::parse(&address, None).map_err(Status::invalid_argument)?;
+        let Some(target) = self.holder(&caller, &parsed, deadline).await? else {
+            return Ok(Response::new(ActorReply { json: String::new(), failure: Some(nowhere(&parsed).into()) }));
+        };
+        let record = AuditRecord { action: "actor kill".into(), target: address.clone(), ..Default::default() };
+        self.server.audit(&caller, record, deadline).await?;
+        let failure = match self.control(target, Verb::Kill(address), deadline).await {
+            Ok(reply) => reply.failure,
+            Err(why) => Some(Error::unknown(why).into()),
+        };
+        Ok(Response::new(ActorReply { json: String::new(), failure }))
     }
 
     async fn list(&self, request: Request<ListActors>) -> Result<Response<ListActorsReply>, Status> {

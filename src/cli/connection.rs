@@ -132,8 +132,8 @@ pub(crate) fn of_environment(
     let (io, login) =
         (options.access.client_io().map_err(Into::into).map_err(failed)?, options.login().map_err(failed)?);
     let client = options.connect(io.clone(), login.as_ref()).with_notice(|why| match lacks_subscriber() {
-        true => warn(&format!("no member answers yet; still trying: {why}")),
-        false => tracing::warn!("no member answers yet; still trying: {why}"),
+        true => warn(&format!("no member answers yet; still trying: {}", with_variables(why))),
+        false => tracing::warn!("no member answers yet; still trying: {}", with_variables(why)),
     });
     Ok((io, client, options.endpoints))
 }
@@ -141,7 +141,11 @@ pub(crate) fn of_environment(
 /// An error of a program's first call, with what its user can do. A program has variables in place of options.
 pub(crate) fn with_hint(error: &str) -> String {
     let hint = super::failure::hint(error).map(|hint| format!(". {hint}")).unwrap_or_default();
-    format!("{error}{hint}").replace("--tls-ca", "CAIRN_TLS_CA").replace("--token-file", "CAIRN_TOKEN_FILE")
+    with_variables(&format!("{error}{hint}"))
+}
+
+fn with_variables(text: &str) -> String {
+    text.replace("--tls-ca", "CAIRN_TLS_CA").replace("--token-file", "CAIRN_TOKEN_FILE")
 }
 
 /// Resolves on SIGINT or SIGTERM.

@@ -92,12 +92,12 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
             return key("read", "/cairn/tuples/", text(leaf, "space"));
         }
         ("tuple", _) => return key("read and write", "/cairn/tuples/", text(leaf, "space")),
-        ("actor", "ask" | "tell") => {
+        ("actor", "ask" | "tell" | "kill") => {
             let node = text(leaf, "address").filter(|it| !it.contains('/')).and_then(|it| Some(it.split_once('@')?.1));
             return key(
                 "write",
                 INBOXES,
-                node.filter(|node| *node != "global").or(Some("NODE, where NODE has the actor")),
+                node.filter(|node| *node != "global").or(Some("NODE of each node that may have the actor")),
             );
         }
         ("app", "deploy") => "deploy",

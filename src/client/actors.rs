@@ -88,6 +88,12 @@ impl Client {
         self.at_most_once(message, if asks { ask } else { tell }).await
     }
 
+    pub(crate) async fn kill_actor(&self, address: &str) -> Result<v1::ActorReply, ClientError> {
+        let asked = v1::KillActor { address: address.into() };
+        self.at_most_once(asked, |channel, request| Box::pin(async { ActorsClient::new(channel).kill(request).await }))
+            .await
+    }
+
     /// Starts or stops an application on one node.
     pub(crate) async fn control_application(
         &self,

@@ -34,7 +34,7 @@ use tonic::{Code, Request, Status};
 
 use crate::error::{AuthReject, KvReject, Reject};
 use crate::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
-use crate::io::{CREDENTIAL_INVALID, Channel, Io, TOKEN_NEEDED, presenting};
+use crate::io::{CREDENTIAL_INVALID, Channel, Io, TOKEN_NEEDED, TOKEN_WRONG, presenting};
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, health_client::HealthClient};
@@ -93,7 +93,7 @@ impl ClientError {
     /// Whether the cluster wants a token, or does not accept the one that was sent. Released programs get `Invalid` for
     /// both, so only the text tells them from other errors.
     pub(crate) fn is_token_refused(&self) -> bool {
-        matches!(self, Self::Invalid(why) if [CREDENTIAL_INVALID, TOKEN_NEEDED].contains(&&**why))
+        matches!(self, Self::Invalid(why) if [CREDENTIAL_INVALID, TOKEN_NEEDED, TOKEN_WRONG].contains(&&**why))
     }
 
     /// Maps `Unknown` to `Unavailable`, for calls without side effects.

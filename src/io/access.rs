@@ -84,6 +84,9 @@ pub(crate) const STATUS: &str = "/cairn.v1.Cluster/Status";
 pub const TOKEN_NEEDED: &str =
     "this cluster answers only to those who have its token; name the file that holds it with --token-file";
 
+/// The error message for another token than the cluster's.
+pub(crate) const TOKEN_WRONG: &str = "the token is not one of this cluster's";
+
 /// The error message for a credential that is refused.
 pub(crate) const CREDENTIAL_INVALID: &str =
     "the token is not valid: it has expired or was revoked, its attempt has ended, or it is of another cluster";
@@ -366,7 +369,7 @@ impl Guard {
             Some(presented) if self.tokens.take(presented) => (None, Shown::Token),
             Some(presented) if is_users(presented) => (None, Shown::Nothing),
             Some(_) if self.tokens.has_credential() => (Some("this worker answers only to servers"), Shown::Nothing),
-            Some(_) => (Some("the token is not one of this cluster's"), Shown::Nothing),
+            Some(_) => (Some(TOKEN_WRONG), Shown::Nothing),
             None if by_user || request.extensions().get::<ClientName>().is_some() => (None, Shown::Nothing),
             None if path == STATUS && self.tokens.has_credential() => (None, Shown::Nothing),
             None => (Some(TOKEN_NEEDED), Shown::Nothing),

@@ -22,8 +22,8 @@ pub use access::{
     Shown, TOKEN_NEEDED, TokenError, Tokens, USER_TOKEN, USER_TOKEN_JSON, VERSION, hear_out, is_grpc, refused,
 };
 pub(crate) use access::{
-    CREDENTIAL_INVALID, CREDENTIAL_PREFIX, JOIN_TOKEN_PREFIX, STATUS, as_member, bearer, credential, presenting,
-    user_token,
+    CREDENTIAL_INVALID, CREDENTIAL_PREFIX, JOIN_TOKEN_PREFIX, STATUS, TOKEN_WRONG, as_member, bearer, credential,
+    presenting, user_token,
 };
 pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};

@@ -50,8 +50,12 @@ impl SystemBuilder {
     pub(super) async fn connect_with(mut self, options: Vec<String>) -> Result<System, Error> {
         self.check()?;
         let (io, client, endpoints) = of_environment(options).map_err(invalid)?;
-        if self.listen.is_none() {
-            self.listen = Some(own_address(&endpoints).await?);
+        match &self.listen {
+            None => self.listen = Some(own_address(&endpoints).await?),
+            Some(listen) if listen.is_unspecified() && self.advertise.is_none() => {
+                self.advertise = Some(own_address(&endpoints).await?.with_port(0));
+            }
+            Some(_) => {}
         }
         self.of_program().start(io, client).await.map_err(|error| match error.to_string() {
             // The hints are about the connection to the members.

@@ -38,7 +38,7 @@ pub struct Release {
 /// # Errors
 /// The file cannot be read, has an unknown key or a bad value, or names an application that is not given. The node or an
 /// application does not start; what had started is then stopped. SIGINT or SIGTERM during the start of the applications
-/// is no error: the release is returned when it has shut down.
+/// is no error: the release is returned when it has shut down. Neither is the stop of an application during its start.
 pub async fn start(
     path: impl AsRef<Path>,
     applications: impl IntoIterator<Item = Application>,
@@ -73,9 +73,9 @@ pub async fn start(
         started = tokio::select! {
             biased;
             stopped = release.system.wait_for_shutdown() => stopped,
-            started = release.system.start_applications(to_start) => match started {
+            started = release.system.start_release(to_start) => match started {
                 Err(_) if release.system.is_stopping() => release.system.wait_for_shutdown().await,
-                started => started.map(drop),
+                started => started,
             },
         };
     }

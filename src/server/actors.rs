@@ -84,7 +84,7 @@ impl Query for v1::LocateActor {
         rights.read(DIRECTORY.as_bytes(), &prefix_end(DIRECTORY.as_bytes()))?;
         let address = ActorAddress::parse(&self.address, None);
         let address = address.map_err(|why| Reject::Invalid { field: "address".into(), why })?;
-        actor::locate(head, rows, &address, self.burst)
+        actor::locate(head, rows, &address, self.burst, &self.unreachable)
     }
 }
 

@@ -202,9 +202,13 @@ impl SharedObject {
 }
 
 impl Object {
-    /// Sets a value of the state, as JSON of at most 1 MiB.
-    pub fn set(&self, name: &str, value: &impl Serialize) -> Call<()> {
-        self.write(name, encode(value).map(Some))
+    /// Sets a value of the state, as JSON of at most 1 MiB. One that does not decode again, such as a NaN, is refused.
+    pub fn set<T: Serialize + DeserializeOwned>(&self, name: &str, value: &T) -> Call<()> {
+        let json = encode(value).and_then(|json| match decode::<T>(&json) {
+            Ok(_) => Ok(Some(json)),
+            Err(why) => Err(format!("the JSON of the value {name:?} does not decode: {why}")),
+        });
+        self.write(name, json)
     }
 
     /// Removes a value of the state.

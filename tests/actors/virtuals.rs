@@ -184,3 +184,14 @@ fn a_node_that_is_cut_off_shuts_down_within_ten_seconds() {
         }
     });
 }
+
+#[test]
+fn a_node_that_the_caller_cannot_reach_gets_no_new_activations() {
+    simulate(0..3, |sim| async move {
+        let (a, _b, caller) = (sim.node("a", serve).await, sim.node("b", serve).await, empty(&sim, "caller").await);
+        sim.cut(&a, &caller);
+        for id in 0..4 {
+            assert_eq!(call(&caller, id, Entry::Read).await.unwrap().0, "b");
+        }
+    });
+}

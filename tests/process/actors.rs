@@ -98,7 +98,7 @@ fn a_chat_over_tls_keeps_its_lines_when_nodes_are_killed() {
     let chat = |name: &str| {
         let mut command = example("chat");
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/chat/release.toml"));
-        command.envs(access).env("CAIRN_RELEASE_NODE__NAME", name);
+        command.envs(access).env("CAIRN_RELEASE_NODE__NAME", name).env("CAIRN_RELEASE_NODE__LISTEN", "0.0.0.0:0");
         command
     };
     let cairn = |args: &[&str]| {
@@ -111,6 +111,10 @@ fn a_chat_over_tls_keeps_its_lines_when_nodes_are_killed() {
     let mut nodes =
         Vec::from(["c1", "c2", "c3"].map(|name| (name, Program::start(path(name).into(), &mut chat(name)))));
     assert!(cairn(&["actor", "tree", "c1"]).contains("\n  screen "));
+    let reports: Value = serde_json::from_str(&cairn(&["actor", "nodes", "c1", "-o", "json"])).unwrap();
+    let port = reports[0]["address"].as_str().unwrap().strip_prefix("127.0.0.1:").unwrap().parse().unwrap();
+    assert!(shipping::get(port, "/readyz").unwrap().starts_with("200"));
+    assert!(shipping::get(port, "/cairn.v1.ActorNode/Control").unwrap().contains("needs TLS"));
     for line in ["one", "two"] {
         cairn(&["actor", "ask", "room/lobby", &format!(r#"{{"Say": "{line}"}}"#)]);
         until("each screen shows it", || {

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn::actor::{Activation, Actor, ActorError, Child, Context, Options, Strategy, Supervisor, System};
+use cairn::actor::{
+    Activation, Actor, ActorError, Application, ApplicationState, Child, Context, Options, Strategy, Supervisor, System,
+};
 use cairn::client::ClientError;
 use cairn::proto::v1::ActorMessage;
 use cairn::proto::v1::actors_client::ActorsClient;
 use futures_util::future::join_all;
 
-use super::running::PATIENCE;
+use super::running::{PATIENCE, run, text, until};
 
 const SENDERS: u64 = 8;
 const ROUNDS: u64 = 40;
@@ -121,4 +123,61 @@ async fn a_full_space_refuses_writes_and_a_subscriber_is_told_what_it_has_missed
     space.write([&large]).await.unwrap();
     assert!(behind.next().await.unwrap_err().to_string().contains("tuples may have been missed"));
     node.stop().await;
+}
+
+/// Saves a number, or hangs.
+struct Gauge(f64);
+
+impl Actor for Gauge {
+    type Message = String;
+    type Reply = String;
+
+    async fn handle(&mut self, message: String, context: &mut Context<Self>) -> Result<String, ActorError> {
+        match &*message {
+            "hang" => std::future::pending().await,
+            "loaded" => {}
+            number => context.save(&number.parse::<f64>()?).await?,
+        }
+        Ok(self.0.to_string())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_actor_is_shown_and_killed_and_loads_exactly_what_it_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cairn::open(dir.path()).await.unwrap();
+    let system = node.actors("a").await.unwrap();
+    system.register_kind("gauge", |it| async move { Ok(Gauge(it.saved()?.unwrap_or_default())) }).await.unwrap();
+    let gauge = system.actor::<Gauge>("gauge/1").unwrap();
+    // serde_json's default parser rounds this one to its neighbour.
+    let number = "985.6906946328695";
+    gauge.ask(number.into()).await.unwrap();
+    assert!(gauge.ask("NaN".into()).await.unwrap_err().to_string().contains("does not decode"));
+
+    gauge.tell("hang".into()).await.unwrap();
+    let address = node.address().to_string();
+    let actor = |args: &[&str]| run(&[&["actor", "--endpoints", &address], args].concat());
+    until("it is shown as busy", || text(&actor(&["list"]).stdout).contains("busy for"));
+    assert!(text(&actor(&["kill", "gauge/2"]).stderr).contains("gauge/2 is not running"));
+    assert!(actor(&["kill", "gauge/1"]).status.success());
+    assert_eq!(gauge.ask("loaded".into()).await.unwrap(), number);
+    system.shutdown().await;
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_release_goes_on_without_an_application_that_is_stopped_during_its_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("release.toml");
+    std::fs::write(&file, "node.name = 'a'\nembedded.data_dir = 'data'").unwrap();
+    let quick =
+        |name| Application::new(name, "1", move |_| async move { Ok(Supervisor::new(name, Strategy::OneForOne)) });
+    let slow = Application::new("slow", "1", |setup| async move {
+        setup.system().stop_application("slow").await?;
+        std::future::pending().await
+    });
+    let release = cairn::release::start(file, [slow, quick("user").depends_on("slow"), quick("other")]).await.unwrap();
+    let states = ["slow", "user", "other"].map(|name| release.system().application_state(name).unwrap());
+    assert_eq!(states, [ApplicationState::Stopped, ApplicationState::Stopped, ApplicationState::Running]);
+    release.shutdown().await;
 }

@@ -37,7 +37,8 @@ impl Caller {
             28..35 => self.burst(),
             35..41 => self.message_group().await,
             41..48 => self.watch_any(),
-            48..52 => self.message_from_outside().await,
+            48..51 => self.message_from_outside().await,
+            51 => self.kill_from_outside().await,
             52..55 => self.campaign().await,
             55 | 56 => {
                 let act = Act::draw(&mut self.rng);
@@ -149,6 +150,15 @@ impl Caller {
             Err(error) => Err(error.into()),
         };
         self.ledger.returned(self.id, None, &result);
+    }
+
+    async fn kill_from_outside(&mut self) {
+        let address = self.address();
+        let reply = self.system.client().expect("it has a cluster").kill_actor(&address).await;
+        let is_allowed = address.split_once('@').is_none_or(|(_, node)| self.may_call(node));
+        if reply.is_ok_and(|reply| reply.failure.is_none()) && !is_allowed {
+            self.ledger.fault("users do what they may", format!("the kill of {address}"));
+        }
     }
 
     fn watch_any(&mut self) {

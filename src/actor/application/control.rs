@@ -68,6 +68,8 @@ struct Entry {
     running: Option<Running>,
     /// A stop waits for its start, or for a restart within it.
     is_interrupted: bool,
+    /// Its stop has been requested at any time.
+    was_stopped: bool,
 }
 
 struct Running {
@@ -96,7 +98,20 @@ impl System {
         self.start_applications(vec![name.into()]).await
     }
 
-    pub(crate) async fn start_applications(&self, names: Vec<String>) -> Result<Vec<String>, Error> {
+    /// Starts the applications of a release. One that is stopped meanwhile is left out, with those that need it.
+    pub(crate) async fn start_release(&self, mut names: Vec<String>) -> Result<(), Error> {
+        while let Err(error) = self.start_applications(names.clone()).await {
+            let entries = lock(&self.0.applications.entries);
+            let count = names.len();
+            names.retain(|user| !entries.iter().any(|(name, it)| it.was_stopped && needs(&entries, user, name)));
+            if names.len() == count {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    async fn start_applications(&self, names: Vec<String>) -> Result<Vec<String>, Error> {
         let core = self.0.clone();
         in_turn(&self.0, async move { start(&core, &names).await }).await
     }
@@ -108,6 +123,7 @@ impl System {
     /// `NotFound` if it is unknown.
     pub async fn stop_application(&self, name: &str) -> Result<Vec<String>, Error> {
         let (core, name) = (self.0.clone(), name.to_owned());
+        core.applications.change(&name, |entry| entry.was_stopped = true);
         let was_starting = core.applications.interrupt_start(&name);
         core.ending.stop_wanted.notify_waiters();
         in_turn(&self.0, async move {
@@ -148,6 +164,7 @@ impl Applications {
             checks: Vec::new(),
             running: None,
             is_interrupted: false,
+            was_stopped: false,
         };
         entries.insert(name.clone(), entry);
         plan(&entries, &name, &mut Vec::new(), &mut Vec::new(), false).inspect_err(|_| drop(entries.remove(&name)))

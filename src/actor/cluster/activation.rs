@@ -63,7 +63,8 @@ impl Activation {
     /// It does not decode as `T`.
     pub fn saved<T: DeserializeOwned>(&self) -> Result<Option<T>, ActorError> {
         let decoded = self.saved.as_deref().map(options::decode).transpose();
-        decoded.map_err(|why| ActorError::new(format_args!("its saved state does not decode: {why}")))
+        let address = &self.address;
+        decoded.map_err(|why| ActorError::new(format_args!("its saved state, the key {STATES}{address}: {why}")))
     }
 
     /// The node that activates it.

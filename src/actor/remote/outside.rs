@@ -30,6 +30,8 @@ pub(crate) enum Attempt {
     Ended(Result<Bytes, Error>),
     /// The message was not delivered, and the address may be looked up again.
     Again(Error),
+    /// The same, because the connection has failed.
+    Unreachable(Error),
 }
 
 impl Outsider {
@@ -69,7 +71,7 @@ impl Outsider {
         match self.deliver(channel, ticket).await.map_err(broken) {
             Ok(attempt) => attempt,
             Err(why) if self.is_sent.load(Ordering::Relaxed) => Attempt::Ended(Err(Error::unknown(why))),
-            Err(why) => Attempt::Again(Error::unavailable(why)),
+            Err(why) => Attempt::Unreachable(Error::unavailable(why)),
         }
     }
 

@@ -84,6 +84,12 @@ impl Peers {
         lock(&self.0).get(name).inspect(|peer| lock(&peer.state).is_used = true).cloned()
     }
 
+    /// The nodes whose connections have failed, and have not been made again.
+    pub(super) fn unreachable(&self) -> Vec<String> {
+        let has_failed = |peer: &&Arc<Peer>| matches!(*lock(&peer.state), State { stream: None, failures: 1.., .. });
+        lock(&self.0).values().filter(has_failed).map(|peer| peer.node.name.clone()).collect()
+    }
+
     /// Fires the monitors and breaks the links on lost incarnations.
     pub(in crate::actor) fn lose(&self, is_lost: impl Fn(&str, u64) -> bool) {
         self.remove(|peer| is_lost(&peer.node.name, peer.node.incarnation));
@@ -104,7 +110,11 @@ impl Peers {
             let state = std::mem::replace(&mut *lock(&peer.state), State { has_ended: true, ..State::default() });
             peer.changed.notify_waiters();
             drop(state.task);
-            state.stream.iter().for_each(|stream| stream.break_off(&format!("node {name} was lost")));
+            let why = match peer.core.is_stopping() {
+                true => peer.core.stopping().to_string(),
+                false => format!("node {name} was lost"),
+            };
+            state.stream.iter().for_each(|stream| stream.break_off(&why));
             state.watches.into_values().for_each(|(_, notice)| notice(Some(Exit::NodeLost)));
         }
     }

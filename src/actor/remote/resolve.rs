@@ -57,7 +57,8 @@ async fn locate(outbox: &Outbox, known: Option<String>, trusts_cache: bool) -> R
     if let Some(node) = known.clone().filter(|_| trusts_cache) {
         return Ok(node);
     }
-    let asked = LocateActor { address: address.to_string(), burst: cluster.searches.others() };
+    let unreachable = cluster.registration().map(|it| it.peers.unreachable()).unwrap_or_default();
+    let asked = LocateActor { address: address.to_string(), burst: cluster.searches.others(), unreachable };
     match cluster.client.with_timeout(LOCATE_TIMEOUT).locate_actor(asked).await.map_err(Error::from) {
         Ok(found) if !found.is_active && outbox.factory().is_some() => Ok(core.name.to_string()),
         Ok(found) if found.node.is_empty() => Err(nowhere(address)),

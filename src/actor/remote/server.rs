@@ -9,15 +9,16 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{BATCH_BYTES_MAX, inbound};
-use crate::actor::System;
 use crate::actor::cluster::registration::Registration;
+use crate::actor::mailbox::Manner;
 use crate::actor::system::Core;
+use crate::actor::{Error, ErrorKind, Exit, System};
 use crate::io::{Handler, LIVEZ, Listener, READYZ, handler_of};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::proto::v1::actor_node_server::{ActorNode, ActorNodeServer};
 use crate::proto::v1::node_control::Verb;
 use crate::proto::v1::{ActorTicket, ApplicationReply, CallerFrames, NodeControl, NodeControlReply, NodeFrames};
-use crate::state::actor::is_signed;
+use crate::state::actor::{ActorAddress, is_signed};
 
 pub(in crate::actor) async fn serve(core: Arc<Core>, listener: Box<dyn Listener>) {
     let service = ActorNodeServer::new(Service(core.clone())).max_decoding_message_size(BATCH_BYTES_MAX);
@@ -42,6 +43,14 @@ pub(in crate::actor) async fn serve(core: Arc<Core>, listener: Box<dyn Listener>
 struct Service(Arc<Core>);
 
 impl Service {
+    async fn kill(&self, address: &str) -> Result<(), Error> {
+        let cell = self.0.resolve(&ActorAddress::parse(address, None).map_err(Error::invalid)?);
+        let cell = cell.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{address} is not running")))?;
+        self.0.warn(&format!("actor {address} is killed on request"));
+        cell.stop_within(Exit::Killed, Manner::Kill, None).await;
+        Ok(())
+    }
+
     fn verify(&self, ticket: Option<ActorTicket>) -> Result<(Arc<Registration>, ActorTicket), Status> {
         let registration = self.0.cluster().and_then(|cluster| cluster.registration());
         let registration = registration.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -72,7 +81,7 @@ impl ActorNode for Service {
             return Err(Status::permission_denied("only members may control a node"));
         }
         let (system, mut reply) = (System(self.0.clone()), NodeControlReply::default());
-        let changed = |result: Result<Vec<String>, crate::actor::Error>| match result {
+        let changed = |result: Result<Vec<String>, Error>| match result {
             Ok(changed) => Some(ApplicationReply { changed, failure: None }),
             Err(error) => Some(ApplicationReply { changed: Vec::new(), failure: Some(error.into()) }),
         };
@@ -81,6 +90,7 @@ impl ActorNode for Service {
             Verb::List(list) => reply.list = Some(self.0.list(&list.after)),
             Verb::Start(name) => reply.application = changed(system.start_application(&name).await),
             Verb::Stop(name) => reply.application = changed(system.stop_application(&name).await),
+            Verb::Kill(address) => reply.failure = self.kill(&address).await.err().map(Into::into),
         }
         Ok(Response::new(reply))
     }

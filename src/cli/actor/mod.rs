@@ -32,6 +32,12 @@ pub enum ActorCommand {
     Ask(Message),
     /// Send a message, and wait until it is in the mailbox; for a virtual actor, until a handler has it
     Tell(Message),
+    /// End an actor whose handler is stuck; its supervisor restarts it, and a virtual actor's next message activates it
+    Kill {
+        /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
+        #[arg(value_parser = parse_address)]
+        address: String,
+    },
     /// List the actor nodes with their statistics; for one node, also its tracked operations
     Nodes {
         /// Name of an actor node
@@ -42,11 +48,15 @@ pub enum ActorCommand {
 #[derive(Args)]
 pub struct Message {
     /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
-    #[arg(value_parser = |text: &str| ActorAddress::parse(text, None).map(|it| it.to_string()))]
+    #[arg(value_parser = parse_address)]
     address: String,
     /// The message as JSON
     #[arg(default_value = "null", value_parser = json_text)]
     message: String,
+}
+
+fn parse_address(text: &str) -> Result<String, String> {
+    ActorAddress::parse(text, None).map(|it| it.to_string())
 }
 
 fn json_text(text: &str) -> Result<String, String> {
@@ -92,6 +102,10 @@ impl ActorCommand {
                     ),
                 }
             }
+            Self::Kill { address } => match client.kill_actor(address).await?.failure {
+                Some(failure) => return Ok(report(failure)),
+                None => output::told(output, &json!({ "done": true }), &["done"], format_args!("killed {address}")),
+            },
             Self::Nodes { node } => {
                 let reports = client.actor_nodes(node.as_deref().unwrap_or_default()).await?;
                 nodes(output, &reports, node.is_some());
@@ -116,6 +130,7 @@ fn actor_json(node: &str, actor: &ActorStatus) -> Value {
         "queued": actor.queued,
         "capacity": actor.capacity,
         "handled": actor.handled,
+        "busy_ms": actor.busy_ms,
         "restarts": actor.restarts,
         "last_exit": or_null(&actor.last_exit),
         "global_names": actor.global_names,
@@ -128,6 +143,7 @@ const COLUMNS: [&str; 7] = ["ACTOR", "NODE", "TYPE", "MAILBOX", "HANDLED", "REST
 fn actor_row(label: String, node: &str, actor: &ActorStatus) -> Vec<String> {
     let kind = actor.r#type.split('<').next().and_then(|path| path.rsplit("::").next()).unwrap_or_default();
     let mut notes: Vec<String> = (!actor.is_running).then(|| "not running".into()).into_iter().collect();
+    notes.extend((actor.busy_ms >= 1_000).then(|| format!("busy for {} s", actor.busy_ms / 1_000)));
     notes.extend(actor.global_names.iter().map(|name| format!("{name}@global")));
     notes.extend(actor.groups.iter().map(|group| format!("in {group}")));
     notes.extend((!actor.last_exit.is_empty()).then(|| format!("last exit: {}", actor.last_exit)));

@@ -37,9 +37,8 @@ pub struct Sockets {
     pub tls: Option<Tls>,
 }
 
-#[async_trait]
-impl Network for Sockets {
-    async fn bind(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+impl Sockets {
+    async fn socket(&self, address: &Address) -> io::Result<Socket> {
         let explain = |error: io::Error| io::Error::new(error.kind(), format!("listen on {address}: {error}"));
         let mut last = io::Error::new(io::ErrorKind::NotFound, format!("listen on {address}: the host has no address"));
         for candidate in lookup_host((address.host(), address.port())).await.map_err(explain)? {
@@ -47,18 +46,27 @@ impl Network for Sockets {
                 Ok(socket) => {
                     let address = address.with_port(socket.local_addr()?.port());
                     let tls = self.tls.clone();
-                    return Ok(Box::new(Socket { address, socket, tls }));
+                    return Ok(Socket { address, socket, tls, has_plain_probes: false });
                 }
                 Err(error) => last = explain(error),
             }
         }
         Err(last)
     }
+}
+
+#[async_trait]
+impl Network for Sockets {
+    async fn bind(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+        Ok(Box::new(self.socket(address).await?))
+    }
 
     async fn bind_pinned(&self, address: &Address) -> io::Result<(Box<dyn Listener>, String)> {
         let pinned = self.tls.as_ref().map(|_| Tls::self_signed(PINNED_HOST)).transpose();
         let (tls, certificate) = pinned.map_err(|fault| io::Error::other(fault.to_string()))?.unzip();
-        Ok((Self { tls }.bind(address).await?, certificate.unwrap_or_default()))
+        // A prober cannot know the certificate.
+        let socket = Socket { has_plain_probes: true, ..Self { tls }.socket(address).await? };
+        Ok((Box::new(socket), certificate.unwrap_or_default()))
     }
 
     fn connect_pinned(&self, address: &Address, certificate: &str) -> Channel {

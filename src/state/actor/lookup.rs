@@ -2,6 +2,8 @@
 //!
 //! A node's ticket key is derived from the cluster's credential key, so members and that node know it, and no row does.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use ring::hmac;
 use xxhash_rust::xxh3::xxh3_64;
@@ -18,6 +20,7 @@ pub(crate) fn locate(
     rows: &View,
     address: &ActorAddress,
     burst: u64,
+    unreachable: &[String],
 ) -> Result<LocateActorReply, NoAnswer> {
     let store = Store::of(head, rows);
     let value =
@@ -34,6 +37,11 @@ pub(crate) fn locate(
         (None, ActorAddress::Virtual { kind, id }) => {
             let mut serving = nodes(&store)?;
             serving.retain(|node| node.record.kinds.contains(kind));
+            // Such a node gets no activations, so it would stay the least loaded.
+            let unreachable: BTreeSet<&String> = unreachable.iter().collect();
+            if serving.iter().any(|node| !unreachable.contains(&node.name)) {
+                serving.retain(|node| !unreachable.contains(&node.name));
+            }
             LocateActorReply { node: least_loaded(rows, &serving, id, burst).unwrap_or_default(), is_active: false }
         }
         (None, _) => LocateActorReply::default(),

@@ -26,7 +26,7 @@ use super::gather::Gathered;
 use super::open::{Call, Entry, Order, State};
 use super::threads::Thread;
 use crate::error::Repeats;
-use crate::io::{ClientName, Clock as _, Handler, is_grpc};
+use crate::io::{ClientName, Clock as _, Handler, LIVEZ, READYZ, is_grpc};
 use crate::os::SystemClock;
 use crate::os::net::tls::{Shown, client_name};
 use crate::os::net::{KEEPALIVE, WINDOW_BYTES};
@@ -40,6 +40,8 @@ const CANCELLED_MAX: usize = 10_000;
 /// Streams that this server resets because of a client's errors before it closes the connection (hyper's default, which tonic replaces by
 /// none).
 const RESETS_MAX: usize = 1_024;
+/// The first byte that a TLS client sends (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
 /// The call that carries Raft's messages.
 const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
 
@@ -51,13 +53,28 @@ pub(super) struct Place {
 }
 
 /// Serves a connection until it ends.
-pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler: Handler, place: Place) {
+pub(super) async fn run(
+    stream: std::net::TcpStream,
+    tls: Option<Shown>,
+    has_plain_probes: bool,
+    handler: Handler,
+    place: Place,
+) {
     let (state, home) = (place.entry.state.clone(), place.home.runtime.clone());
     let from = stream.peer_addr().map(|address| address.ip().to_string()).unwrap_or_default();
     let Ok(stream) = TcpStream::from_std(stream) else { return };
+    let mut first = [TLS_HANDSHAKE];
+    if has_plain_probes && tls.is_some() {
+        tokio::select! {
+            biased;
+            peeked = tokio::time::timeout(PING_TIMEOUT, stream.peek(&mut first)) => if peeked.is_err() { return },
+            () = state.told(Order::Finish) => return,
+        }
+    }
     let socket = Movable { stream: Some(stream), state: state.clone(), has_moved: false };
     let mut serving = match tls {
         None => serve(socket, None, handler, place).boxed(),
+        Some(_) if first != [TLS_HANDSHAKE] => serve(socket, None, probes_only(handler), place).boxed(),
         Some(tls) => tokio::select! {
             biased;
             accepted = tls.accept(socket) => match accepted {
@@ -78,6 +95,17 @@ pub(super) async fn run(stream: std::net::TcpStream, tls: Option<Shown>, handler
         state.has_moved.store(true, SeqCst);
         home.spawn(serving);
     }
+}
+
+fn probes_only(handler: Handler) -> Handler {
+    Arc::new(move |request| {
+        if [READYZ, LIVEZ].contains(&request.uri().path()) {
+            return handler(request);
+        }
+        let mut response = http::Response::new(Body::new(format!("all but {READYZ} and {LIVEZ} needs TLS\n")));
+        *response.status_mut() = http::StatusCode::BAD_REQUEST;
+        std::future::ready(response).boxed()
+    })
 }
 
 /// Logs a handshake that TLS itself has ended. Checks of the port only connect, and are not logged.

@@ -44,6 +44,8 @@ pub(super) struct Socket {
     pub(super) address: Address,
     pub(super) socket: TcpListener,
     pub(super) tls: Option<Tls>,
+    /// Whether `/readyz` and `/livez` are also served without TLS.
+    pub(super) has_plain_probes: bool,
 }
 
 #[async_trait]
@@ -104,7 +106,7 @@ impl Socket {
             let place = connection::Place { entry: table.enter(), thread: threads.least_used(), home: threads.home() };
             let runtime = place.thread.runtime.clone();
             let shown = self.tls.as_ref().and_then(|tls| tls.settings().shown.clone());
-            runtime.spawn(connection::run(stream, shown, Arc::clone(handler), place));
+            runtime.spawn(connection::run(stream, shown, self.has_plain_probes, Arc::clone(handler), place));
         }
     }
 }
