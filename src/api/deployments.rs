@@ -49,7 +49,7 @@ pub(super) async fn add(
     let (services, change) = (put.services.clone(), Some(Change::Put(put)));
     let command = Checked::new(caller.command(Kind::ChangeDeployment(ChangeDeployment { change })));
     match server.execute(command.map_err(|it| Status::invalid_argument(it.to_string()))?, deadline).await?.kind {
-        Some(reply::Kind::ChangeDeployment(ChangeDeploymentReply { deployment, is_new })) => {
+        Some(reply::Kind::ChangeDeployment(ChangeDeploymentReply { deployment, is_new, .. })) => {
             server.deployed.notify_one();
             Ok(AddDeploymentReply { deployment, is_new, services })
         }

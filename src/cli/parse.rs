@@ -73,7 +73,10 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         format!("This needs {access} permission for the key {prefix}{}; see: cairn auth whoami", last.unwrap_or("NAME"))
     };
     let permission = match (command, verb) {
-        ("kv", "compact") | ("volume", "adopt" | "discard") | ("deployment", "add" | "remove") => {
+        ("kv", "compact")
+        | ("volume", "adopt" | "discard")
+        | ("deployment", "add" | "remove")
+        | ("object", "delete") => {
             return "This needs the role root".into();
         }
         ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {

@@ -13,9 +13,9 @@ use crate::proto::v1::command::Kind;
 use crate::proto::v1::deployments_client::DeploymentsClient;
 use crate::proto::v1::list_deployments_reply::Listed;
 use crate::proto::v1::{
-    AddDeploymentReply, AddDeploymentRequest, CallOutcome, ChangeDeployment, Deployment, DeploymentKeyRequest,
-    GetInvocation, GetObject, GetObjectReply, HandlerName, InvocationName, InvocationRow, Invoke, InvokeReply,
-    ListDeployments, RemoveDeployment, query_reply, query_request, reply,
+    AddDeploymentReply, AddDeploymentRequest, CallOutcome, ChangeDeployment, DeleteObjects, Deployment,
+    DeploymentKeyRequest, GetInvocation, GetObject, GetObjectReply, HandlerName, InvocationName, InvocationRow, Invoke,
+    InvokeReply, ListDeployments, RemoveDeployment, query_reply, query_request, reply,
 };
 
 /// How long a member holds a long poll for a result. Shorter than the default attempt timeout.
@@ -182,6 +182,24 @@ impl Client {
         match self.execute_supported(Kind::ChangeDeployment(ChangeDeployment { change })).await? {
             reply::Kind::ChangeDeployment(reply) => Ok(reply.deployment.unwrap_or_default()),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Deletes the state and the promises of an object, or without a key of all objects of a service, and returns how
+    /// many had any. Many objects take several commits. The role root is needed.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A conflict while they have calls under way.
+    pub async fn delete_objects(&self, service: &str, key: Option<&str>) -> Result<u64, ClientError> {
+        let mut deleted = 0;
+        loop {
+            let change =
+                Some(Change::DeleteObjects(DeleteObjects { service: service.into(), key: key.map(Into::into) }));
+            match self.execute_supported(Kind::ChangeDeployment(ChangeDeployment { change })).await? {
+                reply::Kind::ChangeDeployment(reply) if reply.has_more => deleted += reply.deleted,
+                reply::Kind::ChangeDeployment(reply) => return Ok(deleted + reply.deleted),
+                other => return Err(unexpected(&other)),
+            }
         }
     }
 

@@ -41,6 +41,11 @@ const INACTIVITY_CROWDED: Duration = Duration::from_millis(250);
 /// How long a run waits for an instance before it may move to another deployment, and how often it looks for one.
 const INSTANCE_PATIENCE: Duration = Duration::from_secs(10);
 const INSTANCE_POLL: Duration = Duration::from_millis(500);
+/// How long a run waits for a deployment of its service before it is stuck, and the longest pause between its looks.
+const SERVICE_PATIENCE_MS: u64 = 3_600_000;
+const SERVICE_POLL_MS: u64 = 8_000;
+/// How often an attempt that gets no frames checks whether its instance has been given up.
+const LOSS_POLL: Duration = Duration::from_secs(2);
 const RETRY_FIRST_MS: u64 = 100;
 const RETRY_MOST_MS: u64 = 60_000;
 const ATTEMPTS: u64 = 70;
@@ -131,7 +136,10 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         // Without commands, its next attempt goes to the deployment that has the service then.
         let end = match run.invocation.as_ref().is_some_and(|it| it.is_pinned) {
             true => End::Stuck(why),
-            false => next_attempt(run, &DurableHandler::default(), false, why),
+            false => {
+                let (retry_most_ms, attempts) = (Some(SERVICE_POLL_MS), Some(SERVICE_PATIENCE_MS / SERVICE_POLL_MS));
+                next_attempt(run, &DurableHandler { retry_most_ms, attempts, ..Default::default() }, false, why)
+            }
         };
         drop(view);
         host.record(run, (1, 0), AttemptProgress { operations: Vec::new(), end: Some(end) }).await;
@@ -331,8 +339,11 @@ impl Attempt<'_> {
             if self.now() >= until {
                 return Err(Stop::Failed(format!("it has sent nothing for {:?}", inactivity + abort)));
             }
-            if let Ok(done) = self.host.server.io.clock.deadline(until, &mut work).await {
+            if let Ok(done) = self.host.server.io.clock.deadline(until.min(self.now() + LOSS_POLL), &mut work).await {
                 return Ok(done);
+            }
+            if self.site.is_replaced(&self.host.server.reader.shared_view()?.1, self.endpoint)? {
+                return Err(Stop::Failed("its worker is silent, or the instance has ended".into()));
             }
         }
     }
@@ -396,6 +407,9 @@ impl Attempt<'_> {
                 if let Some(target) = invoke.target.filter(|target| target.service == BUILT_IN) {
                     match built_in::command(&target.handler, &invoke.input, &self.site.deployment.namespace) {
                         _ if invoke.delay_ms > 0 => call.refused = format!("the service {BUILT_IN} takes no delay"),
+                        _ if !invoke.idempotency_key.is_empty() => {
+                            call.refused = format!("the service {BUILT_IN} takes no idempotency key");
+                        }
                         Ok(command) => call.command = command,
                         Err(why) => call.refused = why,
                     }

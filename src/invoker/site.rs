@@ -1,7 +1,7 @@
 //! What a member's attempts at one deployment share. No bound is shared between deployments.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{Notify, Semaphore};
 
@@ -27,6 +27,8 @@ pub(super) struct Site {
 #[derive(Default)]
 struct Endpoints {
     all: Vec<Arc<Endpoint>>,
+    /// The URLs at which attempts may go on.
+    running: Vec<String>,
     /// The job's count of changes when they were read.
     changes: Option<u64>,
 }
@@ -34,14 +36,25 @@ struct Endpoints {
 impl Site {
     pub(super) fn new(io: &Io, deployment: Deployment) -> Self {
         let own = deployment.job.is_empty().then(|| Arc::new(Endpoint::new(io, &deployment.url, deployment.is_http1)));
-        let endpoints = Mutex::new(Endpoints { all: own.into_iter().collect(), changes: None });
+        let endpoints = Mutex::new(Endpoints { all: own.into_iter().collect(), ..Endpoints::default() });
         let buffer = Arc::new(Semaphore::new(DEPLOYMENT_BUFFER_BYTES));
         Self { deployment, io: io.clone(), endpoints, buffer, is_crowded: false.into(), crowded: Notify::new() }
     }
 
     /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none.
     pub(super) fn endpoint(&self, rows: &impl Read, number: u64) -> Result<Option<Arc<Endpoint>>, Fault> {
-        let known = &mut *self.endpoints.lock().expect("no code panics while it holds the endpoints");
+        let known = self.refresh(rows)?;
+        Ok(number.checked_rem(known.all.len() as u64).map(|at| known.all[at as usize].clone()))
+    }
+
+    /// Whether a job's instance is lost, and another can take its calls. A frozen one keeps its connections open.
+    pub(super) fn is_replaced(&self, rows: &impl Read, endpoint: &Endpoint) -> Result<bool, Fault> {
+        let known = self.refresh(rows)?;
+        Ok(!self.deployment.job.is_empty() && !known.all.is_empty() && !known.running.contains(&endpoint.url))
+    }
+
+    fn refresh(&self, rows: &impl Read) -> Result<MutexGuard<'_, Endpoints>, Fault> {
+        let mut known = self.endpoints.lock().expect("no code panics while it holds the endpoints");
         if !self.deployment.job.is_empty() {
             let changes = job::find(rows, &self.deployment.job)?.map(|job| job.changes);
             if changes != known.changes {
@@ -49,10 +62,11 @@ impl Site {
                     let open = known.all.iter().find(|it| it.url == *url).cloned();
                     open.unwrap_or_else(|| Arc::new(Endpoint::new(&self.io, url, self.deployment.is_http1)))
                 };
-                *known = Endpoints { all: jobs::urls(rows, &self.deployment)?.iter().map(endpoint).collect(), changes };
+                let all = jobs::urls(rows, &self.deployment)?.iter().map(endpoint).collect();
+                *known = Endpoints { all, running: jobs::running_urls(rows, &self.deployment)?, changes };
             }
         }
-        Ok(number.checked_rem(known.all.len() as u64).map(|at| known.all[at as usize].clone()))
+        Ok(known)
     }
 
     pub(super) fn is_crowded(&self) -> bool {

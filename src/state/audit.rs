@@ -95,6 +95,9 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         }
         Kind::ChangeAuth(change) => return Ok(change.change.as_ref().map(of_users)),
         Kind::ChangeAccess(change) => return Ok(change.change.as_ref().map(|change| of_access(change, reply))),
+        Kind::ChangeDeployment(v1::ChangeDeployment {
+            change: Some(v1::change_deployment::Change::DeleteObjects(it)),
+        }) => entry("object delete", &it.service, it.key.as_ref().map_or("all".into(), |key| format!("key {key}"))),
         Kind::ChangeDeployment(change) => {
             let reply::Kind::ChangeDeployment(v1::ChangeDeploymentReply { deployment: Some(it), .. }) = reply else {
                 return Ok(None);

@@ -10,6 +10,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 import sys
@@ -163,6 +164,71 @@ def a_jobs_old_version_stays_for_its_runs(stack):
 
 
 @test
+def a_restart_and_a_drain_reach_old_versions(stack):
+    cairn, files = Cairn(stack), stack.enter_context(tempfile.TemporaryDirectory())
+    it = Client(cairn, "a")
+
+    def old():
+        return {one["task"] for one in cairn.json("job", "status", "handlers")["instances"] if one["version"] == 1}
+
+    cairn.does("job", "run", job_file(files, 1))
+    waiting = it.send("Box/a/sleepy", ["awakeable", "id"], ["version"])
+    awakeable, first = it.state("id"), old()
+    cairn.does("job", "run", job_file(files, 2))
+    cairn.does("job", "restart", "handlers")
+    until("the old version has another instance", lambda: not old() & first)
+    cairn.refuses("of an old version has runs, and cannot be moved", "worker", "drain", 1, "--wait")
+    it.post(f"restate/awakeables/{awakeable}/resolve", "go")
+    same(it.attach(waiting).json, ["go", "1"])
+
+
+@test
+def calls_leave_a_frozen_worker(stack):
+    cairn, files = Cairn(stack), stack.enter_context(tempfile.TemporaryDirectory())
+    it, port = Client(cairn, "a"), free_port()
+    cairn.does("worker", "drain", 1)
+    options = ["--data-dir", f"{files}/worker", "--listen", f"127.0.0.1:{port}", "--join", cairn.address, "--role", "worker"]
+    stack.callback(cairn.run, "stop-tasks", *options[:2])
+    worker = Program(stack, [os.environ["CAIRN"], "start", *options], port)
+    # The directory tells these instances from those of other tests.
+    command = [shutil.which("node"), f"--title={files}", str(HERE / "typescript/services.ts"), "$PORT_HTTP", "h2"]
+    cairn.does("job", "run", job_file(files, 1, command))
+    waiting = it.send("Box/a/run", ["awakeable", "id"])
+    awakeable = it.state("id")
+    cairn.does("worker", "resume", 1)
+    instances = subprocess.check_output(["pgrep", "-f", f"^{files}"]).split()
+    for pid in [worker.process.pid, *map(int, instances)]:
+        os.kill(pid, signal.SIGSTOP)
+    it.post(f"restate/awakeables/{awakeable}/resolve", "go")
+    same(it.attach(waiting).json, ["go"])
+
+
+@test
+def a_namespace_is_deleted_after_its_objects(stack):
+    cairn = Cairn(stack)
+    program, it = deployment(stack, "typescript-h2"), Client(cairn, "a")
+    cairn.does("namespace", "create", "other")
+    cairn.add(program, "-n", "other")
+    for key in ("b", "bb"):
+        it.call(f"Box/{key}/run", ["add", "n", 1])
+    waiting = it.send("Box/a/run", ["awakeable", "id"])
+    it.state("id")
+    assert f"Box/a/{waiting}" in cairn.does("workflow", "status", waiting)
+    cairn.refuses("Box/a has calls", "object", "delete", "Box/a")
+    cairn.refuses("Box has calls", "object", "delete", "--all", "Box")
+    same(cairn.json("object", "delete", "Box/b"), {"deleted": 1})
+    same([cairn.json("object", "get", f"Box/{key}")["state"] for key in ("b", "bb")], [{}, {"n": 1}])
+    cairn.does("workflow", "cancel", "--force", f"Box/a/{waiting}")
+    cairn.does("deployment", "remove", 1)
+    cairn.does("workflow", "delete", "--all", "Box")
+    cairn.refuses("has objects or runs of Box", "namespace", "delete", "other")
+    same(cairn.json("object", "delete", "--all", "Box"), {"deleted": 2})
+    cairn.does("namespace", "delete", "other")
+    cairn.add(program)
+    same(it.call("Box/bb/run", ["get", "n"]), [None])
+
+
+@test
 def handlers_change_keys_and_run_tasks_once(stack):
     cairn, program, it = one_member(stack)
     put = ["call", "cairn/put", {"key": "k", "value": "v", "if_revision": 0}]
@@ -175,6 +241,7 @@ def handlers_change_keys_and_run_tasks_once(stack):
     same((written["written"], again["written"], ended["exit_code"], found), (True, False, 3, {"value": "v", "revision": written["revision"]}))
     same(len(cairn.json("task", "list", "--all")), 1)
     same(it.call("Plain/run", ["call", "cairn/delete", {"key": "k"}]), [{"deleted": True}])
+    assert "no idempotency key" in it.fails("Plain/run", [*task, {"once": "a"}])[1]
     assert "unknown field `kye`" in it.fails("Plain/run", ["call", "cairn/get", {"kye": "k"}])[1]
 
 
@@ -203,7 +270,7 @@ def the_ingress_has_tls_and_permissions(stack):
 
     same([post("/Box/ann/run", [], headers).status for headers in ({}, {"authorization": "Bearer wrong"}, ann)], [401, 401, 200])
     same([post(path, [], ann).status for path in ("/Box/bob/run", "/Box/ann%2F..%2Fbob/look", "/Plain/run")], [403, 200, 403])
-    assert "prefix /cairn/workflows/Box/bob" in post("/Box/bob/run", [], ann).json["message"]
+    assert "prefix /cairn/workflows/Box/bob/" in post("/Box/bob/run", [], ann).json["message"]
     same(post("/Box/ann/run", [["header", "authorization"]], ann).json, [None])
     same(post("/Box/ann/run", [], ann | {"origin": "https://example.org"}).status, 403)
     bobs = post("/Box/bob/run/send", [["signal", "never"]], root).json["invocationId"]
@@ -300,6 +367,7 @@ def mistakes_are_named(stack):
         (f"Box/{'k' * 201}/run", [], 400, "201 bytes; at most 200"),
         ("Box/a%0A/run", [], 400, "control character"),
         ("Box/a/run/send?delay=soon", [], 400, "delay=soon is not a span"),
+        ("Box/a/run/send?dealy=1h", [], 400, "dealy is unknown"),
         ("Plain/run", ["x" * (1 << 20)], 413, "more than 1048576 bytes"),
     ]:
         answer = it.post(path, body)

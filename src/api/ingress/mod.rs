@@ -297,7 +297,7 @@ impl Ingress {
         (target, service, is_send): (HandlerName, &DurableService, bool),
         Input(input, counted): Input<'_>,
     ) -> Answer {
-        let delay = route::delay(parts.uri.query().unwrap_or_default())?;
+        let delay = route::delay(parts.uri.query().unwrap_or_default(), is_send)?;
         let is_main = object::handler_of(service, &target.handler).is_ok_and(|it| it.access() == HandlerAccess::Main);
         let once = parts.headers.get(IDEMPOTENCY_KEY).map(HeaderValue::to_str).transpose();
         let once = once.map_err(|_| (400, format!("the header {IDEMPOTENCY_KEY} is not ASCII")))?;
@@ -314,9 +314,9 @@ impl Ingress {
         }
         let delay_ms = delay.map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
         let (headers, idempotency_key) = (headers(parts), once.unwrap_or_default().into());
-        let needed = object::prefix_of(&target);
+        let needed = object::permission_to_call(&target, Some(service));
         let explain = |(status, why)| match status {
-            403 => (status, format!("{why}; it needs write permission for the prefix {needed}")),
+            403 => (status, format!("{why}; it needs {needed}")),
             _ => (status, why),
         };
         let invoke = Invoke { target: Some(target), input, headers, idempotency_key, delay_ms, ..Invoke::default() };

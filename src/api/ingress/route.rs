@@ -125,12 +125,14 @@ pub(super) fn parse(method: &Method, path: &[String], has_keys: Option<bool>) ->
 }
 
 /// The `delay` of a query, such as `10s`, `1h 30m` or `PT10S`.
-pub(super) fn delay(query: &str) -> Result<Option<Duration>, Refusal> {
-    let Some((name, text)) =
-        form_urlencoded::parse(query.as_bytes()).find(|(name, _)| ["delay", "delaysec"].contains(&&**name))
-    else {
-        return Ok(None);
-    };
+pub(super) fn delay(query: &str, is_send: bool) -> Result<Option<Duration>, Refusal> {
+    let mut pairs = form_urlencoded::parse(query.as_bytes());
+    let is_known = |name: &str| ["delay", "delaysec"].contains(&name);
+    // With a misspelt delay, the call would start at once.
+    if let Some((name, _)) = { pairs }.find(|(name, _)| is_send && !is_known(name)) {
+        return Err((400, format!("the parameter {name:.100} is unknown; a send takes only delay")));
+    }
+    let Some((name, text)) = pairs.find(|(name, _)| is_known(name)) else { return Ok(None) };
     let span = match &*name {
         "delaysec" => text.parse().ok().map(Duration::from_secs),
         // The Python SDK's ingress client sends milliseconds without a unit.

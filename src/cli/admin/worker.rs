@@ -11,7 +11,9 @@ use crate::cli::{job, output, task, vm};
 use crate::client::Client;
 use crate::ids::NodeId;
 use crate::limits::{KILL_GRACE_MAX, UPDATE_PATIENCE};
-use crate::proto::v1::{JobSummary, Member, MemberRole, Unplaceable, Worker, WorkerStatus};
+use crate::proto::v1::{
+    JobSummary, Member, MemberRole, Task, TaskPhase, Unplaceable, Worker, WorkerStatus, get_task::By,
+};
 use crate::state::member::is_server;
 use crate::state::task::current;
 
@@ -138,8 +140,9 @@ async fn remaining(client: &Client, id: NodeId) -> Result<Remaining, Failure> {
     let mut remaining = Remaining::default();
     for JobSummary { job, spec, .. } in job::all(client).await? {
         let Some((job, spec)) = job.zip(spec).filter(|(_, spec)| spec.service.is_some()) else { continue };
-        let mut there = client.get_job(&job.name).await?.instances;
-        there.retain(|task| current(task).is_some_and(|attempt| attempt.worker == id.0));
+        let is_there = |task: &Task| current(task).is_some_and(|attempt| attempt.worker == id.0);
+        let (there, others): (Vec<_>, Vec<_>) =
+            client.get_job(&job.name).await?.instances.into_iter().partition(is_there);
         remaining.names.extend(there.iter().map(|task| task::name(task).to_owned()));
         if spec.service.as_ref().is_some_and(|service| service.on_all_workers) {
             remaining.last += there.len();
@@ -153,8 +156,24 @@ async fn remaining(client: &Client, id: NodeId) -> Result<Remaining, Failure> {
         let line =
             |it: &Unplaceable| format!("{}/{} cannot be moved, and keeps running: {}", job.name, it.place, it.why);
         remaining.stuck.extend(unplaceable.iter().filter(|it| it.stays_on == id.0).map(line));
+        remaining.stuck.extend(stuck_versions(client, &there, &others).await?);
     }
     Ok(remaining)
+}
+
+/// Why instances that are kept for their runs cannot leave. A plan covers only the newest version.
+async fn stuck_versions(client: &Client, there: &[Task], others: &[Task]) -> Result<Vec<String>, Failure> {
+    let program =
+        |task: &Task| task.instance.as_ref().filter(|it| it.retired_ms > 0 && it.program != 0).map(|it| it.program);
+    let mut lines = Vec::new();
+    for successor in others.iter().filter(|task| task.phase() == TaskPhase::Pending && program(task).is_some()) {
+        let why = client.get_task(By::Id(successor.id)).await?.waiting_for;
+        let kept = there.iter().filter(|task| program(task) == program(successor) && !task.stop_wanted);
+        lines.extend(
+            kept.map(|it| format!("{} of an old version has runs, and cannot be moved: {why}", task::name(it))),
+        );
+    }
+    Ok(lines)
 }
 
 /// Waits until no service has an instance on a worker, and reports those that remain.

@@ -17,6 +17,7 @@ use crate::proto::v1::{
     CancelRun, ConfigureWorkflow, DeleteRun, GetRunReply, ResetRun, RetryRun, Run, RunEntry, RunState, SignalRun,
     StartRun,
 };
+use crate::state::workflow::object::parse_id;
 use crate::state::workflow::{is_ended, state_name};
 
 /// Which run.
@@ -30,8 +31,13 @@ pub struct Name {
 fn name(text: &str) -> Result<(String, String), String> {
     match text.split_once('/') {
         Some((workflow, id)) if !workflow.is_empty() && !id.is_empty() => Ok((workflow.into(), id.into())),
+        _ if parse_id(text).is_some() => Err(format!("this needs its run; see: cairn workflow status {text}")),
         _ => Err("a run is named by its workflow and its id, as in orders/4711".into()),
     }
+}
+
+fn run_or_invocation(text: &str) -> Result<String, String> {
+    if parse_id(text).is_some() { Ok(text.into()) } else { name(text).map(|_| text.into()) }
 }
 
 /// The commands for workflows.
@@ -48,7 +54,11 @@ pub enum WorkflowCommand {
         input: String,
     },
     /// Show a run: its version and host, and what it waits for
-    Status(Name),
+    Status {
+        /// Workflow and id of the run, as in orders/4711, or the invocation id of a call
+        #[arg(value_name = "WORKFLOW/ID", value_parser = run_or_invocation)]
+        run: String,
+    },
     /// Show a run's journal: steps with their results, sleeps and signals
     ///
     /// What -o json prints can be replayed through other code, see `cairn::workflow::Host::replay`.
@@ -179,7 +189,12 @@ impl WorkflowCommand {
                 client.change_run(workflow, id, Change::Reset(ResetRun::to(to))).await?;
                 told((workflow, id), &format!("goes on from {to}"), json!({ "to": to }));
             }
-            Self::Status(name) => {
+            Self::Status { run } => {
+                let run = match name(run) {
+                    Ok(run) => run,
+                    Err(_) => client.invocation(run, std::time::Duration::ZERO).await.map(|it| (it.workflow, it.id))?,
+                };
+                let name = &Name { run };
                 let found = find(&client, name, u64::MAX - 1).await?;
                 let end = match found.run.as_ref().filter(|run| run.state() == RunState::Failed) {
                     Some(run) => find(&client, name, run.entries - 1).await?.entries.pop(),

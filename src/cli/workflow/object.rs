@@ -37,6 +37,15 @@ pub enum ObjectCommand {
         /// The invocation id
         id: String,
     },
+    /// Delete an object's state and promises, unless it has a call under way
+    Delete {
+        /// NAME/KEY
+        #[arg(value_parser = object, required_unless_present = "all", conflicts_with = "all")]
+        object: Option<(String, String)>,
+        /// Delete all objects of this name
+        #[arg(long, value_name = "NAME")]
+        all: Option<String>,
+    },
 }
 
 #[derive(Args)]
@@ -159,6 +168,15 @@ impl ObjectCommand {
                 if output == Output::Table {
                     point_to(&client, &sent.id).await;
                 }
+            }
+            Self::Delete { object, all } => {
+                let deleted = match object {
+                    Some((service, key)) => client.delete_objects(service, Some(key)).await?,
+                    None => client.delete_objects(all.as_deref().unwrap_or_default(), None).await?,
+                };
+                let words =
+                    format_args!("{deleted} {} deleted", if deleted == 1 { "object is" } else { "objects are" });
+                output::told(output, &json!({ "deleted": deleted }), &[deleted.to_string()], words);
             }
             Self::Attach { id } => result(output, id, outcome(&client, id).await?)?,
         }

@@ -32,9 +32,14 @@ impl ServiceView<'_> {
         self.is_registered(seen) && seen.instance.program != self.program && !seen.task.stop_wanted
     }
 
+    /// Drains, restarts and changed templates also replace the instances that are kept for their runs.
+    fn needs_successor(&self, seen: &Seen) -> bool {
+        seen.must_leave() || !seen.is_wanted() && self.is_outdated(seen)
+    }
+
     /// The instances of a program that will go on.
     fn staying(&self, program: u64) -> impl Iterator<Item = &Seen> {
-        let stays = |seen: &&Seen| !seen.task.stop_wanted && !seen.is_silent() && !seen.must_leave();
+        let stays = |seen: &&Seen| !seen.task.stop_wanted && !seen.is_silent() && !self.needs_successor(seen);
         self.instances.iter().filter(move |seen| seen.instance.program == program).filter(stays)
     }
 
@@ -47,7 +52,7 @@ impl ServiceView<'_> {
                 let is_waiting = |other: &Seen| other.worker == 0 && other.is_wanted();
                 !healthy.any(Seen::is_wanted) && !self.in_place(seen.instance.place).any(is_waiting)
             }
-            false => !seen.must_leave() || healthy.next().is_none(),
+            false => !self.needs_successor(seen) || healthy.next().is_none(),
         };
         is_needed && self.is_registered(seen) && !seen.is_silent() && !self.wanted.is_empty()
     }
@@ -72,8 +77,9 @@ impl ServiceView<'_> {
         let port = self.spec.service.as_ref().map_or("", |service| &service.deployment);
         let known = self.job.deployments.iter().find(|it| it.program == self.program).map_or(0, |it| it.attempt);
         let serving = self.instances.iter().filter(|seen| self.program != 0 && jobs::serves(&seen.task, self.program));
-        let attempts =
-            serving.filter(|seen| seen.counts()).filter_map(|seen| Some((task::current(&seen.task)?.token, seen)));
+        let attempts = serving
+            .filter(|seen| seen.counts() && (known == 0 || !self.is_outdated(seen)))
+            .filter_map(|seen| Some((task::current(&seen.task)?.token, seen)));
         let Some((attempt, seen)) = attempts.filter(|(token, _)| *token > known).max_by_key(|(token, _)| *token) else {
             return Ok(None);
         };

@@ -25,6 +25,7 @@ pub(in crate::state) fn control(
             job.restart_up_to = apply.head.tasks_submitted;
             // What has blocked the job so far need not block the restart. The leader decides that anew.
             job.status.iter_mut().for_each(|status| status.blocked.clear());
+            job.rollout.iter_mut().for_each(|it| (it.deployment_error, it.is_deployment_refused) = Default::default());
             ("restart", "all instances are replaced".into())
         }
         Verb::Pause if !job.paused => {

@@ -218,6 +218,9 @@ pub(super) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         format!("has the volume {0}; first: cairn volume delete {0}", volume.name)
     } else if let Some(it) = workflow::object::deployments(rows)?.iter().find(|it| it.namespace == name) {
         format!("has the deployment {0}; first: cairn deployment remove {0}", it.id)
+    } else if let Some(it) = workflow::object::first_name_of(rows, name)? {
+        // A new namespace of this name would inherit them.
+        format!("has objects or runs of {it}; first: cairn object delete --all {it}; cairn workflow delete --all {it}")
     } else {
         apply.rows.remove(Table::Namespaces, name.as_bytes())?;
         return auth::forget_namespace(apply, name).map(Ok);

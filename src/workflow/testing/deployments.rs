@@ -6,9 +6,9 @@ use crate::proto::v1::attempt_progress::{End, Failure};
 use crate::proto::v1::change_deployment::Change as Deploy;
 use crate::proto::v1::operation::{self, Kind as Asked, Nothing};
 use crate::proto::v1::{
-    AttemptProgress, CallOutcome, ChangeDeployment, Deployment, DurableHandler, DurableService, HandlerAccess,
-    HandlerName, InvocationName, Invoke, Operation, PutDeployment, RemoveDeployment, RunName, SignalInvocation,
-    durable_service,
+    AttemptProgress, CallOutcome, ChangeDeployment, DeleteObjects, Deployment, DurableHandler, DurableService,
+    HandlerAccess, HandlerName, InvocationName, Invoke, Operation, PutDeployment, RemoveDeployment, RunName,
+    SignalInvocation, durable_service,
 };
 use crate::state::table::{self, ALL, Read as _, Table};
 use crate::state::workflow::object;
@@ -138,6 +138,17 @@ fn any_operations_are_applied_and_leave_no_rows() {
                 continue;
             };
             match run.state() {
+                _ if rng.chance(50) => {
+                    let key = rng.chance(700).then(|| word(&mut rng));
+                    let writes = |it: &v1::Invocation| {
+                        matches!(it.access(), HandlerAccess::Exclusive | HandlerAccess::Main)
+                            && key.as_ref().is_none_or(|key| *key == it.key)
+                    };
+                    let is_held = object::is_admitted(run) && run.invocation.as_ref().is_some_and(writes);
+                    let change = Some(Deploy::DeleteObjects(DeleteObjects { service: run.workflow.clone(), key }));
+                    let reply = cluster.apply(Kind::ChangeDeployment(ChangeDeployment { change }));
+                    assert!(!is_held || matches!(reply, Some(reply::Kind::Rejection(_))), "{reply:?}");
+                }
                 _ if rng.chance(100) => {
                     cluster.change(&run.workflow, &run.id, Change::Cancel(CancelRun { force: rng.chance(500) }))
                 }
@@ -156,10 +167,20 @@ fn any_operations_are_applied_and_leave_no_rows() {
             cluster.change(&run.workflow, &run.id, Change::Cancel(CancelRun { force: true }));
         }
         (0..3).for_each(|_| cluster.turn_after(Duration::from_secs(60)));
+        for service in ["O", "W"] {
+            cluster.change_deployment(Deploy::DeleteObjects(DeleteObjects { service: service.into(), key: None }));
+        }
         let (head, rows) = cluster.view();
-        for table in
-            [Table::Runs, Table::RunEntries, Table::RunTimers, Table::RunIndexes, Table::Invocations, Table::CallEnds]
-        {
+        assert_eq!((object::counters(&head).state_bytes, object::counters(&head).names), (0, 0));
+        for table in [
+            Table::Runs,
+            Table::RunEntries,
+            Table::RunTimers,
+            Table::RunIndexes,
+            Table::Invocations,
+            Table::CallEnds,
+            Table::Objects,
+        ] {
             rows.scan(table, ALL, &mut |key, _| panic!("{table:?} has {key:?}")).unwrap();
         }
         assert_eq!(

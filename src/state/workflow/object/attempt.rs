@@ -15,7 +15,9 @@ use prost::Message as _;
 use super::super::record::{be_stuck, fullness};
 use super::super::{append, effect, end, host, is_ended, key_of, put, set_timer, short, tail, take};
 use super::operate::{self, Actor, Done, check_operation, check_outcome};
-use super::{BUILT_IN, CANCELLED, OWN_TIMER, directory, entry_of, invocation, is_deployed, prefix_of, share, value};
+use super::{
+    BUILT_IN, CANCELLED, OWN_TIMER, directory, entry_of, invocation, is_deployed, permission_to_call, share, value,
+};
 use crate::error::{Fault, KvReject, Reject};
 use crate::limits::RUN_TIMERS_MAX;
 use crate::proto::v1::attempt_progress::End;
@@ -120,7 +122,7 @@ fn refuse(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, reject: &
     if let (Reject::Auth(_), Some(deployment)) = (reject, directory::deployment(&apply.rows, run.version)?) {
         why += &match &*deployment.role {
             "" => "; its deployment has no role".into(),
-            role => format!("; the role {role} needs {}", permission_for(operation, &deployment.namespace)),
+            role => format!("; the role {role} needs {}", permission_for(apply, operation, &deployment.namespace)?),
         };
     }
     // A service may be deployed after its caller.
@@ -134,14 +136,16 @@ fn refuse(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, reject: &
 }
 
 /// The permission that an operation needs, in words.
-fn permission_for(operation: &Operation, namespace: &str) -> String {
+fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> Result<String, Fault> {
     let call = if let Some(Kind::Call(call)) = &operation.kind { call.invoke.as_ref() } else { None };
-    match call.and_then(|it| it.target.as_ref()) {
-        Some(it) if it.service != BUILT_IN => format!("write permission for the prefix {}", prefix_of(it)),
+    Ok(match call.and_then(|it| it.target.as_ref()) {
+        Some(it) if it.service != BUILT_IN => {
+            permission_to_call(it, directory::service(&apply.rows, &it.service)?.as_ref())
+        }
         Some(it) if ["task", "submit"].contains(&&*it.handler) => format!("deploy in the namespace {namespace}"),
         Some(_) => "permission for the key in the call's input".into(),
         None => "write permission for the other run, below /cairn/workflows/".into(),
-    }
+    })
 }
 
 fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End) -> Result<(), Fault> {

@@ -8,7 +8,7 @@ use std::ops::{Bound, ControlFlow};
 use prost::Message as _;
 
 use super::super::{check_workflow, first_key, first_rows, host, invalid, take};
-use super::{Refusable, attempt, counters, counters_mut, jobs, names};
+use super::{Refusable, attempt, check_key, counters, counters_mut, delete, jobs, names};
 use crate::error::{Fault, Reject};
 use crate::limits::{
     AUTH_NAME_BYTES_MAX, COUNTED_MAX, DEPLOYMENT_SERVICES_MAX, DEPLOYMENTS_MAX, RUN_KEPT_MAX, RUNS_PAGE_MAX,
@@ -107,6 +107,7 @@ pub(crate) fn check_service(service: &DurableService) -> Result<(), Reject> {
 pub(crate) fn check_change(change: &ChangeDeployment) -> Result<(), Reject> {
     match &change.change {
         Some(Change::Put(put)) => check_put(put),
+        Some(Change::DeleteObjects(it)) => check_workflow(&it.service).and(check_key(it.key())),
         // What a job's instance has said is checked when it is applied, so that the job's status can have the reason.
         Some(Change::Remove(_) | Change::Register(_)) => Ok(()),
         None => invalid("change", "missing, or from a newer version than this member's".into()),
@@ -140,6 +141,7 @@ pub(in crate::state) fn change_deployment(
     match &change.change {
         Some(Change::Put(it)) => put_url(apply, it),
         Some(Change::Remove(it)) => remove_asked(apply, it),
+        Some(Change::DeleteObjects(it)) => delete::delete(apply, it),
         Some(Change::Register(it)) => jobs::register(apply, it).map(|()| Ok(ChangeDeploymentReply::default())),
         None => Err(Fault::new("the log holds a change of a deployment that this version does not know")),
     }
@@ -152,7 +154,7 @@ fn put_url(apply: &mut Apply<'_>, asked: &PutDeployment) -> Refusable<ChangeDepl
     let is_new = old.is_none();
     let written = put(apply, (old, new), &asked.services)?;
     written.iter().try_for_each(|it| activate(apply, it.id))?;
-    Ok(written.map(|it| ChangeDeploymentReply { deployment: Some(it), is_new }))
+    Ok(written.map(|it| ChangeDeploymentReply { deployment: Some(it), is_new, ..Default::default() }))
 }
 
 /// Writes a deployment and its services. It gets no new calls until it is [activated](activate).
@@ -240,7 +242,7 @@ fn remove_asked(
         return Ok(Err(Reject::Conflict(format!("deployment {id} has runs that have not ended, such as {run}"))));
     }
     jobs::forget(apply, &old)?;
-    remove(apply, id).map(|()| Ok(ChangeDeploymentReply { deployment: Some(old), is_new: false }))
+    remove(apply, id).map(|()| Ok(ChangeDeploymentReply { deployment: Some(old), ..Default::default() }))
 }
 
 pub(super) fn remove(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {

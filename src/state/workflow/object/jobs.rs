@@ -49,6 +49,13 @@ pub(crate) fn urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fau
     chosen.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
 }
 
+/// The instances of a deployment's job that are known to run, also those that are unhealthy or stopping.
+pub(crate) fn running_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    let mut instances = service::outline(rows, &of.job)?;
+    instances.retain(|task| task.instance.as_ref().is_some_and(|it| !it.silent));
+    instances.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
+}
+
 /// Refuses a version that would end a job's deployments, or keep too many.
 pub(in crate::state) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
     let (name, program) = (&job.name, program_of(spec));

@@ -14,6 +14,7 @@
 //! | `invoke` | a call's start and its end |
 //! | `queue` | the order of an object's exclusive calls, and cycles among them |
 //! | `store` | an object's state and promises |
+//! | `delete` | an operator's deletion of those |
 //! | `results` | invocation ids, idempotency keys, and the runs that wait for a result |
 //! | `share` | how much of the cluster's bounds one service may take |
 //! | `operate` | what a handler asks for |
@@ -36,6 +37,7 @@
 //! | `r` | removed deployment | the key under `d` of the last run that was told |
 
 mod attempt;
+mod delete;
 mod directory;
 mod invoke;
 pub(crate) mod jobs;
@@ -56,6 +58,7 @@ pub(super) use self::directory::{check_hosted, has_orphans, put_hosted, tell_orp
 pub(in crate::state) use self::invoke::invoke_from_outside;
 pub(super) use self::invoke::{as_main, cancel, on_ended, on_removed, on_timer, started};
 pub(crate) use self::invoke::{check_invoke, check_key};
+pub(in crate::state) use self::names::first_of as first_name_of;
 pub(super) use self::names::release as release_name;
 pub(in crate::state) use self::operate::signal_from_outside;
 pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
@@ -113,9 +116,14 @@ pub(crate) fn target_text(service: &str, key: &str, handler: &str) -> String {
     if key.is_empty() { format!("{service}/{handler}") } else { format!("{service}/{key}/{handler}") }
 }
 
-/// The prefix whose permissions apply to the calls of a handler.
-pub(crate) fn prefix_of(v1::HandlerName { service, key, .. }: &v1::HandlerName) -> String {
-    String::from_utf8_lossy(&super::path(service, key)).into()
+/// The permission that calls of a handler need, in words.
+pub(crate) fn permission_to_call(target: &v1::HandlerName, service: Option<&v1::DurableService>) -> String {
+    let path = String::from_utf8_lossy(&super::path(&target.service, &target.key)).into_owned();
+    match service.and_then(|service| handler_of(service, &target.handler).ok()).map(|handler| handler.access()) {
+        Some(v1::HandlerAccess::Main) => format!("write permission for the key {path}"),
+        _ if target.key.is_empty() => format!("write permission for the prefix {path}"),
+        _ => format!("write permission for the prefix {path}/"),
+    }
 }
 
 pub(crate) fn failure(code: u32, message: impl ToString) -> CallOutcome {

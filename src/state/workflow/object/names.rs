@@ -10,7 +10,7 @@ use crate::proto::v1::durable_service::Kind;
 use crate::proto::v1::{Deployment, DurableService, WorkflowRow};
 use crate::state::machine::Apply;
 use crate::state::namespace;
-use crate::state::table::{Read, Table, prefix_range};
+use crate::state::table::{self, ALL, Read, Table, prefix_range};
 
 fn kind_name(kind: Kind) -> &'static str {
     match kind {
@@ -23,6 +23,16 @@ fn kind_name(kind: Kind) -> &'static str {
 fn is_in_use(rows: &impl Read, name: &str) -> Result<bool, Fault> {
     let has_rows = |table| Ok(first_key(rows, table, prefix_range(&[name.as_bytes(), &[0]].concat()))?.is_some());
     Ok::<_, Fault>(has_rows(Table::DurableServices)? || has_rows(Table::Objects)? || has_rows(Table::Runs)?)
+}
+
+/// A name that belongs to a namespace.
+pub(in crate::state) fn first_of(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault> {
+    for row in table::collect::<WorkflowRow>(rows, Table::Workflows, ALL)? {
+        if row.namespace == namespace && is_in_use(rows, &row.name)? {
+            return Ok(Some(row.name));
+        }
+    }
+    Ok(None)
 }
 
 /// Checks that a deployment may take a service's name.

@@ -58,6 +58,10 @@ impl Object {
         table::find(rows, Table::Objects, &self.key(Part::Promise, name.as_bytes()))
     }
 
+    pub(super) fn size(&self, rows: &impl Read) -> Result<ObjectSize, Fault> {
+        Ok(table::find(rows, Table::Objects, &self.key(Part::Size, &[]))?.unwrap_or_default())
+    }
+
     pub(super) fn names(&self, rows: &impl Read, part: Part) -> Result<Vec<String>, Fault> {
         let mut names = Vec::new();
         rows.scan(Table::Objects, self.range(part), &mut |key, _| {
@@ -73,8 +77,7 @@ impl Object {
         let weigh = |value: Option<&[u8]>| value.map_or((0, 0), |value| (1, (key.len() + value.len()) as u64));
         let (old, new) = (weigh(apply.rows.get(Table::Objects, &key)?.as_deref()), weigh(value));
         if old != new {
-            let ObjectSize { entries, bytes } =
-                table::find(&apply.rows, Table::Objects, &size_key)?.unwrap_or_default();
+            let ObjectSize { entries, bytes } = self.size(&apply.rows)?;
             let size = ObjectSize { entries: entries + new.0 - old.0, bytes: bytes + new.1 - old.1 };
             let total = counters(&apply.head).state_bytes + new.1 - old.1;
             let bounds = [
