@@ -357,6 +357,16 @@ def only_an_operator_moves_a_run_to_other_code(stack):
 
 
 @test
+def a_call_to_a_missing_service_is_cancelled(stack):
+    cairn, _, it = one_member(stack)
+    waiting = it.send("Box/a/run", ["try", ["call", "Missing/run", []]], ["add", "undone", 1])
+    until("it is blocked", lambda: "blocked" in cairn.json("workflow", "status", waiting)["waits_for"])
+    cairn.cancel(waiting)
+    failure, undone = it.attach(waiting).json
+    same((failure["code"], undone), (409, 1))
+
+
+@test
 def mistakes_are_named(stack):
     cairn, _, it = one_member(stack)
     status, why = it.fails("Box/a/run", ["call", "Box/b/run", [["call", "Box/a/run", []]]])

@@ -227,13 +227,15 @@ impl WorkflowCommand {
 
 /// What a cancellation has done.
 fn after_cancel(run: Option<&Run>, force: bool, is_repeat: bool) -> String {
+    let is_hindered =
+        |run: &Run| run.invocation.is_some() && !is_ended(run) && !(run.trouble.is_empty() && run.blocked.is_empty());
     match run.map(Run::state) {
         Some(state) if is_repeat && run.is_some_and(is_ended) => format!("had ended already: {}", state_name(state)),
         _ if force => "has ended".into(),
         Some(RunState::Stuck) => "is stuck, and learns of its cancellation after a retry; --force ends it now".into(),
         _ if is_repeat => "was told before that it is cancelled; --force ends it now".into(),
-        _ if run.is_some_and(|run| run.invocation.is_some() && !is_ended(run) && !run.trouble.is_empty()) => {
-            "is told that it is cancelled, but its handler fails, and may never see that; --force ends it now".into()
+        _ if run.is_some_and(is_hindered) => {
+            "is told that it is cancelled; if its handler keeps failing or stays blocked, --force ends it".into()
         }
         _ => "is told that it is cancelled".into(),
     }

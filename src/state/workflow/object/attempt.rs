@@ -13,10 +13,11 @@
 use prost::Message as _;
 
 use super::super::record::{be_stuck, fullness};
-use super::super::{append, effect, end, host, is_ended, key_of, put, set_timer, short, tail, take};
+use super::super::{append, derived_key, effect, end, host, is_ended, key_of, put, set_timer, short, tail, take};
 use super::operate::{self, Actor, Done, check_operation, check_outcome};
 use super::{
-    BUILT_IN, CANCELLED, OWN_TIMER, directory, entry_of, invocation, is_deployed, permission_to_call, share, value,
+    BUILT_IN, CANCELLED, OWN_TIMER, directory, entry_of, failure, id_of, invocation, is_deployed, permission_to_call,
+    share, value,
 };
 use crate::error::{Fault, KvReject, Reject};
 use crate::limits::RUN_TIMERS_MAX;
@@ -53,7 +54,8 @@ pub(in crate::state::workflow) fn on_progress(
             put(apply, &mut run)?;
         }
         let done = match checked {
-            Ok(()) => operate::perform(apply, &run, operation, (&actor, run.entries))?,
+            Ok(()) => operate::perform(apply, &run, operation, (&actor, run.entries))?
+                .or_else(|reject| cancelled_call(&run, operation).ok_or(reject)),
             Err(reject) => Err(reject),
         };
         if reaches_runs {
@@ -90,11 +92,22 @@ fn check(run: &Run, record: &RunRecord, operation: &Operation) -> Result<(), Rej
     }
 }
 
+/// The answer to a call that was cancelled while it could not start. An SDK would wait for its id, to cancel it.
+fn cancelled_call(run: &Run, operation: &Operation) -> Option<Done> {
+    let is_awaited = matches!(&operation.kind, Some(Kind::Call(call)) if !call.is_send);
+    (is_awaited && run.invocation.as_ref()?.is_wait_cancelled).then(|| Done {
+        id: Some(id_of(&derived_key(run, run.entries))),
+        answer: Some(failure(CANCELLED, "canceled")),
+        awaits: None,
+    })
+}
+
 /// Adds an operation and its answers to the journal.
 fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done) -> Result<(), Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let it = invocation(run);
     (it.is_pinned, it.failures, it.progress_ms) = (true, 0, now);
+    it.is_wait_cancelled = false;
     (run.trouble, run.blocked, run.deferrals) = Default::default();
     let (mut stored, mut id_answer, mut answer) = (operation.clone(), 0, done.answer);
     match &mut stored.kind {

@@ -245,6 +245,7 @@ pub(in crate::state::workflow) fn cancel(apply: &mut Apply<'_>, run: &mut Run) -
     if is_deployed(run) {
         // Its SDK expects each cancellation, and cancels its calls itself.
         run.cancelled = true;
+        invocation(run).is_wait_cancelled |= !run.blocked.is_empty();
         append(apply, run, RunEntry { kind: Kind::Cancel.into(), ..RunEntry::default() })?;
         if run.state() == RunState::Stuck {
             quarantine::resume(apply, run)?;
