@@ -56,7 +56,7 @@ pub(super) fn of_failure(wire::Failure { code, message, metadata }: wire::Failur
     CallOutcome { value: None, code: if code == 0 { NO_CODE } else { code }, message, details: texts(metadata) }
 }
 
-const NO_CODE: u32 = u32::MAX;
+pub(crate) const NO_CODE: u32 = u32::MAX;
 
 /// One of a message's three results.
 pub(super) fn result<T>(

@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use self::route::{Refusal, Route};
 use super::{Entered, admission, deployments, origin};
 use crate::error::Reject;
-use crate::invoker::commands::awakeable;
+use crate::invoker::commands::{NO_CODE, awakeable};
 use crate::io::{FORWARDED, Handler, Shown, USER_TOKEN, USER_TOKEN_JSON, hear_out, user_token};
 use crate::limits::{INGRESS_BYTES_MAX, INGRESS_REQUESTS_MAX, REQUEST_TIMEOUT, RUN_VALUE_BYTES_MAX};
 use crate::proto::v1::command::Kind;
@@ -93,7 +93,7 @@ fn document(status: u16, document: &Value) -> Response<Body> {
 }
 
 fn failure(CallOutcome { code, message, details, .. }: &CallOutcome, source: &'static str) -> Response<Body> {
-    let mut body = json!({ "code": code, "message": message, "source": source });
+    let mut body = json!({ "code": if *code == NO_CODE { 0 } else { *code }, "message": message, "source": source });
     if !details.is_empty() {
         body["metadata"] = details.iter().map(|it| (it.name.clone(), json!(it.text))).collect();
     }
