@@ -20,7 +20,8 @@ fn replay_once() -> Result<(), Failure> {
 
 impl Guest for Counter {
     fn describe() -> Vec<ObjectType> {
-        let exclusive = ["add", "stamp", "reset", "spin", "nap", "saga", "fill", "weigh", "drift"].map(String::from).into();
+        let exclusive =
+            ["add", "stamp", "reset", "spin", "nap", "saga", "fill", "weigh", "drift"].map(String::from).into();
         vec![ObjectType { name: "Counter".into(), exclusive, shared: vec!["total".into()] }]
     }
 
@@ -64,7 +65,9 @@ impl Guest for Counter {
                 Ok("null".into())
             }
             "weigh" => {
-                let size = |name| Ok(context::get(name)?.map_or(0, |value| value.len()));
+                let size = |name| Ok::<_, Failure>(context::get(name)?.map_or(0, |value| value.len()));
+                // Together these reads exceed a journal.
+                (0..200).try_for_each(|_| size("c").map(drop))?;
                 let before = [size("a")?, size("a")?, size("c")?];
                 ["a", "b"].into_iter().for_each(context::clear);
                 let cleared = size("b")?;

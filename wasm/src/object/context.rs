@@ -139,8 +139,15 @@ impl Host for Instance {
         };
         let Some(known) = known else {
             let completion = journal.completion();
-            journal.command(kind::READ_STATE, wire::Keyed { key, completion, ..Default::default() }).await?;
-            return Ok(outcome(journal.answer(completion).await?));
+            journal
+                .command(kind::READ_STATE, wire::Keyed { key: key.clone(), completion, ..Default::default() })
+                .await?;
+            let answer = journal.answer(completion).await?;
+            // The member stores each answer whole, but a repeated value only once.
+            if let Answer::Value(value) = &answer {
+                state.insert(key, Some(value.content.clone()));
+            }
+            return Ok(outcome(answer));
         };
         let value = if let saw_state::Result::Value(value) = &known { Some(text(value)) } else { None };
         journal.command(kind::SAW_STATE, wire::SawState { key, result: Some(known), ..Default::default() }).await?;
@@ -228,12 +235,12 @@ impl Host for Instance {
         let attempt = self.outside_step()?;
         let completion = attempt.journal.completion();
         attempt.journal.command(kind::STEP, wire::Keyed { name, completion, ..Default::default() }).await?;
-        while attempt.journal.has_notifications() || attempt.journal.is_replaying() {
+        while attempt.journal.is_replaying() || attempt.journal.has_notification()? {
             if let Some((_, answer)) = attempt.journal.receive().await?.filter(|(id, _)| *id == completion) {
                 return Ok(attempt.step_outcome(answer).map(Some));
             }
         }
-        // Whether the step is skipped depends on when this attempt began, so that is recorded as its result.
+        // Whether the step is skipped depends on when the cancellation arrived, so that is recorded as its result.
         if attempt.journal.is_cancelled {
             let answer = attempt.record_step(completion, Err(cancelled())).await?;
             return Ok(attempt.step_outcome(answer).map(Some));

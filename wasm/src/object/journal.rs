@@ -69,9 +69,12 @@ impl Journal {
         !self.commands.is_empty()
     }
 
-    /// Whether [`Self::receive`] would return at once, with a notification of the replay.
-    pub(super) fn has_notifications(&self) -> bool {
-        !self.notifications.is_empty()
+    /// Whether [`Self::receive`] would return at once. That differs between attempts.
+    pub(super) fn has_notification(&mut self) -> Result<bool> {
+        if self.notifications.is_empty() {
+            self.notifications.extend(self.stream.try_read()?);
+        }
+        Ok(!self.notifications.is_empty())
     }
 
     /// The next recorded command, if it is of this type. A replay takes from it what it cannot compute, such as a time.

@@ -1,7 +1,7 @@
 //! The request and the response of one attempt, as frames.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -78,6 +78,18 @@ impl Stream {
             self.is_waiting.send_replace(false);
             let chunk = chunk.ok_or(Interrupted::Closed)?.map_err(|_| Interrupted::Disconnected)?;
             self.decoder.push(&chunk.into_data().unwrap_or_default());
+        }
+    }
+
+    /// A frame that has arrived already. The next [`Self::read`] reports the end of the request.
+    pub(super) fn try_read(&mut self) -> Result<Option<Frame>> {
+        loop {
+            if let Some(frame) = self.decoder.pop().map_err(Error::msg)? {
+                return Ok(Some(frame));
+            }
+            let polled = Pin::new(&mut self.input).poll_frame(&mut Context::from_waker(Waker::noop()));
+            let Poll::Ready(Some(chunk)) = polled else { return Ok(None) };
+            self.decoder.push(&chunk.map_err(|_| Interrupted::Disconnected)?.into_data().unwrap_or_default());
         }
     }
 
