@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::{Client, ClientError, Failure, failure, unexpected};
 use crate::ids::{NodeId, TaskId};
@@ -237,7 +237,7 @@ impl Client {
     /// from the beginning. Times out after one hour.
     ///
     /// # Errors
-    /// See [`ClientError`]. `Invalid` if `pieces` yields a read error.
+    /// See [`ClientError`]. `Invalid` if `pieces` yields a read error, or other bytes than `file` names.
     pub async fn send_file<I>(&self, file: &File, pieces: impl Fn() -> I + Send + Sync) -> Result<(), ClientError>
     where
         I: Iterator<Item = std::io::Result<Bytes>> + Send + 'static,
@@ -255,7 +255,12 @@ impl Client {
                 }
             });
             let request = Request::new(stream::iter(first.chain(rest)));
-            Box::pin(async move { FilesClient::new(channel).send(request).await })
+            // Another attempt would read the same bytes.
+            let finalise = |status: Status| match status.code() {
+                Code::DataLoss => Status::invalid_argument(format!("{}; has it changed meanwhile?", status.message())),
+                _ => status,
+            };
+            Box::pin(async move { FilesClient::new(channel).send(request).await.map_err(finalise) })
         });
         let sent = sent.await.map(|_| ()).map_err(ClientError::of_read);
         match failed.lock().expect("no code panics while it holds the error").take() {
