@@ -90,3 +90,25 @@ fn a_bad_version_stops_nothing_and_a_rollback_downloads_nothing() {
     root.does("job stop web --remove");
     until("it is removed", || root.json("job list") == serde_json::json!([]));
 }
+
+#[test]
+fn a_program_that_cannot_start_says_why() {
+    let cluster = Secured::start(&[]);
+    cluster.shell(r"printf '#!/bin/sh\r\n' > crlf; chmod +x crlf; echo true > plain");
+    let run = format!("run --artifact {} --artifact {}", cluster.path("crlf"), cluster.path("plain"));
+    for (program, why) in [("./crlf", "ends with CRLF"), ("./plain", "no execute bit"), ("crlf", "write ./crlf")] {
+        cluster.root().is_refused(&format!("{run} {program}"), why);
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_changes_during_its_upload_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);
+    let io = cairn::os::client_io(None).unwrap();
+    let client = cairn::client::Client::new(io, &[node.address.parse().unwrap()], running::PATIENCE);
+    let file = cairn::proto::v1::File { hash: "0".repeat(64), bytes: 100, name: "app".into() };
+    let sent = client.send_file(&file, || std::iter::once(Ok("rebuilt".into())));
+    let error = tokio::time::timeout(running::PATIENCE, sent).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("has it changed"), "{error}");
+}

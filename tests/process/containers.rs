@@ -84,7 +84,7 @@ fn an_image_is_pinned_run_updated_and_rolled_back() {
     let (cluster, root) = (&harbour.cluster, harbour.cluster.root());
     harbour.push("one");
     root.does("kv put /secrets/db hidden-in-memory");
-    let lines = "volumes = ['data']\nmounts.data = '/var/data'\nhealth.exec = ['test', '-f', '/www/index.html']
+    let lines = "volumes = ['data']\nmounts.data = '/var/data/'\nhealth.exec = ['sh', '-c', 'sleep 600 & test -f /www/index.html']
                  env = { BOTH = 'job', DB = '{key:/secrets/db}' }";
     root.does(&harbour.service("", lines));
     until("it serves", || shipping::get(root.ports("web")[0], "/").is_ok_and(|answer| answer == "200 one"));
@@ -104,6 +104,8 @@ fn an_image_is_pinned_run_updated_and_rolled_back() {
     });
     let first = root.json("task status web/0")["id"].clone();
     root.is_refused(&harbour.service(", user = 'nobody'", lines), "the image has no user \"nobody\"");
+    let other = if cfg!(target_arch = "aarch64") { "amd64" } else { "arm64" };
+    root.is_refused(&harbour.service(&format!(", platform = 'linux/{other}'"), lines), "and platform is linux/");
     assert_eq!(root.json("task status web/0")["id"], first, "the running version stays");
     root.does(&harbour.service("", lines));
     assert_eq!(root.does("task exec web/0 -- cat /www/index.html /var/data/file; ls /www"), "two\nkept\nindex.html\n");

@@ -65,6 +65,11 @@ impl ImageFile {
         if config.os != "linux" {
             Err(Fault::new(format!("it is for {:?}, not for linux", config.os))).context(what)?;
         }
+        // skopeo chooses only among the images of an index.
+        let own = format!("linux/{}", config.architecture);
+        if let Some(platform) = self.platform.as_ref().filter(|platform| **platform != own) {
+            Err(Fault::new(format!("it is for {own}, and platform is {platform}"))).context(what)?;
+        }
         let process = config.config.unwrap_or_default();
         // As with Docker, another entrypoint also drops the image's command.
         let default = process.cmd.filter(|_| self.entrypoint.is_none()).unwrap_or_default();

@@ -75,7 +75,8 @@ impl PackageFile {
             return Err(Failure::usage("image and wasm do not go together"));
         }
         let (options, mut sources) = (options.get_or_insert_default(), Sources::new());
-        let mounts = self.mounts.iter().map(|(name, path)| Mount { name: name.clone(), path: path.clone() });
+        let trimmed = |path: &str| path.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(path).to_owned();
+        let mounts = self.mounts.iter().map(|(name, path)| Mount { name: name.clone(), path: trimmed(path) });
         let mut package = Package { mounts: mounts.collect(), ..Package::default() };
         for artifact in &self.artifacts {
             package.artifacts.push(artifact.pin(client, &mut sources).await?);

@@ -1,6 +1,6 @@
 //! Child processes: one that inherits this process's standard streams and dies with it, and one that outlives it.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -28,6 +28,13 @@ pub fn become_program(parent: i32, command: &[String]) -> i32 {
     let error = Command::new(&command[0]).args(&command[1..]).exec();
     stderr::tell(format_args!("error: start {}: {error}", command[0]));
     127
+}
+
+/// A command whose arguments are a program that dies with this thread. Cairn's `binary` runs first, for [`become_program`].
+pub(in crate::os) fn tied(binary: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(binary);
+    command.arg("beside").arg(std::process::id().to_string()).arg("--");
+    command
 }
 
 /// Starts this binary in a process group of its own, and gives it `input`.
@@ -90,9 +97,8 @@ impl Child {
         // Ignore Ctrl-Z: the child would keep running while this process is stopped.
         drop(signal(SignalKind::from_raw(Signal::SIGTSTP as i32))?);
         let environment = environment.iter().map(|(name, value)| (name, value));
-        // Start this binary first, which sets the parent-death signal and then execs the program.
-        let mut binary = Command::new(own_binary());
-        binary.arg("beside").arg(std::process::id().to_string()).arg("--").args(command);
+        let mut binary = tied(own_binary());
+        binary.args(command);
         // A separate process group lets signals reach the child's descendants too.
         let mut child = binary.envs(environment).process_group(0).spawn()?;
         let pid = Pid::from_raw(i32::try_from(child.id()).map_err(io::Error::other)?);

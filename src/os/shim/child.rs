@@ -3,7 +3,8 @@
 //! Slow preparation, such as creating a disk, happens here, where the shim can kill it at any time.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -75,7 +76,10 @@ pub fn become_program(dir: &Path, shim: i32, command: &[String]) -> i32 {
     // Created before the user changes.
     let report = (!is_probe).then(|| File::create(dir.join(NOT_STARTED)));
     let error = match prepare(dir, command, is_probe) {
-        Ok(mut program) => format!("{}: {}", command[0], program.exec()),
+        Ok(mut program) => {
+            let error = program.exec();
+            format!("{}: {error}{}", command[0], hint(Path::new(program.get_program()), &error))
+        }
         Err(error) => error,
     };
     match report {
@@ -83,6 +87,19 @@ pub fn become_program(dir: &Path, shim: i32, command: &[String]) -> i32 {
         None => tell(format_args!("error: {error}")),
     }
     EXEC_FAILED
+}
+
+/// Why a file that exists could not be executed, where the system's error would mislead.
+fn hint(program: &Path, error: &io::Error) -> String {
+    let Some(found) = program.metadata().ok().filter(|found| found.is_file()) else { return String::new() };
+    match error.kind() {
+        io::ErrorKind::NotFound if program.components().count() == 1 => {
+            format!("; for the file in the working directory, write ./{}", program.display())
+        }
+        io::ErrorKind::NotFound => "; its interpreter is missing, or its first line ends with CRLF".into(),
+        io::ErrorKind::PermissionDenied if found.mode() & 0o111 == 0 => "; it has no execute bit".into(),
+        _ => String::new(),
+    }
 }
 
 fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, String> {

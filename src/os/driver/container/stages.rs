@@ -10,7 +10,8 @@
 //! kills a PID namespace with its first process, and a mount namespace goes with its last.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -18,6 +19,7 @@ use std::process::{Command, ExitStatus, Stdio};
 
 use clap::Subcommand;
 use nix::mount::{MsFlags, mount};
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -35,6 +37,8 @@ const FAILED: i32 = 125;
 const ID: &str = "cairn";
 /// The file in the bundle that runc writes once the container runs.
 const STARTED: &str = "pid";
+/// How often a command in a running container is polled.
+const EXIT_POLL_MS: u8 = 50;
 
 #[derive(Subcommand)]
 pub(crate) enum Stage {
@@ -53,7 +57,7 @@ pub(crate) enum Stage {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
-    /// Kill that command's processes when standard input ends
+    /// Kill that command's processes when it has exited, or standard input ends
     Sweep { pid_file: PathBuf },
 }
 
@@ -176,8 +180,12 @@ fn enter(pid: i32, path: &Path, words: &[String]) -> io::Result<ExitStatus> {
 }
 
 fn sweep(pid_file: &Path) -> io::Result<ExitStatus> {
-    io::stdin().read_to_end(&mut Vec::new())?;
-    let session = Pid::from_raw(fs::read_to_string(pid_file)?.trim().parse().map_err(io::Error::other)?);
+    let leader = || fs::read_to_string(pid_file)?.trim().parse().map(Pid::from_raw).map_err(io::Error::other);
+    // runc outlasts the command for as long as any process holds its output open.
+    let has_exited = || leader().is_ok_and(|pid| kill(pid, None) == Err(nix::Error::ESRCH));
+    let input = io::stdin();
+    while !has_exited() && poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], EXIT_POLL_MS)? == 0 {}
+    let session = leader()?;
     let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     for pid in pids.map(Pid::from_raw).filter(|pid| getsid(Some(*pid)) == Ok(session)) {
         let _ = kill(pid, Signal::SIGKILL);

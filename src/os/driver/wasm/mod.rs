@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{Attempt, Configured, Driver, Machine, find_program};
 use crate::io::LaunchRequest;
 use crate::os::attempt::{MOUNT_POINT, MOUNTED_PROGRAM};
-use crate::os::process::child::output_within;
+use crate::os::process::child::{output_within, tied};
 use crate::os::storage::prepared::Recipe;
 use crate::proto::v1::TaskOptions;
 use crate::state::package::WASM;
@@ -71,6 +71,7 @@ impl Driver for Wasm {
 
     fn recipe(&self, options: &TaskOptions, machine: &Machine, _: bool) -> io::Result<Option<Recipe>> {
         let (file, runner) = (options.wasm().and_then(|wasm| wasm.file.clone()).unwrap_or_default(), runner(machine)?);
+        let binary = machine.binary.clone();
         let build = fs::metadata(&runner)?;
         Ok(Some(Recipe {
             variant: format!("wasm {} {} {}", build.len(), build.mtime(), *PROCESSOR),
@@ -78,8 +79,8 @@ impl Driver for Wasm {
             blobs: vec![file],
             make: Box::new(move |blobs, to| {
                 fs::create_dir(to)?;
-                let mut command = Command::new(runner);
-                command.arg("compile").arg(&blobs[0]).arg(to.join(COMPILED)).stdin(Stdio::null());
+                let mut command = tied(&binary);
+                command.arg(runner).arg("compile").arg(&blobs[0]).arg(to.join(COMPILED)).stdin(Stdio::null());
                 output_within(&mut command, COMPILE_TIMEOUT)?;
                 // The runner may be another user, who must not change machine code that others run.
                 fs::set_permissions(to.join(COMPILED), Permissions::from_mode(0o644))?;
