@@ -6,6 +6,7 @@ mod hosted;
 pub mod script;
 mod sdk;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::ids::Address;
 use crate::io::{Io, RngStream};
 use crate::proto::authpb::permission::Type;
 use crate::proto::v1::change_run::Change;
-use crate::proto::v1::{CancelRun, ListRuns, RunState};
+use crate::proto::v1::{CancelRun, ListRuns, RetryRun, RunState};
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::host::timer::sleep;
 use crate::sim::oracle::jobs::Patience;
@@ -34,6 +35,8 @@ use crate::workflow::Host;
 
 /// The deployment's role.
 const ROLE: &str = "handlers";
+/// The label of the one Rust host that the load does not kill.
+const LASTING_HOST: &str = "lasting";
 /// How long a healed cluster may take for the next run to end, or for a job's update.
 const PROGRESS_MAX: Duration = Duration::from_secs(180);
 /// The calls of all clients.
@@ -146,6 +149,7 @@ fn failed(error: ClientError) -> String {
 /// Waits until no call is left. It cancels those that wait for that, whose caller has not known their id.
 async fn drain(client: &Client, ledger: &Ledger) -> Result<(), String> {
     let (mut patience, mut before) = (Patience::begin(PROGRESS_MAX), Vec::new());
+    let mut retried = BTreeSet::new();
     loop {
         let mut live = Vec::new();
         for state in [RunState::Running, RunState::Stuck] {
@@ -156,8 +160,13 @@ async fn drain(client: &Client, ledger: &Ledger) -> Result<(), String> {
         for run in live.iter().filter(|run| !run.cancelled && ledger.is_blocking_root(&run.id)) {
             cancel(client, &run.workflow, &run.id).await.map_err(failed)?;
         }
-        if let Some(run) = live.iter().find(|run| run.state() == RunState::Stuck) {
-            return Err(format!("the call {}/{} is stuck: {}", run.workflow, run.id, run.trouble));
+        for run in live.iter().filter(|run| run.state() == RunState::Stuck) {
+            // No cluster can tell a call from poison if the load kills three hosts in a row under it.
+            let has_lost_hosts = run.workflow == JAR && run.losses >= 3 && run.trouble.contains("hosts were lost");
+            if !has_lost_hosts || run.trouble.ends_with(LASTING_HOST) || !retried.insert(run.number) {
+                return Err(format!("the call {}/{} is stuck: {}", run.workflow, run.id, run.trouble));
+            }
+            client.change_run(&run.workflow, &run.id, Change::Retry(RetryRun {})).await.map_err(failed)?;
         }
         // Calls move between the pages of a listing.
         if live.is_empty() && before.is_empty() {
@@ -249,7 +258,7 @@ impl Load for Objects {
         let ((io, node), ledger, mut rng) = (run.caller(), self.ledger.clone(), run.rng("last deployment"));
         let client = Client::new(io.clone(), &run.cluster.endpoints, RECOVERY_MAX);
         let mut caller = self.caller(run, 2, io.clone(), client.clone());
-        let host = Host::new(io, client.clone()).object(hosted::object(&ledger));
+        let host = Host::new(io, client.clone()).labelled(LASTING_HOST).object(hosted::object(&ledger));
         self.spawn(&node, async { drop(host.serve().await) });
         let watch = run.cluster.watch.clone();
         let check = async move {
