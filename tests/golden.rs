@@ -222,6 +222,7 @@ impl Runner for StateRunner {
                 epoch: word(&mut args, "epoch")?.parse()?,
                 registered: None,
                 keep_ms: 0,
+                number: 0,
             }),
             "report" => Kind::ReportAttempt(v1::ReportAttempt {
                 ports: number(&mut args, "port")?

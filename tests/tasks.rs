@@ -322,6 +322,7 @@ impl Driver {
                         epoch,
                         registered: None,
                         keep_ms: 0,
+                        number: 0,
                     }));
                     let live = found.is_some_and(|worker| worker.status() != WorkerStatus::Offline);
                     assert_eq!(matches!(reply.kind, Some(reply::Kind::WorkerLease(_))), live);
@@ -528,7 +529,8 @@ fn what_was_said_in_another_life_does_not_last() {
     driver.apply(Kind::RegisterWorker(of_life(1, &[])));
     assert_eq!(now(&driver).1, [""; 0]);
     let registered = Some(of_life(2, &["gpu"]));
-    let renewed = driver.apply(Kind::RenewWorker(v1::RenewWorker { worker: 1, epoch: 2, registered, keep_ms: 0 }));
+    let renewed =
+        driver.apply(Kind::RenewWorker(v1::RenewWorker { worker: 1, epoch: 2, registered, ..Default::default() }));
     let refused = v1::Rejection { kind: Some(v1::rejection::Kind::WorkerOffline(1)) };
     assert_eq!(renewed.kind, Some(reply::Kind::Rejection(refused)));
     driver.apply(Kind::RegisterWorker(of_life(2, &["gpu"])));
@@ -553,4 +555,21 @@ fn what_was_said_in_another_life_does_not_last() {
     let wish = v1::SetWorkerStatus { worker: 1, status: WorkerStatus::Online.into(), wish: true, ..Default::default() };
     driver.apply(Kind::SetWorkerStatus(wish));
     assert_eq!(now(&driver).0, WorkerStatus::Online);
+}
+
+#[test]
+fn a_renewal_that_was_overtaken_does_not_extend_the_lease() {
+    let mut driver = Driver::new();
+    driver.apply(Kind::RaiseFormat(v1::RaiseFormat { to: 7, members: vec![1, 2, 3] }));
+    let extends = |driver: &mut Driver, number| {
+        let before = driver.seen().workers[&1].renewed_ms;
+        driver.time += 100;
+        driver.apply(Kind::RenewWorker(v1::RenewWorker { worker: 1, epoch: 1, number, ..Default::default() }));
+        driver.seen().workers[&1].renewed_ms > before
+    };
+    driver.apply(register(&[]));
+    // A retry has the same number, and a released worker has none.
+    assert_eq!([5, 4, 5, 0, 4, 6].map(|number| extends(&mut driver, number)), [true, false, true, true, false, true]);
+    driver.apply(register(&[]));
+    assert!(extends(&mut driver, 1));
 }

@@ -225,6 +225,7 @@ pub(super) fn register(
     }
     note(apply, &mut worker, request);
     worker.away_ms = 0;
+    worker.renewal = 0;
     let was_silent = std::mem::take(&mut worker.was_silent);
     let mut lease = lease(apply, &mut worker, 0);
     let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
@@ -241,7 +242,14 @@ pub(super) fn renew(
     request: &v1::RenewWorker,
 ) -> Result<Result<v1::WorkerLease, Reject>, Fault> {
     match under_lease(apply, NodeId(request.worker), Some(request.epoch))? {
+        // A member that was paused forwards old renewals, perhaps after their worker has died.
+        Ok(worker) if (1..worker.renewal).contains(&request.number) => {
+            Ok(Err(Reject::Conflict(format!("worker {} has sent a later renewal", worker.id))))
+        }
         Ok(mut worker) => {
+            if apply.has(format::ROLLOUTS) {
+                worker.renewal = worker.renewal.max(request.number);
+            }
             if let Some(registered) = request.registered.as_ref().filter(|_| apply.has(format::BOUNDED)) {
                 note(apply, &mut worker, registered);
             }

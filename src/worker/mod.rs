@@ -425,8 +425,13 @@ impl Shared {
         let until = clock.now() + 4 * CONTROL_PERIOD;
         let (sent, lease) = loop {
             let sent = clock.now();
-            let renew =
-                RenewWorker { worker: self.id.0, epoch, registered: None, keep_ms: KEPT_LEASE.as_millis() as u64 };
+            let renew = RenewWorker {
+                worker: self.id.0,
+                epoch,
+                registered: None,
+                keep_ms: KEPT_LEASE.as_millis() as u64,
+                number: 0,
+            };
             match self.desired.execute(Kind::RenewWorker(renew), REQUEST_TIMEOUT).await? {
                 reply::Kind::WorkerLease(lease) if lease.lease_ms > WORKER_LEASE.as_millis() as u64 => {
                     break (sent, lease);
@@ -453,7 +458,7 @@ impl Shared {
 
     /// Registers, or renews the lease. Counted from before the request was sent: whatever the cluster counts from is
     /// later.
-    async fn renew(&self) -> Result<(), Refusal> {
+    async fn renew(&self, number: u64) -> Result<(), Refusal> {
         let clock = &self.io.clock;
         // Whoever has not caught up, or cannot look after its attempts, must not be given any.
         match clock.timeout(WORKER_RENEWAL, self.desired.up_to_date()).await {
@@ -497,7 +502,7 @@ impl Shared {
         let register = RegisterWorker { worker, capacity, features, life, understands, volumes };
         let kind = match before {
             Some(Lease { epoch, .. }) => {
-                Kind::RenewWorker(RenewWorker { worker, epoch, registered: Some(register), keep_ms: 0 })
+                Kind::RenewWorker(RenewWorker { worker, epoch, registered: Some(register), keep_ms: 0, number })
             }
             None => Kind::RegisterWorker(register),
         };
@@ -654,9 +659,9 @@ async fn keep_lease(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     // In a new cluster the state can note all that a worker says of itself only a moment after its first registration.
     let mut soon = 5_u32;
-    loop {
+    for number in 1.. {
         let next = clock.now() + if soon > 0 { WORKER_RENEWAL / 5 } else { WORKER_RENEWAL };
-        match shared.renew().await {
+        match shared.renew(number).await {
             Ok(()) => {
                 soon = soon.saturating_sub(1);
                 clock.sleep_until(next).await;
