@@ -186,21 +186,23 @@ def a_restart_and_a_drain_reach_old_versions(stack):
 def calls_leave_a_frozen_worker(stack):
     cairn, files = Cairn(stack), stack.enter_context(tempfile.TemporaryDirectory())
     it, port = Client(cairn, "a"), free_port()
-    cairn.does("worker", "drain", 1)
+    until("the member is a worker", lambda: cairn.run("worker", "drain", 1).returncode == 0)
     options = ["--data-dir", f"{files}/worker", "--listen", f"127.0.0.1:{port}", "--join", cairn.address, "--role", "worker"]
     stack.callback(cairn.run, "stop-tasks", *options[:2])
     worker = Program(stack, [os.environ["CAIRN"], "start", *options], port)
     # The directory tells these instances from those of other tests.
     command = [shutil.which("node"), f"--title={files}", str(HERE / "typescript/services.ts"), "$PORT_HTTP", "h2"]
     cairn.does("job", "run", job_file(files, 1, command))
-    waiting = it.send("Box/a/run", ["awakeable", "id"])
-    awakeable = it.state("id")
+    old = it.send("Box/a/run", ["awakeable", "id"], ["version"]), it.state("id")
+    cairn.does("job", "run", job_file(files, 2, command))
+    new = it.send("Box/b/run", ["awakeable", "id"], ["version"]), it.state("id", "Box/b")
     cairn.does("worker", "resume", 1)
     instances = subprocess.check_output(["pgrep", "-f", f"^{files}"]).split()
     for pid in [worker.process.pid, *map(int, instances)]:
         os.kill(pid, signal.SIGSTOP)
-    it.post(f"restate/awakeables/{awakeable}/resolve", "go")
-    same(it.attach(waiting).json, ["go"])
+    for version, (waiting, awakeable) in [("2", new), ("1", old)]:
+        it.post(f"restate/awakeables/{awakeable}/resolve", "go")
+        same(it.attach(waiting).json, ["go", version])
 
 
 @test
@@ -360,7 +362,7 @@ def only_an_operator_moves_a_run_to_other_code(stack):
 def a_call_to_a_missing_service_is_cancelled(stack):
     cairn, _, it = one_member(stack)
     waiting = it.send("Box/a/run", ["try", ["call", "Missing/run", []]], ["add", "undone", 1])
-    until("it is blocked", lambda: "blocked" in cairn.json("workflow", "status", waiting)["waits_for"])
+    until("it is blocked", lambda: "blocked" in cairn.json("workflow", "status", f"Box/a/{waiting}")["waits_for"])
     cairn.cancel(waiting)
     failure, undone = it.attach(waiting).json
     same((failure["code"], undone), (409, 1))
