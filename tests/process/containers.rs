@@ -94,6 +94,7 @@ fn an_image_is_pinned_run_updated_and_rolled_back() {
     root.does(
         "task exec web/0 -- echo kept > /var/data/file; echo lost > /www/file; grep -q 'Seccomp:.2' /proc/self/status",
     );
+    root.does("task exec web/0 -- mkfifo ready; setsid sh -c 'echo > ready; sleep 600' & read line < ready");
     root.is_refused("task exec web/0 -- unshare -U true", "not permitted");
     assert_eq!(cluster.shell("grep -rl hidden-in-memory n1/tasks n1/prepared -D skip || true"), "");
 

@@ -171,12 +171,17 @@ fn enter(pid: i32, path: &Path, words: &[String]) -> io::Result<ExitStatus> {
     sweeper.arg(&pid_file).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut sweeper = sweeper.spawn()?;
     let mut command = runc(path);
-    command.arg("exec").arg("--pid-file").arg(pid_file);
+    command.arg("exec").arg("--env").arg(mark(&pid_file)).arg("--pid-file").arg(pid_file);
     if io::stdin().is_terminal() {
         command.arg("--tty").args(std::env::var("TERM").map(|term| format!("--env=TERM={term}")));
     }
     let status = command.args([ID, INIT, "-s", "--"]).args(words).status();
     sweeper.wait().and(status)
+}
+
+/// The variable by which a command's processes are found after they have left its session.
+fn mark(pid_file: &Path) -> String {
+    format!("CAIRN_COMMAND={}", pid_file.file_name().unwrap_or_default().display())
 }
 
 fn sweep(pid_file: &Path) -> io::Result<ExitStatus> {
@@ -186,8 +191,13 @@ fn sweep(pid_file: &Path) -> io::Result<ExitStatus> {
     let input = io::stdin();
     while !has_exited() && poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], EXIT_POLL_MS)? == 0 {}
     let session = leader()?;
+    let mark = mark(pid_file);
+    let is_marked = |pid: Pid| {
+        fs::read(format!("/proc/{pid}/environ"))
+            .is_ok_and(|all| all.split(|byte| *byte == 0).any(|it| it == mark.as_bytes()))
+    };
     let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    for pid in pids.map(Pid::from_raw).filter(|pid| getsid(Some(*pid)) == Ok(session)) {
+    for pid in pids.map(Pid::from_raw).filter(|pid| getsid(Some(*pid)) == Ok(session) || is_marked(*pid)) {
         let _ = kill(pid, Signal::SIGKILL);
     }
     fs::remove_file(pid_file).map(|()| ExitStatus::default())
