@@ -113,7 +113,7 @@ fn a_stop_interrupts_a_start_that_hangs() {
         for (started, stopped) in [("hook", "hook"), ("hook", "db"), ("function", "function")] {
             let (start, stop) = tokio::join!(biased; system.start_application(started), soon(stopped));
             fails(start, ErrorKind::Failed, "interrupted by a stop");
-            assert!(stopped != started || stop == [stopped]);
+            assert_eq!(stop, [stopped]);
             assert_eq!(system.application_state(started), Some(ApplicationState::Stopped));
         }
         assert_eq!(log.take()[..4], ["start db@n", "start first@n", "stop first@n: shut down", "stop db@n: shut down"]);

@@ -203,14 +203,16 @@ impl Applications {
         drop(entries);
     }
 
-    /// Interrupts the start under way, if it includes an application or one that needs it. True in the first case.
+    /// Interrupts the start under way, if it includes an application or one that needs it. True if so, unless that
+    /// application is stopped: the failed start may stop it.
     fn interrupt_start(&self, name: &str) -> bool {
         let mut entries = lock(&self.entries);
         let is_starting = |entry: &Entry| entry.state == ApplicationState::Starting;
         if entries.iter().any(|(other, entry)| is_starting(entry) && needs(&entries, other, name)) {
             entries.values_mut().filter(|entry| is_starting(entry)).for_each(|entry| entry.is_interrupted = true);
+            return entries.get(name).is_some_and(|entry| entry.state != ApplicationState::Stopped);
         }
-        entries.get(name).is_some_and(is_starting)
+        false
     }
 
     pub(in crate::actor) fn is_interrupted(&self, name: &str) -> bool {
