@@ -45,8 +45,10 @@ impl Ports {
     pub(super) fn choose(&mut self, token: Token, wanted: &[NamedPort], now: Monotonic) -> io::Result<Vec<NamedPort>> {
         let mut chosen: Vec<NamedPort> = Vec::new();
         self.given.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REUSE_DELAY));
-        // Each attempt starts its search at another port.
-        let skipped = (token.0.wrapping_mul(61) % self.range.len().max(1) as u64) as usize;
+        // Each attempt starts its search at another port. So does each node: clusters on one machine have the same
+        // tokens, and a port looks free until its program has bound it.
+        let offset = xxhash_rust::xxh3::xxh3_64(&std::process::id().to_be_bytes()) >> 32;
+        let skipped = (token.0.wrapping_mul(61).wrapping_add(offset) % self.range.len().max(1) as u64) as usize;
         for (name, number) in wanted {
             if *number > 0 {
                 match is_free(*number) {
