@@ -142,7 +142,8 @@ fn an_upgrade_loses_no_request_and_a_missing_import_stops_nothing() {
 
 #[tokio::test]
 async fn the_library_deploys_an_application() {
-    let node = Running::start(&["dev", "--listen", "127.0.0.1:0"]);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);
     let client =
         cairn::client::Client::new(cairn::os::client_io(None).unwrap(), &[node.address.parse().unwrap()], PATIENCE);
     until("its worker registers", || {
@@ -155,6 +156,7 @@ async fn the_library_deploys_an_application() {
     let port = serde_json::from_slice::<serde_json::Value>(&row.value).unwrap()["port"].as_u64().unwrap();
     assert_eq!(get(port as u16, "/").unwrap(), "200 hello");
     client.stop_job("web", true).await.unwrap();
+    until("its instance has stopped", || get(port as u16, "/").is_err());
 }
 
 #[test]
