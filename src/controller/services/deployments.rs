@@ -50,7 +50,9 @@ impl ServiceView<'_> {
             // After a rollback it serves until a new instance does, unless that waits for its room.
             true => {
                 let is_waiting = |other: &Seen| other.worker == 0 && other.is_wanted();
-                !healthy.any(Seen::is_wanted) && !self.in_place(seen.instance.place).any(is_waiting)
+                // An instance on a draining worker counts too: it stays until its successor is healthy.
+                let serves = |it: &Seen| it.instance.program == self.program && it.counts() && it.is_healthy();
+                !self.instances.iter().any(serves) && !self.in_place(seen.instance.place).any(is_waiting)
             }
             false => !self.needs_successor(seen) || healthy.next().is_none(),
         };
