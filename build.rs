@@ -18,7 +18,18 @@ const STORED_AS_JSON: [&str; 9] = [
 ];
 
 /// Messages that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 5] = ["ChangeInstances", "Job", "RunEntry", "RunOrigin", "Worker"];
+const HASHED: [&str; 10] = [
+    "Attempt",
+    "ChangeInstances",
+    "Hold",
+    "Job",
+    "RegisterWorker",
+    "RenewWorker",
+    "RollbackReserve",
+    "RunEntry",
+    "RunOrigin",
+    "Worker",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

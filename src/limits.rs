@@ -242,7 +242,9 @@ pub const SESSION_TTL: Duration = Duration::from_secs(60);
 /// Sessions ended by one expiry command.
 pub const EXPIRE_SESSIONS_MAX: usize = 1_000;
 /// Tasks that are not ended; one more is refused.
-pub const TASKS_LIVE_MAX: u64 = 10_000;
+pub const TASKS_LIVE_MAX: u64 = 250_000;
+/// The same bound before format 7.
+pub(crate) const TASKS_LIVE_MAX_RELEASED: u64 = 10_000;
 /// Ended tasks that are remembered; then the first that ended is forgotten.
 pub const TASKS_ENDED_KEPT: u64 = 10_000;
 /// Attempts of a task that are remembered.
@@ -296,7 +298,7 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 pub const KEPT_LEASE: Duration = Duration::from_secs(300);
 /// How often a worker renews its lease.
 pub const WORKER_RENEWAL: Duration = Duration::from_millis(2_500);
-/// Shortest pause between two looks of a worker at what it should run.
+/// How often a draining worker checks whether its tasks have ended.
 pub const WORKER_PAUSE: Duration = Duration::from_millis(20);
 /// Longest pause between two looks of a worker at what it should run, and at what runs; ten times that while it has
 /// nothing.
@@ -313,8 +315,44 @@ pub const OUTPUT_BYTES_KEPT: u64 = 16 * 1024 * 1024;
 pub const OUTPUT_PIECE_BYTES: usize = 64 * 1024;
 /// Time between the signal to end and the one that kills when a lease ends; the kill comes before the end.
 pub const LEASE_KILL_GRACE: Duration = Duration::from_secs(1);
-/// Tasks placed by one command.
+/// Tasks placed by one command before format 7.
 pub const ASSIGN_TASKS_MAX: usize = 256;
+/// Assignments, claims, victims and releases after which the scheduler ends a round. Its last group may add more.
+pub(crate) const ROUND_DECISIONS_MAX: usize = 1_024;
+/// Priorities are from minus this to this.
+pub(crate) const PRIORITY_MAX: u32 = 100;
+/// The weight of a preference or a soft affinity.
+pub(crate) const WEIGHT_MAX: u32 = 100;
+/// Constraints of a task; and its preferences, and its affinities.
+pub(crate) const PLACEMENT_RULES_MAX: usize = 16;
+/// Values in one constraint or preference.
+pub(crate) const LABEL_VALUES_MAX: usize = 64;
+/// Counted resources of a worker or a task.
+pub(crate) const COUNTED_KINDS_MAX: usize = 8;
+/// Units of one of them.
+pub(crate) const COUNTED_UNITS_MAX: u32 = 1_024;
+/// Tasks of an all-or-nothing group.
+pub(crate) const GROUP_TASKS_MAX: u32 = INSTANCES_MAX;
+/// The victims of one task.
+pub(crate) const VICTIMS_MAX: usize = 128;
+/// How long a task waits before a worker keeps room for it against later tasks.
+pub(crate) const STARVING_AFTER: Duration = Duration::from_secs(30);
+/// A starving task does not wait for an attempt without a timeout that has run for so long.
+pub(crate) const ENDLESS_AFTER: Duration = Duration::from_secs(3_600);
+/// Workers in all of the scheduler's indexes together, and indexes. Beyond either, the least recently used is dropped.
+pub(crate) const INDEXED_MAX: (usize, usize) = (250_000, 1_024);
+/// Changed rows that the state remembers for the leader's loops. One that is further behind reads everything again.
+pub(crate) const FEED_CHANGES_MAX: usize = 262_144;
+/// Changed tasks that are remembered for one worker's stream. Beyond that, it reads all of the worker's tasks.
+pub(crate) const SUBSCRIPTION_TASKS_MAX: usize = 1_024;
+/// Instances after which the leader ends one pass over the services.
+pub(crate) const PASS_INSTANCES_MAX: usize = 2_000;
+/// Workers whose leases one command ends.
+pub(crate) const EXPIRE_WORKERS_MAX: usize = 256;
+/// Workers in the answer to why a task waits.
+pub(crate) const WORKER_ANSWERS_MAX: usize = 100;
+/// The largest overcommit factor, in thousandths.
+pub(crate) const OVERCOMMIT_MAX: u64 = 100_000;
 /// Standard input of a task, in bytes.
 pub const INPUT_BYTES_MAX: usize = 1024 * 1024;
 /// Standard input of all tasks that have not ended, in bytes.
@@ -592,16 +630,18 @@ pub const FORMAT_FIRST: u32 = 1;
 /// Members of a cluster that keep its state, learners included.
 pub const MEMBERS_MAX: usize = 32;
 /// Members of a cluster that only run tasks.
-pub const WORKERS_MAX: usize = 1_000;
+pub const WORKERS_MAX: usize = 10_000;
 /// Streams on which a server may be telling workers what the state wants of them; one more is refused.
 pub const WATCHES_MAX: usize = 2 * WORKERS_MAX;
 /// How often a worker without state asks its server for a look that is up to date.
 pub const WATCH_PERIOD: Duration = Duration::from_millis(500);
+/// The longest period that a large cluster sets instead. The question before each renewal comes sooner.
+pub(crate) const WATCH_PERIOD_MAX: Duration = Duration::from_secs(3);
 /// How long a server may take to answer that, or to take a stream, before the worker goes to another.
 pub const WATCH_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a server keeps a stream on which nothing is asked.
 pub const WATCH_SILENCE: Duration = Duration::from_secs(6);
-/// Shortest pause between two looks that a server sends because something has changed.
+/// How often the keys that a worker's tasks read are checked, at most, while the state changes.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(50);
 /// How long one server may take with a command of a worker without state before the next is asked.
 pub const WORKER_ATTEMPT: Duration = Duration::from_secs(1);
@@ -694,7 +734,7 @@ pub const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(50);
 pub const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Pause between two looks of the leader's controllers.
 pub const CONTROL_PERIOD: Duration = Duration::from_millis(500);
-/// Shortest pause between two looks of the leader's scheduler.
+/// Shortest pause between two sweeps of compacted keys, and between two turns of the runs of workflows.
 pub const SCHEDULE_PAUSE: Duration = Duration::from_millis(20);
 /// How often cluster time goes on, while anything may expire, without anything else happening.
 pub const TIME_PERIOD: Duration = Duration::from_secs(6);
@@ -717,6 +757,7 @@ const _: () = {
     let lost = WATCH_PERIOD.as_millis() + 3 * WATCH_PATIENCE.as_millis();
     assert!(lost + WORKER_RENEWAL.as_millis() <= WORKER_LEASE.as_millis());
     assert!(WATCH_SILENCE.as_millis() > 2 * (WATCH_PERIOD.as_millis() + WATCH_PATIENCE.as_millis()));
+    assert!(WATCH_SILENCE.as_millis() > WATCH_PERIOD_MAX.as_millis() + WATCH_PATIENCE.as_millis());
     assert!(VOTERS_TARGET_MAX % 2 == 1 && VOTERS_TARGET_MAX <= MEMBERS_MAX);
 };
 

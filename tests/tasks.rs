@@ -312,6 +312,7 @@ impl Driver {
                         life: 0,
                         understands: 0,
                         volumes: Vec::new(),
+                        counted: Vec::new(),
                     }));
                 }
                 Step::Renew { worker } => {
@@ -407,7 +408,7 @@ proptest! {
         let workers: Vec<Worker> = seen.workers.values().cloned().collect();
         let assignments = scheduler::place(&tasks, &workers, seen.now);
         let placed: BTreeSet<u64> = assignments.iter().map(|assignment| assignment.task).collect();
-        let reply = driver.apply(Kind::AssignTasks(v1::AssignTasks { assignments }));
+        let reply = driver.apply(Kind::AssignTasks(v1::AssignTasks { assignments, ..Default::default() }));
         match reply.kind.unwrap() {
             reply::Kind::AssignTasks(reply) => prop_assert_eq!(reply.assigned, placed.len() as u64),
             other => prop_assert!(false, "{other:?}"),
@@ -432,6 +433,7 @@ fn register(features: &[&str]) -> Kind {
         life: 0,
         understands: 0,
         volumes: Vec::new(),
+        counted: Vec::new(),
     })
 }
 

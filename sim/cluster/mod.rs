@@ -24,12 +24,13 @@ pub use self::member::Member;
 use crate::client::Client;
 use crate::ids::{Address, NodeId};
 use crate::limits::KEYS_QUOTA;
-use crate::node::{NodeBuilder, Origin};
+use crate::node::{NodeBuilder, Offer, Origin};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::sim::host::network::HostId;
 use crate::sim::host::timer::sleep;
 use crate::sim::host::world::{Down, FailStop, Host, World};
 use crate::sim::load::protocol::Witness;
+use crate::sim::oracle::placement::{GPU, GPUS};
 use crate::sim::oracle::promise::Promised;
 use crate::sim::oracle::watch::Watch;
 use crate::sim::oracle::{answered, fail_stops};
@@ -202,6 +203,8 @@ impl Cluster {
         let builder = if place.is_multiple_of(2) { builder.answer_budget(1 << 20) } else { builder };
         let builder =
             if self.plan.has_objects && place < self.plan.nodes { builder.ingress(member.ingress()) } else { builder };
+        let counted = self.plan.has_placement.then(|| (GPU.into(), GPUS)).into_iter().collect();
+        let builder = builder.offer(Offer { counted, ..Offer::default() });
         let (cluster, compacts) = (Arc::downgrade(self), self.plan.history != History::All);
         let life = async move {
             match builder.start().await {

@@ -30,6 +30,7 @@ use crate::scheduler::VM;
 use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
 use crate::sim::oracle::attempts::Ledger;
+use crate::sim::oracle::placement;
 use crate::sim::record::trace::Trace;
 use crate::state::package::{CONTAINER, WASM};
 use crate::state::task::NAMESPACES;
@@ -176,6 +177,7 @@ impl SimLauncher {
             self.ledger.enter(&launch.name, task);
         }
         self.ledger.served().began(self.host, launch);
+        placement::began(self.host, &request, &self.ledger);
         if let Some((blobs, package)) = self.blobs.as_ref().zip(request.options.package.as_ref()) {
             self.ledger.served().found_files(launch, &blobs.contents(package, self.clock.now()));
         }
@@ -246,6 +248,7 @@ impl Launcher for SimLauncher {
             .into_iter()
             .chain(self.blobs.iter().flat_map(|_| [CONTAINER, WASM]))
             .map(String::from)
+            .chain(placement::labels(self.host))
             .collect()
     }
 

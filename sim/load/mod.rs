@@ -11,6 +11,7 @@ pub mod keys;
 pub mod leases;
 pub mod objects;
 pub mod output;
+mod placement;
 pub mod protocol;
 pub mod readers;
 pub mod services;
@@ -76,6 +77,7 @@ impl Loads {
             Arc::<services::Services>::default(),
             Arc::<vms::Vms>::default(),
             Arc::<workflows::Workflows>::default(),
+            Arc::new(placement::Placement),
             Arc::<jobs::Jobs>::default(),
             Arc::<tasks::Submissions>::default(),
             Arc::new(team::Team),

@@ -44,6 +44,8 @@ struct Inner {
     ran_on: BTreeMap<TaskId, Duration>,
     /// Who is in a place that only one may have.
     places: BTreeMap<String, TaskId>,
+    /// The attempt that has last got each GPU.
+    units: BTreeMap<(HostId, u32), (TaskId, Token)>,
     began: u64,
     cut_short: u64,
 }
@@ -95,6 +97,16 @@ impl Ledger {
         let before = inner.places.insert(place.into(), task).filter(|before| *before != task);
         if let Some(before) = before.filter(|before| inner.live.contains_key(before)) {
             self.violations.add(EXCLUSIVE, format!("task {task} began as {place} while task {before} ran"));
+        }
+    }
+
+    /// What began has got this GPU of a host.
+    pub(crate) fn take_unit(&self, unit: (HostId, u32), task: TaskId, token: Token) {
+        let inner = &mut *self.inner.lock().unwrap();
+        let is_live = |(task, token): &(TaskId, Token)| inner.live.get(task).is_some_and(|(live, ..)| live == token);
+        let before = inner.units.insert(unit, (task, token)).filter(|before| *before != (task, token));
+        if let Some((before, _)) = before.filter(is_live) {
+            self.violations.add(CAPACITY, format!("task {task} began with the GPU {unit:?} of task {before}"));
         }
     }
 

@@ -217,6 +217,10 @@ fn column<M: Message + Default>(rows: &impl Read, table: Table, of: fn(M) -> u64
     Ok(numbers)
 }
 
+fn numbered(units: &v1::Units) -> impl Iterator<Item = (&str, u32)> {
+    units.numbers.iter().map(|number| (&*units.name, *number))
+}
+
 /// What is reserved of a worker is what its tasks have.
 fn over_reserved(worker: &Worker, tasks: &[Task]) -> Option<String> {
     let here = tasks.iter().filter(|task| task::current(task).is_some_and(|attempt| attempt.worker == worker.id));
@@ -225,8 +229,16 @@ fn over_reserved(worker: &Worker, tasks: &[Task]) -> Option<String> {
         memory_bytes: sum.memory_bytes + wanted.memory_bytes,
         disk_bytes: sum.disk_bytes + wanted.disk_bytes,
     });
-    let is_held_for =
-        |task: &&Task| !task::is_ended(task) && task.instance.as_ref().is_some_and(|it| it.reserved_on == worker.id);
+    let is_held_for = |task: &&Task| {
+        task.claimed_on == worker.id
+            || !task::is_ended(task) && task.instance.as_ref().is_some_and(|it| it.reserved_on == worker.id)
+    };
+    let attempts = tasks.iter().filter_map(task::current).filter(|attempt| attempt.worker == worker.id);
+    let mut units: Vec<_> = attempts.flat_map(|attempt| &attempt.units).flat_map(numbered).collect();
+    units.sort_unstable();
+    if !worker.taken.iter().flat_map(numbered).eq(units) {
+        return Some(format!("of worker {} {:?} is taken, which is not what its tasks have", worker.id, worker.taken));
+    }
     if !worker.holds.iter().map(|hold| hold.task).eq(tasks.iter().filter(is_held_for).map(|task| task.id)) {
         return Some(format!("worker {} holds {:?}, which is not what waits for it", worker.id, worker.holds));
     }

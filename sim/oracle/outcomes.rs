@@ -153,6 +153,7 @@ fn has_failed(attempt: &Attempt) -> bool {
         | Reason::LeaseEnded
         | Reason::Lost
         | Reason::Drained
+        | Reason::Preempted
         | Reason::Unspecified => false,
     })
 }
@@ -183,10 +184,13 @@ fn wrong_end(submission: &Submission, task: &Task, ledger: &Ledger) -> Option<&'
     let Submission { spec, stopped, .. } = submission;
     let code: i32 = spec.command[2].parse().expect("written by the workload");
     let ran = ledger.ended_with(TaskId(task.id), 0) > 0;
+    let no_rerun = task.options.as_ref().is_some_and(|options| options.no_rerun);
+    let is_only_run_lost = no_rerun && task.attempts.last().is_some_and(|it| it.exit.is_some() && !has_failed(it));
     match task.phase() {
         TaskPhase::Succeeded if code != 0 || !ran => Some("it succeeded and never did"),
         TaskPhase::Stopped if !stopped => Some("nobody wanted it stopped"),
         TaskPhase::Failed if task.failures != spec.retries + 1 => Some("it was given up too early or too late"),
+        TaskPhase::Lost if is_only_run_lost => None,
         TaskPhase::Lost if task.losses <= TASK_LOSSES_MAX => Some("it was given up for lost too early"),
         TaskPhase::Succeeded | TaskPhase::Stopped | TaskPhase::Failed | TaskPhase::Lost => None,
         _ => Some("it has not ended"),

@@ -606,6 +606,12 @@ const AIMS: &[(&str, Aim)] = &[
             add(rng, plan, within, Fault::Cut { links: Links::Isolate { node }, span });
         }
     }),
+    ("claims-whose-leader-or-worker-goes", |rng, plan| {
+        (plan.has_placement, plan.submitters, plan.tasks) = (true, 1, 2);
+        add(rng, plan, 15_000, Fault::Transfer { to: 1 });
+        let (node, down) = (member(rng, plan), millis(rng, 500, 14_000));
+        add(rng, plan, 25_000, Fault::Kill { node, down });
+    }),
     ("a-schedule-through-a-long-outage", |rng, plan| {
         (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
         let fault =

@@ -122,6 +122,9 @@ pub struct Plan {
     /// Whether a team deploys into a namespace, and workers get credentials of their own.
     #[serde(default)]
     pub has_team: bool,
+    /// Whether workers have GPUs, for which tasks with priorities and rules compete.
+    #[serde(default)]
+    pub has_placement: bool,
     /// Whether actor nodes run beside the cluster.
     #[serde(default)]
     pub has_actors: bool,
@@ -315,6 +318,7 @@ impl Plan {
             has_workflows: false,
             has_schedule: false,
             has_team: false,
+            has_placement: false,
             has_actors: false,
             has_tuples: false,
             has_objects: false,
@@ -402,6 +406,7 @@ impl Plan {
             has_workflows: false,
             has_schedule: false,
             has_team: false,
+            has_placement: false,
             has_actors: false,
             has_tuples: false,
             has_objects: false,
@@ -443,6 +448,7 @@ impl Plan {
             plan.has_tuples |= rng.stream("plan/tuples").chance(120);
             plan.has_objects |= rng.stream("plan/objects").chance(120);
             plan.has_packages = plan.submitters > 0 && rng.stream("plan/packages").chance(100);
+            plan.has_placement |= plan.submitters > 0 && rng.stream("plan/placement").chance(150);
             plan.has_actors |= rng.stream("plan/actors").chance(120);
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
@@ -516,6 +522,9 @@ impl fmt::Display for Plan {
             self.history
         )?;
         writeln!(f, "{:?}", self.weather)?;
+        if self.has_placement {
+            writeln!(f, "tasks with priorities and rules compete for GPUs")?;
+        }
         if self.has_team {
             writeln!(f, "a team deploys into its namespace, and workers get credentials")?;
         }

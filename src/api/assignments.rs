@@ -2,14 +2,17 @@
 //!
 //! ```text
 //!   question ──► one confirmed read ──► look ──► what has changed since the look before, and its end
-//!   a change of the state ────────────► look ──► the same, if anything has changed for this worker
+//!   a change of this worker's rows ───► look ──► the same, if anything differs
 //! ```
+//!
+//! A look reads only the tasks that the state's feed names, and those that depend on keys.
 //!
 //! The first look answers a question, too: so whatever a worker has seen, from whomever, the next server shows no less.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
@@ -18,14 +21,19 @@ use tonic::{Request, Response, Status, Streaming};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Entered;
-use crate::ids::{ClusterId, Index, NodeId};
+use crate::ids::{ClusterId, Index, NodeId, TaskId};
 use crate::io::CREDENTIAL_INVALID;
-use crate::limits::{WATCH_PATIENCE, WATCH_PAUSE, WATCH_SILENCE, WATCHES_MAX};
+use crate::limits::{WATCH_PATIENCE, WATCH_PERIOD, WATCH_PERIOD_MAX, WATCH_SILENCE, WATCHES_MAX};
 use crate::proto::v1::{self, LookEnd, MemberRole, WatchReply, WatchRequest, watch_reply::Kind};
 use crate::raft::transport::REMOVED;
 use crate::server::{Caller, Server, desired, internal};
-use crate::state::{credential, member, volume};
+use crate::state::feed::Subscription;
+use crate::state::{credential, member, task, volume, worker};
 use crate::time::Monotonic;
+
+const QUESTIONS_A_SECOND: u64 = 200;
+const GATHER_WORKERS_A_MILLISECOND: u64 = 4;
+const GATHER_MAX: Duration = Duration::from_millis(100);
 
 /// The service for workers that keep no state.
 pub struct WorkService {
@@ -63,10 +71,12 @@ impl v1::work_server::Work for WorkService {
             worker: None,
             seen: Index(0),
             sent: BTreeMap::new(),
+            changes: None,
+            volatile: BTreeSet::new(),
+            has_orders: false,
             end: LookEnd::default(),
             parts: VecDeque::new(),
             heard: now,
-            pause_ends: now,
             _entered: entered,
         };
         let parts = stream::try_unfold(watching, |mut watching| async move {
@@ -91,15 +101,19 @@ struct Watching {
     /// The state that was looked at last.
     seen: Index,
     /// The hash of each task as it was sent.
-    sent: BTreeMap<u64, u64>,
+    sent: BTreeMap<TaskId, u64>,
+    /// What has changed for it; there is none before the first question.
+    changes: Option<Subscription>,
+    /// The tasks that every look reads again.
+    volatile: BTreeSet<TaskId>,
+    /// Its volumes have orders, which other workers' reports advance.
+    has_orders: bool,
     /// The end of the last look that was sent.
     end: LookEnd,
     /// What is left to send of one look.
     parts: VecDeque<WatchReply>,
     /// When the worker asked last.
     heard: Monotonic,
-    /// Until then no change is looked at.
-    pause_ends: Monotonic,
     _entered: Entered,
 }
 
@@ -108,13 +122,10 @@ impl Watching {
     async fn go_on(&mut self) -> Result<bool, Status> {
         let clock = self.server.io.clock.clone();
         let asked = {
-            let Self { server, asks, worker, seen, heard, pause_ends, .. } = self;
+            let Self { server, asks, changes, seen, volatile, has_orders, heard, .. } = self;
             let changed = async {
-                if worker.is_none() {
-                    return std::future::pending().await;
-                }
-                clock.sleep_until(*pause_ends).await;
-                server.raft.wait(|status| (status.applied > *seen).then_some(())).await;
+                let Some(changes) = changes else { return std::future::pending().await };
+                desired::changed(server, changes, (!volatile.is_empty() || *has_orders).then_some(*seen)).await;
             };
             tokio::select! {
                 biased;
@@ -132,13 +143,13 @@ impl Watching {
             Some(asked) => {
                 self.heard = clock.now();
                 let number = asked.asked;
+                self.gather().await?;
                 self.greet(asked)?;
                 self.confirm().await?;
                 self.look(Some(number))?;
             }
             None => self.look(None)?,
         }
-        self.pause_ends = clock.now() + WATCH_PAUSE;
         Ok(true)
     }
 
@@ -160,6 +171,20 @@ impl Watching {
             return Err(Status::permission_denied(format!("this credential is not that of worker {}", asked.worker)));
         }
         self.worker = Some((NodeId(asked.worker), asked.uuid));
+        self.changes = Some(self.server.reader.feed().subscribe(NodeId(asked.worker)));
+        Ok(())
+    }
+
+    /// Delays a question until the next multiple of a period that grows with the cluster. Questions then share their
+    /// confirmations, and the renewals that follow them share their commits.
+    async fn gather(&mut self) -> Result<(), Status> {
+        let workers = self.server.reader.shared_view().map_err(internal)?.0.workers_live;
+        let period = Duration::from_millis(workers / GATHER_WORKERS_A_MILLISECOND).min(GATHER_MAX);
+        let Some(past) = u128::from(self.heard.as_nanos()).checked_rem(period.as_nanos()) else { return Ok(()) };
+        let (clock, until) = (self.server.io.clock.clone(), self.heard + (period - Duration::from_nanos(past as u64)));
+        // An assignment does not wait for that.
+        let Some(changes) = &self.changes else { return Ok(()) };
+        let _ = clock.deadline(until, desired::changed(&self.server, changes, None)).await;
         Ok(())
     }
 
@@ -180,12 +205,13 @@ impl Watching {
     /// case.
     fn look(&mut self, asked: Option<u64>) -> Result<(), Status> {
         let Some((id, uuid)) = &self.worker else { return Ok(()) };
-        let (head, rows) = self.server.reader.view().map_err(internal)?;
-        if !credential::is_valid(&head, &rows, &self.caller.user).map_err(internal)? {
+        let view = self.server.reader.shared_view().map_err(internal)?;
+        let (head, rows) = &*view;
+        if !credential::is_valid(head, rows, &self.caller.user).map_err(internal)? {
             sometimes!("a revoked worker lost its assignments");
             return Err(Status::unauthenticated(CREDENTIAL_INVALID));
         }
-        let found = member::find(&rows, *id).map_err(internal)?.filter(|member| member.uuid == *uuid);
+        let found = member::find(rows, *id).map_err(internal)?.filter(|member| member.uuid == *uuid);
         let address = match found {
             Some(member) if member.role() == MemberRole::Worker => member.address,
             Some(member) if member.role() == MemberRole::Removed => {
@@ -199,33 +225,51 @@ impl Watching {
                 return Err(Status::failed_precondition(text));
             }
         };
-        let look = desired::look(&head, &rows, *id).map_err(internal)?;
-        self.seen = look.index;
-        let now: BTreeMap<u64, u64> = look.tasks.iter().map(|task| (task.id, xxh3_64(&task.encode_to_vec()))).collect();
-        let changed = look.tasks.iter().filter(|task| self.sent.get(&task.id) != now.get(&task.id));
-        let gone = self.sent.keys().filter(|id| !now.contains_key(id));
-        let parts = changed.map(|task| Kind::Task(task.clone())).chain(gone.map(|id| Kind::Gone(*id)));
-        self.parts.extend(parts.map(|kind| WatchReply { kind: Some(kind) }));
-        // Of all members that ever were, these few are looked up: it is done for every worker, and often.
-        let status = self.server.raft.status();
-        let inside: BTreeSet<NodeId> = status.voters.iter().chain(&status.learners).copied().collect();
-        let servers = inside.into_iter().map(|id| member::find(&rows, id)).collect::<Result<Vec<_>, _>>();
-        let servers = servers.map_err(internal)?.into_iter().flatten().filter(member::is_server);
+        let (id, index) = (*id, Index(head.applied_index));
+        self.seen = index;
+        let changed = self.changes.as_ref().and_then(|changes| changes.take(index));
+        let mut ids = BTreeSet::from_iter(match changed {
+            Some(changed) => changed,
+            None => {
+                task::ids_of_worker(rows, id).map_err(internal)?.into_iter().chain(self.sent.keys().copied()).collect()
+            }
+        });
+        ids.append(&mut self.volatile);
+        for task in ids {
+            let Some(mut row) = task::for_worker(rows, id, task).map_err(internal)? else {
+                self.parts.extend(self.sent.remove(&task).map(|_| WatchReply { kind: Some(Kind::Gone(task.0)) }));
+                continue;
+            };
+            desired::supply(head, rows, &mut row).map_err(internal)?;
+            self.volatile.extend(desired::is_volatile(&row).then_some(task));
+            let hash = xxh3_64(&row.encode_to_vec());
+            if self.sent.insert(task, hash) != Some(hash) {
+                self.parts.push_back(WatchReply { kind: Some(Kind::Task(row)) });
+            }
+        }
+        let work = volume::work(head, rows, id).map_err(internal)?;
+        self.has_orders = work.as_ref().is_some_and(|work| !work.volumes.is_empty());
         let end = LookEnd {
-            applied_index: look.index.0,
-            epoch: look.epoch.unwrap_or(0),
+            applied_index: index.0,
+            epoch: worker::find(rows, id).map_err(internal)?.map_or(0, |worker| worker.epoch),
             answered: asked.unwrap_or(self.end.answered),
-            tasks: now.len() as u64,
+            tasks: self.sent.len() as u64,
             address,
-            servers: servers.map(|member| member.address).collect(),
-            volumes: volume::work(&head, &rows, *id).map_err(internal)?.map(|work| work.encode_to_vec().into()),
+            servers: member::servers(rows).map_err(internal)?.into_iter().map(|member| member.address).collect(),
+            volumes: work.map(|work| work.encode_to_vec().into()),
+            period_ms: period(head.workers_live).as_millis() as u32,
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);
         if asked.is_some() || !self.parts.is_empty() || elsewhere || end.volumes != self.end.volumes {
             self.parts.push_back(WatchReply { kind: Some(Kind::End(end.clone())) });
-            (self.sent, self.end) = (now, end);
+            self.end = end;
         }
         Ok(())
     }
+}
+
+/// How often each worker is to ask, so that all together ask about [`QUESTIONS_A_SECOND`] times besides their renewals.
+fn period(workers: u64) -> Duration {
+    Duration::from_millis(workers * 1_000 / QUESTIONS_A_SECOND).clamp(WATCH_PERIOD, WATCH_PERIOD_MAX)
 }

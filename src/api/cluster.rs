@@ -51,6 +51,10 @@ impl Asker {
 
 impl ClusterService {
     pub(super) fn status_now(&self, caller: &Caller) -> Result<StatusReply, Status> {
+        self.status_of(caller, StatusRequest::default())
+    }
+
+    fn status_of(&self, caller: &Caller, request: StatusRequest) -> Result<StatusReply, Status> {
         let status = self.0.raft.status();
         let (head, rows) = self.0.reader.view().map_err(internal)?;
         // By how it changes it tells of rows.
@@ -64,6 +68,7 @@ impl ClusterService {
             let is_revoked = member.credential > 0 && credential::is_revoked(&rows, &member).unwrap_or_default();
             MemberStatus { member: Some(Member { uuid, ..member }), matched_index, is_revoked }
         };
+        let members = if request.servers_only { member::servers(&rows) } else { member::all(&rows) };
         Ok(StatusReply {
             cluster_id: self.0.identity.cluster.0,
             id: status.id.0,
@@ -75,7 +80,7 @@ impl ClusterService {
             first_index: status.first.0,
             last_index: status.last.0,
             version: env!("CARGO_PKG_VERSION").into(),
-            members: member::all(&rows).map_err(internal)?.into_iter().map(with_match).collect(),
+            members: members.map_err(internal)?.into_iter().map(with_match).collect(),
             cluster_time_ms: head.cluster_time_ms,
             digest: if may_all { head.rows_digest } else { 0 },
             joint: status.joint,
@@ -99,7 +104,7 @@ impl ClusterService {
             return Err(Status::unauthenticated(CREDENTIAL_INVALID));
         }
         let token = if let Some(Principal::Joining { id }) = caller.principal() { id } else { 0 };
-        let members = member::all(&rows).map_err(internal)?;
+        let members = member::relevant_to(&rows, &request.uuid, &request.address).map_err(internal)?;
         let cluster_id = self.0.identity.cluster.0;
         let (mut servers, others): (Vec<Member>, Vec<Member>) = members.into_iter().partition(member::is_server);
         // After `cairn init`, the founder's row has no port until its first announcement.
@@ -139,8 +144,11 @@ impl ClusterService {
                 _ => Ok(taken_in(&known.clone(), servers)),
             };
         }
-        let workers = || others.iter().filter(|member| member.role() == MemberRole::Worker);
-        if is_worker && workers().count() >= WORKERS_MAX {
+        let workers = || {
+            let all = member::all(&rows).map_err(internal)?;
+            Ok::<_, Status>(all.iter().filter(|member| member.role() == MemberRole::Worker).count())
+        };
+        if is_worker && head.members_added >= WORKERS_MAX as u64 && workers()? >= WORKERS_MAX {
             return Err(Status::failed_precondition(format!(
                 "too many stateless workers in this cluster (limit {WORKERS_MAX})"
             )));
@@ -178,8 +186,10 @@ impl ClusterService {
     async fn expect_here(&self, request: ExpectRequest, asker: &Asker) -> Result<ExpectReply, Status> {
         self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
-        let (servers, others): (Vec<Member>, Vec<Member>) =
-            member::all(&rows).map_err(internal)?.into_iter().partition(member::is_server);
+        let (servers, others): (Vec<Member>, Vec<Member>) = member::relevant_to(&rows, &[], &request.address)
+            .map_err(internal)?
+            .into_iter()
+            .partition(member::is_server);
         match live(&servers, &others).find(|member| member.address == request.address) {
             Some(same) if is_expected(&same) && same.standby == request.standby => {
                 return Ok(ExpectReply { id: same.id });
@@ -295,9 +305,8 @@ impl ClusterService {
     async fn move_here(&self, request: &MoveRequest, asker: &Asker) -> Result<MoveReply, Status> {
         self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
-        let mut members = member::all(&rows).map_err(internal)?;
-        members.retain(|member| member.role() != MemberRole::Removed);
-        let Some(mut member) = members.into_iter().find(|row| row.id == request.id && row.uuid == request.uuid) else {
+        let found = member::find(&rows, NodeId(request.id)).map_err(internal)?;
+        let Some(mut member) = found.filter(|row| row.role() != MemberRole::Removed && row.uuid == request.uuid) else {
             return Err(Status::not_found(format!("there is no member {} with this uuid", request.id)));
         };
         if member.address == request.address {
@@ -323,8 +332,7 @@ impl ClusterService {
     async fn remove_here(&self, id: NodeId, asker: &Asker) -> Result<RemoveReply, Status> {
         self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
-        let members = member::all(&rows).map_err(internal)?;
-        let Some(mut member) = members.into_iter().find(|member| member.id == id.0) else {
+        let Some(mut member) = member::find(&rows, id).map_err(internal)? else {
             return Err(Status::not_found(format!("there is no member {id}")));
         };
         if member.role() == MemberRole::Removed {
@@ -361,7 +369,7 @@ fn check_address(address: &str) -> Result<(), Status> {
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
-        self.status_now(&Caller::of(&request)).map(Response::new)
+        self.status_of(&Caller::of(&request), *request.get_ref()).map(Response::new)
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {

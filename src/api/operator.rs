@@ -54,7 +54,7 @@ impl OperatorService {
             Ok(report) => report.into_inner(),
             // An older version has its status only.
             Err(status) if status.code() == Code::Unimplemented => {
-                let mut request = Request::new(v1::StatusRequest {});
+                let mut request = Request::new(v1::StatusRequest::default());
                 request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
                 let status = ClusterClient::new(channel).status(request).await?.into_inner();
                 MemberReport { status: Some(v1::StatusReply { digest: 0, ..status }), ..MemberReport::default() }

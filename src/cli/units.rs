@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::NodeId;
-use crate::limits::LEASE_TTL_MAX;
+use crate::limits::{LEASE_TTL_MAX, OVERCOMMIT_MAX};
 use crate::state::task::SIGNALS;
 
 /// An amount in a file: a text as on the command line, or a bare number.
@@ -73,6 +73,13 @@ pub fn memory(text: &str) -> Result<u64, String> {
         Ok(count @ 1..1_048_576) => Err(format!("{count} bytes of memory: write {count}Mi for mebibytes")),
         _ => bytes(text),
     }
+}
+
+/// An overcommit factor such as `1.5`, in thousandths.
+pub fn factor(text: &str) -> Result<u64, String> {
+    let thousandths = text.parse::<f64>().ok().map(|factor| (factor * 1_000.0).round() as u64);
+    let wrong = || format!("{text:?} is not an overcommit factor: write a number from 1 to {}", OVERCOMMIT_MAX / 1_000);
+    thousandths.filter(|factor| (1_000..=OVERCOMMIT_MAX).contains(factor)).ok_or_else(wrong)
 }
 
 /// A signal: `INT`, `SIGINT` or `int`. Returns the first form.

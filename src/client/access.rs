@@ -38,7 +38,7 @@ impl Client {
     pub(super) fn qualify_query(&self, kind: &mut query_request::Kind) {
         use query_request::Kind;
         let name = match kind {
-            Kind::GetJob(v1::GetJob { name }) | Kind::GetTask(v1::GetTask { by: Some(By::Name(name)) }) => name,
+            Kind::GetJob(v1::GetJob { name }) | Kind::GetTask(v1::GetTask { by: Some(By::Name(name)), .. }) => name,
             Kind::PlanJob(v1::PlanJob { spec: Some(spec) }) => &mut spec.name,
             Kind::ListEvents(list) if !list.job.is_empty() => &mut list.job,
             _ => return,

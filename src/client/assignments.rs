@@ -28,7 +28,7 @@ use crate::ids::{Address, Index, NodeId, TaskId, Token};
 use crate::io::{Channel, Io, bearer, presenting};
 use crate::limits::{
     MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MIN, REQUEST_TIMEOUT, TASKS_LIVE_MAX, WATCH_PATIENCE, WATCH_PERIOD,
-    WORKER_ATTEMPT,
+    WATCH_PERIOD_MAX, WORKER_ATTEMPT,
 };
 use crate::proto::v1::work_client::WorkClient;
 use crate::proto::v1::{LookEnd, Task, VolumeWork, WatchRequest, WhoAmIReply, command::Kind, reply, watch_reply};
@@ -240,9 +240,9 @@ impl Remote {
             Err(_) => return late(),
         };
         let mut tasks: BTreeMap<TaskId, Task> = BTreeMap::new();
-        let mut whole = true;
+        let (mut whole, mut period) = (true, WATCH_PERIOD);
         let why = loop {
-            let until = if question.is_answered { question.next } else { question.due };
+            let until = if question.is_answered { question.sent + period } else { question.due };
             let wanted = async {
                 match question.is_answered {
                     true => self.wait(|known| (known.wanted > known.asked).then_some(())).await,
@@ -281,6 +281,7 @@ impl Remote {
                 Some(watch_reply::Kind::End(end)) => {
                     whole = true;
                     question.is_answered |= end.answered >= question.number;
+                    period = Duration::from_millis(end.period_ms.into()).clamp(WATCH_PERIOD, WATCH_PERIOD_MAX);
                     if let Err(status) = self.take(end, &tasks, server) {
                         break status;
                     }
@@ -357,8 +358,7 @@ struct Question {
     is_answered: bool,
     /// The deadline for the answer.
     due: Monotonic,
-    /// When to send the next poll.
-    next: Monotonic,
+    sent: Monotonic,
 }
 
 impl Question {
@@ -373,7 +373,7 @@ impl Question {
         let request = WatchRequest { cluster_id: cluster.0, worker: id.0, uuid: remote.uuid.clone(), asked: number };
         // If the previous poll is still unsent, this one times out and the stream is abandoned.
         let _ = asks.try_send(request);
-        Self { number, is_answered: false, due: now + WATCH_PATIENCE, next: now + WATCH_PERIOD }
+        Self { number, is_answered: false, due: now + WATCH_PATIENCE, sent: now }
     }
 }
 

@@ -33,7 +33,7 @@ impl Client {
         }
         let deadline = self.io.clock.now() + self.timeout;
         loop {
-            let status = self.status().await?;
+            let status = self.status_of(crate::proto::v1::StatusRequest { servers_only: true }).await?;
             // A worker-only node knows no format, and a new cluster takes a moment to reach its newest.
             if status.format == 0 && status.role == "worker" || status.format >= needed {
                 return Ok(());

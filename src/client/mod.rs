@@ -29,7 +29,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use tonic::{Code, Request, Status};
 
 use crate::error::{AuthReject, KvReject, Reject};
@@ -59,6 +60,8 @@ pub use watch::{Changes, KeyWatch};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for probing one member's health and status.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Members that are probed at once.
+const ASKED_AT_ONCE: usize = 512;
 /// How long a call goes unanswered before the notice callback runs.
 const SILENCE: Duration = Duration::from_secs(1);
 /// Pause between attempts.
@@ -285,9 +288,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn status(&self) -> Result<v1::StatusReply, ClientError> {
-        let status = self.attempts(|channel, _| {
-            Box::pin(async move { ClusterClient::new(channel).status(v1::StatusRequest {}).await })
-        });
+        self.status_of(v1::StatusRequest::default()).await
+    }
+
+    async fn status_of(&self, request: v1::StatusRequest) -> Result<v1::StatusReply, ClientError> {
+        let status =
+            self.attempts(|channel, _| Box::pin(async move { ClusterClient::new(channel).status(request).await }));
         status.await.map_err(ClientError::of_read)
     }
 
@@ -322,7 +328,7 @@ impl Client {
                 let channel = channel.ok_or_else(|| Status::invalid_argument("invalid address"))?;
                 let health =
                     HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await?.into_inner();
-                let status = ClusterClient::new(channel).status(v1::StatusRequest {}).await?.into_inner();
+                let status = ClusterClient::new(channel).status(v1::StatusRequest::default()).await?.into_inner();
                 Ok((health.status() == ServingStatus::Serving, status))
             }
         };
@@ -330,7 +336,8 @@ impl Client {
             let answer = self.io.clock.timeout(ASK_TIMEOUT, ask(member));
             async move { (NodeId(member.id), troubles::explained(answer.await)) }
         });
-        join_all(answers).await.into_iter().collect()
+        // Each question takes a socket, and a cluster may have thousands of workers.
+        futures_util::stream::iter(answers.collect::<Vec<_>>()).buffer_unordered(ASKED_AT_ONCE).collect().await
     }
 
     /// Reserves a member id for a node that will join from `address`. A `standby` does not vote until it is promoted.

@@ -130,7 +130,20 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn get_task(&self, by: By) -> Result<GetTaskReply, ClientError> {
-        match self.query(query_request::Kind::GetTask(GetTask { by: Some(by) })).await? {
+        self.task_reply(GetTask { by: Some(by), explain: false }).await
+    }
+
+    /// Like [`Self::get_task`], with the scheduler's choice: the best workers with their scores, or the victims. In a
+    /// large cluster this costs the member more.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn explain_task(&self, by: By) -> Result<GetTaskReply, ClientError> {
+        self.task_reply(GetTask { by: Some(by), explain: true }).await
+    }
+
+    async fn task_reply(&self, get: GetTask) -> Result<GetTaskReply, ClientError> {
+        match self.query(query_request::Kind::GetTask(get)).await? {
             query_reply::Kind::GetTask(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }

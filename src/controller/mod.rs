@@ -5,27 +5,27 @@ pub(crate) mod clocks;
 mod history;
 mod schedules;
 mod services;
+mod workers;
 
 pub use history::{Historian, History};
 pub use schedules::Schedules;
 pub use services::Services;
 pub(crate) use services::{Discovery, plan};
+pub(crate) use workers::Workers;
 
 use std::time::Duration;
 
 use crate::error::Fault;
 use crate::ids::NodeId;
-use crate::limits::{CAUGHT_UP_WITHIN, OUTAGE_MIN, WORKER_RENEWAL};
+use crate::limits::{CAUGHT_UP_WITHIN, EXPIRE_WORKERS_MAX, OUTAGE_MIN};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use crate::proto::v1::{self, Member, MemberRole, command::Kind};
 use crate::raft::core::{Role, Status};
-use crate::scheduler;
+use crate::scheduler::Scheduler;
 use crate::state::auth::ROOT;
 use crate::state::table::{Read, View};
-use crate::state::{
-    calendar, command, format, kv, lease, member, secret, service, session, task, tuple, worker, workflow,
-};
+use crate::state::{calendar, command, format, kv, lease, member, session, tuple, worker, workflow};
 use crate::time::{ClusterTime, WallTime};
 
 /// The commands that end sessions which have been idle for too long, the leases of workers which were not renewed, and those
@@ -40,11 +40,22 @@ pub fn expire(
     soon: ClusterTime,
     keep_time: bool,
 ) -> Result<Vec<v1::Command>, Fault> {
+    expire_among(head, rows, &worker::all(rows)?, soon, keep_time)
+}
+
+/// Like [`expire`], for a caller that has the workers' rows.
+pub(crate) fn expire_among<'a>(
+    head: &v1::Head,
+    rows: &impl Read,
+    workers: impl IntoIterator<Item = &'a v1::Worker>,
+    soon: ClusterTime,
+    keep_time: bool,
+) -> Result<Vec<v1::Command>, Fault> {
     let now = ClusterTime(head.cluster_time_ms);
     let leases: Vec<i64> = lease::ended(head, rows, soon)?.into_iter().map(|lease| lease.0).collect();
     let sessions: Vec<u64> = session::idle(rows, now)?.into_iter().map(|session| session.0).collect();
-    let expired = worker::all(rows)?.into_iter().filter(|worker| worker::is_expired(worker, now));
-    let workers: Vec<u64> = expired.map(|worker| worker.id).collect();
+    let expired = workers.into_iter().filter(|worker| worker::is_expired(worker, now));
+    let workers: Vec<u64> = expired.map(|worker| worker.id).take(EXPIRE_WORKERS_MAX).collect();
     let mut kinds = Vec::new();
     if !sessions.is_empty() {
         kinds.push(Kind::ExpireSessions(v1::ExpireSessions { sessions }));
@@ -62,54 +73,13 @@ pub fn expire(
     Ok(kinds.into_iter().map(|kind| command::plain(ROOT, kind)).collect())
 }
 
-/// The command that gives tasks to workers; `None` if there is none to give.
+/// The command that gives tasks to workers; `None` if there is none to give. It reads all workers and live tasks: the
+/// leader keeps a scheduler instead, which makes the same plan.
 ///
 /// # Errors
 /// The database failed.
 pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault> {
-    if head.tasks_pending == 0 || head.workers_live == 0 {
-        return Ok(None);
-    }
-    let now = ClusterTime(head.cluster_time_ms);
-    let workers = worker::of_members(rows)?;
-    // A worker that returns after an outage reports its ended instances, and registers a moment later. They wait for that.
-    let awaits_worker = |task: &v1::Task| {
-        let Some(last) = task.attempts.last().filter(|_| task.instance.is_some()) else { return false };
-        now < ClusterTime(last.ended_ms) + WORKER_RENEWAL
-            && workers.iter().any(|worker| worker.id == last.worker && service::is_awaited(head, worker, now))
-    };
-    let mut tasks = Vec::new();
-    for task in task::placeable(rows, now)? {
-        // One that needs a key waits for it.
-        if secret::missing(&kv::Store::of(head, rows), &task)?.is_none() && !awaits_worker(&task) {
-            tasks.push(task);
-        }
-    }
-    if head.format < format::VOLUMES {
-        tasks.iter_mut().try_for_each(|task| inherit_home(rows, task))?;
-    }
-    let mut crowds = scheduler::Crowds::new();
-    for task in tasks.iter().filter(|task| task.instance.is_some()) {
-        if !crowds.contains_key(&task.job) {
-            let pending = tasks.iter().filter(|other| other.job == task.job);
-            let places: Vec<u32> = pending.filter_map(|other| Some(other.instance.as_ref()?.place)).collect();
-            crowds.insert(task.job.clone(), scheduler::occupied(&service::instances(rows, &task.job)?, &places));
-        }
-    }
-    let assignments = scheduler::place_among(&tasks, &workers, now, crowds);
-    let wanted = !assignments.is_empty();
-    let kind = Kind::AssignTasks(v1::AssignTasks { assignments });
-    Ok(wanted.then_some(command::plain(ROOT, kind)))
-}
-
-/// Before format 7 an instance copies the home of its disk when it is created. Its predecessor may create the disk later.
-fn inherit_home(rows: &View, task: &mut v1::Task) -> Result<(), Fault> {
-    let Some(instance) = task.instance.as_mut().filter(|it| it.home == 0 && !it.volume.is_empty()) else {
-        return Ok(());
-    };
-    let others = service::instances(rows, &task.job)?.into_iter().filter_map(|other| other.instance);
-    instance.home = others.filter(|other| other.volume == instance.volume).map(|other| other.home).max().unwrap_or(0);
-    Ok(())
+    Ok(Scheduler::default().plan(head, rows, true)?.map(|plan| command::plain(ROOT, Kind::AssignTasks(plan))))
 }
 
 /// The command that does what is due of the runs of workflows; `None` if nothing is at `soon`, which the next stamp is not before.

@@ -343,6 +343,12 @@ pub trait Launcher: Send + Sync + 'static {
     /// An I/O error.
     fn list(&self) -> io::Result<Vec<Found>>;
 
+    /// Resolves when an attempt may have ended since the last such call resolved. It only shortens the worker's wait
+    /// for its next [`Self::list`], so it need not resolve at all.
+    fn exited(&self) -> futures_util::future::BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
     /// One attempt, whose launch has returned; `None` if it was removed. It touches no other, so another process may be
     /// launching meanwhile.
     ///

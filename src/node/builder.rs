@@ -15,7 +15,7 @@ use crate::raft::core::Flow;
 use crate::raft::manager::Observer;
 use crate::raft::tail::Retention;
 use crate::state::format;
-use crate::worker::WorkerConfig;
+use crate::worker::{Offer, WorkerConfig};
 
 /// How a node that has no identity yet gets one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +78,7 @@ pub struct NodeBuilder {
     pub(super) progress_interval: Duration,
     pub(super) role: Role,
     pub(super) worker: WorkerConfig,
+    pub(super) offer: Offer,
     pub(super) keeps_tasks: bool,
     pub(super) free_space_floor: u64,
     pub(super) keys_quota: u64,
@@ -116,6 +117,7 @@ impl NodeBuilder {
             progress_interval: limits::PROGRESS_INTERVAL,
             role: Role::default(),
             worker: WorkerConfig::default(),
+            offer: Offer::default(),
             keeps_tasks: false,
             free_space_floor: limits::FREE_SPACE_FLOOR,
             keys_quota: limits::KEYS_QUOTA,
@@ -204,6 +206,12 @@ impl NodeBuilder {
     /// Configures the node's worker. Has no effect without an [`Io::launcher`].
     pub fn worker(mut self, config: WorkerConfig) -> Self {
         self.worker = config;
+        self
+    }
+
+    /// Sets the worker's reserved resources, overcommit factors and counted resources. Default: none of them.
+    pub fn offer(mut self, offer: Offer) -> Self {
+        self.offer = offer;
         self
     }
 
@@ -335,6 +343,7 @@ impl NodeBuilder {
                 ))),
             }
         }
+        self.offer.check()?;
         let timeouts = limits::ELECTION_TIMEOUT_MIN..=limits::ELECTION_TIMEOUT_MAX;
         within("election timeout", &self.election_timeout, timeouts)?;
         within("connection threads", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;

@@ -14,22 +14,35 @@ use crate::ids::Index;
 use crate::invoker::Registrar;
 use crate::limits;
 use crate::pool::Pool;
+use crate::proto::v1::{self, command::Kind};
+use crate::raft::core::Role;
+use crate::scheduler::Scheduler;
 use crate::server::Server;
 use crate::state::auth::ROOT;
 use crate::state::{calendar, command, format, member, workflow};
 use crate::time::Monotonic;
 
-/// Runs the controllers, once in each control period: expiry, compaction, formats, promotion of learners.
+/// A round of the scheduler that takes less is followed by no pause.
+const ROUND_SHORT: Duration = Duration::from_millis(2);
+
+/// Runs the controllers, once in each control period and when a user has changed a service: expiry, jobs, compaction,
+/// formats, promotion of learners.
 pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historian: Historian) {
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
     let mut registrar = Registrar::default();
+    // A pass over many services can take longer than Raft can wait.
+    let thread = Pool::new(&*server.io.spawn, "controllers", 1, 1);
+    let mut took = Duration::ZERO;
     // A new cluster refuses most commands until it has its format and its calendar, so neither waits for a period.
     let mut is_urgent = server.reader.shared_view().is_ok_and(|view| view.0.format == format::FIRST);
     loop {
         match std::mem::take(&mut is_urgent) {
             true => drop(server.io.clock.timeout(limits::CONTROL_PERIOD, wait_confirmed(&server)).await),
-            false => server.io.clock.sleep(limits::CONTROL_PERIOD).await,
+            false if jobs.services.is_behind => server.io.clock.sleep(took.min(limits::CONTROL_PERIOD)).await,
+            false => {
+                let _ = server.io.clock.timeout(limits::CONTROL_PERIOD, server.reader.feed().services.notified()).await;
+            }
         }
         let oldest = match server.reader.view() {
             Ok((head, _)) => historian.look(server.io.clock.now(), &head),
@@ -37,6 +50,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
         };
         if !server.leads() || !server.raft.is_time_anchored() {
             jobs.leads_since = None;
+            jobs.services.is_behind = false;
             continue;
         }
         // Entries carry cluster time: while anything may expire, it must advance without clients, too.
@@ -44,7 +58,13 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
         if keep_time {
             last_stamp = server.io.clock.now();
         }
-        match control_once(&server, &mut jobs, keep_time, oldest, voters_max).await {
+        let (began, member) = (server.io.clock.now(), server.clone());
+        let Ok((decided, returned)) = thread.run(move |_| (decide(&member, &mut jobs, keep_time), jobs)).await else {
+            return;
+        };
+        jobs = returned;
+        took = server.io.clock.now().since(began);
+        match async { carry_out(&server, decided?, oldest, voters_max).await }.await {
             Ok(has_raised) => is_urgent = has_raised,
             Err(fault) => return server.io.spawn.fail_stop(fault),
         }
@@ -60,50 +80,55 @@ struct Jobs {
     leads_since: Option<Monotonic>,
 }
 
-/// Returns whether the format has changed.
-async fn control_once(
-    server: &Server,
-    jobs: &mut Jobs,
-    keep_time: bool,
-    oldest: Option<u64>,
-    voters_max: usize,
-) -> Result<bool, Fault> {
+/// What one pass of the controllers has decided.
+struct Decided {
+    raise: Option<v1::Command>,
+    /// To be proposed one after the other.
+    commands: Vec<v1::Command>,
+    /// One for each service that is to change.
+    changes: Vec<v1::Command>,
+    servers: Vec<v1::Member>,
+    based_on: Index,
+    format: u32,
+}
+
+fn decide(server: &Server, jobs: &mut Jobs, keep_time: bool) -> Result<Decided, Fault> {
     let clock = &server.io.clock;
-    let (commands, raise, members, based_on, format) = {
-        let (head, rows) = server.reader.view()?;
-        let (soon, members) = (server.raft.cluster_time(), member::all(&rows)?);
-        let raise = controller::raise_format(&head, &members, |id| server.newest_format_of(id));
-        let since = *jobs.leads_since.get_or_insert(clock.now());
-        let is_new = clock.now().since(since) < limits::OUTAGE_MIN / 2;
-        let current = calendar::target_at(&head, soon).unwrap_or_default();
-        let wall =
-            controller::clocks::agreed_time(server.raft.wall_clocks(), server.raft.status().voters.len(), current);
-        let calendar = wall.and_then(|wall| controller::set_calendar(&head, soon, wall, is_new));
-        let sets_back = calendar.is_some() && calendar::at(&head, soon) > wall;
-        let mut commands = controller::expire(&head, &rows, soon, keep_time)?;
-        commands.extend(calendar);
-        // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait
-        // until that time has really come.
-        if !sets_back {
-            commands.extend(jobs.schedules.due(&head, &rows, soon)?);
-        }
-        if head.needs_credential_key && head.credential_key.is_empty() {
-            commands.push(command::plain(ROOT, server.draw_credential_key()));
-        }
-        commands.extend(jobs.services.due(&head, &rows, soon)?);
-        (commands, raise, members, Index(head.applied_index), head.format)
-    };
+    let (head, rows) = server.reader.view()?;
+    let (soon, servers) = (server.raft.cluster_time(), member::servers(&rows)?);
+    let raise = controller::raise_format(&head, &servers, |id| server.newest_format_of(id));
+    let since = *jobs.leads_since.get_or_insert(clock.now());
+    let is_new = clock.now().since(since) < limits::OUTAGE_MIN / 2;
+    let current = calendar::target_at(&head, soon).unwrap_or_default();
+    let wall = controller::clocks::agreed_time(server.raft.wall_clocks(), server.raft.status().voters.len(), current);
+    let calendar = wall.and_then(|wall| controller::set_calendar(&head, soon, wall, is_new));
+    let sets_back = calendar.is_some() && calendar::at(&head, soon) > wall;
+    let changes = jobs.services.due(&head, &rows, soon)?;
+    let mut commands = controller::expire_among(&head, &rows, jobs.services.workers.all(), soon, keep_time)?;
+    commands.extend(calendar);
+    // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait
+    // until that time has really come.
+    if !sets_back {
+        commands.extend(jobs.schedules.due(&head, &rows, soon)?);
+    }
+    if head.needs_credential_key && head.credential_key.is_empty() {
+        commands.push(command::plain(ROOT, server.draw_credential_key()));
+    }
+    Ok(Decided { raise, commands, changes, servers, based_on: Index(head.applied_index), format: head.format })
+}
+
+/// Proposes what was decided, and returns whether the format has changed.
+async fn carry_out(server: &Server, decided: Decided, oldest: Option<u64>, voters_max: usize) -> Result<bool, Fault> {
+    let (clock, Decided { raise, commands, changes, servers, based_on, format }) = (&server.io.clock, decided);
     sometimes!(oldest.is_some(), "a leader compacted by itself");
-    // A proposal that fails is made again in the next period.
     if let Some(raise) = raise {
         let proposal = server.raft.propose_for(raise.encode_to_vec().into(), based_on);
         let _ = clock.timeout(limits::REQUEST_TIMEOUT, proposal).await;
     }
-    for command in commands.into_iter().chain(oldest.map(controller::compact)) {
-        let _ =
-            clock.timeout(limits::REQUEST_TIMEOUT, server.raft.propose(command.encode_to_vec().into(), false)).await;
+    for command in commands.into_iter().chain(changes).chain(oldest.map(controller::compact)) {
+        propose(server, command).await;
     }
-    if let Some(change) = controller::promote(&server.raft.status(), &members, voters_max) {
+    if let Some(change) = controller::promote(&server.raft.status(), &servers, voters_max) {
         let _ = clock.timeout(limits::REQUEST_TIMEOUT, server.raft.change_members(change, based_on)).await;
     }
     Ok(server.reader.shared_view()?.0.format != format)
@@ -141,39 +166,70 @@ pub(super) async fn turn_runs(server: Arc<Server>) {
     }
 }
 
-/// Runs the scheduler, and the removal of compacted rows, whenever the state has changed.
-pub(super) async fn schedule(server: Arc<Server>) {
+/// Removes compacted rows whenever there are any.
+pub(super) async fn sweep(server: Arc<Server>) {
     let clock = server.io.clock.clone();
-    // Placing many large tasks takes longer than Raft can wait.
-    let thread = Pool::new(&*server.io.spawn, "scheduler", 1, 1);
     let mut seen = Index(0);
     loop {
-        // Without a change, too: the pause before a retry may have ended.
         let changed = server.raft.wait(|status| (status.applied > seen).then_some(status.applied));
         seen = clock.timeout(limits::CONTROL_PERIOD, changed).await.unwrap_or(seen);
-        let (began, mut took) = (clock.now(), Duration::ZERO);
         if server.leads() {
-            let reader = server.reader.clone();
-            let look = move |_| {
-                let (head, rows) = reader.view()?;
-                Ok((controller::assign(&head, &rows)?, controller::sweep(&head)))
+            let sweep = match server.reader.shared_view() {
+                Ok(view) => controller::sweep(&view.0),
+                Err(fault) => return server.io.spawn.fail_stop(fault),
             };
-            let (assign, sweep) = match thread.run(look).await {
-                Ok(Ok(commands)) => commands,
-                Ok(Err(fault)) => return server.io.spawn.fail_stop(fault),
-                Err(_) => return, // this node stops
-            };
-            took = clock.now().since(began);
-            // Each sweep goes on where the one before has ended. A proposal that fails is made again in the next round.
-            let sweeps = std::iter::repeat_n(sweep, limits::SWEEPS_AT_ONCE).flatten();
-            join_all(assign.into_iter().chain(sweeps).map(|command| {
-                let proposal = server.raft.propose(command.encode_to_vec().into(), false);
-                clock.timeout(limits::REQUEST_TIMEOUT, proposal)
-            }))
-            .await;
+            // Each sweep goes on where the one before has ended.
+            join_all(std::iter::repeat_n(sweep, limits::SWEEPS_AT_ONCE).flatten().map(|it| propose(&server, it))).await;
         }
-        // Under load the state changes all the time: the pause gathers tasks for one round. A long round is followed by a longer pause,
-        // so that other work goes on.
-        clock.sleep(limits::SCHEDULE_PAUSE.max(took * 4).min(limits::CONTROL_PERIOD)).await;
+        clock.sleep(limits::SCHEDULE_PAUSE).await;
     }
+}
+
+/// Runs a round of the scheduler whenever a pending task may have become placeable, and once in each control period.
+pub(super) async fn schedule(server: Arc<Server>) {
+    let clock = server.io.clock.clone();
+    // A round can take longer than Raft can wait.
+    let thread = Pool::new(&*server.io.spawn, "scheduler", 1, 1);
+    let mut scheduler = Scheduler::default();
+    let mut thorough_at = clock.now();
+    loop {
+        if !server.leads() {
+            // A follower frees the copy, also on that thread.
+            let copy = std::mem::take(&mut scheduler);
+            let _ = thread.run(move |_| drop(copy)).await;
+            server.raft.wait(|status| (status.role == Role::Leader).then_some(())).await;
+        }
+        let began = clock.now();
+        let is_thorough = began >= thorough_at;
+        if is_thorough {
+            thorough_at = began + limits::CONTROL_PERIOD;
+        }
+        let reader = server.reader.clone();
+        let round = move |_| {
+            let plan = reader.view().and_then(|(head, rows)| scheduler.plan(&head, &rows, is_thorough));
+            (scheduler, plan)
+        };
+        let Ok((returned, plan)) = thread.run(round).await else { return };
+        scheduler = returned;
+        match plan {
+            Err(fault) => return server.io.spawn.fail_stop(fault),
+            // Tasks that arrive meanwhile share the next round, which the commit starts.
+            Ok(Some(plan)) => propose(&server, command::plain(ROOT, Kind::AssignTasks(plan))).await,
+            // Rounds that place nothing take at most half of a thread. Timers are too coarse for the short ones.
+            Ok(None)
+                if let took = clock.now().since(began)
+                    && took >= ROUND_SHORT =>
+            {
+                clock.sleep(took.min(limits::TICK)).await
+            }
+            Ok(None) => {}
+        }
+        let _ = clock.deadline(thorough_at, server.reader.feed().scheduler.notified()).await;
+    }
+}
+
+/// Proposes a command of the leader's own. One that fails is decided again later.
+async fn propose(server: &Server, command: v1::Command) {
+    let proposal = server.raft.propose(command.encode_to_vec().into(), false);
+    let _ = server.io.clock.timeout(limits::REQUEST_TIMEOUT, proposal).await;
 }

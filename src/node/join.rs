@@ -233,7 +233,7 @@ async fn who(io: &Io, address: &Address) -> Option<(ClusterId, NodeId)> {
 /// What whoever answers at an address says of itself.
 pub(crate) async fn status(io: &Io, channel: Channel) -> Option<StatusReply> {
     let mut client = ClusterClient::new(channel);
-    let reply = io.clock.timeout(OTHERS_TIMEOUT, client.status(StatusRequest {})).await;
+    let reply = io.clock.timeout(OTHERS_TIMEOUT, client.status(StatusRequest { servers_only: true })).await;
     Some(reply.ok()?.ok()?.into_inner())
 }
 
@@ -292,8 +292,8 @@ async fn move_to(server: &Arc<Server>, request: &MoveRequest, seeds: &[Address])
     let leader = server.raft.status().leader.map(|id| server.address_of(id)).transpose()?.flatten();
     // Whoever stayed where it was knows where the leader is now.
     let (_, rows) = server.reader.view().map_err(internal)?;
-    let others = member::all(&rows).map_err(internal)?.into_iter();
-    let others = others.filter(|member| member::is_server(member) && member.id != request.id);
+    let others = member::servers(&rows).map_err(internal)?.into_iter();
+    let others = others.filter(|member| member.id != request.id);
     let others: Vec<Address> = others.filter_map(|member| member.address.parse().ok()).collect();
     drop(rows);
     let mut last = Status::unavailable("no leader is known");

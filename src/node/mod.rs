@@ -36,7 +36,7 @@ pub use crate::{
     raft::core::{Flow, Status},
     raft::log::Identity,
     raft::tail::Retention,
-    worker::WorkerConfig,
+    worker::{Offer, WorkerConfig},
 };
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

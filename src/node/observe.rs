@@ -76,7 +76,7 @@ impl Node {
     pub(crate) fn check_advertised(&self) -> TaskHandle {
         let (io, address, identity) = (self.io.clone(), self.advertised.clone(), self.identity);
         let check = async move {
-            let mut request = Request::new(StatusRequest {});
+            let mut request = Request::new(StatusRequest { servers_only: true });
             request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
             let mut client = ClusterClient::new(io.connect_to_self(&address));
             let why = match io.clock.timeout(NO_LEADER_PATIENCE, client.status(request)).await {

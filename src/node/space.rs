@@ -123,7 +123,7 @@ async fn hand_over(server: &Server) {
     for id in status.voters.iter().filter(|id| **id != status.id && status.active.contains(id)) {
         let found = server.reader.view().and_then(|(_, rows)| member::find(&rows, *id));
         let Some(address) = found.ok().flatten().and_then(|member| member.address.parse().ok()) else { continue };
-        let mut request = Request::new(StatusRequest {});
+        let mut request = Request::new(StatusRequest { servers_only: true });
         request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
         let mut client = ClusterClient::new(server.io.network.connect(&address));
         let answer = clock.timeout(SPACE_PERIOD, client.status(request)).await;

@@ -22,6 +22,7 @@ use crate::metrics::Metrics;
 use crate::raft::log::{Identity, Log};
 use crate::raft::manager::{self, Setup};
 use crate::raft::owner::StateMachine as _;
+use crate::server::desired::OwnWorker;
 use crate::server::{Bounds, Server};
 use crate::state::member;
 use crate::worker::{self, Worker, WorkerConfig};
@@ -132,6 +133,7 @@ impl NodeBuilder {
                 Box::pin(controllers::control(server.clone(), self.voters_max, Historian::new(self.history))),
             ),
             io.spawn.spawn("scheduler", Box::pin(controllers::schedule(server.clone()))),
+            io.spawn.spawn("sweeps", Box::pin(controllers::sweep(server.clone()))),
             io.spawn.spawn("runs", Box::pin(controllers::turn_runs(server.clone()))),
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
             io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
@@ -149,7 +151,10 @@ impl NodeBuilder {
         tasks.push(io.spawn.spawn("blobs", Box::pin(api::blobs::FilesService(server.clone()).repair())));
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
-        let start = |outputs| Worker::start_traced(io.clone(), called, config, server.clone(), outputs, tracer.clone());
+        let start = |outputs| {
+            let desired = Arc::new(OwnWorker::new(server.clone()));
+            Worker::start_traced(io.clone(), called, (config, self.offer), desired, outputs, tracer.clone())
+        };
         let worker = outputs.map(start);
         tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
         let life = Life::Member { server, incarnation, invoker, ingress };

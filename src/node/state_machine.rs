@@ -56,7 +56,7 @@ impl StateMachine for State {
 
     fn peers(&self) -> Result<BTreeMap<NodeId, Address>, Fault> {
         let (_, rows) = self.reader().view()?;
-        let servers = member::all(&rows)?.into_iter().filter(member::is_server);
+        let servers = member::servers(&rows)?.into_iter();
         servers
             .map(|member| {
                 let address = member.address.parse().context(|| format!("read the address of member {}", member.id))?;

@@ -25,6 +25,7 @@ use crate::worker::{self, Desired, Worker, WorkerConfig};
 
 /// Starts a worker that keeps no state.
 pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
+    builder.offer.check()?;
     builder.io = enrol::guard(builder.io)?;
     let (listener, address) = builder.bind().await?;
     let bound = listener.address();
@@ -59,7 +60,14 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     tasks.extend(sending);
     let keeps_tasks = builder.keeps_tasks;
     let config = WorkerConfig { host: address.host().into(), ..builder.worker };
-    let worker = Worker::start_traced(io.clone(), (identity.id, life), config, remote.clone(), outputs, tracer.clone());
+    let worker = Worker::start_traced(
+        io.clone(),
+        (identity.id, life),
+        (config, builder.offer),
+        remote.clone(),
+        outputs,
+        tracer.clone(),
+    );
     tracing::info!(cluster = identity.cluster.hex(), worker = %identity.id, %bound, "started");
     let life = Life::Worker(remote);
     let worker = Some(worker);

@@ -1,6 +1,7 @@
 //! What the state wants of this member's own worker. It sees the member's own replica, which may be behind.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -9,9 +10,11 @@ use super::Server;
 use crate::error::Fault;
 use crate::ids::{Address, Index, NodeId};
 use crate::io::{Channel, Io};
+use crate::limits::WATCH_PAUSE;
 use crate::proto::v1::{self, TaskPhase, command::Kind, reply};
 use crate::state::auth::ROOT;
 use crate::state::command::{self, Checked};
+use crate::state::feed::Subscription;
 use crate::state::kv::Store;
 use crate::state::table::View;
 use crate::state::{credential, member, secret, task, template, volume, worker};
@@ -37,8 +40,8 @@ impl Desired for Server {
     }
 
     fn servers(&self) -> Vec<Address> {
-        let members = self.reader.view().and_then(|(_, rows)| member::all(&rows)).unwrap_or_default();
-        let others = members.iter().filter(|member| member.id != self.identity.id.0 && member::is_server(member));
+        let members = self.reader.view().and_then(|(_, rows)| member::servers(&rows)).unwrap_or_default();
+        let others = members.iter().filter(|member| member.id != self.identity.id.0);
         others.filter_map(|member| member.address.parse().ok()).collect()
     }
 
@@ -57,19 +60,93 @@ impl Desired for Server {
     }
 }
 
+/// A member as its own worker sees it. Unlike the [`Server`] itself, it wakes the worker only for its own changes.
+pub(crate) struct OwnWorker {
+    server: Arc<Server>,
+    changes: Subscription,
+    /// A task of the last look [depends on other rows](is_volatile).
+    is_volatile: AtomicBool,
+}
+
+impl OwnWorker {
+    pub(crate) fn new(server: Arc<Server>) -> Self {
+        let changes = server.reader.feed().subscribe(server.identity.id);
+        Self { server, changes, is_volatile: AtomicBool::default() }
+    }
+}
+
+impl Desired for OwnWorker {
+    fn look(&self) -> Result<Option<Look>, Fault> {
+        let look = self.server.look()?;
+        self.is_volatile.store(look.iter().any(|look| look.tasks.iter().any(is_volatile)), Ordering::Relaxed);
+        Ok(look)
+    }
+
+    fn volumes(&self) -> Result<Option<v1::VolumeWork>, Fault> {
+        self.server.volumes()
+    }
+
+    fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {
+        Box::pin(async move {
+            changed(&self.server, &self.changes, self.is_volatile.load(Ordering::Relaxed).then_some(seen)).await;
+            self.server.raft.status().applied
+        })
+    }
+
+    fn up_to_date(&self) -> BoxFuture<'_, Result<(), String>> {
+        self.server.up_to_date()
+    }
+
+    fn servers(&self) -> Vec<Address> {
+        self.server.servers()
+    }
+
+    fn volume_source(&self, io: &Io, home: NodeId, address: &str) -> Option<Channel> {
+        self.server.volume_source(io, home, address)
+    }
+
+    fn execute(&self, kind: Kind, patience: Duration) -> BoxFuture<'_, Result<reply::Kind, Refusal>> {
+        Desired::execute(&*self.server, kind, patience)
+    }
+}
+
+/// Waits for a change of a worker's own rows. For a worker that depends on other rows, any entry after `seen` is one.
+pub(crate) async fn changed(server: &Server, changes: &Subscription, seen: Option<Index>) {
+    let Some(seen) = seen else { return changes.changed().await };
+    let any = async {
+        server.io.clock.sleep(WATCH_PAUSE).await;
+        server.raft.wait(|status| (status.applied > seen).then_some(())).await;
+    };
+    tokio::select! {
+        biased;
+        () = changes.changed() => {}
+        () = any => {}
+    }
+}
+
+/// Whether what a worker is told of a task can change although the task's row does not.
+pub(crate) fn is_volatile(task: &v1::Task) -> bool {
+    let is_supplied = task.options.as_ref().is_some_and(|it| !it.secrets.is_empty() || it.is_client());
+    let is_starting = task.phase() == TaskPhase::Assigned;
+    is_starting && is_supplied || !template::of(task).is_empty() && (is_starting || task.instance.is_some())
+}
+
+/// Adds what a task reads from other rows: secrets, its credential, and the inputs of its templates.
+pub(crate) fn supply(head: &v1::Head, rows: &View, task: &mut v1::Task) -> Result<(), Fault> {
+    if task.phase() == TaskPhase::Assigned {
+        secret::reveal(&Store::of(head, rows), task)?;
+        credential::supply(head, rows, task)?;
+    }
+    template::supply(&Store::of(head, rows), task)
+}
+
 /// What a state wants of a worker.
 ///
 /// # Errors
 /// The database failed.
 pub fn look(head: &v1::Head, rows: &View, worker: NodeId) -> Result<Look, Fault> {
     let mut tasks = task::of_worker(rows, worker)?;
-    for task in tasks.iter_mut().filter(|task| task.phase() == TaskPhase::Assigned) {
-        secret::reveal(&Store::of(head, rows), task)?;
-        credential::supply(head, rows, task)?;
-    }
-    for task in &mut tasks {
-        template::supply(&Store::of(head, rows), task)?;
-    }
+    tasks.iter_mut().try_for_each(|task| supply(head, rows, task))?;
     let tasks = Arc::new(tasks);
     let epoch = worker::find(rows, worker)?.map(|worker| worker.epoch);
     Ok(Look { index: Index(head.applied_index), epoch, tasks, live: true })

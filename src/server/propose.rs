@@ -182,9 +182,9 @@ impl Server {
                 false => Ok(()),
             };
         }
-        let members = member::all(&rows).map_err(internal)?;
+        let members = member::servers(&rows).map_err(internal)?;
         let servers = |is_it: &dyn Fn(Option<u32>) -> bool| -> Vec<String> {
-            let ids = members.iter().filter(|member| member::is_server(member)).map(|member| NodeId(member.id));
+            let ids = members.iter().map(|member| NodeId(member.id));
             ids.filter(|id| is_it(self.newest_format_of(*id))).map(|id| id.to_string()).collect()
         };
         let (old, unheard) = (servers(&|newest| newest.is_some_and(|it| it < format)), servers(&|it| it.is_none()));

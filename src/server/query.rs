@@ -15,12 +15,12 @@ use crate::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use crate::proto::v1::{self, NamespacePermission as Permission, TaskPhase, get_task::By};
+use crate::proto::v1::{self, NamespacePermission as Permission, get_task::By};
 use crate::state::auth::{DASHBOARD_ROLE, Rights};
 use crate::state::kv::{NoAnswer, Store, check_txn_within};
 use crate::state::namespace::permit::Deployer;
 use crate::state::table::View;
-use crate::state::{calendar, command, job, lease, namespace, secret, service, task, volume, worker, workflow};
+use crate::state::{calendar, command, job, lease, namespace, task, worker, workflow};
 use crate::time::{ClusterTime, Monotonic};
 use crate::{controller, scheduler};
 
@@ -267,7 +267,7 @@ impl Query for v1::GetTask {
     type Answer = v1::GetTaskReply;
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetTaskReply, NoAnswer> {
-        let mut found = match &self.by {
+        let found = match &self.by {
             Some(By::Id(id)) => task::find(rows, TaskId(*id))?,
             Some(By::Name(name)) => {
                 rights.in_namespace(Some(namespace::of(name)), Permission::View)?;
@@ -276,31 +276,18 @@ impl Query for v1::GetTask {
             None => None,
         };
         rights.in_namespace(found.as_ref().map(namespace::of_task), Permission::View)?;
-        if let Some(task) = found.as_mut().filter(|task| task.phase() == TaskPhase::Pending) {
-            volume::attach(rows, task)?;
-        }
-        let now = ClusterTime(head.cluster_time_ms);
-        let pending = found.as_ref().filter(|task| task.phase() == TaskPhase::Pending);
-        let missing = pending.map(|task| secret::missing(&Store::of(head, rows), task)).transpose()?.flatten();
-        let predecessor = pending.map(|task| service::predecessor(rows, task)).transpose()?.flatten();
-        let waiting_for = match pending {
-            _ if let Some(other) = predecessor => format!("its predecessor, task {}, has not ended", other.id),
-            _ if missing.is_some() => format!("the key {} does not exist", missing.unwrap_or_default()),
-            Some(task) if let Some(cause) = volume::waits_for(task) => cause.into(),
-            Some(task) if task.not_before_ms > now.0 => {
-                "the pause after an attempt that failed, or was lost again".into()
-            }
-            Some(task) => scheduler::explain_text(task, &worker::of_members(rows)?, now),
-            None => found.as_ref().and_then(task::progress).unwrap_or_default().into(),
-        };
-        let mut workers = Vec::new();
-        for worker in pending.map(|_| worker::of_members(rows)).transpose()?.unwrap_or_default() {
-            let unfit = pending.and_then(|task| scheduler::unfit(task, &worker, now));
-            let lacks = unfit.as_ref().map(ToString::to_string).unwrap_or_default();
-            let help = unfit.map(|unfit| unfit.help(worker.id)).unwrap_or_default();
-            workers.push(v1::WorkerAnswer { worker: worker.id, lacks, help });
-        }
-        Ok(v1::GetTaskReply { found, waiting_for, workers })
+        let Some(task) = found else { return Ok(v1::GetTaskReply::default()) };
+        let mut reply = scheduler::explain_task(head, rows, task, self.explain)?;
+        reply.choice.iter_mut().for_each(|choice| hide_victims(choice, rights));
+        Ok(reply)
+    }
+}
+
+/// Leaves only the priority of the victims whose namespaces the caller may not view.
+fn hide_victims(choice: &mut v1::Choice, rights: Rights<'_>) {
+    let is_hidden = |name: &str| rights.in_namespace(Some(namespace::of(name)), Permission::View).is_err();
+    for victim in choice.victims.iter_mut().filter(|victim| is_hidden(&victim.name)) {
+        *victim = v1::Victim { priority: victim.priority, ..v1::Victim::default() };
     }
 }
 
@@ -338,11 +325,13 @@ impl Query for v1::PlanJob {
         let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, now: calendar::now(head).unwrap_or_default() };
-        Ok(match deployer.check(&v1::command::Kind::PutJob(put))? {
+        let mut reply = match deployer.check(&v1::command::Kind::PutJob(put))? {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },
             Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,
-            Ok(()) => v1::PlanJobReply::default(),
-        })
+            Ok(()) => v1::PlanJobReply { tasks: scheduler::plan_steps(head, rows, &spec)?, ..Default::default() },
+        };
+        reply.tasks.iter_mut().flat_map(|task| &mut task.choice).for_each(|choice| hide_victims(choice, rights));
+        Ok(reply)
     }
 }
 

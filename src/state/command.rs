@@ -7,8 +7,8 @@ use super::kind::{Batching, traits};
 use super::kv::NoAnswer;
 use super::machine::Apply;
 use super::{
-    access, actor, alarm, audit, auth, calendar, credential, format, job, kv, lease, service, session, task, tuple,
-    volume, worker, workflow,
+    access, actor, alarm, assign, audit, auth, calendar, credential, format, job, kv, lease, service, session, task,
+    tuple, volume, worker, workflow,
 };
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
@@ -99,10 +99,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::SetCredentialKey(set) => credential::check_key(set),
         command::Kind::SubmitTask(submit) => task::check_submitted(submit.spec.as_ref()),
         command::Kind::SubmitWith(submit) => task::check_with(submit),
-        command::Kind::RegisterWorker(register) => worker::check_features(&register.features),
-        command::Kind::RenewWorker(renew) => {
-            renew.registered.as_ref().map_or(Ok(()), |registered| worker::check_features(&registered.features))
-        }
+        command::Kind::RegisterWorker(register) => worker::check_offer(register),
+        command::Kind::RenewWorker(renew) => renew.registered.as_ref().map_or(Ok(()), worker::check_offer),
         command::Kind::ReportAttempt(report) => task::check_exit(report.exit.as_ref()),
         command::Kind::PutJob(put) => job::check_put(put),
         command::Kind::RaiseFormat(_)
@@ -307,7 +305,7 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::SubmitWith(submit) => task::submit_with(apply, submit)?.map(reply::Kind::SubmitTask),
         command::Kind::StopTask(stop) => task::stop(apply, TaskId(stop.id))?.map(reply::Kind::StopTask),
         command::Kind::AssignTasks(assign) => {
-            let assigned = task::assign(apply, assign)?;
+            let assigned = assign::apply(apply, assign)?;
             Ok(reply::Kind::AssignTasks(v1::AssignTasksReply { assigned }))
         }
         command::Kind::ReportAttempt(report) => task::report(apply, report)?.map(reply::Kind::ReportAttempt),

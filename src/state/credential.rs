@@ -18,8 +18,9 @@ use prost::Message as _;
 use ring::hmac;
 
 use super::auth::Principal;
+use super::feed::Change;
 use super::machine::Apply;
-use super::table::{self, ALL, Read, Table, key_number, number_key};
+use super::table::{self, ALL, Read, Table, View, key_number, number_key};
 use super::{actor, calendar, member, task};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId};
@@ -61,14 +62,14 @@ pub(crate) fn of_worker(head: &Head, Member { id, credential, .. }: &Member) -> 
 }
 
 /// Gives a task with a role, which is to be started, its token and the servers' addresses.
-pub(crate) fn supply(head: &Head, rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+pub(crate) fn supply(head: &Head, rows: &View, task: &mut Task) -> Result<(), Fault> {
     let is_client = task.options.as_ref().is_some_and(|options| options.is_client());
     let Some(attempt) = task::current(task).filter(|_| is_client) else { return Ok(()) };
     if !role_of(task).is_empty() {
         let text = format!("{CREDENTIAL_PREFIX}attempt-{}-{}", task.id, attempt.token);
         task.credential = sign(head, text).unwrap_or_default();
     }
-    task.endpoints = member::all(rows)?.into_iter().filter(member::is_server).map(|server| server.address).collect();
+    task.endpoints = member::servers(rows)?.into_iter().map(|server| server.address).collect();
     Ok(())
 }
 
@@ -248,7 +249,10 @@ pub(super) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<Result<
         Some(Member { credential: 0, .. }) => Ok(Err(Reject::Conflict(format!(
             "node {id} has no credential of its own: it holds the cluster's token, which can only be rotated"
         )))),
-        Some(member) => apply.rows.put(Table::Revoked, &number_key(id.0), &number_key(member.credential)).map(Ok),
+        Some(member) => {
+            apply.changes.push(Change::Orders(id));
+            apply.rows.put(Table::Revoked, &number_key(id.0), &number_key(member.credential)).map(Ok)
+        }
     }
 }
 

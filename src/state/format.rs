@@ -13,7 +13,7 @@
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
-//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages |
+//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::machine::Apply;
-use super::{member, volume, workflow};
+use super::{member, namespace, volume, workflow};
 use crate::error::Fault;
 use crate::proto::v1;
 
@@ -55,6 +55,8 @@ pub(crate) const DURABLE_RUNS: u32 = 7;
 pub(crate) const ACCESS: u32 = 7;
 /// The first with the directory of actors, and with tuples.
 pub(crate) const ACTORS: u32 = 7;
+/// The first with placement rules, priorities and claims.
+pub(crate) const SCHEDULING: u32 = 7;
 /// All of them.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 
@@ -85,7 +87,11 @@ pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         sometimes!("a format was begun");
         let had_volumes = apply.has(VOLUMES);
         let had_durable_runs = apply.has(DURABLE_RUNS);
+        let had_access = apply.has(ACCESS);
         apply.head.format = raise.to;
+        if !had_access && apply.has(ACCESS) {
+            namespace::count_all_tasks(apply)?;
+        }
         if !had_volumes && apply.has(VOLUMES) {
             volume::migrate(apply)?;
         }

@@ -18,8 +18,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, PutJob, RecordRuns, RunRecord,
-    SubmitWith, TaskSpec, change_actors, change_run, change_tuples, control_job,
+    ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, PutJob, RecordRuns, RenewWorker,
+    RunRecord, SubmitWith, TaskSpec, change_actors, change_run, change_tuples, control_job,
 };
 
 /// Who may have a command carried out.
@@ -151,7 +151,7 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::StopTask(_)        => row(User,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::SetWorkerStatus(_) => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::RegisterWorker(_)  => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
-        Kind::RenewWorker(_)     => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
+        Kind::RenewWorker(it)    => row(Member,                                    Growth::None,  Applied, Single,  has_no_volumes(it), Hidden, 1),
         Kind::ReportAttempt(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
         Kind::AssignTasks(_)     => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::SweepVersions(_)   => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
@@ -197,7 +197,7 @@ fn of_job(put: &PutJob) -> u32 {
     let Some(spec) = &put.spec else { return format::CALENDAR };
     let options = || spec.steps.iter().filter_map(|step| step.options.as_ref());
     let is_for_leader = |check: &HealthCheck| check.start_period_ms > 0 || check.restart_after_ms.is_some();
-    let is_newest = options().any(|it| task::understanding(Some(it)) >= task::VOLUMES)
+    let is_newest = options().any(|it| task::understanding(Some(it)) >= task::VOLUMES || it.scheduling.is_some())
         || options().filter_map(|it| it.health.as_ref()).any(is_for_leader)
         || spec.service.as_ref().is_some_and(service::needs_rollouts)
         || spec.name.contains(':')
@@ -218,10 +218,16 @@ fn of_task(spec: Option<&TaskSpec>) -> u32 {
 fn of_options(submit: &SubmitWith) -> u32 {
     match task::understanding(submit.options.as_ref()) {
         _ if of_task(submit.spec.as_ref()) == format::ACCESS => format::ACCESS,
+        _ if submit.options.as_ref().is_some_and(|options| options.scheduling.is_some()) => format::SCHEDULING,
         task::VOLUMES.. => format::ROLLOUTS,
         task::SERVICES => format::SERVICES,
         _ => format::CALENDAR,
     }
+}
+
+/// The reply to a renewal lists volumes to discard, which are among those that the worker reports.
+fn has_no_volumes(renew: &RenewWorker) -> bool {
+    renew.registered.as_ref().is_some_and(|registered| registered.volumes.is_empty())
 }
 
 fn of_actors(request: &ChangeActors) -> Growth {

@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::auth::Auth;
 use super::budget::Budget;
 use super::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
+use super::feed::{Change, Feed};
 use super::kv::KeyIndex;
 use super::shared_view::SharedView;
 use super::table::{Rows, View, full_digest};
@@ -126,6 +127,8 @@ pub(super) struct Apply<'txn> {
     pub(super) newest: u32,
     /// What the commands of this entry have read.
     pub(super) budget: Budget,
+    /// What the batch has changed, for the [`Feed`].
+    pub(super) changes: Vec<Change>,
 }
 
 impl Apply<'_> {
@@ -145,6 +148,7 @@ pub struct State {
     /// What there is, and what the readers read.
     current: Current,
     store: Store,
+    feed: Arc<Feed>,
     head: v1::Head,
     /// Applied index at the last durable checkpoint.
     durable: Index,
@@ -173,6 +177,10 @@ impl Store {
         let auth = Arc::new(Auth::load(&rows, head)?);
         drop(rows);
         Ok(Self { db: Arc::new(db), index: Arc::new(RwLock::new(index)), auth })
+    }
+
+    fn members(&self) -> Result<Vec<v1::Member>, Fault> {
+        member::all(&View::new(self.db.begin_read().context(|| "read the members".into())?, Arc::default()))
     }
 }
 
@@ -232,6 +240,8 @@ impl State {
         }
         let store = Store::new(db, &head)?;
         let durable = Index(head.applied_index);
+        let feed = Arc::new(Feed::default());
+        feed.reset(durable, &store.members()?);
         let current = Arc::new(Mutex::new(store.clone()));
         let (since_durable, notes, entry_reads) = (0, Notes::default(), READ_BYTES_MAX);
         Ok(Self {
@@ -240,6 +250,7 @@ impl State {
             shared: SharedView::default(),
             current,
             store,
+            feed,
             head,
             durable,
             since_durable,
@@ -293,7 +304,9 @@ impl State {
             return Err(Fault::new(format!("{name} holds the state at {}", head.applied_index)));
         }
         let installed = Store::new(db, &head)?;
+        self.feed.reset(index, &installed.members()?);
         self.go_over_to(installed);
+        self.feed.wake();
         *self.notes.lock() = Noted::Off;
         (self.head, self.durable, self.since_durable) = (head, index, 0);
         let before = std::mem::replace(&mut self.name, name);
@@ -389,7 +402,7 @@ impl State {
 
     /// A way to read that any number of threads may use, also while entries are applied.
     pub fn reader(&self) -> StateReader {
-        StateReader { shared: self.shared.clone(), current: self.current.clone() }
+        StateReader { shared: self.shared.clone(), current: self.current.clone(), feed: self.feed.clone() }
     }
 
     /// Applies entries, which must follow the last applied one without a gap, up to one after which the answers have more than
@@ -421,11 +434,12 @@ impl State {
         let notes = self.notes.clone();
         let mut noted = notes.lock();
         let mut txn = self.store.db.begin_write().context(what)?;
-        let (head, auth, changed, outcomes) = {
+        let (head, auth, changed, changes, outcomes) = {
             let rows = Rows::new(&txn, self.head.rows_digest).noting(matches!(*noted, Noted::On(_)));
             let (index, auth) = (self.store.index.clone(), self.store.auth.clone());
             let (head, newest) = (self.head.clone(), self.newest);
-            let mut apply = Apply { rows, head, index, auth, newest, budget: Budget::of(self.entry_reads) };
+            let budget = Budget::of(self.entry_reads);
+            let mut apply = Apply { rows, head, index, auth, newest, budget, changes: Vec::new() };
             let mut outcomes = Vec::with_capacity(entries.len());
             let mut answered = 0;
             for entry in entries {
@@ -447,20 +461,23 @@ impl State {
             }
             let mut table = txn.open_table(HEAD).context(what)?;
             table.insert((), &*apply.head.encode_to_vec()).context(what)?;
-            (apply.head, apply.auth, apply.rows.changed(), outcomes)
+            (apply.head, apply.auth, apply.rows.changed(), apply.changes, outcomes)
         };
         let since = head.applied_index - self.durable.0;
         let checkpoint = since >= CHECKPOINT_ENTRIES_MAX || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
         if !checkpoint {
             txn.set_durability(Durability::None).context(what)?;
         }
-        let _changing = self.shared.changing();
+        self.feed.publish(&head, changes);
+        let changing = self.shared.changing();
         txn.commit().context(what)?;
         noted.add(changed);
         if head.auth_revision != self.head.auth_revision {
             self.store.auth = auth.clone();
             self.current.lock().expect("no code panics while it holds the database").auth = auth;
         }
+        drop(changing);
+        self.feed.wake();
         self.head = head;
         self.since_durable += bytes;
         if checkpoint {
@@ -525,9 +542,14 @@ pub(crate) fn without_keys(head: v1::Head) -> v1::Head {
 pub struct StateReader {
     shared: SharedView,
     current: Current,
+    feed: Arc<Feed>,
 }
 
 impl StateReader {
+    pub(crate) fn feed(&self) -> &Arc<Feed> {
+        &self.feed
+    }
+
     /// The state at one point: it stays the same while it is held. Hold it briefly, it keeps old pages alive.
     ///
     /// # Errors
@@ -550,7 +572,7 @@ impl StateReader {
         let store = self.current.lock().expect("no code panics while it holds the database").clone();
         let txn = store.db.begin_read().context(what)?;
         let head = read_head(&txn.open_table(HEAD).context(what)?)?;
-        let view = View::new(txn, store.index).shown_while(wanted);
+        let view = View::new(txn, store.index).with_feed(self.feed.clone()).shown_while(wanted);
         // What has been committed is told a little later: what users may do must be as of the rows.
         let auth = match store.auth.revision() == head.auth_revision {
             true => store.auth,

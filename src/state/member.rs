@@ -15,12 +15,14 @@
 //! Until it is removed, a member may come to be reached at another address. Workers are members so that there is one
 //! counter of ids and one way in, out and elsewhere; what concerns the log concerns [servers](is_server) alone.
 
+use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
 use prost::Message;
 
+use super::feed::{Change, Roster};
 use super::machine::Apply;
-use super::table::{Read, Table};
+use super::table::{Read, Table, View};
 use crate::error::{Context, Fault};
 use crate::ids::NodeId;
 use crate::proto::v1::{self, MemberRole};
@@ -59,6 +61,7 @@ pub(super) fn change(apply: &mut Apply<'_>, change: &v1::MemberChange) -> Result
         }
         apply.head.members_added = apply.head.members_added.max(id.0);
         apply.rows.put(Table::Members, &key(id), &member.encode_to_vec())?;
+        apply.changes.push(Change::Member(Box::new(member.clone())));
         super::audit::on_member(apply, &change.author, row.as_ref(), member)?;
         if member.role() == MemberRole::Removed {
             super::volume::on_member_removed(apply, id)?;
@@ -86,6 +89,21 @@ pub fn find(rows: &impl Read, id: NodeId) -> Result<Option<v1::Member>, Fault> {
 /// The database failed.
 pub fn is_removed(rows: &impl Read, id: NodeId) -> Result<bool, Fault> {
     Ok(find(rows, id)?.is_some_and(|member| member.role() == MemberRole::Removed))
+}
+
+/// The members that keep the state, in the order of their ids.
+pub(crate) fn servers(rows: &View) -> Result<Vec<v1::Member>, Fault> {
+    Ok(among(rows, Roster::servers)?.into_iter().filter(is_server).collect())
+}
+
+/// The members that keep the state or are expected to, and those with this uuid or address. Others may be among them.
+pub(crate) fn relevant_to(rows: &View, uuid: &[u8], address: &str) -> Result<Vec<v1::Member>, Fault> {
+    among(rows, |roster| roster.servers().into_iter().chain(roster.known_as(uuid, address)).collect())
+}
+
+fn among(rows: &View, ids: impl FnOnce(&Roster) -> BTreeSet<NodeId>) -> Result<Vec<v1::Member>, Fault> {
+    let Some(feed) = rows.feed() else { return all(rows) };
+    feed.roster(ids).into_iter().filter_map(|id| find(rows, id).transpose()).collect()
 }
 
 /// All members that ever were, in the order of their ids.

@@ -158,10 +158,8 @@ fn http_url(host: &str, port: u32) -> String {
 
 /// Whether an instance may be published.
 pub(crate) fn is_fit(task: &Task) -> bool {
-    let fit = |instance: &Instance| {
-        instance.healthy && instance.retired_ms == 0 && !instance.silent && !instance.restart_wanted
-    };
-    task.phase() == TaskPhase::Running && !task.stop_wanted && task.instance.as_ref().is_some_and(fit)
+    let fit = |instance: &Instance| instance.healthy && instance.retired_ms == 0 && !instance.silent;
+    task.phase() == TaskPhase::Running && !super::task::is_ending(task) && task.instance.as_ref().is_some_and(fit)
 }
 
 /// How many places have an instance that may be published. During an update a place may have two.

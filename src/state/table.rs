@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::auth::Auth;
 use super::defragment::Changes;
+use super::feed::Feed;
 use super::kv::KeyIndex;
 use crate::error::{Context, Fault};
 use crate::io::Wanted;
@@ -117,10 +118,14 @@ pub enum Table {
     Invocations,
     /// As [`Table::RunEnds`], for the runs that are calls.
     CallEnds,
+    /// Namespace to the [`crate::proto::v1::Usage`] of its live tasks that belong to no job.
+    TaskUsage,
+    /// Ids of the live tasks that have a package.
+    Packaged,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 48] = [
+pub const TABLES: [Table; 50] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -169,6 +174,8 @@ pub const TABLES: [Table; 48] = [
     Table::Objects,
     Table::Invocations,
     Table::CallEnds,
+    Table::TaskUsage,
+    Table::Packaged,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -224,6 +231,8 @@ impl Table {
             Self::Objects => "objects",
             Self::Invocations => "invocations",
             Self::CallEnds => "call ends",
+            Self::TaskUsage => "task usage",
+            Self::Packaged => "packaged",
         }
     }
 
@@ -365,13 +374,23 @@ pub struct View {
     tables: [OnceLock<ReadOnlyTable<&'static [u8], &'static [u8]>>; TABLES.len()],
     index: Arc<RwLock<KeyIndex>>,
     auth: Arc<Auth>,
+    feed: Option<Arc<Feed>>,
     wanted: Wanted,
 }
 
 impl View {
     pub(super) fn new(txn: ReadTransaction, index: Arc<RwLock<KeyIndex>>) -> Self {
         let (auth, wanted) = Default::default();
-        Self { txn, tables: [const { OnceLock::new() }; TABLES.len()], index, auth, wanted }
+        Self { txn, tables: [const { OnceLock::new() }; TABLES.len()], index, auth, feed: None, wanted }
+    }
+
+    pub(super) fn with_feed(self, feed: Arc<Feed>) -> Self {
+        Self { feed: Some(feed), ..self }
+    }
+
+    /// The changes that have led to this view. It may know newer ones, too.
+    pub(crate) fn feed(&self) -> Option<&Feed> {
+        self.feed.as_deref()
     }
 
     /// The same, as long as somebody wants it.

@@ -3,7 +3,7 @@
 //! ```text
 //!   (submit) ──► pending ──(leader places it)──► assigned ──(worker)──► running
 //!                  │ ▲                               │                     │
-//!                  │ └──(failed, retries left; its worker was lost or drained)
+//!                  │ └──(failed, retries left; preempted; its worker was lost or drained)
 //!                  │                                 └──────────┬──────────┘
 //!                  └──(stop)──► stopped ◄──(stop wanted)────────┤
 //!                                                               ├──► succeeded
@@ -19,16 +19,19 @@ use std::time::Duration;
 
 use prost::Message;
 
+use super::feed::Change;
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, credential, format, job, namespace, package, service, template, vm, volume, worker};
+use super::{
+    calendar, credential, format, job, namespace, package, room, scheduling, service, template, vm, volume, worker,
+};
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{
-    ASSIGN_TASKS_MAX, ATTEMPTS_KEPT, AUTH_NAME_BYTES_MAX, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, INPUTS_BYTES_MAX,
-    KILL_GRACE_MAX, MEMORY_MAX_MIN, ONCE_KEPT, ONCE_KEY_BYTES_MAX, ONCE_KEYS_MAX, PORTS_MAX, RETRY_PAUSE_MAX,
-    RETRY_PAUSE_MIN, TASK_LOSSES_APART, TASK_LOSSES_MAX, TASK_NAME_BYTES_MAX, TASK_RETRIES_MAX, TASK_SPEC_BYTES_MAX,
-    TASK_TIMEOUT_MAX, TASK_WORDS_MAX, TASKS_ENDED_KEPT, TASKS_LIVE_MAX, TASKS_PAGE_MAX,
+    ATTEMPTS_KEPT, AUTH_NAME_BYTES_MAX, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, INPUTS_BYTES_MAX, KILL_GRACE_MAX,
+    MEMORY_MAX_MIN, ONCE_KEPT, ONCE_KEY_BYTES_MAX, ONCE_KEYS_MAX, PORTS_MAX, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN,
+    TASK_LOSSES_APART, TASK_LOSSES_MAX, TASK_NAME_BYTES_MAX, TASK_RETRIES_MAX, TASK_SPEC_BYTES_MAX, TASK_TIMEOUT_MAX,
+    TASK_WORDS_MAX, TASKS_ENDED_KEPT, TASKS_LIVE_MAX, TASKS_LIVE_MAX_RELEASED, TASKS_PAGE_MAX,
 };
 use crate::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec, exit::Reason};
 use crate::time::{ClusterTime, WallTime};
@@ -206,6 +209,7 @@ pub fn check_with(submit: &v1::SubmitWith) -> Result<(), Reject> {
         return invalid("input", format!("{} bytes; at most {INPUT_BYTES_MAX}", submit.input.len()));
     }
     check_options(submit.options.as_ref())?;
+    scheduling::check_task(submit.options.as_ref())?;
     if submit.options.as_ref().is_some_and(|options| options.guest.is_some()) {
         return invalid("vm", "a virtual machine is a job: cairn vm create".into());
     }
@@ -254,6 +258,7 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     }
     template::check(&options.templates)?;
     package::check(options)?;
+    options.scheduling.iter().try_for_each(scheduling::check)?;
     service::check_ports(&options.ports)
 }
 
@@ -278,11 +283,9 @@ pub fn fixed_ports(task: &Task) -> impl Iterator<Item = u32> + '_ {
 /// # Errors
 /// It is out of bounds.
 pub fn check_exit(exit: Option<&Exit>) -> Result<(), Reject> {
-    if exit.is_some_and(|exit| exit.reason() == Reason::Unhealthy) {
-        return Err(Reject::Invalid {
-            field: "exit.reason".into(),
-            why: "unhealthy; only the cluster decides that".into(),
-        });
+    if let Some(reason @ (Reason::Unhealthy | Reason::Preempted)) = exit.map(Exit::reason) {
+        let why = format!("{reason:?}; only the cluster decides that").to_lowercase();
+        return Err(Reject::Invalid { field: "exit.reason".into(), why });
     }
     match exit.map_or(0, |exit| exit.message.len()) {
         len if len > EXIT_MESSAGE_BYTES_MAX => Err(Reject::Invalid {
@@ -354,26 +357,26 @@ pub(crate) fn list_in(
     Ok(reply)
 }
 
-/// All tasks that have not ended, without their commands, variables and options.
-pub(super) fn live(rows: &impl Read) -> Result<Vec<Task>, Fault> {
-    let mut tasks = Vec::new();
-    each_live(rows, |task| {
-        let TaskSpec { name, resources, .. } = task.spec.unwrap_or_default();
-        let spec = Some(TaskSpec { name, resources, ..TaskSpec::default() });
-        tasks.push(Task { spec, job: task.job, ..Task::default() });
-    })?;
-    Ok(tasks)
+/// Visits all tasks that have not ended.
+pub(crate) fn each_live(rows: &impl Read, mut visit: impl FnMut(Task)) -> Result<(), Fault> {
+    let mut visit = |task| {
+        visit(task);
+        Ok(())
+    };
+    [Table::Pending, Table::Assigned].into_iter().try_for_each(|index| each_in(rows, index, &mut visit))
 }
 
-fn each_live(rows: &impl Read, mut visit: impl FnMut(Task)) -> Result<(), Fault> {
-    for index in [Table::Pending, Table::Assigned] {
-        rows.scan(index, table::ALL, &mut |key, _| {
-            // The keys of both end with the task's id.
-            visit(find(rows, TaskId(key_number(&key[key.len().saturating_sub(8)..])?))?.unwrap_or_default());
-            Ok(ControlFlow::Continue(()))
-        })?;
-    }
-    Ok(())
+/// Visits the tasks of [`Table::Pending`] or [`Table::Assigned`].
+pub(crate) fn each_in(
+    rows: &impl Read,
+    index: Table,
+    mut visit: impl FnMut(Task) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    rows.scan(index, table::ALL, &mut |key, _| {
+        // The keys of both end with the task's id.
+        find(rows, TaskId(key_number(&key[key.len().saturating_sub(8)..])?))?.map(&mut visit).transpose()?;
+        Ok(ControlFlow::Continue(()))
+    })
 }
 
 /// The tasks that wait for a worker and whose pause is over, the oldest first: all that placing them takes, and not what they run.
@@ -382,21 +385,21 @@ fn each_live(rows: &impl Read, mut visit: impl FnMut(Task)) -> Result<(), Fault>
 /// The database failed.
 pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault> {
     let mut tasks = Vec::new();
-    rows.scan(Table::Pending, table::ALL, &mut |key, _| {
-        let mut task = find(rows, TaskId(key_number(key)?))?.filter(|task| ClusterTime(task.not_before_ms) <= now);
-        if let Some(spec) = task.as_mut().and_then(|task| task.spec.as_mut()) {
-            (spec.command, spec.env) = (Vec::new(), Vec::new());
-        }
-        task.as_mut().map(|task| volume::attach(rows, task)).transpose()?;
-        if let Some(task) = task
-            && task.instance.as_ref().is_none_or(|instance| instance.retired_ms == 0 || instance.program != 0)
-            && service::predecessor(rows, &task)?.is_none()
-        {
+    each_in(rows, Table::Pending, |mut task| {
+        task.spec.iter_mut().for_each(|spec| (spec.command, spec.env) = Default::default());
+        volume::attach(rows, &mut task)?;
+        if ClusterTime(task.not_before_ms) <= now && !is_held_back(rows, &task)? {
             tasks.push(task);
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(())
     })?;
     Ok(tasks)
+}
+
+/// Whether a pending instance must not start: it is retired, or its predecessor has not ended.
+pub(crate) fn is_held_back(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    let is_retired = task.instance.as_ref().is_some_and(|instance| instance.retired_ms > 0 && instance.program == 0);
+    Ok(is_retired || service::predecessor(rows, task)?.is_some())
 }
 
 /// The tasks that a worker has, in the order of their ids.
@@ -404,33 +407,53 @@ pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault>
 /// # Errors
 /// The database failed.
 pub fn of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<Task>, Fault> {
-    let with_input = |mut task: Task| {
-        // Once it runs, the worker has it.
-        let wants =
-            task.phase() == TaskPhase::Assigned && task.options.as_ref().is_some_and(|options| options.has_input);
-        // To its worker, the restart of an instance is a stop like any other.
-        task.stop_wanted |= task.instance.as_ref().is_some_and(|instance| instance.restart_wanted);
-        if wants {
-            task.input = rows.get(Table::Inputs, &number_key(task.id))?.unwrap_or_default().into();
-        }
-        Ok(task)
-    };
-    let found = ids_of_worker(rows, worker)?.into_iter().map(|id| find(rows, id));
-    found.filter_map(Result::transpose).map(|task| task.and_then(with_input)).collect()
+    ids_of_worker(rows, worker)?.into_iter().filter_map(|id| for_worker(rows, worker, id).transpose()).collect()
+}
+
+/// A task as its worker is told of it; `None` if it has no attempt there.
+pub(crate) fn for_worker(rows: &impl Read, worker: NodeId, id: TaskId) -> Result<Option<Task>, Fault> {
+    let is_there = |task: &Task| current(task).is_some_and(|attempt| attempt.worker == worker.0);
+    let Some(mut task) = find(rows, id)?.filter(is_there) else { return Ok(None) };
+    // To its worker, a restart or a preemption is a stop like any other.
+    task.stop_wanted = is_ending(&task);
+    // Once it runs, the worker has the input.
+    if task.phase() == TaskPhase::Assigned && task.options.as_ref().is_some_and(|options| options.has_input) {
+        task.input = rows.get(Table::Inputs, &number_key(task.id))?.unwrap_or_default().into();
+    }
+    let units = scheduling::variables(&task);
+    task.spec.iter_mut().for_each(|spec| spec.env.extend_from_slice(&units));
+    Ok(Some(task))
+}
+
+/// Whether the attempt under way was asked to end.
+pub(crate) fn is_ending(task: &Task) -> bool {
+    task.stop_wanted || task.preempted_by > 0 || task.instance.as_ref().is_some_and(|instance| instance.restart_wanted)
+}
+
+/// How many tasks may be live in this state's format.
+pub(crate) fn live_max(head: &v1::Head) -> u64 {
+    if head.format >= format::SCHEDULING { TASKS_LIVE_MAX } else { TASKS_LIVE_MAX_RELEASED }
+}
+
+/// Whether another task may be created.
+pub(crate) fn may_create(head: &v1::Head) -> bool {
+    head.tasks_live < live_max(head)
 }
 
 /// The blobs of the tasks that have not ended.
 pub(crate) fn live_files(rows: &impl Read) -> Result<Vec<v1::File>, Fault> {
     let mut files = std::collections::BTreeMap::new();
-    each_live(rows, |task| {
+    rows.scan(Table::Packaged, table::ALL, &mut |key, _| {
+        let task = find(rows, TaskId(key_number(key)?))?.unwrap_or_default();
         let packaged = package::of(&task).into_iter().flat_map(v1::Package::files);
         files.extend(packaged.map(|file| (file.hash.clone(), file.clone())));
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(files.into_values().collect())
 }
 
-/// Which they are: all of them at once may be large.
-pub(super) fn ids_of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<TaskId>, Fault> {
+/// The ids of a worker's tasks. All of their rows at once may be large.
+pub(crate) fn ids_of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<TaskId>, Fault> {
     let mut ids = Vec::new();
     rows.scan(Table::Assigned, prefix_range(&number_key(worker.0)), &mut |key, _| {
         let id = key.get(8..).ok_or_else(|| Fault::new("a short key of an assigned task"))?;
@@ -444,6 +467,13 @@ fn assigned_key(worker: NodeId, task: TaskId) -> Vec<u8> {
     [number_key(worker.0), number_key(task.0)].concat()
 }
 
+/// Stores a task's row.
+pub(super) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let worker = task.attempts.last().map(|attempt| NodeId(attempt.worker));
+    apply.changes.push(Change::Task(TaskId(task.id), worker));
+    apply.rows.put(Table::Tasks, &number_key(task.id), &task.encode_to_vec())
+}
+
 /// Writes a task that goes to another phase, and keeps the indexes and counts in step.
 fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskPhase) -> Result<(), Fault> {
     assert!(is_legal(from, to), "task {} cannot go from {from:?} to {to:?}", task.id);
@@ -452,6 +482,15 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
     if from == Some(TaskPhase::Pending) {
         apply.rows.remove(Table::Pending, &id)?;
         apply.head.tasks_pending -= 1;
+        room::drop_claim(apply, task)?;
+    }
+    if from.is_none() || is_ended(task) {
+        namespace::count_task(apply, task)?;
+        match package::of(task) {
+            Some(_) if from.is_none() => apply.rows.put(Table::Packaged, &id, &[])?,
+            Some(_) => drop(apply.rows.remove(Table::Packaged, &id)?),
+            None => {}
+        }
     }
     if to == TaskPhase::Pending {
         apply.rows.put(Table::Pending, &id, &[])?;
@@ -468,7 +507,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
             apply.rows.remove(Table::Inputs, &id)?;
         }
     }
-    apply.rows.put(Table::Tasks, &id, &task.encode_to_vec())?;
+    write(apply, task)?;
     if task.instance.is_some() {
         return service::on_changed(apply, task);
     }
@@ -539,8 +578,9 @@ fn submit_spec(
         );
         return Ok(Err(Reject::Conflict(text)));
     }
-    if apply.head.tasks_live >= TASKS_LIVE_MAX {
-        return Ok(Err(Reject::LimitReached { what: "tasks that have not ended".into(), limit: TASKS_LIVE_MAX }));
+    if !may_create(&apply.head) {
+        let limit = live_max(&apply.head);
+        return Ok(Err(Reject::LimitReached { what: "tasks that have not ended".into(), limit }));
     }
     if namespace::split(&spec.name).1.is_empty() {
         spec.name += &given_name(next_id(apply));
@@ -651,55 +691,26 @@ pub(super) fn stop(apply: &mut Apply<'_>, id: TaskId) -> Result<Result<v1::StopT
         task.stop_wanted = true;
         match task.phase() {
             TaskPhase::Pending => go(apply, &mut task, Some(TaskPhase::Pending), TaskPhase::Stopped)?,
-            _ => {
-                apply.rows.put(Table::Tasks, &number_key(id.0), &task.encode_to_vec())?;
-                service::on_changed(apply, &task)?;
-            }
+            _ => service::write(apply, &task)?,
         }
     }
     Ok(Ok(v1::StopTaskReply { phase: task.phase }))
 }
 
-pub(super) fn assign(apply: &mut Apply<'_>, request: &v1::AssignTasks) -> Result<u64, Fault> {
-    let now = ClusterTime(apply.head.cluster_time_ms);
-    let mut assigned = 0;
-    for assignment in request.assignments.iter().take(ASSIGN_TASKS_MAX) {
-        // The leader decided on what it saw; all of it is looked at again.
-        let Some(mut task) = find(&apply.rows, TaskId(assignment.task))? else { continue };
-        volume::attach(&apply.rows, &mut task)?;
-        let as_assumed = task.phase() == TaskPhase::Pending
-            && (task.failures, task.losses) == (assignment.failures, assignment.losses)
-            && ClusterTime(task.not_before_ms) <= now
-            && (!apply.has(format::ROLLOUTS) || service::predecessor(&apply.rows, &task)?.is_none());
-        let id = NodeId(assignment.worker);
-        let usable = worker::find(&apply.rows, id)?.is_some_and(|worker| {
-            let features = worker::missing_features(&worker, &task).is_empty();
-            let understands = worker.understands >= understanding(task.options.as_ref());
-            let is_at_home = vm::is_at_home(&task, &worker);
-            worker.epoch == assignment.epoch
-                && worker::is_available(&worker, now)
-                && features
-                && understands
-                && is_at_home
-        });
-        if !as_assumed || !usable || !worker::reserve(apply, id, &task)? {
-            sometimes!(!as_assumed, "a task had changed before it was assigned");
-            sometimes!(!usable, "a worker was gone before it was given a task");
-            continue;
-        }
-        worker::drop_hold(apply, &task)?;
-        apply.head.attempts_assigned += 1;
-        let token = apply.head.attempts_assigned;
-        task.attempts.push(Attempt { token, worker: id.0, assigned_ms: now.0, ..Attempt::default() });
-        let excess = task.attempts.len().saturating_sub(ATTEMPTS_KEPT);
-        task.attempts.drain(..excess);
-        apply.rows.put(Table::Assigned, &assigned_key(id, TaskId(task.id)), &[])?;
-        service::on_going(apply, &mut task, &[])?;
-        volume::on_assigned(apply, &task)?;
-        go(apply, &mut task, Some(TaskPhase::Pending), TaskPhase::Assigned)?;
-        assigned += 1;
-    }
-    Ok(assigned)
+/// Begins an attempt on a worker that [has room](room::has_room) for it.
+pub(super) fn begin_attempt(apply: &mut Apply<'_>, task: &mut Task, id: NodeId) -> Result<(), Fault> {
+    apply.head.attempts_assigned += 1;
+    let token = apply.head.attempts_assigned;
+    let units = room::reserve(apply, id, task, Token(token))?;
+    room::drop_hold(apply, task)?;
+    let assigned_ms = apply.head.cluster_time_ms;
+    task.attempts.push(Attempt { token, worker: id.0, assigned_ms, units, ..Attempt::default() });
+    let excess = task.attempts.len().saturating_sub(ATTEMPTS_KEPT);
+    task.attempts.drain(..excess);
+    apply.rows.put(Table::Assigned, &assigned_key(id, TaskId(task.id)), &[])?;
+    service::on_going(apply, task, &[])?;
+    volume::on_assigned(apply, task)?;
+    go(apply, task, Some(TaskPhase::Pending), TaskPhase::Assigned)
 }
 
 pub(super) fn report(
@@ -763,14 +774,19 @@ pub(super) fn lose(apply: &mut Apply<'_>, id: TaskId, why: &str) -> Result<(), F
 }
 
 pub(super) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) -> Result<(), Fault> {
-    let exit = service::explain_exit(task, exit);
+    let exit = match std::mem::take(&mut task.preempted_by) {
+        by @ 1.. if exit.reason() == Reason::Stopped && !task.stop_wanted => {
+            Exit { reason: Reason::Preempted.into(), message: format!("task {by} needed its room"), ..exit }
+        }
+        _ => service::explain_exit(task, exit),
+    };
     let (from, now) = (task.phase(), apply.head.cluster_time_ms);
     let attempt = task.attempts.last_mut().ok_or_else(|| Fault::new("a task without an attempt has ended one"))?;
     let id = NodeId(attempt.worker);
     attempt.ended_ms = now;
     attempt.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     attempt.exit = Some(exit.clone());
-    worker::release(apply, id, task)?;
+    room::release(apply, id, task)?;
     apply.rows.remove(Table::Assigned, &assigned_key(id, TaskId(task.id)))?;
     service::on_attempt_ended(apply, task, &exit)?;
     let mut to = match task.instance {
@@ -823,6 +839,7 @@ fn next_phase(task: &mut Task, exit: &Exit, now: ClusterTime, is_spaced: bool) -
             sometimes!("a task was given back by a worker that left");
             TaskPhase::Pending
         }
+        Reason::Preempted => TaskPhase::Pending,
         Reason::Stopped
         | Reason::Suspended
         | Reason::LeaseEnded

@@ -22,9 +22,10 @@ use crate::limits::{FEATURE_BYTES_MAX, FEATURES_MAX, KEPT_LEASE, WORKER_AWAY, WO
 use crate::proto::v1::{self, Resources, Task, Worker, WorkerStatus};
 use crate::time::ClusterTime;
 
+use super::feed::Change;
 use super::machine::Apply;
 use super::table::{self, Read, Table, number_key};
-use super::{format, member, service, task, vm, volume};
+use super::{format, member, room, scheduling, service, task, vm, volume};
 
 /// Whether a worker may go from one status to another. `None` is before it registered.
 pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
@@ -91,60 +92,12 @@ pub fn is_available(worker: &Worker, now: ClusterTime) -> bool {
 
 /// What of a worker's resources is not reserved.
 pub fn remaining(worker: &Worker) -> Resources {
-    remaining_for(worker, &Task::default())
-}
-
-/// What a task could have of a worker's resources: what is not reserved, and what is held for this task.
-pub(crate) fn remaining_for(worker: &Worker, task: &Task) -> Resources {
-    let others = worker.holds.iter().filter(|hold| hold.task != task.id);
-    let held = others.map(|hold| minus(hold.wanted.unwrap_or_default(), hold.shared.unwrap_or_default()));
-    let held = held.chain(foreign_reserves(worker, task).filter_map(|reserve| reserve.resources));
-    held.fold(minus(worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default()), minus)
-}
-
-/// A fixed port of a task that another task has on a worker, or is about to get.
-pub(crate) fn taken_port(worker: &Worker, task: &Task) -> Option<u32> {
-    let is_held = |port: &u32| worker.holds.iter().any(|hold| hold.task != task.id && hold.ports.contains(port));
-    let is_reserved = |port: &u32| foreign_reserves(worker, task).any(|reserve| reserve.ports.contains(port));
-    task::fixed_ports(task).find(|port| worker.ports.contains(port) || is_held(port) || is_reserved(port))
-}
-
-fn foreign_reserves<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a v1::RollbackReserve> {
-    worker.rollback_reserves.iter().filter(|reserve| reserve.job != task.job)
-}
-
-pub(super) fn minus(from: Resources, what: Resources) -> Resources {
-    Resources {
-        cpu_milli: from.cpu_milli.saturating_sub(what.cpu_milli),
-        memory_bytes: from.memory_bytes.saturating_sub(what.memory_bytes),
-        disk_bytes: from.disk_bytes.saturating_sub(what.disk_bytes),
-    }
-}
-
-/// Adds a task's reservation to a worker's row.
-pub(crate) fn add(worker: &mut Worker, task: &Task) {
-    let wanted = task::wanted(task);
-    worker.ports.extend(task::fixed_ports(task));
-    let used = worker.used.get_or_insert_default();
-    used.cpu_milli += wanted.cpu_milli;
-    used.memory_bytes += wanted.memory_bytes;
-    used.disk_bytes += wanted.disk_bytes;
-}
-
-/// Takes a task's reservation out of a worker's row. What it has shared with a successor stays held.
-pub(crate) fn subtract(worker: &mut Worker, task: &Task) {
-    worker.ports.retain(|port| !task::fixed_ports(task).any(|had| had == *port));
-    worker.used = Some(minus(worker.used.unwrap_or_default(), task::wanted(task)));
-    worker.holds.iter_mut().filter(|hold| hold.predecessor == task.id).for_each(|hold| hold.shared = None);
+    room::remaining_for(worker, &Task::default())
 }
 
 /// The features that a task needs, and a worker lacks.
 pub(crate) fn missing_features(worker: &Worker, task: &Task) -> Vec<String> {
     task::features(task).filter(|name| !worker.features.iter().any(|has| has == name)).map(String::from).collect()
-}
-
-fn has_room(worker: &Worker, task: &Task) -> bool {
-    fits(&task::wanted(task), &remaining_for(worker, task)) && taken_port(worker, task).is_none()
 }
 
 /// Whether `wanted` is there in every dimension.
@@ -172,7 +125,14 @@ pub fn check_features(features: &[String]) -> Result<(), Reject> {
     }
 }
 
+/// Checks what a worker says that it has.
+pub(super) fn check_offer(register: &v1::RegisterWorker) -> Result<(), Reject> {
+    check_features(&register.features)?;
+    scheduling::check_counted(&register.counted)
+}
+
 pub(super) fn write(apply: &mut Apply<'_>, worker: &Worker) -> Result<(), Fault> {
+    apply.changes.push(Change::Worker(NodeId(worker.id)));
     apply.rows.put(Table::Workers, &number_key(worker.id), &prost::Message::encode_to_vec(worker))
 }
 
@@ -222,6 +182,7 @@ pub(super) fn register(
     }
     if is_reborn || from.is_none_or(|status| status == WorkerStatus::Offline) {
         worker.epoch += 1;
+        apply.changes.push(Change::Orders(NodeId(worker.id)));
     }
     note(apply, &mut worker, request);
     worker.away_ms = 0;
@@ -278,6 +239,9 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     }
     if apply.has(format::SERVICES) {
         vm::note(worker, register);
+    }
+    if apply.has(format::SCHEDULING) {
+        worker.counted.clone_from(&register.counted);
     }
 }
 
@@ -338,55 +302,4 @@ pub(super) fn note_silent(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault
         Some(worker) => write(apply, &Worker { was_silent: true, ..worker }),
         None => Ok(()),
     }
-}
-
-/// Reserves what a task wants; false if it is not there.
-pub(super) fn reserve(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<bool, Fault> {
-    let Some(mut worker) = find(&apply.rows, id)?.filter(|worker| has_room(worker, task)) else { return Ok(false) };
-    add(&mut worker, task);
-    write(apply, &worker)?;
-    Ok(true)
-}
-
-/// Gives back what a task had reserved.
-pub(super) fn release(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<(), Fault> {
-    let has_it = |worker: &Worker| fits(&task::wanted(task), &worker.used.unwrap_or_default());
-    let gone = || Fault::new(format!("worker {id} has less reserved than its tasks have"));
-    let mut worker = find(&apply.rows, id)?.filter(has_it).ok_or_else(gone)?;
-    subtract(&mut worker, task);
-    write(apply, &worker)
-}
-
-/// Keeps room on a worker for `new`, which starts when `old` has ended; false if there is none.
-pub(super) fn hold(apply: &mut Apply<'_>, id: NodeId, new: &Task, old: Option<&Task>) -> Result<bool, Fault> {
-    let now = ClusterTime(apply.head.cluster_time_ms);
-    // A running instance is given up only for a worker that can take its successor now.
-    let is_usable = |worker: &Worker| old.is_none() || is_available(worker, now);
-    let Some(mut worker) = find(&apply.rows, id)?.filter(is_usable) else { return Ok(false) };
-    let neighbour = old.filter(|old| task::current(old).is_some_and(|attempt| attempt.worker == id.0));
-    let mut afterwards = worker.clone();
-    neighbour.iter().for_each(|old| subtract(&mut afterwards, old));
-    if !has_room(&afterwards, new) {
-        return Ok(false);
-    }
-    worker.holds.push(v1::Hold {
-        task: new.id,
-        wanted: Some(task::wanted(new)),
-        ports: task::fixed_ports(new).collect(),
-        predecessor: old.map_or(0, |old| old.id),
-        shared: neighbour.map(task::wanted),
-    });
-    worker.holds.sort_by_key(|hold| hold.task);
-    write(apply, &worker)?;
-    Ok(true)
-}
-
-/// Frees what is held for a task that was assigned or has ended.
-pub(super) fn drop_hold(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
-    let Some(id) = task.instance.as_ref().map(|instance| instance.reserved_on).filter(|id| *id > 0) else {
-        return Ok(());
-    };
-    let Some(mut worker) = find(&apply.rows, NodeId(id))? else { return Ok(()) };
-    worker.holds.retain(|hold| hold.task != task.id);
-    write(apply, &worker)
 }

@@ -19,6 +19,7 @@ mod executor;
 mod health_changes;
 mod launch;
 pub(crate) mod mask;
+mod offer;
 mod offload;
 pub(crate) mod resolve;
 pub(crate) mod template;
@@ -44,6 +45,7 @@ use self::executor::{Executor, Goal, Job, Observed, Wanted};
 pub(crate) use self::launch::TOKEN_VARIABLE;
 use self::launch::launch;
 use self::mask::Masks;
+pub use self::offer::Offer;
 use self::transfer::VolumeStore;
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, Token};
@@ -55,9 +57,9 @@ use crate::limits::{
 };
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
-    Exit, FilesProgress, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, Resources,
-    SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
-    command::Kind, exit::Reason, reply,
+    Exit, FilesProgress, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, SetWorkerStatus,
+    Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus, command::Kind, exit::Reason,
+    reply,
 };
 use crate::state::{self, command, credential, service, task};
 use crate::time::Monotonic;
@@ -242,6 +244,7 @@ struct Shared {
     io: Io,
     id: NodeId,
     config: WorkerConfig,
+    offer: Offer,
     desired: Arc<dyn Desired>,
     hands: Outputs,
     lease: Mutex<Option<Lease>>,
@@ -280,14 +283,14 @@ impl Worker {
         desired: Arc<dyn Desired>,
         hands: Outputs,
     ) -> Self {
-        Self::start_traced(io, (id, life), config, desired, hands, None)
+        Self::start_traced(io, (id, life), (config, Offer::default()), desired, hands, None)
     }
 
-    /// The same, with a span for each attempt.
+    /// Like [`Self::start`], with an offer and a span for each attempt.
     pub(crate) fn start_traced(
         io: Io,
         (id, life): (NodeId, u64),
-        config: WorkerConfig,
+        (config, offer): (WorkerConfig, Offer),
         desired: Arc<dyn Desired>,
         hands: Outputs,
         tracer: Option<Arc<Tracer>>,
@@ -301,6 +304,7 @@ impl Worker {
             io,
             id,
             config,
+            offer,
             desired,
             hands,
             lease,
@@ -497,9 +501,11 @@ impl Shared {
         let room = FEATURES_MAX.saturating_sub(features.len());
         features.extend(found.into_iter().filter(|name| !self.config.features.contains(name)).take(room));
         let volumes = launcher.map(|launcher| launcher.volumes()).unwrap_or_default();
-        let (capacity, life) = (Some(self.capacity()), self.life);
+        let machine = launcher.map(|launcher| launcher.resources()).unwrap_or_default();
+        let (capacity, life) = (Some(self.offer.capacity(self.config.capacity, machine)), self.life);
         let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
-        let register = RegisterWorker { worker, capacity, features, life, understands, volumes };
+        let register =
+            RegisterWorker { worker, capacity, features, life, understands, volumes, counted: self.offer.counted() };
         let kind = match before {
             Some(Lease { epoch, .. }) => {
                 Kind::RenewWorker(RenewWorker { worker, epoch, registered: Some(register), keep_ms: 0, number })
@@ -521,16 +527,6 @@ impl Shared {
                 Ok(())
             }
             other => Err(Refusal::Failed(format!("an answer of another kind: {other:?}"))),
-        }
-    }
-
-    fn capacity(&self) -> Resources {
-        let machine = self.io.launcher.as_ref().map(|launcher| launcher.resources()).unwrap_or_default();
-        let [cpu, memory, disk] = self.config.capacity;
-        Resources {
-            cpu_milli: cpu.unwrap_or(machine.cpu_milli),
-            memory_bytes: memory.unwrap_or(machine.memory_bytes),
-            disk_bytes: disk.unwrap_or(machine.disk_bytes),
         }
     }
 
@@ -678,7 +674,7 @@ async fn keep_lease(shared: Arc<Shared>) {
     }
 }
 
-/// Looks after the attempts whenever the state has changed, and now and then.
+/// Looks after the attempts whenever their tasks have changed or one has ended, and now and then.
 async fn run_rounds(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     // What was seen from before this life may give what has run and was reported.
@@ -724,7 +720,13 @@ async fn run_rounds(shared: Arc<Shared>) {
         if has_looked && ended.iter().all(|token| told.get(token) == Some(&true)) {
             shared.has_reported.store(true, Ordering::Relaxed);
         }
-        clock.sleep(WORKER_PAUSE).await;
-        seen = clock.timeout(period, shared.desired.changed(seen)).await.unwrap_or(seen);
+        let exited =
+            shared.io.launcher.as_ref().map_or_else(|| Box::pin(std::future::pending()) as _, |it| it.exited());
+        tokio::select! {
+            biased;
+            index = shared.desired.changed(seen) => seen = index,
+            () = exited => {}
+            () = clock.sleep(period) => {}
+        }
     }
 }

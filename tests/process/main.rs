@@ -24,6 +24,7 @@ mod pipelines;
 mod printing;
 mod privilege;
 mod running;
+mod scheduling;
 mod secured;
 mod services;
 mod shipping;

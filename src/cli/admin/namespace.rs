@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::cli::units::{self, bytes, bytes_text, cpu, whole};
 use crate::cli::{Connection, Failure, Output, output};
 use crate::client::Client;
+use crate::limits::PRIORITY_MAX;
 use crate::proto::v1::change_access::Change;
 use crate::proto::v1::{Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus};
 use crate::scheduler::TASK_USER;
@@ -17,7 +18,7 @@ use crate::state::task::NAMESPACES;
 pub enum NamespaceCommand {
     /// Create a namespace
     Create(Settings),
-    /// Change a namespace's quota, drivers or users; what is deployed already stays
+    /// Change a namespace's quota, drivers, users or highest priority; what is deployed already stays
     Update(Settings),
     /// List the namespaces that you may view, with their usage, quotas and permissions
     List,
@@ -61,6 +62,9 @@ pub struct Settings {
     /// Unix users that its tasks may name in run_as, separated by commas; '' for none [default: none]
     #[arg(long, value_delimiter = ',')]
     unix_users: Option<Vec<String>>,
+    /// Highest priority of its tasks, from 0 to 100; they preempt lower ones of all namespaces [default: 0]
+    #[arg(long, value_parser = whole::<u32>("priority", 0..=PRIORITY_MAX.into()))]
+    priority_max: Option<u32>,
 }
 
 /// A quota, or its absence.
@@ -113,6 +117,7 @@ impl Settings {
                 *list = given.iter().filter(|name| !name.is_empty()).cloned().collect();
             }
         }
+        row.priority_max = self.priority_max.unwrap_or(row.priority_max);
         row
     }
 }
@@ -211,6 +216,7 @@ fn document(status: &NamespaceStatus) -> Value {
         },
         "drivers": row.drivers,
         "unix_users": row.users,
+        "priority_max": row.priority_max,
         "uid": (row.name != DEFAULT).then(|| namespace::uid(&row.name)),
         "grants": status.grants.iter().map(grant).collect::<Vec<_>>(),
     })
@@ -242,6 +248,11 @@ fn list(output: Output, all: &[NamespaceStatus]) {
     let head = ["NAME", "CPU", "MEMORY", "DISK", "INSTANCES", "VMS", "DRIVERS", "UNIX USERS", "ROLES"];
     match output {
         Output::Json => output::json(&all.iter().map(document).collect()),
+        Output::Table => {
+            let priority = |status: &NamespaceStatus| status.namespace.as_ref().map_or(0, |it| it.priority_max);
+            let rows: Vec<_> = all.iter().map(|it| [row(it), vec![priority(it).to_string()]].concat()).collect();
+            output::table(output, &[&head[..], &["PRIORITY MAX"]].concat(), &rows);
+        }
         output => output::table(output, &head, &all.iter().map(row).collect::<Vec<_>>()),
     }
 }

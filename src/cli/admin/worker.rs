@@ -12,9 +12,10 @@ use crate::client::Client;
 use crate::ids::NodeId;
 use crate::limits::{KILL_GRACE_MAX, UPDATE_PATIENCE};
 use crate::proto::v1::{
-    JobSummary, Member, MemberRole, Task, TaskPhase, Unplaceable, Worker, WorkerStatus, get_task::By,
+    Counted, JobSummary, Member, MemberRole, Task, TaskPhase, Unplaceable, Worker, WorkerStatus, get_task::By,
 };
 use crate::state::member::is_server;
+use crate::state::room::units_of;
 use crate::state::task::current;
 
 /// Interval between polls of the instances left on a worker.
@@ -70,16 +71,20 @@ impl WorkerCommand {
                     !removed || worker.0.status() != WorkerStatus::Offline
                 };
                 let with_member = |worker: Worker| {
-                    let member = members.iter().find(|member| member.id == worker.id);
-                    (worker, member)
+                    let at = members.binary_search_by_key(&worker.id, |member| member.id);
+                    (worker, at.ok().map(|at| &members[at]))
                 };
                 let workers: Vec<_> = workers.into_iter().map(with_member).collect();
                 let workers = workers.iter().filter(is_there);
                 match as_json {
                     true => output::json(&workers.map(worker_json).collect()),
                     false => {
-                        let rows: Vec<_> = workers.map(worker_row).collect();
-                        let head = ["ID", "ADDRESS", "STATE", "STATUS", "CPU", "MEMORY", "DISK", "FEATURES"];
+                        let mut rows: Vec<_> = workers.clone().map(worker_row).collect();
+                        let mut head = vec!["ID", "ADDRESS", "STATE", "STATUS", "CPU", "MEMORY", "DISK", "FEATURES"];
+                        if connection.output == Output::Table && workers.clone().any(|it| !it.0.counted.is_empty()) {
+                            head.push("RESOURCES");
+                            rows.iter_mut().zip(workers).for_each(|(row, (worker, _))| row.push(counted_text(worker)));
+                        }
                         output::table(connection.output, &head, &rows);
                     }
                 }
@@ -225,8 +230,15 @@ fn worker_row((worker, member): &(Worker, Option<&Member>)) -> Vec<String> {
     ]
 }
 
+fn counted_text(worker: &Worker) -> String {
+    let one = |it: &Counted| format!("{} {} of {}", it.name, units_of(&worker.taken, &it.name).len(), it.count);
+    if worker.counted.is_empty() { "-".into() } else { worker.counted.iter().map(one).collect::<Vec<_>>().join(", ") }
+}
+
 fn worker_json((worker, member): &(Worker, Option<&Member>)) -> serde_json::Value {
     let (has, used) = (worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default());
+    let counted =
+        |it: &Counted| (it.name.clone(), json!({ "count": it.count, "taken": units_of(&worker.taken, &it.name) }));
     json!({
         "id": worker.id,
         "address": member.map(|member| &member.address),
@@ -235,6 +247,7 @@ fn worker_json((worker, member): &(Worker, Option<&Member>)) -> serde_json::Valu
         "epoch": worker.epoch,
         "renewed_ms": worker.renewed_ms,
         "features": worker.features,
+        "resources": worker.counted.iter().map(counted).collect::<serde_json::Map<_, _>>(),
         "capacity": { "cpu_milli": has.cpu_milli, "memory_bytes": has.memory_bytes, "disk_bytes": has.disk_bytes },
         "used": { "cpu_milli": used.cpu_milli, "memory_bytes": used.memory_bytes, "disk_bytes": used.disk_bytes },
     })

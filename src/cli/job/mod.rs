@@ -48,7 +48,7 @@ pub enum JobCommand {
         #[command(flatten)]
         file: JobFile,
     },
-    /// Show what `run` would change, and which instances could not be placed
+    /// Show what `run` would change, where its tasks would go, and which could not be placed
     Plan {
         #[command(flatten)]
         file: JobFile,
@@ -97,6 +97,14 @@ pub enum JobCommand {
     },
     /// Replace all instances of a service, as an update does
     Restart {
+        /// Name of the job
+        job: String,
+    },
+    /// Move the instances of a service for which there is a better worker, as an update does
+    ///
+    /// It restores the spread over zones and workers, and preferences and affinities, after workers have returned or
+    /// were added.
+    Rebalance {
         /// Name of the job
         job: String,
     },
@@ -166,6 +174,7 @@ impl JobCommand {
                 return run(connection, newest(&reply), Some(found.version), &Vec::new()).await;
             }
             Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,
+            Self::Rebalance { job } => return verbs::control(connection, job, Verb::Rebalance).await,
             Self::Trigger { job } => return verbs::control(connection, job, Verb::Trigger).await,
             Self::Pause { job } => return verbs::control(connection, job, Verb::Pause).await,
             Self::Resume { job } => return verbs::control(connection, job, Verb::Resume).await,
@@ -435,6 +444,7 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
             let role = role(step).map(|role| format!("  (role {role})")).unwrap_or_default();
             say!("{name}: {}{after}{role}", workflow.unwrap_or_else(|| task.command.join(" ")));
             super::package::describe(step.options.as_ref());
+            super::task::placement::describe(step.options.as_ref());
         }
         if !runs.is_empty() {
             say!("");

@@ -7,11 +7,12 @@ use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde_json::{Value, json};
 
 use super::newest;
+use crate::cli::task::{placement, why};
 use crate::cli::{Connection, Failure, Output, output};
 use crate::client::{Client, ClientError};
 use crate::error::Reject;
 use crate::proto::descriptors;
-use crate::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, Unplaceable};
+use crate::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, PlannedTask, Unplaceable};
 use crate::state::service::{check_change, hook_command, is_alike};
 use crate::state::task::is_ended;
 
@@ -52,7 +53,7 @@ pub(super) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
         }
     }
     for step in &spec.steps {
-        crate::cli::task::warn_of_limits(client, step.task.as_ref(), step.options.as_ref()).await;
+        crate::cli::task::warn(client, Some(&spec.name), step.task.as_ref(), step.options.as_ref()).await;
     }
     let templates = spec.steps.iter().flat_map(|step| &step.options).flat_map(|options| &options.templates);
     let read: BTreeSet<&String> = templates.flat_map(|template| &template.services).collect();
@@ -84,6 +85,13 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
             value => drop(all.insert(path.trim_start_matches('.').into(), value.to_string())),
         }
     }
+    // The rules for placement have the keys of the file.
+    let (mut spec, mut rules) = (spec.clone(), Vec::new());
+    for step in &mut spec.steps {
+        let keys = step.options.as_mut().and_then(|options| options.scheduling.take()).map(|it| placement::json(&it));
+        let prefix = if step.name.is_empty() { String::new() } else { format!("steps.{}.", step.name) };
+        rules.extend(keys.into_iter().flatten().map(|(key, value)| (format!("{prefix}{key}"), value.to_string())));
+    }
     let message = descriptors().get_message_by_name("cairn.v1.JobSpec").expect("it was compiled");
     let spec = DynamicMessage::decode(message, &*spec.encode_to_vec()).expect("what was encoded can be decoded");
     let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
@@ -96,7 +104,7 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
             .iter()
             .fold(path, |path, start| path.strip_prefix(start).map(str::to_owned).unwrap_or(path))
     };
-    all.into_iter().map(|(path, value)| (short(path), value)).collect()
+    all.into_iter().map(|(path, value)| (short(path), value)).chain(rules).collect()
 }
 
 /// Says what would change if this specification were put.
@@ -120,7 +128,8 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
         return Err(Failure::Refused(placed.refusal.clone()));
     }
     let effect = effect(before.as_ref(), spec, &reply, placed.as_ref());
-    let unplaceable = placed.map(|placed| placed.unplaceable).unwrap_or_default();
+    let PlanJobReply { unplaceable, tasks, .. } = placed.unwrap_or_default();
+    let planned = |it: &PlannedTask| json!({ "name": it.name, "choice": it.choice.as_ref().map(why::choice_json), "why": it.why });
     match connection.output {
         Output::Json => {
             let change = |path: &&String| json!({ "key": path, "from": old.get(*path), "to": new.get(*path) });
@@ -128,6 +137,7 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
                 "name": spec.name,
                 "changes": changes.iter().map(change).collect::<Vec<_>>(),
                 "effect": effect,
+                "tasks": tasks.iter().map(planned).collect::<Vec<_>>(),
                 "unplaceable": unplaceable.iter().map(|it| json!({ "place": it.place, "why": it.why })).collect::<Vec<_>>(),
             }));
         }
@@ -142,13 +152,47 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
             }
             if output == Output::Table {
                 say!("{effect}");
+                print_tasks(&tasks);
             }
-            for line in unplaceable_lines(&spec.name, &unplaceable) {
+            let steps =
+                tasks.iter().filter(|it| !it.why.is_empty()).map(|it| format!("{} would wait: {}", it.name, it.why));
+            for line in unplaceable_lines(&spec.name, &unplaceable).into_iter().chain(steps) {
                 if output == Output::Table { say!("{line}") } else { tell!("{line}") }
             }
         }
     }
     Ok(())
+}
+
+/// Prints where the first tasks would go, each with its runners-up, and all victims.
+fn print_tasks(tasks: &[PlannedTask]) {
+    const SHOWN: usize = 10;
+    const RUNNERS_UP: usize = 2;
+    let placed: Vec<_> = tasks.iter().filter_map(|task| Some((&task.name, task.choice.as_ref()?))).collect();
+    let mut rows = Vec::new();
+    for (name, choice) in placed.iter().take(SHOWN) {
+        for (at, candidate) in choice.candidates.iter().take(1 + RUNNERS_UP).enumerate() {
+            let start = [if at == 0 { name } else { "  runner-up" }.to_owned(), candidate.worker.to_string()];
+            rows.push(start.into_iter().chain(why::scores(candidate)).collect::<Vec<_>>());
+        }
+    }
+    if !rows.is_empty() {
+        output::table(Output::Table, &["TASK", "WORKER"].into_iter().chain(why::SCORES).collect::<Vec<_>>(), &rows);
+    }
+    if placed.len() > SHOWN {
+        say!("and {} more; -o json shows all", placed.len() - SHOWN);
+    }
+    for (name, choice) in placed.iter().filter(|(_, choice)| choice.claimed_on > 0) {
+        match &choice.victims[..] {
+            [] => say!(
+                "{name} would go to worker {}, when the tasks that are stopping there have ended",
+                choice.claimed_on
+            ),
+            victims => {
+                say!("{name} would go to worker {}, and preempt {}", choice.claimed_on, why::victims_text(victims))
+            }
+        }
+    }
 }
 
 /// A table has no room for a template.

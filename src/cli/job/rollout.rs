@@ -24,6 +24,7 @@ pub(super) enum Goal {
     /// A stopped job that it has started.
     Start,
     Restart,
+    Rebalance,
 }
 
 /// How the wait has ended.
@@ -146,14 +147,16 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
     let healthy = live().filter(|task| health(task) == "healthy").filter(is_new).count() as u32;
     let has_old = live().any(|task| !is_new(&task) && health(task) == "healthy");
     let is_complete = healthy >= wanted(job, &spec).max(1) && !has_old;
+    let is_complete = is_complete && (goal != Goal::Rebalance || job.rebalance_up_to == 0);
     if job.good_version == version && (is_complete || goal == Goal::Update && healthy > 0) {
         return match goal {
             Goal::Update | Goal::Start => success("is healthy", String::new()),
             Goal::Unchanged => success("is healthy, and was in force already", String::new()),
             Goal::Restart => success("is restarted", String::new()),
+            Goal::Rebalance => success("is rebalanced", String::new()),
         };
     }
-    if job.paused && (job.good_version != version || goal == Goal::Restart) {
+    if job.paused && (job.good_version != version || matches!(goal, Goal::Restart | Goal::Rebalance)) {
         return failure("is paused", &format!("cairn job resume {name}"));
     }
     if is_held(job, reply) {
@@ -172,6 +175,9 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
     }
     if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Restart && !it.blocked.is_empty()) {
         return failure("is not restarted yet", &status.blocked);
+    }
+    if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Rebalance && !it.blocked.is_empty()) {
+        return failure("is not rebalanced yet", &status.blocked);
     }
     let failing = live().find(|task| is_newest(task, reply) && fails(task, before))?;
     let text = format!("{} keeps failing, and is still being retried: {}", task::name(failing), trouble(failing));

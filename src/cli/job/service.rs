@@ -36,7 +36,7 @@ pub(in crate::cli) fn health(task: &Task) -> &'static str {
     match task.phase() {
         _ if is_ended(task) => "ended",
         _ if instance.silent => "silent",
-        _ if task.stop_wanted || instance.restart_wanted => "stopping",
+        _ if crate::state::task::is_ending(task) => "stopping",
         _ if instance.retired_ms > 0 => "leaving",
         TaskPhase::Pending if task.attempts.is_empty() => "waiting",
         TaskPhase::Pending => "restarting",
@@ -144,6 +144,7 @@ pub(super) async fn status(
         let command = spec.steps.first().and_then(|step| step.task.as_ref()).map(|task| task.command.join(" "));
         say!("command: {}", command.unwrap_or_default());
         spec.steps.iter().for_each(|step| crate::cli::package::describe(step.options.as_ref()));
+        spec.steps.iter().for_each(|step| crate::cli::task::placement::describe(step.options.as_ref()));
         for role in spec.steps.iter().filter_map(super::role) {
             say!("role: {role}");
         }

@@ -1,4 +1,4 @@
-//! `cairn job restart`, `trigger`, `pause`, `resume`, `promote`, `revert` and `scale`.
+//! `cairn job restart`, `rebalance`, `trigger`, `pause`, `resume`, `promote`, `revert` and `scale`.
 
 use serde_json::json;
 
@@ -21,6 +21,7 @@ pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> 
     let goal = match verb {
         Verb::Trigger => return await_run(connection, &client, name, done.run).await,
         Verb::Restart => Some(Goal::Restart),
+        Verb::Rebalance => Some(Goal::Rebalance),
         Verb::Promote => Some(Goal::Update),
         Verb::Resume => is_updating.then_some(Goal::Update),
         Verb::Pause | Verb::Unspecified => None,

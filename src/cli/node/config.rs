@@ -1,5 +1,6 @@
 //! `cairn.toml`: the options of `cairn start` as a file. Options on the command line take precedence.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -70,6 +71,18 @@ pub struct Config {
     pub memory: Option<Amount>,
     /// Disk space that tasks may reserve.
     pub disk: Option<Amount>,
+    /// CPUs kept for the system.
+    pub reserved_cpu: Option<Amount>,
+    /// Memory kept for the system.
+    pub reserved_memory: Option<Amount>,
+    /// Disk space kept for the system.
+    pub reserved_disk: Option<Amount>,
+    /// Overcommit factor of CPUs.
+    pub overcommit_cpu: Option<Amount>,
+    /// Overcommit factor of memory.
+    pub overcommit_memory: Option<Amount>,
+    /// Counted resources, such as `{ gpu = 4 }`.
+    pub resources: Option<BTreeMap<String, Amount>>,
     /// Leave tasks running when the node stops.
     pub keep_tasks: Option<bool>,
     /// Unix user that tasks run as.

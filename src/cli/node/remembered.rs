@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Context, Fault};
 use crate::os;
+use crate::proto::v1::{Counted, Resources};
+use crate::state::scheduling::check_counted;
 use crate::state::worker::check_features;
+use crate::worker::Offer;
 
 /// In the data directory.
 const FILE: &str = "options.json";
@@ -23,6 +26,11 @@ pub struct Remembered {
     pub(super) cpu: Option<u64>,
     pub(super) memory: Option<u64>,
     pub(super) disk: Option<u64>,
+    /// CPUs, memory and disk.
+    pub(super) reserved: [Option<u64>; 3],
+    /// CPUs and memory.
+    pub(super) overcommit: [Option<u64>; 2],
+    pub(super) resources: Option<Vec<(String, u32)>>,
     pub(super) features: Option<Vec<String>>,
     pub(super) labels: Option<Vec<String>>,
     pub(super) service_ports: Option<RangeInclusive<u16>>,
@@ -52,6 +60,15 @@ impl Remembered {
         (now.cpu, kept.cpu) = pick(self.cpu, configured.cpu, earlier.cpu);
         (now.memory, kept.memory) = pick(self.memory, configured.memory, earlier.memory);
         (now.disk, kept.disk) = pick(self.disk, configured.disk, earlier.disk);
+        for at in 0..now.reserved.len() {
+            (now.reserved[at], kept.reserved[at]) =
+                pick(self.reserved[at], configured.reserved[at], earlier.reserved[at]);
+        }
+        for at in 0..now.overcommit.len() {
+            (now.overcommit[at], kept.overcommit[at]) =
+                pick(self.overcommit[at], configured.overcommit[at], earlier.overcommit[at]);
+        }
+        (now.resources, kept.resources) = pick(self.resources, configured.resources, earlier.resources);
         (now.features, kept.features) = pick(self.features, configured.features, earlier.features);
         (now.labels, kept.labels) = pick(self.labels, configured.labels, earlier.labels);
         (now.service_ports, kept.service_ports) =
@@ -68,6 +85,32 @@ impl Remembered {
         let all: Vec<String> = self.features.iter().chain(&self.labels).flatten().cloned().collect();
         check_features(&all).map_err(|reject| Fault::new(reject.to_string()))?;
         Ok(all)
+    }
+
+    pub(super) fn listed(counted: Vec<Counted>) -> Vec<(String, u32)> {
+        counted.into_iter().map(|it| (it.name, it.count)).collect()
+    }
+
+    pub(super) fn offer(&self) -> Result<Offer, Fault> {
+        let [cpu_milli, memory_bytes, disk_bytes] = self.reserved.map(Option::unwrap_or_default);
+        let limits = [("cpu", "m", self.cpu), ("memory", " bytes", self.memory), ("disk", " bytes", self.disk)];
+        for ((name, unit, has), reserved) in limits.into_iter().zip([cpu_milli, memory_bytes, disk_bytes]) {
+            if let Some(has) = has.filter(|has| reserved > *has) {
+                return Err(Fault::new(format!(
+                    "reserved {name} {reserved}{unit}: must be at most --{name}, {has}{unit}"
+                )));
+            }
+        }
+        let resources = self.resources.clone().unwrap_or_default();
+        let counted: Vec<_> = resources.iter().cloned().map(|(name, count)| Counted { name, count }).collect();
+        check_counted(&counted).map_err(|reject| Fault::new(reject.to_string()))?;
+        let usual = Offer::default();
+        Ok(Offer {
+            reserved: Resources { cpu_milli, memory_bytes, disk_bytes },
+            cpu_overcommit: self.overcommit[0].unwrap_or(usual.cpu_overcommit),
+            memory_overcommit: self.overcommit[1].unwrap_or(usual.memory_overcommit),
+            counted: resources.into_iter().collect(),
+        })
     }
 
     /// Stores them if they have changed. The caller holds the data directory's lock.

@@ -20,7 +20,7 @@ use crate::node::{self, Node, NodeBuilder, Origin};
 use crate::os::{self, Shims, Sockets, Tls};
 use crate::proto::v1::DebugFile;
 use crate::raft::tail::Retention;
-use crate::worker::WorkerConfig;
+use crate::worker::{Offer, WorkerConfig};
 
 /// How long a graceful shutdown may take before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,6 +39,8 @@ pub struct Options {
     pub retention: Retention,
     pub role: node::Role,
     pub worker: WorkerConfig,
+    /// Its reserved and counted resources, and its overcommit.
+    pub offer: Offer,
     pub task_user: Option<String>,
     pub keep_tasks: bool,
     /// What the data directory remembers for the next start.
@@ -117,6 +119,7 @@ pub(in crate::cli) async fn serve(
         .newest_format(options.format_max)
         .role(options.role)
         .worker(options.worker)
+        .offer(options.offer)
         .keep_tasks(options.keep_tasks);
     if let Some(collector) = collector {
         builder = builder.otlp(collector);

@@ -12,7 +12,8 @@ use super::remembered::Remembered;
 use super::serve::{Options, serve};
 use crate::cli::Failure;
 use crate::cli::access::{Access, ServerTls};
-use crate::cli::units::{Amount, bytes, cpu, history, port_range, quota, span, whole};
+use crate::cli::task::placement::{counted, counted_in_file};
+use crate::cli::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
 use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
@@ -22,11 +23,12 @@ use crate::limits::{
 };
 use crate::node::{self, Origin};
 use crate::os;
+use crate::proto::v1::Counted;
 use crate::raft::log::{LOG_FILE, RETIRED};
 use crate::raft::tail::Retention;
 use crate::state::format;
 use crate::state::task::NAMESPACES;
-use crate::worker::WorkerConfig;
+use crate::worker::{Offer, WorkerConfig};
 
 /// Headings of the options of `cairn start`.
 const CLUSTER: &str = "Cluster";
@@ -234,6 +236,24 @@ pub struct Start {
     /// Disk space that tasks may reserve [default: all that is free]
     #[arg(long, help_heading = TASKS, value_parser = bytes)]
     disk: Option<u64>,
+    /// CPUs to keep for the system, which tasks cannot reserve [default: 0]
+    #[arg(long, help_heading = TASKS, value_parser = cpu)]
+    reserved_cpu: Option<u64>,
+    /// Memory to keep for the system [default: 0]
+    #[arg(long, help_heading = TASKS, value_parser = memory)]
+    reserved_memory: Option<u64>,
+    /// Disk space to keep for the system [default: 0]
+    #[arg(long, help_heading = TASKS, value_parser = bytes)]
+    reserved_disk: Option<u64>,
+    /// Factor from 1 to 100 by which tasks may reserve more CPUs than are left for them [default: 1]
+    #[arg(long, help_heading = TASKS, value_parser = factor, value_name = "FACTOR")]
+    overcommit_cpu: Option<u64>,
+    /// Factor from 1 to 100 by which tasks may reserve more memory than is left for them [default: 1]
+    #[arg(long, help_heading = TASKS, value_parser = factor, value_name = "FACTOR")]
+    overcommit_memory: Option<u64>,
+    /// Counted resource that tasks may reserve, such as gpu=4; repeatable
+    #[arg(long = "resource", help_heading = TASKS, value_parser = counted, value_name = "NAME=COUNT")]
+    resources: Vec<Counted>,
     /// Leave tasks running for 5 minutes after the node stops; they continue if it restarts in that time, as in an
     /// upgrade
     #[arg(long, help_heading = TASKS)]
@@ -285,6 +305,7 @@ impl Dev {
             retention: Retention::default(),
             role: node::Role::Both,
             worker: WorkerConfig { ends_services: true, features: vec![NAMESPACES.into()], ..WorkerConfig::default() },
+            offer: Offer::default(),
             task_user: None,
             keep_tasks: false,
             remembered: None,
@@ -389,6 +410,9 @@ impl Start {
             cpu: self.cpu,
             memory: self.memory,
             disk: self.disk,
+            reserved: [self.reserved_cpu, self.reserved_memory, self.reserved_disk],
+            overcommit: [self.overcommit_cpu, self.overcommit_memory],
+            resources: (!self.resources.is_empty()).then(|| Remembered::listed(self.resources)),
             features: Some(self.features).filter(|features| !features.is_empty()),
             labels: Some(self.labels).filter(|labels| !labels.is_empty()),
             service_ports: self.service_ports,
@@ -399,6 +423,16 @@ impl Start {
             cpu: Amount::read("cpu", config.cpu.as_ref(), cpu)?,
             memory: Amount::read("memory", config.memory.as_ref(), bytes)?,
             disk: Amount::read("disk", config.disk.as_ref(), bytes)?,
+            reserved: [
+                Amount::read("reserved_cpu", config.reserved_cpu.as_ref(), cpu)?,
+                Amount::read("reserved_memory", config.reserved_memory.as_ref(), memory)?,
+                Amount::read("reserved_disk", config.reserved_disk.as_ref(), bytes)?,
+            ],
+            overcommit: [
+                Amount::read("overcommit_cpu", config.overcommit_cpu.as_ref(), factor)?,
+                Amount::read("overcommit_memory", config.overcommit_memory.as_ref(), factor)?,
+            ],
+            resources: config.resources.as_ref().map(counted_in_file).transpose()?.map(Remembered::listed),
             features: config.features,
             labels: config.labels,
             service_ports: ports.context(|| "read service_ports".into())?,
@@ -408,12 +442,14 @@ impl Start {
         let usual = if offered.is_server == Some(true) { Role::Server } else { Role::Both };
         let role = self.role.or(config.role).unwrap_or(usual);
         let capacity = [offered.cpu, offered.memory, offered.disk];
-        let features = offered.announced()?;
+        let (features, offer) = (offered.announced()?, offered.offer()?);
         let log_entries = self.log_entries.or(config.log_entries);
         let format_max = self.format_max.or(config.format_max);
         match role {
-            Role::Server if capacity.iter().any(Option::is_some) || !features.is_empty() => {
-                let text = "a node with the role server runs no tasks: leave out cpu, memory, disk and features, \
+            Role::Server
+                if capacity.iter().any(Option::is_some) || !features.is_empty() || offer != Offer::default() =>
+            {
+                let text = "a node with the role server runs no tasks: leave out cpu, memory, disk, resources and features, \
                  or give it the role both";
                 return Err(Fault::new(text));
             }
@@ -479,6 +515,7 @@ impl Start {
             retention: Retention { entries: log_entries, ..Retention::default() },
             role: role.into(),
             worker: WorkerConfig { capacity, features, ..WorkerConfig::default() },
+            offer,
             task_user: self.task_user.or(config.task_user),
             keep_tasks: self.keep_tasks || config.keep_tasks == Some(true),
             remembered: Some(remembered),

@@ -3,8 +3,10 @@
 pub(super) mod env;
 mod exec;
 pub(super) mod follow;
+pub(super) mod placement;
 pub(super) mod run;
 mod spec;
+pub(super) mod why;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +23,7 @@ use crate::client::Client;
 use crate::ids::TaskId;
 use crate::os;
 use crate::proto::v1::{
-    Attempt, Exit, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec, WorkerAnswer, exit::Reason,
-    get_task::By,
+    Attempt, Exit, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec, exit::Reason, get_task::By,
 };
 use crate::scheduler::LIMITS;
 use crate::state::task::{OUT_OF_MEMORY, current, is_ended};
@@ -50,7 +51,7 @@ pub enum TaskCommand {
         /// Name or id of the task
         task: String,
     },
-    /// Show why a task waits: what each worker lacks, and what would help
+    /// Show why a task waits and what would help, or how its worker compares with the others
     Why {
         /// Name or id of the task; an instance of a service is called web/0
         task: String,
@@ -125,8 +126,17 @@ fn matches_name(pattern: &str, name: &str) -> bool {
     }
 }
 
+/// Warns of what the cluster cannot give a task, or does not know.
+pub(super) async fn warn(client: &Client, job: Option<&str>, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
+    warn_of_limits(client, spec, options).await;
+    if let Some(rules) = options.and_then(|options| options.scheduling.as_ref()) {
+        let name = client.qualified(job.or(spec.map(|spec| &*spec.name)).unwrap_or_default());
+        placement::warn(client, crate::state::namespace::of(&name), job, rules).await;
+    }
+}
+
 /// Warns if a task has limits, and may be placed on a worker that cannot enforce them.
-pub(super) async fn warn_of_limits(client: &Client, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
+async fn warn_of_limits(client: &Client, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
     let Some(spec) = spec.filter(|_| options.is_some_and(|options| options.limits.is_some())) else { return };
     let Ok(mut workers) = client.list_workers().await else { return };
     workers.retain(|worker| {
@@ -161,7 +171,7 @@ impl TaskCommand {
         match self {
             Self::Submit(spec) => {
                 let submission = spec.submission(&client).await?;
-                warn_of_limits(&client, submission.spec.as_ref(), submission.options.as_ref()).await;
+                warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
                 let is_plain =
                     submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
                 let SubmitTaskReply { id, name, created } = match is_plain {
@@ -209,10 +219,9 @@ impl TaskCommand {
                 }
             }
             Self::Why { task } => {
-                let reply = client.get_task(by(task)).await?;
+                let reply = client.explain_task(by(task)).await?;
                 let missing = || Failure::Refused(format!("there is no task {task}; see: cairn task list --all"));
-                let found = reply.found.ok_or_else(missing)?;
-                why(connection.output, &found, &reply.waiting_for, &reply.workers);
+                why::print(connection.output, reply.found.as_ref().ok_or_else(missing)?, &reply);
             }
             Self::Logs { task, follow: true, tail, .. } => {
                 let (task, _) = find(&client, task).await?;
@@ -260,47 +269,6 @@ impl TaskCommand {
             }
         }
         Ok(0)
-    }
-}
-
-/// Prints why a task waits, if it does.
-fn why(output: Output, task: &Task, waiting_for: &str, workers: &[WorkerAnswer]) {
-    let trouble = task.instance.as_ref().map(|instance| &*instance.trouble).filter(|trouble| !trouble.is_empty());
-    let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref()).map(exit_text);
-    if output == Output::Json {
-        let one = |one: &WorkerAnswer| json!({ "worker": one.worker, "lacks": one.lacks, "help": one.help });
-        return output::json(&json!({
-            "task": name(task),
-            "phase": phase_name(task.phase()),
-            "waiting_for": waiting_for,
-            "last_end": last,
-            "trouble": trouble,
-            "workers": workers.iter().map(one).collect::<Vec<_>>(),
-        }));
-    }
-    if output == Output::Table {
-        match (task.phase(), current(task)) {
-            (TaskPhase::Pending, _) if waiting_for.is_empty() => say!("task {} is about to be placed", name(task)),
-            (TaskPhase::Pending | TaskPhase::Assigned, _) if !waiting_for.is_empty() => {
-                say!("task {} waits: {waiting_for}", name(task))
-            }
-            (_, Some(attempt)) if task.instance.as_ref().is_some_and(|instance| instance.silent) => {
-                say!("task {} is on worker {}, which is silent; see: cairn worker list", name(task), attempt.worker);
-            }
-            (_, Some(attempt)) => say!("task {} is {} on worker {}", name(task), phase_text(task), attempt.worker),
-            (_, None) => say!("task {} has ended: {}", name(task), phase_text(task)),
-        }
-        if let Some(last) = last {
-            say!("its last attempt: {last}");
-        }
-        if let Some(trouble) = trouble {
-            say!("its last check that failed: {trouble}");
-        }
-    }
-    let text = |text: &str, none: &str| if text.is_empty() { none.to_owned() } else { text.to_owned() };
-    let row = |one: &WorkerAnswer| vec![one.worker.to_string(), text(&one.lacks, "can take it"), text(&one.help, "-")];
-    if !workers.is_empty() {
-        output::table(output, &["WORKER", "WHY NOT", "WHAT WOULD HELP"], &workers.iter().map(row).collect::<Vec<_>>());
     }
 }
 
@@ -362,7 +330,7 @@ pub(super) fn phase_name(phase: TaskPhase) -> &'static str {
 }
 
 fn phase_text(task: &Task) -> String {
-    let stopping = if task.stop_wanted && !is_ended(task) { ", stopping" } else { "" };
+    let stopping = if (task.stop_wanted || task.preempted_by > 0) && !is_ended(task) { ", stopping" } else { "" };
     format!("{}{stopping}", phase_name(task.phase()))
 }
 
@@ -376,6 +344,7 @@ pub(super) fn exit_text(exit: &Exit) -> String {
         Reason::LeaseEnded => "ended because its worker lost touch with the cluster",
         Reason::NotStarted => "could not be started",
         Reason::Unhealthy => "stopped because it stayed unhealthy",
+        Reason::Preempted => "preempted, and ended",
         Reason::Lost => "lost",
         Reason::Unspecified => "ended",
     };
@@ -441,6 +410,7 @@ fn describe(task: &Task, waiting_for: &str) {
     let Resources { cpu_milli, memory_bytes, disk_bytes } = spec.resources.unwrap_or_default();
     let (memory, disk) = (bytes_text(memory_bytes), bytes_text(disk_bytes));
     say!("reserves: cpu {cpu_milli}m  memory {memory}  disk {disk}");
+    placement::describe(task.options.as_ref());
     say!(
         "failed exits: {} of {} before it is given up  lost workers: {}",
         task.failures,
@@ -474,6 +444,7 @@ fn task_json(task: &Task) -> Value {
             "started_at_ms": attempt.started_at_ms,
             "ended_at_ms": attempt.ended_at_ms,
             "exit": exit,
+            "units": attempt.units.iter().map(|it| (it.name.clone(), it.numbers.clone())).collect::<BTreeMap<_, _>>(),
         })
     };
     json!({
@@ -494,6 +465,7 @@ fn task_json(task: &Task) -> Value {
         "role": options.role,
         "package": super::package::json(task.options.as_ref()),
         "no_rerun": options.no_rerun,
+        "placement": placement::json(crate::state::scheduling::of(task)),
         "kill_grace_ms": spec.kill_grace_ms,
         "failures": task.failures,
         "losses": task.losses,

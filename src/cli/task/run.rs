@@ -74,7 +74,7 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
         tell!("standard input is not read; --stdin passes it to the task");
     }
     let submission = spec.submission(&client).await?;
-    super::warn_of_limits(&client, submission.spec.as_ref(), submission.options.as_ref()).await;
+    super::warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
     let mut output = Output::open(submission.spec.as_ref().is_some_and(|spec| spec.retries > 0))?;
     let SubmitTaskReply { id, created, .. } = submit(&client, submission).await?;
     let id = TaskId(id);

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::env;
+use super::placement::{self, Placement, PlacementFile, Signed};
 use crate::cli::package::{ArtifactFile, ImageFile, PackageFile, Short, WasmFile};
 use crate::cli::units::{Amount, bytes, cpu, memory, signal, span, whole};
 use crate::cli::{Failure, upload};
@@ -16,7 +17,7 @@ use crate::client::Client;
 use crate::error::{Context, Fault};
 use crate::limits::{INPUT_BYTES_MAX, TASK_RETRIES_MAX};
 use crate::os;
-use crate::proto::v1::{EnvVar, Limits, Resources, SubmitWith, TaskOptions, TaskSpec};
+use crate::proto::v1::{EnvVar, Group, Limits, Resources, SubmitWith, TaskOptions, TaskSpec};
 
 /// Default reservations of a task.
 pub(in crate::cli) const DEFAULT_CPU: u64 = 100;
@@ -95,6 +96,11 @@ pub struct Spec {
     /// Never start the task again once it was assigned to a worker, even if that worker fails
     #[arg(long)]
     no_rerun: bool,
+    #[command(flatten)]
+    placement: Placement,
+    /// Start together with the other tasks of this group, when all fit: train:8
+    #[arg(long, help_heading = "Placement", value_parser = placement::group, value_name = "NAME:SIZE")]
+    group: Option<Group>,
     /// Command to run, with its arguments
     #[arg(trailing_var_arg = true)]
     command: Vec<String>,
@@ -126,6 +132,15 @@ pub struct SpecFile {
     image: Option<Short<ImageFile>>,
     wasm: Option<Short<WasmFile>>,
     mounts: BTreeMap<String, String>,
+    strategy: Option<String>,
+    priority: Option<Signed>,
+    worker: Option<Amount>,
+    constraints: Vec<String>,
+    prefer: BTreeMap<String, Signed>,
+    affinity: Vec<Value>,
+    anti_affinity: Vec<Value>,
+    resources: BTreeMap<String, Amount>,
+    group: Option<String>,
     /// Location of the file, if any, for resolving a relative program path.
     #[serde(skip)]
     beside: Option<PathBuf>,
@@ -150,10 +165,25 @@ impl SpecFile {
         package.beside(self.beside.as_deref().unwrap_or(Path::new("")))
     }
 
+    fn take_placement(&mut self) -> PlacementFile {
+        use std::mem::take;
+        PlacementFile {
+            strategy: self.strategy.take(),
+            priority: self.priority.take(),
+            worker: self.worker.take(),
+            constraints: take(&mut self.constraints),
+            prefer: take(&mut self.prefer),
+            affinity: take(&mut self.affinity),
+            anti_affinity: take(&mut self.anti_affinity),
+            resources: take(&mut self.resources),
+            group: self.group.take(),
+        }
+    }
+
     /// The task options that the file sets, if any. Variables with secrets move there from its environment.
     ///
     /// # Errors
-    /// A limit, the signal or a placeholder is invalid.
+    /// A limit, the signal, a rule for placement or a placeholder is invalid.
     pub fn take_options(&mut self) -> Result<Option<TaskOptions>, Fault> {
         let (dir, run_as) = (self.dir.clone().unwrap_or_default(), self.run_as.clone().unwrap_or_default());
         let limits = Limits {
@@ -174,6 +204,7 @@ impl SpecFile {
             limits,
             secrets,
             kill_signal,
+            scheduling: placement::if_set(self.take_placement().read()?),
             ..TaskOptions::default()
         };
         Ok((options != TaskOptions::default()).then_some(options))
@@ -212,7 +243,12 @@ impl Spec {
         file.pids_max = self.pids_max.or(file.pids_max);
         file.kill_signal = self.kill_signal.clone().or(file.kill_signal);
         file.env.retain(|name, _| !self.env.iter().any(|(own, _)| own == name));
-        let mut options = file.take_options()?;
+        let mut options = file.take_options()?.unwrap_or_default();
+        options.scheduling = self.placement.over(options.scheduling);
+        if let Some(group) = &self.group {
+            options.scheduling.get_or_insert_default().group = Some(group.clone());
+        }
+        let mut options = (options != TaskOptions::default()).then_some(options);
         let has_kill_signal = file.kill_signal.is_some();
         let mut package = file.take_package();
         package.artifacts.extend(self.artifacts.iter().cloned());

@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args};
 use super::archive;
 use super::spec::{DEFAULT_MEMORY, VmSpec};
 use crate::cli::task::DEFAULT_CPU;
+use crate::cli::task::placement::Placement;
 use crate::cli::units::{Amount, bytes, cpu, memory, whole};
 use crate::cli::{Connection, Failure, job};
 use crate::limits::GUEST_CPUS_MAX;
@@ -66,6 +67,8 @@ pub struct Create {
     /// Feature that the worker must have; repeatable
     #[arg(long = "feature")]
     features: Vec<String>,
+    #[command(flatten)]
+    placement: Placement,
 }
 
 pub(super) fn port(text: &str) -> Result<(u32, u32), String> {
@@ -109,7 +112,8 @@ impl Create {
         let (features, resources) = (self.features.clone(), Some(resources));
         let mut task = TaskSpec { resources, features, ..TaskSpec::default() };
         let ports = self.ports.iter().map(|(outer, inner)| Port { name: port_name(*inner), number: *outer });
-        let mut options = TaskOptions { ports: ports.collect(), ..TaskOptions::default() };
+        let mut options =
+            TaskOptions { ports: ports.collect(), scheduling: self.placement.over(None), ..TaskOptions::default() };
         let forwards = self.ports.iter().map(|(_, inner)| GuestPort { name: port_name(*inner), number: *inner });
         let sources = vm.settle((&mut task, &mut options), forwards.collect(), Path::new(""))?;
         let step = JobStep { task: Some(task), options: Some(options), ..JobStep::default() };
@@ -137,6 +141,8 @@ pub(super) async fn import(
     let (mut spec, sources) = archive::read(file)?;
     spec.name = name.into();
     let options = spec.steps[0].options.get_or_insert_default();
+    // An id means another worker in another cluster.
+    options.scheduling.iter_mut().for_each(|rules| rules.worker = 0);
     for (outer, inner) in ports {
         let forward = options.guest.iter().flat_map(|guest| &guest.ports).find(|port| port.number == *inner);
         let port = forward.and_then(|forward| options.ports.iter_mut().find(|port| port.name == forward.name));

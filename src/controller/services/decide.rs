@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Condition;
 use super::fit::{self, Room, Way};
 use super::prepare::{self, Preparations, Readiness};
+use super::rebalance;
 use super::view::{Seen, ServiceView, Version, is_port_refusal};
 use crate::error::Fault;
 use crate::limits::{EXIT_MESSAGE_BYTES_MAX, RETIRE_PAUSE, UPDATE_FAILURES, UPDATE_PATIENCE};
@@ -178,6 +179,9 @@ impl<'a> Decision<'a> {
         }
         if !is_complete || !moves.is_empty() {
             self.next = self.next.min(view.cluster.now + UNSETTLED_PERIOD);
+        } else if view.job.rebalance_up_to > 0 && quota > 0 && progress.unhealthy == 0 && self.change.retire.is_empty()
+        {
+            rebalance::choose(view, &mut self.change)?;
         }
         // Those that serve nothing go first.
         moves.sort_by_key(|one| (one.stuck.is_none(), one.old.is_healthy(), !one.old.must_leave()));
@@ -443,8 +447,7 @@ impl<'a> Decision<'a> {
             let new = if view.wanted.is_empty() { Task { instance: None, ..new } } else { new };
             // A missing volume, for example, is not the new version's fault.
             let good = view.prototype(Version::Good, place)?;
-            let is_no_better =
-                |why: &String| fit::never_fits(&view.cluster.workers, &good, view.cluster.now).as_ref() == Some(why);
+            let is_no_better = |why: &String| fit::never_fits(view.cluster.workers, &good).as_ref() == Some(why);
             if let Some(why) = room.never_fits(&new).filter(|why| view.wanted.is_empty() || !is_no_better(why)) {
                 return Ok(Some(format!("it fits on no worker: {why}")));
             }

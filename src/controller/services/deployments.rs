@@ -2,7 +2,6 @@
 
 use super::view::{Seen, ServiceView};
 use crate::error::Fault;
-use crate::limits::TASKS_LIVE_MAX;
 use crate::proto::v1::{ChangeInstances, JobDeployment};
 use crate::state::workflow::object::{self, jobs};
 use crate::state::{publish, service, task};
@@ -62,7 +61,7 @@ impl ServiceView<'_> {
     /// Removes old deployments without runs, and gives those with runs an instance. True if any is left to look at.
     pub(super) fn tend_deployments(&self, change: &mut ChangeInstances) -> Result<bool, Fault> {
         let (good, mut has_old) = (self.good.as_ref().map_or(0, service::program_of), false);
-        let may_begin = !self.wanted.is_empty() && self.cluster.head.tasks_live < TASKS_LIVE_MAX;
+        let may_begin = !self.wanted.is_empty() && task::may_create(self.cluster.head);
         for old in self.job.deployments.iter().filter(|it| it.program != self.program) {
             has_old = true;
             match object::first_run(self.cluster.rows, old.id)? {

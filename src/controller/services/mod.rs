@@ -11,42 +11,57 @@
 //! | `deployments` | which instances of a deployment are asked for their services, and which stay for their runs |
 //! | `fit` | whether and where a successor can run |
 //! | `prepare` | which workers fetch a package before an instance is stopped |
+//! | `rebalance` | which instances move to a better worker |
 
 mod decide;
 mod deployments;
 mod fit;
 mod prepare;
+mod rebalance;
 mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) use self::deployments::Discovery;
 pub(crate) use self::fit::plan;
 use self::view::{Cluster, ServiceView};
+use super::Workers;
 use crate::error::Fault;
-use crate::limits::SERVICE_LASTS;
-use crate::proto::v1::{self, ChangeInstances, Job, Worker, WorkerStatus, command::Kind};
+use crate::limits::{PASS_INSTANCES_MAX, SERVICE_LASTS};
+use crate::proto::v1::{self, ChangeInstances, Job, Resources, Worker, WorkerStatus, command::Kind};
 use crate::state::auth::ROOT;
 use crate::state::service::silent_from;
 use crate::state::table::View;
-use crate::state::{command, job};
+use crate::state::{command, job, worker};
 use crate::time::ClusterTime;
 
 /// What the leader knows of the services.
 #[derive(Default)]
 pub struct Services {
+    pub(crate) workers: Workers,
+    standings: BTreeMap<u64, Standing>,
     known: BTreeMap<String, Known>,
+    format: u32,
+    passes: u64,
+    /// The last pass has left changed jobs for the next.
+    pub(crate) is_behind: bool,
     /// By job, as of the last look.
     pub(crate) discoveries: BTreeMap<String, Discovery>,
 }
 
-/// How a job was when nothing was to be done.
+/// How a job was at the last decision.
 struct Known {
     job: Job,
-    /// [`Cluster::fingerprint`]
-    workers: u64,
+    /// Nothing was to be done, and none of its workers has changed since.
+    is_settled: bool,
+    /// The workers of its instances; `None` if it depends on all.
+    workers: Option<BTreeSet<u64>>,
     /// When there may be something to do although nothing has changed.
     next: ClusterTime,
+    /// The number of that pass.
+    pass: u64,
 }
 
 /// How it stands with a worker, as far as instances are concerned.
@@ -76,39 +91,78 @@ fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_reconnecting
     }
 }
 
+/// What services depend on of a worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Standing {
+    condition: Condition,
+    is_available: bool,
+    /// Its capacity and features.
+    offer: u64,
+}
+
 impl Services {
-    /// The commands that change instances, as of `soon`, which the next stamp is not before.
+    /// The commands that change instances, as of `soon`, which the next stamp is not before. Of many services it
+    /// decides only for some, and goes on with the others at the next call.
     ///
     /// # Errors
     /// The database failed.
     pub fn due(&mut self, head: &v1::Head, rows: &View, soon: ClusterTime) -> Result<Vec<v1::Command>, Fault> {
-        if head.jobs == 0 {
-            *self = Self::default();
-            return Ok(Vec::new());
-        }
-        let cluster = Cluster::read(head, rows, soon)?;
-        let workers = cluster.fingerprint();
+        self.workers.catch_up(head, rows)?;
+        let cluster = Cluster::new(head, rows, soon, &self.workers);
+        let changed = if head.jobs == 0 { BTreeSet::new() } else { changed_workers(&cluster, &mut self.standings) };
         let jobs = job::all(rows)?;
-        self.known.retain(|name, _| jobs.iter().any(|job| job.name == *name));
-        self.discoveries.retain(|name, _| jobs.iter().any(|job| job.name == *name));
-        let mut due = Vec::new();
-        for job in jobs {
-            // The whole row is compared: a job that is removed and put again starts its counters anew.
-            let is_known = |known: &Known| known.job == job && known.workers == workers && soon < known.next;
-            if self.known.get(&job.name).is_some_and(is_known) {
+        let exists = |name: &String| jobs.binary_search_by(|job| job.name.cmp(name)).is_ok();
+        self.known.retain(|name, _| exists(name));
+        self.discoveries.retain(|name, _| exists(name));
+        let is_new_format = std::mem::replace(&mut self.format, head.format) != head.format;
+        for known in self.known.values_mut().filter(|_| is_new_format || !changed.is_empty()) {
+            known.is_settled &= !is_new_format && known.workers.as_ref().is_some_and(|ids| ids.is_disjoint(&changed));
+        }
+        // The whole row is compared: a job that is removed and put again starts its counters anew.
+        let turn = |job: &Job| match self.known.get(&job.name) {
+            Some(known) if known.is_settled && known.job == *job => (soon >= known.next).then_some((true, known.pass)),
+            known => Some((false, known.map_or(0, |known| known.pass))),
+        };
+        let mut turns: Vec<_> = jobs.into_iter().filter_map(|job| Some((turn(&job)?, job))).collect();
+        turns.sort_by_key(|(turn, _)| *turn);
+        self.passes += 1;
+        self.is_behind = false;
+        // Changed jobs come first, and those whose time has come have a budget of their own.
+        let (mut due, mut instances) = (Vec::new(), [0, 0]);
+        for ((is_timed, _), job) in turns {
+            if instances[usize::from(is_timed)] >= PASS_INSTANCES_MAX {
+                self.is_behind |= !is_timed;
                 continue;
             }
             let spec = job::spec(rows, &job)?;
             let view = ServiceView::read(&cluster, &job, &spec)?;
+            instances[usize::from(is_timed)] += view.instances.len().max(view.wanted.len());
             let (change, next) = decide::decide(&view)?;
             self.discoveries.remove(&job.name);
             self.discoveries.extend(view.discovery()?.map(|discovery| (job.name.clone(), discovery)));
-            if change == (ChangeInstances { job: job.name.clone(), seen: job.changes, ..Default::default() }) {
-                self.known.insert(job.name.clone(), Known { job, workers, next });
-            } else {
-                due.push(command::plain(ROOT, Kind::ChangeInstances(change)));
-            }
+            let is_settled =
+                change == ChangeInstances { job: job.name.clone(), seen: job.changes, ..Default::default() };
+            let workers = (!view.is_on_all_workers()).then(|| view.instances.iter().map(|seen| seen.worker).collect());
+            due.extend((!is_settled).then(|| command::plain(ROOT, Kind::ChangeInstances(change))));
+            self.known.insert(job.name.clone(), Known { job, is_settled, workers, next, pass: self.passes });
         }
         Ok(due)
     }
+}
+
+/// The workers whose standing differs from that in `known`, which is updated.
+fn changed_workers(cluster: &Cluster<'_>, known: &mut BTreeMap<u64, Standing>) -> BTreeSet<u64> {
+    let members = cluster.workers.iter().map(|worker| (worker, true));
+    let each = members.chain(cluster.removed.iter().map(|worker| (worker, false))).filter(|(worker, is_member)| {
+        // Free disk space changes all the time.
+        let Resources { cpu_milli, memory_bytes, .. } = worker.capacity.unwrap_or_default();
+        let texts =
+            worker.features.iter().map(|name| (name, 0)).chain(worker.counted.iter().map(|it| (&it.name, it.count)));
+        let seed = cpu_milli.rotate_left(32) ^ memory_bytes ^ u64::from(worker.understands) << 60;
+        let offer = texts.fold(seed, |hash, (name, count)| xxh3_64_with_seed(name.as_bytes(), hash ^ u64::from(count)));
+        let condition = condition(worker, *is_member, cluster.now, cluster.is_reconnecting);
+        let standing = Standing { condition, is_available: worker::is_available(worker, cluster.now), offer };
+        known.insert(worker.id, standing) != Some(standing)
+    });
+    each.map(|(worker, _)| worker.id).collect()
 }

@@ -3,19 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use prost::Message as _;
-use xxhash_rust::xxh3::Xxh3;
-
 use super::{Condition, condition, fit};
+use crate::controller::Workers;
 use crate::error::Fault;
 use crate::ids::NodeId;
 use crate::limits::{INSTANCES_MAX, MIN_HEALTHY, OUTAGE_PATIENCE, OUTAGE_RECONNECT};
 use crate::proto::v1::exit::Reason;
-use crate::proto::v1::{Exit, Head, Instance, Job, JobSpec, Resources, Task, Update, Worker};
-use crate::scheduler::{Unfit, unfit};
+use crate::proto::v1::{Exit, Head, Instance, Job, JobSpec, Task, Update, Worker};
+use crate::scheduler::{Obstacle, Unfit, obstacle};
 use crate::state::service::{self, PORT_TAKEN, is_alike, silent_from};
 use crate::state::table::View;
-use crate::state::{format, job, member, task, volume, worker};
+use crate::state::{format, job, task, volume, worker};
 use crate::time::ClusterTime;
 
 /// What all services share.
@@ -23,48 +21,35 @@ pub(super) struct Cluster<'a> {
     pub(super) head: &'a Head,
     pub(super) rows: &'a View,
     pub(super) now: ClusterTime,
-    /// The workers that are members.
-    pub(super) workers: Vec<Worker>,
-    /// Of all workers, removed ones included.
-    pub(super) conditions: BTreeMap<u64, Condition>,
+    /// The workers that are members, and those that were removed. Both are sorted by id.
+    pub(super) workers: &'a [Worker],
+    pub(super) removed: &'a [Worker],
+    /// Workers are still finding the cluster again after an outage.
+    pub(super) is_reconnecting: bool,
+}
+
+fn find(workers: &[Worker], id: u64) -> Option<&Worker> {
+    workers.binary_search_by_key(&id, |worker| worker.id).ok().map(|at| &workers[at])
 }
 
 impl<'a> Cluster<'a> {
-    pub(super) fn read(head: &'a Head, rows: &'a View, now: ClusterTime) -> Result<Self, Fault> {
-        let (mut workers, mut conditions) = (Vec::new(), BTreeMap::new());
+    pub(super) fn new(head: &'a Head, rows: &'a View, now: ClusterTime, workers: &'a Workers) -> Self {
         let is_reconnecting = now + (OUTAGE_PATIENCE - OUTAGE_RECONNECT) < ClusterTime(head.patient_until_ms);
-        for worker in worker::all(rows)? {
-            let is_member = member::is_live(rows, NodeId(worker.id))?;
-            conditions.insert(worker.id, condition(&worker, is_member, now, is_reconnecting));
-            workers.extend(is_member.then_some(worker));
-        }
-        Ok(Self { head, rows, now, workers, conditions })
+        Self { head, rows, now, workers: &workers.members, removed: &workers.removed, is_reconnecting }
     }
 
-    /// Changes when a settled service may have to.
-    pub(super) fn fingerprint(&self) -> u64 {
-        let mut hash = Xxh3::new();
-        hash.update(&self.head.format.to_be_bytes());
-        for (id, condition) in &self.conditions {
-            hash.update(&id.to_be_bytes());
-            hash.update(&[*condition as u8]);
-        }
-        for worker in &self.workers {
-            // Free disk space changes all the time.
-            let capacity = worker.capacity.map(|capacity| Resources { disk_bytes: 0, ..capacity });
-            let (features, understands) = (worker.features.clone(), worker.understands);
-            hash.update(&Worker { capacity, features, understands, ..Worker::default() }.encode_to_vec());
-            hash.update(&[u8::from(worker::is_available(worker, self.now))]);
-        }
-        hash.digest()
+    /// Of any worker, a removed one included.
+    fn condition(&self, id: u64) -> Option<Condition> {
+        let member = self.worker(id);
+        Some(condition(member.or_else(|| find(self.removed, id))?, member.is_some(), self.now, self.is_reconnecting))
     }
 
     pub(super) fn has_rollouts(&self) -> bool {
         self.head.format >= format::ROLLOUTS
     }
 
-    pub(super) fn worker(&self, id: u64) -> Option<&Worker> {
-        self.workers.iter().find(|worker| worker.id == id)
+    pub(super) fn worker(&self, id: u64) -> Option<&'a Worker> {
+        find(self.workers, id)
     }
 
     /// Whether a member runs instances of services that have a number as their count.
@@ -111,7 +96,7 @@ impl Seen {
     }
 
     pub(super) fn is_healthy(&self) -> bool {
-        self.instance.healthy && !self.instance.restart_wanted
+        self.instance.healthy && !self.instance.restart_wanted && self.task.preempted_by == 0
     }
 
     pub(super) fn must_leave(&self) -> bool {
@@ -192,7 +177,7 @@ impl<'a> ServiceView<'a> {
                 }
             };
             let worker = task::current(&task).map_or(0, |attempt| attempt.worker);
-            let condition = cluster.conditions.get(&worker).copied();
+            let condition = cluster.condition(worker);
             instances.push(Seen { task, instance, is_newest, worker, condition });
         }
         let good = version(job.good_version)?.filter(|good| good.service.is_some());
@@ -223,11 +208,10 @@ impl<'a> ServiceView<'a> {
     fn matching_workers(&self) -> Result<BTreeSet<u32>, Fault> {
         let (cluster, mut places) = (self.cluster, BTreeSet::new());
         let unpinned = Task { instance: None, ..self.prototype(Version::Newest, 0)? };
-        for worker in cluster.workers.iter().filter(|worker| cluster.conditions[&worker.id] == Condition::Stays) {
+        for worker in cluster.workers.iter().filter(|worker| cluster.condition(worker.id) == Some(Condition::Stays)) {
             let Ok(place) = u32::try_from(worker.id) else { continue };
             let is_there = worker::is_available(worker, cluster.now) || self.in_place(place).any(Seen::is_wanted);
-            if is_there && fit::could_ever_take(worker, &unpinned, cluster.now) && places.len() < INSTANCES_MAX as usize
-            {
+            if is_there && fit::could_ever_take(worker, &unpinned) && places.len() < INSTANCES_MAX as usize {
                 places.insert(place);
             }
         }
@@ -243,10 +227,10 @@ impl<'a> ServiceView<'a> {
     pub(super) fn is_recovering(&self, place: u32) -> bool {
         let Cluster { workers, now, .. } = self.cluster;
         let lacks_room = |seen: &Seen| {
-            let reasons = || workers.iter().map(|worker| unfit(&seen.task, worker, *now));
+            let reasons = || workers.iter().map(|worker| obstacle(&seen.task, worker, *now));
             seen.worker == 0
                 && reasons().all(|reason| reason.is_some())
-                && reasons().any(|reason| matches!(reason, Some(Unfit::Short { .. } | Unfit::Port(_))))
+                && reasons().any(|reason| reason.is_some_and(|it| it.is_lack_of_room()))
         };
         self.in_place(place).any(|seen| seen.may_return() && !service::is_single(&seen.task))
             && !self.in_place(place).any(|seen| seen.counts() && (seen.is_healthy() || lacks_room(seen)))
@@ -266,7 +250,7 @@ impl<'a> ServiceView<'a> {
     /// Whether an instance runs the right program, and is to be replaced all the same.
     pub(super) fn is_outdated(&self, seen: &Seen) -> bool {
         let has_old_files = seen.instance.templates.as_ref().is_some_and(|status| status.is_outdated);
-        !self.job.paused && (seen.task.id <= self.job.restart_up_to || has_old_files)
+        !self.job.paused && (seen.task.id <= self.job.restart_up_to || has_old_files || seen.instance.is_misplaced)
     }
 
     /// Whether an instance of a place that the update adds fits nowhere yet, and is smaller than those it replaces.
@@ -276,9 +260,10 @@ impl<'a> ServiceView<'a> {
         let is_added = good.is_some_and(|good| !good.on_all_workers && seen.instance.place >= good.count);
         let is_larger =
             |old: &Seen| !old.is_newest && !worker::fits(&task::wanted(&old.task), &task::wanted(&seen.task));
-        let is_short =
-            |worker: &Worker| matches!(unfit(&seen.task, worker, self.cluster.now), Some(Unfit::Short { .. }));
-        let fits = |worker: &Worker| unfit(&seen.task, worker, self.cluster.now).is_none();
+        let is_short = |worker: &Worker| {
+            matches!(obstacle(&seen.task, worker, self.cluster.now), Some(Obstacle::Unfit(Unfit::Short { .. })))
+        };
+        let fits = |worker: &Worker| obstacle(&seen.task, worker, self.cluster.now).is_none();
         self.may_roll_back
             && is_added
             && seen.task.attempts.is_empty()

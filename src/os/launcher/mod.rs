@@ -1,6 +1,7 @@
 //! The node's side of attempts: creates their [directories](super::attempt), starts their shims, and reads what these
 //! report.
 
+mod exits;
 mod orphans;
 mod package;
 mod ports;
@@ -17,8 +18,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
+use self::exits::Exits;
 use self::ports::Ports;
 use self::users::{Chosen, Users};
 use super::attempt::health::{self, Check};
@@ -65,6 +68,7 @@ pub struct Shims {
     prepared: Arc<PreparedDir>,
     volumes: Arc<VolumeDir>,
     trials: Once,
+    exits: Exits,
     /// The drivers whose trial has failed, once all have ended.
     unusable: Arc<OnceLock<Vec<&'static str>>>,
     inner: Mutex<Inner>,
@@ -104,10 +108,10 @@ impl Shims {
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
         let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
         let prepared = Arc::new(PreparedDir::new(dir.parent().unwrap_or(&dir)));
-        let (installed, users, authority, unusable, inner) = Default::default();
+        let (installed, users, authority, exits, unusable, inner) = Default::default();
         let trials = Once::new();
         let shims =
-            Self { dir, binary, installed, users, authority, blobs, prepared, volumes, trials, unusable, inner };
+            Self { dir, binary, installed, users, authority, blobs, prepared, volumes, trials, exits, unusable, inner };
         // Removals that the last stop of the node interrupted.
         let names = fs::read_dir(&shims.dir)?.flatten().map(|entry| entry.path());
         names.filter(|path| path.extension().is_some_and(|end| end == REMOVED)).for_each(remove_in_background);
@@ -274,7 +278,7 @@ impl Shims {
             command.env(if file.hides_variables() { user::secret_variable(index) } else { name.clone() }, value);
         }
         command.env(MASKS, serde_json::to_string(masks)?);
-        command.stdin(alive).stdout(Stdio::null()).stderr(Stdio::null());
+        command.stdin(alive).stdout(self.exits.for_shim()).stderr(Stdio::null());
         command.spawn()
     }
 
@@ -458,6 +462,10 @@ impl Launcher for Shims {
         }
         all.sort_by_key(|found| found.token);
         Ok(all)
+    }
+
+    fn exited(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.exits.next())
     }
 
     fn find(&self, token: Token) -> io::Result<Option<Found>> {

@@ -69,6 +69,8 @@ pub fn run(dir: &Path) -> i32 {
         Exit { reason: Reason::Lost.into(), message: error.to_string(), ..Exit::default() }
     });
     let is_recorded = locked.exists() && attempt::write_exit(dir, &exit).is_ok();
+    // This wakes the worker. The write fails if its node is frozen or gone; the worker also polls.
+    let _ = nix::unistd::write(io::stdout(), b"\n");
     // The worker does not wait for this, so the directory may have been replaced by now.
     if locked.exists() {
         [WORK, SCRATCH].into_iter().for_each(|name| drop(attempt::remove_all(&dir.join(name))));

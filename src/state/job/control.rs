@@ -5,8 +5,9 @@ use crate::error::{Fault, Reject};
 use crate::limits::JOB_RUNS_KEPT;
 use crate::proto::v1::control_job::Verb;
 use crate::proto::v1::{ControlJob, ControlJobReply, Job, JobSpec};
+use crate::state::feed::Change;
 use crate::state::machine::Apply;
-use crate::state::{calendar, service};
+use crate::state::{calendar, service, vm};
 
 pub(in crate::state) fn control(
     apply: &mut Apply<'_>,
@@ -28,6 +29,10 @@ pub(in crate::state) fn control(
             job.rollout.iter_mut().for_each(|it| (it.deployment_error, it.is_deployment_refused) = Default::default());
             ("restart", "all instances are replaced".into())
         }
+        Verb::Rebalance => {
+            job.rebalance_up_to = apply.head.tasks_submitted;
+            ("rebalance", "instances move if another worker ranks better".into())
+        }
         Verb::Pause if !job.paused => {
             job.paused = true;
             let what = if spec.service.is_some() { "no update goes on" } else { "no scheduled run begins" };
@@ -48,6 +53,7 @@ pub(in crate::state) fn control(
         Verb::Pause | Verb::Resume | Verb::Unspecified => return Ok(Ok(reply)),
     };
     job.changes += 1;
+    apply.changes.push(Change::Service);
     write(apply, &job)?;
     note(apply, name, kind, text)?;
     Ok(Ok(reply))
@@ -61,11 +67,17 @@ fn admit(job: &Job, spec: &JobSpec, request: &ControlJob) -> Result<(), Reject> 
         Verb::Unspecified => return Err(Reject::Invalid { field: "verb".into(), why: format!("{}", request.verb) }),
         _ if job.stopped => format!("is stopped; first: cairn job start {name}"),
         Verb::Restart if !is_service => format!("is not a service; to run it now: cairn job trigger {name}"),
-        Verb::Restart if job.paused => format!("is paused; first: cairn job resume {name}"),
+        Verb::Rebalance if !is_service => "is not a service: it has no instances".into(),
+        Verb::Rebalance if vm::of(spec).is_some() => format!("stays with its disk; to move both: cairn vm move {name}"),
+        Verb::Rebalance if !service::volume_names(spec).is_empty() => {
+            "has volumes, with which its instances stay".into()
+        }
+        Verb::Rebalance if spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "runs on all workers".into(),
+        Verb::Restart | Verb::Rebalance if job.paused => format!("is paused; first: cairn job resume {name}"),
         Verb::Trigger if is_service => format!("is a service; to replace its instances: cairn job restart {name}"),
         Verb::Pause if !is_service && spec.schedule.is_empty() => "is neither a service nor a schedule".into(),
         Verb::Promote if !service::awaits_promotion(job, spec) => "has no update that waits for promotion".into(),
-        Verb::Restart | Verb::Trigger | Verb::Pause | Verb::Resume | Verb::Promote => return Ok(()),
+        Verb::Restart | Verb::Trigger | Verb::Pause | Verb::Resume | Verb::Promote | Verb::Rebalance => return Ok(()),
     };
     Err(Reject::Conflict(format!("job {name} {why}")))
 }

@@ -23,10 +23,11 @@ pub(super) use self::runs::live as live_runs;
 use self::runs::{as_now, live, run_of};
 pub(super) use self::runs::{go_back, on_task_ended, on_workflow_ended, start_run};
 use super::event::{self, job_key, job_prefix, numbers_of_job};
+use super::feed::Change;
 use super::machine::Apply;
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
-use super::{calendar, format, namespace, publish, service, task, template, vm, volume, workflow};
+use super::{calendar, format, namespace, publish, scheduling, service, task, template, vm, volume, workflow};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{
@@ -89,6 +90,7 @@ fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
     if let Some(names) = circle(&spec.steps) {
         return invalid("after", format!("the steps {names} wait for each other"));
     }
+    scheduling::check_job(spec)?;
     service::check(spec).map(|()| spec)
 }
 
@@ -223,6 +225,16 @@ pub(crate) fn list_in(
     Ok(v1::ListJobsReply { jobs: found.into_iter().map(summary).collect::<Result<_, Fault>>()?, more })
 }
 
+/// The tasks of a job that have not ended: its instances, and the steps of its runs.
+pub(crate) fn live_tasks(rows: &impl Read, name: &str) -> Result<Vec<v1::Task>, Fault> {
+    let mut tasks = service::instances(rows, name)?;
+    for step in live(rows, name)?.iter().flat_map(|run| &run.steps) {
+        tasks.extend(task::find(rows, TaskId(step.task))?);
+    }
+    tasks.retain(|task| !task::is_ended(task));
+    Ok(tasks)
+}
+
 /// All jobs, in the order of their names.
 ///
 /// # Errors
@@ -327,6 +339,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
         note(apply, &job.name, "put", format!("version {} is in force", job.version))?;
     }
     apply.head.jobs += u64::from(is_new);
+    apply.changes.extend(spec.service.is_some().then_some(Change::Service));
     write(apply, &job)?;
     volume::on_put(apply, &mut job, spec)?;
     let run = if runs_now { runs::begin(apply, &mut job, spec, 0)? } else { Some(0) };
@@ -415,6 +428,7 @@ pub(super) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         note(apply, &job.name, "stopped", "nothing begins until the job is put again".into())?;
     }
     service::release_reserves(apply, &mut job)?;
+    job.rebalance_up_to = 0;
     job.removed |= stop.remove;
     if stop.remove {
         volume::on_removing(apply, &job)?;

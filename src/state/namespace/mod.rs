@@ -12,15 +12,19 @@
 pub(crate) mod permit;
 mod quota;
 
+use std::ops::ControlFlow;
+
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_64;
 
+pub(super) use self::quota::{count_all_tasks, count_task};
 use super::auth::{self, Auth, Rights};
 use super::machine::Apply;
 use super::table::{self, ALL, Read, Table};
 use super::{job, publish, task, vm, volume, workflow};
 use crate::error::{Fault, Reject};
-use crate::limits::{AUTH_NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, NAMESPACE_USERS_MAX, NAMESPACES_MAX};
+use crate::ids::TaskId;
+use crate::limits::{AUTH_NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, NAMESPACE_USERS_MAX, NAMESPACES_MAX, PRIORITY_MAX};
 use crate::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus, Task};
 
 /// The namespace of names without a prefix.
@@ -115,7 +119,8 @@ impl Namespace {
         let limits =
             quota::limits(self).into_iter().filter_map(|(it, max)| Some(format!("{} {}", it.name, (it.text)(max?))));
         let lists = [format!("drivers [{}]", self.drivers.join(",")), format!("users [{}]", self.users.join(","))];
-        limits.chain(lists).collect::<Vec<_>>().join(", ")
+        let priority = (self.priority_max > 0).then(|| format!("priority up to {}", self.priority_max));
+        limits.chain(lists).chain(priority).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -157,6 +162,9 @@ pub(super) fn check(row: &Namespace) -> Result<(), Reject> {
     }
     if row.drivers.len() > DRIVERS.len() {
         return invalid("drivers", "one is listed twice".into());
+    }
+    if row.priority_max > PRIORITY_MAX {
+        return invalid("priority_max", format!("{}; at most {PRIORITY_MAX}", row.priority_max));
     }
     if row.users.len() > NAMESPACE_USERS_MAX {
         return invalid("users", format!("{}; at most {NAMESPACE_USERS_MAX}", row.users.len()));
@@ -203,6 +211,17 @@ pub(super) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<()
     apply.rows.put(Table::Namespaces, row.name.as_bytes(), &row.encode_to_vec()).map(Ok)
 }
 
+/// The name of one of a namespace's tasks that have not ended.
+fn live_task(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault> {
+    let mut found = None;
+    rows.scan(Table::TaskNames, table::prefix_range(format!("{namespace}:").as_bytes()), &mut |_, id| {
+        let task = task::find(rows, TaskId(table::key_number(id)?))?.filter(|task| !task::is_ended(task));
+        found = task.map(|task| task::name(&task).to_owned());
+        Ok(if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(found)
+}
+
 pub(super) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault> {
     let rows = &apply.rows;
     let why = if name == DEFAULT {
@@ -211,8 +230,8 @@ pub(super) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         return Ok(Err(not_found(name)));
     } else if let Some(job) = job::all(rows)?.iter().find(|job| of(&job.name) == name) {
         format!("has the job {0}; first: cairn job stop --remove {0}", job.name)
-    } else if let Some(task) = task::live(rows)?.iter().find(|task| of_task(task) == name) {
-        format!("has the task {0}; first: cairn task stop {0}", task::name(task))
+    } else if let Some(task) = live_task(rows, name)? {
+        format!("has the task {task}; first: cairn task stop {task}")
     } else if let Some(volume) = volume::all(rows)?.iter().find(|volume| !volume.is_deleted && of(&volume.job) == name)
     {
         format!("has the volume {0}; first: cairn volume delete {0}", volume.name)

@@ -158,6 +158,13 @@ impl<R: Read> Deployer<'_, R> {
                 .or_else(|_| self.rights.read(prefix.as_bytes(), &prefix_end(prefix.as_bytes())))
                 .or_else(|_| invalid("template", format!("you may not read the addresses of {service}: {prefix}*")))?;
         }
+        // Where a task goes, or whether it waits, tells where the other job runs.
+        for rule in options.scheduling.iter().flat_map(|it| &it.affinities) {
+            let job = super::qualify(&namespace.name, &rule.job);
+            self.rights
+                .in_namespace(Some(super::of(&job)), NamespacePermission::View)
+                .or_else(|_| invalid("affinity", format!("you may not view the job {job}")))?;
+        }
         let is_root = self.rights.all().is_ok();
         // The node itself runs the emulator, to find out what that supports.
         if options.guest.is_some() && task.command != [vm::EMULATOR] && !is_root {
@@ -178,6 +185,17 @@ fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reje
             ),
         )
     };
+    let priority = options.scheduling.as_ref().map_or(0, |it| it.priority);
+    if priority > namespace.priority_max.cast_signed() {
+        return invalid(
+            "priority",
+            format!(
+                "{priority}; the namespace {0} allows at most {1}. Root can change that: cairn namespace update {0} \
+                 --priority-max {priority}",
+                namespace.name, namespace.priority_max
+            ),
+        );
+    }
     let lacks = |driver: &str| !namespace.drivers.iter().any(|allowed| allowed == driver);
     let packaged = options.package.as_ref().and_then(Package::driver);
     let driver = packaged.unwrap_or(if options.guest.is_some() { vm::DRIVER } else { PROCESS });

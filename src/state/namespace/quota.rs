@@ -1,13 +1,17 @@
 //! Quotas. They count what jobs and tasks ask for, and refuse at submission, so a deployed service never waits for
-//! quota. Usage is computed from the rows, so it cannot drift.
+//! quota. The usage of jobs is computed from their rows. That of other tasks is a running sum, because a submission must
+//! not read all live tasks.
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
+
 use super::invalid;
 use crate::error::{Fault, Reject};
-use crate::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, TaskSpec, Usage};
-use crate::state::table::Read;
-use crate::state::{job, service, task, vm, volume, worker};
+use crate::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage};
+use crate::state::machine::Apply;
+use crate::state::table::{self, Read, Table};
+use crate::state::{format, job, service, task, vm, volume, worker};
 
 /// An amount in each of [`DIMENSIONS`].
 #[derive(Clone, Copy, Default)]
@@ -47,6 +51,11 @@ impl Amounts {
 
     fn with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self(std::array::from_fn(|at| combine(self.0[at], other.0[at])))
+    }
+
+    fn usage(self) -> Usage {
+        let Self([cpu_milli, memory_bytes, disk_bytes, instances, vms]) = self;
+        Usage { cpu_milli, memory_bytes, disk_bytes, instances, vms }
     }
 
     fn plus(self, other: Self) -> Self {
@@ -124,29 +133,55 @@ fn of_job(rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
 fn amounts(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
     let mut all: BTreeMap<String, Amounts> = BTreeMap::new();
     let is_wanted = |name: &str| only.is_none_or(|only| super::of(name) == only);
-    let mut add = |name: &str, amounts| {
-        let sum = all.entry(super::of(name).into()).or_default();
-        *sum = sum.plus(amounts);
-    };
     for job in job::all(rows)?.iter().filter(|job| is_wanted(&job.name)) {
-        add(&job.name, of_job(rows, job)?);
+        let sum = all.entry(super::of(&job.name).into()).or_default();
+        *sum = sum.plus(of_job(rows, job)?);
     }
-    for task in task::live(rows)?.iter().filter(|task| task.job.is_empty() && is_wanted(task::name(task))) {
-        add(task::name(task), Amounts::of_task(task::wanted(task)));
+    let names = only.map_or_else(
+        || Ok(super::all(rows)?.into_iter().map(|it| it.name).collect()),
+        |it| Ok::<_, Fault>(vec![it.into()]),
+    );
+    for name in names? {
+        let tasks = of_tasks(rows, &name)?;
+        let sum = all.entry(name).or_default();
+        *sum = sum.plus(tasks);
     }
     Ok(all)
 }
 
+/// What a namespace's live tasks use that belong to no job.
+fn of_tasks(rows: &impl Read, namespace: &str) -> Result<Amounts, Fault> {
+    let row: Usage = table::find(rows, Table::TaskUsage, namespace.as_bytes())?.unwrap_or_default();
+    Ok(Amounts([row.cpu_milli, row.memory_bytes, row.disk_bytes, row.instances, row.vms]))
+}
+
+/// Adds a new task to its namespace's sum, or subtracts one that has ended.
+pub(in crate::state) fn count_task(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    if !task.job.is_empty() || !apply.has(format::ACCESS) {
+        return Ok(());
+    }
+    let namespace = super::of_task(task);
+    // Saturating would lose count of a task that asks for more than any worker has.
+    let combine = if task::is_ended(task) { u64::wrapping_sub } else { u64::wrapping_add };
+    match of_tasks(&apply.rows, namespace)?.with(Amounts::of_task(task::wanted(task)), combine).usage() {
+        Usage { instances: 0, .. } => apply.rows.remove(Table::TaskUsage, namespace.as_bytes()).map(drop),
+        usage => apply.rows.put(Table::TaskUsage, namespace.as_bytes(), &usage.encode_to_vec()),
+    }
+}
+
+/// Counts the tasks of earlier formats, which are all in the default namespace.
+pub(in crate::state) fn count_all_tasks(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let mut wanted = Vec::new();
+    task::each_live(&apply.rows, |task| wanted.extend(task.job.is_empty().then(|| task::wanted(&task))))?;
+    wanted.into_iter().try_for_each(|resources| {
+        let spec = Some(TaskSpec { resources: Some(resources), ..TaskSpec::default() });
+        count_task(apply, &Task { spec, ..Task::default() })
+    })
+}
+
 /// What one namespace uses, or each.
 pub(super) fn usage(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Usage>, Fault> {
-    let usage = |Amounts([cpu_milli, memory_bytes, disk_bytes, instances, vms])| Usage {
-        cpu_milli,
-        memory_bytes,
-        disk_bytes,
-        instances,
-        vms,
-    };
-    Ok(amounts(rows, only)?.into_iter().map(|(name, amounts)| (name, usage(amounts))).collect())
+    Ok(amounts(rows, only)?.into_iter().map(|(name, amounts)| (name, amounts.usage())).collect())
 }
 
 /// Refuses growth beyond the quota. What adds nothing passes, also in a namespace that is above it.

@@ -3,12 +3,12 @@
 use super::{in_place, name, note, on_put, preparation, program_of, reserve, rollout, volume_names, write};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
-use crate::limits::{EXIT_MESSAGE_BYTES_MAX, TASKS_LIVE_MAX};
+use crate::limits::EXIT_MESSAGE_BYTES_MAX;
 use crate::proto::v1::{self, Instance, Job, JobSpec, ServiceStatus, Task, TaskOptions, TaskPhase, TaskSpec};
 use crate::state::machine::Apply;
 use crate::state::table::Read;
 use crate::state::workflow::object;
-use crate::state::{job, task, volume, worker};
+use crate::state::{job, room, task, volume, worker};
 
 /// The task that an instance of a version would be in a place.
 pub(crate) fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, place: u32) -> Result<Task, Fault> {
@@ -36,7 +36,7 @@ fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Res
 
 fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Result<Option<Task>, Fault> {
     let spec = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some());
-    let Some(spec) = spec.filter(|_| !job.stopped && apply.head.tasks_live < TASKS_LIVE_MAX) else { return Ok(None) };
+    let Some(spec) = spec.filter(|_| !job.stopped && task::may_create(&apply.head)) else { return Ok(None) };
     if !volume_names(&spec).is_empty() && !volume::ensure(apply, &job.name, place)? {
         return Ok(None);
     }
@@ -64,6 +64,9 @@ pub(in crate::state) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstanc
     }
     for id in &change.restart {
         restart(apply, TaskId(*id))?;
+    }
+    for id in &change.misplaced {
+        mark_misplaced(apply, TaskId(*id))?;
     }
     for replacement in &change.replace {
         replace(apply, &job, replacement)?;
@@ -93,6 +96,11 @@ pub(in crate::state) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstanc
     }
     if let Some(status) = &change.status {
         set_status(apply, &mut job, status)?;
+    }
+    if change.is_balanced {
+        job.rebalance_up_to = 0;
+        job::write(apply, &job)?;
+        job::note(apply, &job.name, "rebalanced", "no other instance can move to a better worker".into())?;
     }
     if change.republish {
         sometimes!("the deleted key of an instance was published again");
@@ -145,6 +153,14 @@ fn restart(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     write(apply, &task)
 }
 
+fn mark_misplaced(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
+    let Some(mut task) = task::find(&apply.rows, id)? else { return Ok(()) };
+    sometimes!("a rebalance moved an instance");
+    task.instance.iter_mut().for_each(|instance| instance.is_misplaced = true);
+    note(apply, &task, "moving", format!("{} is replaced on a better worker", name(&task)))?;
+    write(apply, &task)
+}
+
 /// Reserves a worker for an instance's successor, and only then retires the instance.
 fn replace(apply: &mut Apply<'_>, job: &Job, replacement: &v1::Replacement) -> Result<(), Fault> {
     let Some(old) = task::find(&apply.rows, TaskId(replacement.task))? else { return Ok(()) };
@@ -152,7 +168,7 @@ fn replace(apply: &mut Apply<'_>, job: &Job, replacement: &v1::Replacement) -> R
     let Some(mut new) = successor(apply, job, replacement.is_good, place)? else { return Ok(()) };
     new.id = task::next_id(apply).0;
     // Other tasks may have been assigned since the leader looked.
-    if !worker::hold(apply, NodeId(replacement.worker), &new, Some(&old))? {
+    if !room::hold(apply, NodeId(replacement.worker), &new, Some(&old))? {
         return Ok(());
     }
     sometimes!("a successor had a reservation while its predecessor ended");
@@ -176,7 +192,7 @@ fn inherit_room(apply: &mut Apply<'_>, new: &mut Task, place: u32) -> Result<(),
     // If the instance before that one is still ending, the room is partly its own.
     let ending = there.iter().find(|other| task::current(other).is_some_and(|it| it.worker == instance.reserved_on));
     let ending = ending.filter(|other| other.instance.as_ref().is_some_and(|it| it.retired_ms > 0));
-    if worker::hold(apply, NodeId(instance.reserved_on), new, ending)? {
+    if room::hold(apply, NodeId(instance.reserved_on), new, ending)? {
         sometimes!("an instance inherited the room of one that had not started");
         new.instance.iter_mut().for_each(|new| new.reserved_on = instance.reserved_on);
     }

@@ -28,8 +28,6 @@ mod spec;
 
 use std::collections::BTreeSet;
 
-use prost::Message as _;
-
 pub(super) use self::change::change;
 pub(crate) use self::change::prototype;
 pub(crate) use self::reports::is_awaited;
@@ -45,7 +43,7 @@ use super::event::{self, job_prefix};
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key};
 use super::task::name;
-use super::{calendar, format, job, publish, task, vm, worker};
+use super::{calendar, format, job, publish, room, task, vm};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
 use crate::limits::{FAILURES_APART, INSTANCES_KEPT};
@@ -159,9 +157,9 @@ fn note(apply: &mut Apply<'_>, task: &Task, kind: &str, text: String) -> Result<
     event::note(apply, event)
 }
 
-/// Writes an instance whose phase stays what it is.
+/// Writes a task whose phase stays what it is.
 pub(super) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
-    apply.rows.put(Table::Tasks, &number_key(task.id), &task.encode_to_vec())?;
+    task::write(apply, task)?;
     on_changed(apply, task)
 }
 
@@ -197,7 +195,7 @@ pub(super) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     if !task::is_ended(task) {
         return Ok(());
     }
-    worker::drop_hold(apply, task)?;
+    room::drop_hold(apply, task)?;
     let ended: Vec<Task> = in_place(&apply.rows, &task.job, instance.place)?;
     let ended: Vec<Task> = ended.into_iter().filter(task::is_ended).collect();
     for old in &ended[..ended.len().saturating_sub(INSTANCES_KEPT)] {
@@ -287,6 +285,7 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
         (Reason::NotStarted, ..) => "not started".into(),
         (Reason::TimedOut, ..) => "timed out".into(),
         (Reason::Unhealthy, ..) => "stayed unhealthy".into(),
+        (Reason::Preempted, ..) => "preempted".into(),
         _ => "lost".into(),
     };
     let said = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
@@ -301,7 +300,7 @@ pub(super) fn keep_room(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> 
         matches!(exit.reason(), Reason::Exited | Reason::TimedOut | Reason::Unhealthy | Reason::NotStarted);
     let is_worth = has_volume(task) || is_failure && !exit.message.contains(PORT_TAKEN);
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
-    if apply.has(format::ROLLOUTS) && is_worth && worker::hold(apply, NodeId(worker), task, None)? {
+    if apply.has(format::ROLLOUTS) && is_worth && room::hold(apply, NodeId(worker), task, None)? {
         task.instance.iter_mut().for_each(|instance| instance.reserved_on = worker);
     }
     Ok(())

@@ -5,7 +5,7 @@
 
 use crate::error::Fault;
 use crate::ids::TaskId;
-use crate::limits::{TASK_RETRIES_MAX, TASKS_LIVE_MAX};
+use crate::limits::TASK_RETRIES_MAX;
 use crate::proto::v1::{Job, Preparation, Task, TaskOptions, TaskSpec};
 use crate::state::machine::Apply;
 use crate::state::table::Read;
@@ -20,7 +20,7 @@ pub(crate) fn all(rows: &impl Read, job: &Job) -> Result<Vec<Task>, Fault> {
 pub(super) fn begin(apply: &mut Apply<'_>, job: &mut Job, wanted: &Preparation) -> Result<(), Fault> {
     let spec = job::version(&apply.rows, &job.name, if wanted.is_good { job.good_version } else { job.version })?;
     let step = spec.and_then(|spec| spec.steps.into_iter().next());
-    let Some(step) = step.filter(|_| !job.stopped && apply.head.tasks_live < TASKS_LIVE_MAX) else { return Ok(()) };
+    let Some(step) = step.filter(|_| !job.stopped && task::may_create(&apply.head)) else { return Ok(()) };
     let TaskOptions { package, run_as, .. } = step.options.unwrap_or_default();
     let name = format!("{}/prepare-{}", job.name, wanted.worker);
     let text = format!("{name} fetches the files of an instance before its predecessor is stopped");

@@ -7,7 +7,7 @@ use crate::error::Fault;
 use crate::ids::NodeId;
 use crate::proto::v1::{Job, Resources, RollbackReserve, Task};
 use crate::state::machine::Apply;
-use crate::state::{job, task, worker};
+use crate::state::{job, room, scheduling, task, worker};
 
 /// `old` is stopped for `new`, which has a hold on the worker `next`. This changes the job's row.
 pub(super) fn keep(apply: &mut Apply<'_>, old: &Task, new: &Task, next: u64) -> Result<(), Fault> {
@@ -20,13 +20,15 @@ pub(super) fn keep(apply: &mut Apply<'_>, old: &Task, new: &Task, next: u64) -> 
     let place = old.instance.as_ref().map_or(0, |instance| instance.place);
     let good = prototype(&apply.rows, &job, job.good_version, &good, place)?;
     let stays = if next == id { new } else { &Task::default() };
-    let resources = worker::minus(task::wanted(&good), task::wanted(stays));
+    let resources = room::minus(task::wanted(&good), task::wanted(stays));
     let ports: Vec<u32> =
         task::fixed_ports(&good).filter(|port| !task::fixed_ports(stays).any(|kept| kept == *port)).collect();
+    let counted = room::counted_minus(scheduling::counted(&good), scheduling::counted(stays));
     let before = row.rollback_reserves.clone();
     row.rollback_reserves.retain(|other| other.job != job.name || other.place != place);
-    if resources != Resources::default() || !ports.is_empty() {
-        row.rollback_reserves.push(RollbackReserve { job: job.name.clone(), place, resources: Some(resources), ports });
+    if resources != Resources::default() || !ports.is_empty() || !counted.is_empty() {
+        let resources = Some(resources);
+        row.rollback_reserves.push(RollbackReserve { job: job.name.clone(), place, resources, ports, counted });
         if let Err(at) = job.reserves_on.binary_search(&id) {
             job.reserves_on.insert(at, id);
             job::write(apply, &job)?;

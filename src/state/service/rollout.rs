@@ -10,9 +10,8 @@ use prost::Message as _;
 use super::{hook_command, instances, is_alike, on_put, reserve};
 use crate::error::Fault;
 use crate::ids::TaskId;
-use crate::limits::TASKS_LIVE_MAX;
 use crate::proto::v1::{
-    Exit, Job, JobSpec, JobVersion, Port, Resources, Rollout, Task, TaskOptions, TaskPhase, TaskSpec,
+    Exit, Job, JobSpec, JobVersion, Port, Resources, Rollout, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec,
 };
 use crate::state::event::job_key;
 use crate::state::machine::Apply;
@@ -96,7 +95,7 @@ pub(in crate::state) fn on_started(
 /// Submits the task of `update.before`. It is like an instance, without volumes, fixed ports or a health check.
 pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
     let earlier = hook(&apply.rows, job)?;
-    let is_possible = earlier.as_ref().is_none_or(task::is_ended) && apply.head.tasks_live < TASKS_LIVE_MAX;
+    let is_possible = earlier.as_ref().is_none_or(task::is_ended) && task::may_create(&apply.head);
     let spec = job::spec(&apply.rows, job)?;
     let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.hook == 0 && is_possible) else { return Ok(()) };
     if let Some(earlier) = earlier {
@@ -115,7 +114,11 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
     let ports = options.ports.iter().map(|port| Port { number: 0, ..port.clone() }).collect();
     let mut package = options.package.clone();
     package.iter_mut().for_each(|package| package.mounts.retain(|mount| !options.volumes.contains(&mount.name)));
-    let options = Some(TaskOptions { ports, health: None, volumes: Vec::new(), package, ..options });
+    // The instances may have taken all counted resources, and all workers that an anti-affinity allows.
+    let scheduling = options.scheduling.clone();
+    let scheduling =
+        scheduling.map(|it| Scheduling { affinities: Vec::new(), resources: Vec::new(), group: None, ..it });
+    let options = Some(TaskOptions { ports, health: None, volumes: Vec::new(), package, scheduling, ..options });
     rollout.hook = task::create(apply, Task { spec: Some(task), options, job: job.name.clone(), ..Task::default() })?.0;
     job.hook = rollout.hook;
     job.changes += 1;

@@ -18,6 +18,7 @@ use crate::proto::v1::{
     CopyRole, DecideCopy, DecideCopyReply, Head, Inventory, ListVolumesReply, Manifest, ReportVolumes,
     ReportVolumesReply, Task, VmReport, Volume, VolumeCopy, VolumeWork, Worker, WorkerCopy, WorkerLease, WorkerStatus,
 };
+use crate::state::feed::Change;
 use crate::state::machine::Apply;
 use crate::state::table::{self, Read, Table, key_number, number_key};
 use crate::state::{format, job, member, namespace, service, task, worker};
@@ -116,8 +117,10 @@ fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut Volu
     let mut work = before.clone();
     change(&mut work);
     if work == before {
-        Ok(())
-    } else if work == VolumeWork::default() {
+        return Ok(());
+    }
+    apply.changes.push(Change::Orders(NodeId(worker)));
+    if work == VolumeWork::default() {
         apply.rows.remove(Table::VolumeWork, &number_key(worker)).map(drop)
     } else {
         apply.rows.put(Table::VolumeWork, &number_key(worker), &work.encode_to_vec())

@@ -30,6 +30,7 @@ pub(crate) use self::orders::check_snapshot_name;
 pub(super) use self::orders::{check_order, order};
 pub(super) use self::places::{delete, ensure};
 pub(crate) use self::places::{is_full, of_place};
+use super::feed::Change;
 use super::machine::Apply;
 use super::table::{self, Read, Rows, Table};
 use super::{format, job, member, service, task, vm, worker};
@@ -112,6 +113,7 @@ pub(crate) fn waits_for(task: &Task) -> Option<&str> {
 fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
     let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
     apply.rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+    apply.changes.push(Change::Volume);
     let job = job::find(&apply.rows, &volume.job)?.filter(|job| job.volume == volume.name && job.home != volume.home);
     if let Some(job) = job {
         job::write(apply, &Job { home: volume.home, ..job })?;

@@ -22,7 +22,7 @@ use crate::proto::v1::{
 };
 use crate::state::machine::Apply;
 use crate::state::table::Read;
-use crate::state::{job, service, task, vm, worker};
+use crate::state::{job, room, scheduling, service, task, vm, worker};
 use crate::time::ClusterTime;
 
 impl VolumeOrder {
@@ -168,9 +168,13 @@ fn choose_target(
             Some("must be upgraded for this".into())
         } else if let Some(feature) = worker::missing_features(worker, &task).first() {
             Some(format!("lacks the feature {feature}"))
+        } else if let Some(rule) = scheduling::violated(&task, worker) {
+            Some(format!("is {rule}"))
         } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
             Some("has too little CPU or memory left".into())
-        } else if let Some(port) = worker::taken_port(worker, &task) {
+        } else if let Some((name, _)) = room::short_of_counted(worker, &task) {
+            Some(format!("has too few units of {name} left"))
+        } else if let Some(port) = room::taken_port(worker, &task) {
             Some(format!("has another task on port {port}"))
         } else if free < used {
             Some(format!("has {} MiB of disk space, and the volume takes {} MiB", free >> 20, used >> 20))

@@ -32,8 +32,8 @@ pub(crate) fn entry(rows: &impl Read, of: &Deployment) -> Result<Option<(Job, Jo
 /// Whether an instance can take calls of this program.
 pub(crate) fn serves(task: &Task, program: u64) -> bool {
     let instance = task.instance.as_ref().filter(|it| it.program == program);
-    let is_healthy = instance.is_some_and(|it| it.healthy && !it.silent && !it.restart_wanted);
-    is_healthy && task.phase() == TaskPhase::Running && !task.stop_wanted
+    let is_healthy = instance.is_some_and(|it| it.healthy && !it.silent);
+    is_healthy && task.phase() == TaskPhase::Running && !crate::state::task::is_ending(task)
 }
 
 /// Where attempts at a job's deployment go: to retired instances only if it has no others.

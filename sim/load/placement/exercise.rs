@@ -1,0 +1,146 @@
+//! What the scheduler of a healed cluster must get done (docs/scheduling.md). No other load wants GPUs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Submitter, gpus};
+use crate::client::{Client, ClientError};
+use crate::ids::TaskId;
+use crate::io::RngStream;
+use crate::limits::{OUTAGE_PATIENCE, STARVING_AFTER};
+use crate::proto::v1::control_job::Verb;
+use crate::proto::v1::exit::Reason;
+use crate::proto::v1::get_task::By;
+use crate::proto::v1::{Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus};
+use crate::sim::host::timer::sleep;
+use crate::sim::load::services::specs::{GOOD, parts, service};
+use crate::sim::oracle::jobs::Patience;
+use crate::sim::oracle::placement::GPUS;
+use crate::state::task;
+
+/// Any one step, on a cluster without faults.
+const STEP_MAX: Duration = Duration::from_secs(20);
+/// A task that runs until it is stopped, in milliseconds.
+const LONG: u64 = 300_000;
+const SERVICE: &str = "crowded";
+
+fn failed(error: ClientError) -> String {
+    format!("a healed cluster has refused a user of the scheduler: {error}")
+}
+
+/// Runs one of the exercises.
+pub(super) async fn run(submitter: &mut Submitter, mut rng: RngStream) -> Result<(), String> {
+    // By then a lost worker is offline, and each other one has registered in the newest format.
+    sleep(OUTAGE_PATIENCE).await;
+    let mut workers = submitter.client.list_workers().await.map_err(failed)?;
+    workers.retain(|worker| worker.status() == WorkerStatus::Online && !worker.counted.is_empty());
+    let workers: Vec<u64> = workers.iter().map(|worker| worker.id).collect();
+    match (rng.range(0, 3), &workers[..]) {
+        (_, []) => Ok(()),
+        (0, [_, _, ..]) => rebalance(submitter, &workers).await,
+        (1, _) => starvation(submitter, *rng.pick(&workers)).await,
+        _ => preemption(submitter, *rng.pick(&workers)).await,
+    }
+}
+
+impl Submitter {
+    async fn submit_to(&mut self, worker: u64, count: u32, priority: i32, millis: u64) -> Result<TaskId, String> {
+        let scheduling = Some(Scheduling { worker, priority, resources: gpus(count), ..Scheduling::default() });
+        self.submit(millis, TaskOptions { scheduling, ..TaskOptions::default() }).await.map_err(failed)
+    }
+}
+
+async fn read(client: &Client, id: TaskId) -> Result<Task, String> {
+    Ok(client.get_task(By::Id(id.0)).await.map_err(failed)?.found.unwrap_or_default())
+}
+
+async fn reaches(client: &Client, id: TaskId, phase: TaskPhase) -> Result<Task, String> {
+    let patience = Patience::begin(STEP_MAX);
+    loop {
+        let task = read(client, id).await?;
+        if task.phase() == phase {
+            return Ok(task);
+        }
+        patience.pause(&format!("a task is not {phase:?} ({task:?})")).await?;
+    }
+}
+
+async fn stop(client: &Client, tasks: &[TaskId]) -> Result<(), String> {
+    for id in tasks {
+        client.stop_task(*id).await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Of two tasks that are in the way, the lower gives up its place, and gets it back.
+async fn preemption(submitter: &mut Submitter, worker: u64) -> Result<(), String> {
+    let client = submitter.client.clone();
+    let lowest = submitter.submit_to(worker, 1, -2, LONG).await?;
+    let low = submitter.submit_to(worker, GPUS - 1, -1, LONG).await?;
+    reaches(&client, lowest, TaskPhase::Running).await?;
+    reaches(&client, low, TaskPhase::Running).await?;
+    let urgent = submitter.submit_to(worker, 1, 0, 1_000).await?;
+    reaches(&client, urgent, TaskPhase::Succeeded).await?;
+    let (victim, spared) = (reaches(&client, lowest, TaskPhase::Running).await?, read(&client, low).await?);
+    let reason = victim.attempts[0].exit.as_ref().map(|exit| exit.reason());
+    if reason != Some(Reason::Preempted) || victim.failures + victim.losses > 0 || spared.attempts.len() > 1 {
+        return Err(format!("the lowest task is not the only victim: {victim:?} and {spared:?}"));
+    }
+    stop(&client, &[lowest, low]).await
+}
+
+/// A task that needs a whole worker starts, although small tasks keep coming and never end at the same time.
+async fn starvation(submitter: &mut Submitter, worker: u64) -> Result<(), String> {
+    let client = submitter.client.clone();
+    let mut small = vec![submitter.submit_to(worker, 1, 0, 3_000).await?];
+    let large = submitter.submit_to(worker, GPUS, 0, 100).await?;
+    let patience = Patience::begin(STARVING_AFTER + STEP_MAX);
+    while read(&client, large).await?.attempts.is_empty() {
+        if read(&client, small[small.len() - 1]).await?.phase() != TaskPhase::Pending {
+            small.push(submitter.submit_to(worker, 1, 0, 6_000).await?);
+        }
+        patience.pause("a large task does not start").await?;
+    }
+    stop(&client, &small).await
+}
+
+/// The workers of the instances of [`SERVICE`], once it has two and both run.
+async fn settled(client: &Client) -> Result<BTreeSet<u64>, String> {
+    let patience = Patience::begin(STEP_MAX * 4);
+    loop {
+        let reply = client.get_job(SERVICE).await.map_err(failed)?;
+        let live: Vec<&Task> = reply.instances.iter().filter(|task| !task::is_ended(task)).collect();
+        let is_at_rest = reply.job.as_ref().is_some_and(|job| job.rebalance_up_to == 0);
+        if is_at_rest && live.len() == 2 && live.iter().all(|task| task.phase() == TaskPhase::Running) {
+            return Ok(live.into_iter().filter_map(task::current).map(|attempt| attempt.worker).collect());
+        }
+        patience.pause(&format!("a service does not come to rest ({reply:?})")).await?;
+    }
+}
+
+/// Two instances that had to share a worker are apart after a rebalance.
+async fn rebalance(submitter: &mut Submitter, workers: &[u64]) -> Result<(), String> {
+    let (client, mut blockers) = (submitter.client.clone(), Vec::new());
+    for worker in &workers[1..] {
+        blockers.push(submitter.submit_to(*worker, GPUS, 0, LONG).await?);
+    }
+    let mut spec = service(SERVICE, GOOD, 2);
+    let (_, task, options) = parts(&mut spec);
+    (task.resources, options.ports) = (Some(Default::default()), Vec::new());
+    options.scheduling = Some(Scheduling { resources: gpus(1), ..Scheduling::default() });
+    for id in &blockers {
+        reaches(&client, *id, TaskPhase::Running).await?;
+    }
+    client.put_job(spec, None).await.map_err(failed)?;
+    let before = settled(&client).await?;
+    stop(&client, &blockers).await?;
+    for id in &blockers {
+        reaches(&client, *id, TaskPhase::Stopped).await?;
+    }
+    client.control_job(SERVICE, Verb::Rebalance).await.map_err(failed)?;
+    let after = settled(&client).await?;
+    if (before.len(), after.len()) != (1, 2) {
+        return Err(format!("a rebalance has moved two instances from the workers {before:?} to {after:?}"));
+    }
+    client.stop_job(SERVICE, true).await.map(drop).map_err(failed)
+}

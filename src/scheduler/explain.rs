@@ -1,0 +1,166 @@
+//! Why a task waits or is where it is, and where a job's steps would go.
+
+use std::collections::BTreeMap;
+
+use super::Scene;
+use super::fit::{Obstacle, summary};
+use super::leader::group_key;
+use crate::error::Fault;
+use crate::ids::NodeId;
+use crate::limits::WORKER_ANSWERS_MAX;
+use crate::proto::v1::hold::Cause;
+use crate::proto::v1::{
+    Choice, GetTaskReply, Head, JobSpec, PlannedTask, Task, TaskPhase, TaskSpec, Victim, WorkerAnswer,
+};
+use crate::state::kv::Store;
+use crate::state::table::{Table, View};
+use crate::state::{scheduling, secret, service, task, volume, worker};
+use crate::time::ClusterTime;
+
+/// A task with the reason why it waits. Its `choice` may read all tasks, and so is given only if it is wanted.
+pub(crate) fn explain_task(
+    head: &Head,
+    rows: &View,
+    mut task: Task,
+    wants_choice: bool,
+) -> Result<GetTaskReply, Fault> {
+    let is_pending = task.phase() == TaskPhase::Pending;
+    let mut reply =
+        GetTaskReply { waiting_for: task::progress(&task).unwrap_or_default().into(), ..Default::default() };
+    if is_pending || wants_choice && !task::is_ended(&task) {
+        let workers = worker::of_members(rows)?;
+        let mut scene = Scene::new(&workers, ClusterTime(head.cluster_time_ms));
+        scene.load(rows, &task)?;
+        if is_pending {
+            volume::attach(rows, &mut task)?;
+            let obstacles = scene.obstacles(&task);
+            reply.workers = answers(&obstacles);
+            let lacks = summary(obstacles.into_iter().map(|(_, obstacle)| obstacle));
+            reply.waiting_for = waits_for(head, rows, &scene, &task, lacks)?;
+        }
+        reply.choice = wants_choice.then(|| choice(rows, &mut scene, &task)).transpose()?;
+    }
+    Ok(GetTaskReply { found: Some(task), ..reply })
+}
+
+/// `lacks` is why no worker can take the task by itself.
+fn waits_for(head: &Head, rows: &View, scene: &Scene<'_>, task: &Task, lacks: String) -> Result<String, Fault> {
+    let claimed_on = task.claimed_on;
+    let claim = scene.worker(claimed_on).and_then(|worker| worker.holds.iter().find(|hold| hold.task == task.id));
+    Ok(if let Some(other) = service::predecessor(rows, task)? {
+        format!("its predecessor, task {}, has not ended", other.id)
+    } else if let Some(key) = secret::missing(&Store::of(head, rows), task)? {
+        format!("the key {key} does not exist")
+    } else if let Some(cause) = volume::waits_for(task) {
+        cause.into()
+    } else if task.not_before_ms > head.cluster_time_ms {
+        "the pause after an attempt that failed, or was lost again".into()
+    } else if let Some(claim) = claim {
+        let who = if scheduling::group(task).is_some() { "its group" } else { "it" };
+        match claim.cause() {
+            Cause::Starvation => {
+                format!("worker {claimed_on} keeps room for it, until tasks that overtook {who} have ended")
+            }
+            _ => format!("worker {claimed_on} keeps room for it, until the tasks that {who} preempts have ended"),
+        }
+    } else {
+        match group_waits_for(rows, scene, task, lacks.is_empty())? {
+            Some(group) if lacks.is_empty() => group,
+            Some(group) => format!("{lacks}; and {group}"),
+            None => lacks,
+        }
+    })
+}
+
+/// Why a task's group is not placed. The room for the others is examined only if the task itself `fits`.
+fn group_waits_for(rows: &View, scene: &Scene<'_>, task: &Task, fits: bool) -> Result<Option<String>, Fault> {
+    let Some(group) = scheduling::group(task) else { return Ok(None) };
+    let (name, size, key) = (&group.name, group.size as usize, group_key(task));
+    let (mut members, mut waiting) = (Vec::new(), 0);
+    task::each_in(rows, Table::Pending, |other| {
+        let is_member = group_key(&other) == key;
+        waiting += usize::from(is_member);
+        members.extend(Some(other).filter(|_| is_member && (size == 0 || waiting <= size)));
+        Ok(())
+    })?;
+    if waiting < size {
+        return Ok(Some(format!("its group {name} has {waiting} of {size} tasks with this size and priority")));
+    }
+    if members.iter().all(|member| member.id != task.id) {
+        return Ok(Some(format!("{size} earlier tasks of its group {name} start first")));
+    }
+    if !fits {
+        return Ok(None);
+    }
+    super::leader::sort_group(&mut members);
+    let mut scene = scene.clone();
+    for (placed, member) in members.iter_mut().enumerate() {
+        volume::attach(rows, member)?;
+        scene.load(rows, member)?;
+        let Some(best) = scene.best(member) else {
+            let (other, why) = (task::name(member), scene.summary(member));
+            return Ok(Some(format!("only {placed} tasks of its group {name} fit; for {other} there are {why}")));
+        };
+        scene.add(member, best.worker);
+    }
+    Ok(None)
+}
+
+/// What each worker says, in the order of their ids. A large cluster's reasons take turns, so that each is shown.
+fn answers(obstacles: &[(u64, Option<Obstacle>)]) -> Vec<WorkerAnswer> {
+    let mut seen: BTreeMap<Option<Obstacle>, usize> = BTreeMap::new();
+    let with_turn = |(worker, obstacle): &'_ (u64, Option<Obstacle>)| {
+        let turn = seen.entry(obstacle.as_ref().map(Obstacle::kind)).or_default();
+        *turn += 1;
+        (*turn, *worker, obstacle.clone())
+    };
+    let mut turns: Vec<_> = obstacles.iter().map(with_turn).filter(|it| it.0 <= WORKER_ANSWERS_MAX).collect();
+    turns.sort();
+    turns.truncate(WORKER_ANSWERS_MAX);
+    turns.sort_by_key(|(_, worker, _)| *worker);
+    let answer = |(_, worker, obstacle): (usize, u64, Option<Obstacle>)| WorkerAnswer {
+        worker,
+        lacks: obstacle.as_ref().map(ToString::to_string).unwrap_or_default(),
+        help: obstacle.map(|obstacle| obstacle.help(worker)).unwrap_or_default(),
+    };
+    turns.into_iter().map(answer).collect()
+}
+
+fn choice(rows: &View, scene: &mut Scene<'_>, task: &Task) -> Result<Choice, Fault> {
+    if let Some(attempt) = task::current(task) {
+        scene.remove(task);
+        return Ok(scene.choice(task, Some(attempt.worker)));
+    }
+    if task.claimed_on == 0 {
+        return Ok(scene.place(rows, task)?.unwrap_or_default());
+    }
+    let mut choice = Choice { claimed_on: task.claimed_on, ..Choice::default() };
+    for id in task::ids_of_worker(rows, NodeId(task.claimed_on))? {
+        choice.victims.extend(task::find(rows, id)?.filter(|it| it.preempted_by == task.id).as_ref().map(Victim::of));
+    }
+    Ok(choice)
+}
+
+/// Where the steps would go that a run of a job begins with.
+pub(crate) fn plan_steps(head: &Head, rows: &View, spec: &JobSpec) -> Result<Vec<PlannedTask>, Fault> {
+    let workers = worker::of_members(rows)?;
+    let mut scene = Scene::new(&workers, ClusterTime(head.cluster_time_ms));
+    let mut planned = Vec::new();
+    for (step, id) in spec.steps.iter().zip(head.tasks_submitted + 1..).filter(|(step, _)| step.after.is_empty()) {
+        let Some(wanted) = step.task.clone() else { continue };
+        let name = if step.name.is_empty() { spec.name.clone() } else { format!("{}/{}", spec.name, step.name) };
+        let (wanted, options) = (Some(TaskSpec { name: name.clone(), ..wanted }), step.options.clone());
+        let task = Task { id, spec: wanted, options, job: spec.name.clone(), run: 1, ..Task::default() };
+        let choice = scene.place(rows, &task)?;
+        let why = if choice.is_some() { String::new() } else { scene.summary(&task) };
+        planned.push((scheduling::group(&task).cloned(), PlannedTask { name, choice, why }));
+    }
+    let waiting: Vec<_> = planned.iter().filter(|it| it.1.choice.is_none()).filter_map(|it| it.0.clone()).collect();
+    let with_group = |(group, step): (Option<_>, PlannedTask)| match group.filter(|group| waiting.contains(group)) {
+        Some(group) if step.choice.is_some() => {
+            PlannedTask { choice: None, why: format!("not all of its group {} fits", group.name), ..step }
+        }
+        _ => step,
+    };
+    Ok(planned.into_iter().map(with_group).collect())
+}

@@ -1,0 +1,72 @@
+//! How much of its machine a worker offers to tasks.
+
+use std::collections::BTreeMap;
+
+use crate::error::Fault;
+use crate::limits::OVERCOMMIT_MAX;
+use crate::proto::v1::{Counted, Resources};
+use crate::state::scheduling::check_counted;
+
+/// Reserved resources, overcommit factors and counted resources of a worker.
+///
+/// Tasks may reserve `(capacity - reserved) × overcommit` of each resource, where the capacity is that of
+/// [`WorkerConfig`](super::WorkerConfig) or else the machine's.
+///
+/// ```
+/// let mut offer = cairn::node::Offer::default();
+/// offer.reserved.memory_bytes = 1 << 30;
+/// offer.cpu_overcommit = 4_000;
+/// offer.counted.insert("gpu".into(), 2);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Offer {
+    /// What is kept for the operating system and the node.
+    pub reserved: Resources,
+    /// The factor for CPUs, in thousandths: from 1,000, the default, to 100,000.
+    pub cpu_overcommit: u64,
+    /// The factor for memory, with the same unit and bounds.
+    pub memory_overcommit: u64,
+    /// At most 8 counted resources, such as `gpu`, with 1 to 1,024 units each.
+    pub counted: BTreeMap<String, u32>,
+}
+
+impl Default for Offer {
+    fn default() -> Self {
+        Self {
+            reserved: Resources::default(),
+            cpu_overcommit: 1_000,
+            memory_overcommit: 1_000,
+            counted: BTreeMap::new(),
+        }
+    }
+}
+
+impl Offer {
+    pub(crate) fn check(&self) -> Result<(), Fault> {
+        for (name, factor) in [("cpu", self.cpu_overcommit), ("memory", self.memory_overcommit)] {
+            if !(1_000..=OVERCOMMIT_MAX).contains(&factor) {
+                let (factor, max) = (factor as f64 / 1_000.0, OVERCOMMIT_MAX / 1_000);
+                return Err(Fault::new(format!("overcommit of {name} {factor}: must be from 1 to {max}")));
+            }
+        }
+        check_counted(&self.counted()).map_err(|reject| Fault::new(reject.to_string()))
+    }
+
+    pub(super) fn counted(&self) -> Vec<Counted> {
+        self.counted.iter().map(|(name, count)| Counted { name: name.clone(), count: *count }).collect()
+    }
+
+    /// What tasks may reserve.
+    pub(super) fn capacity(&self, [cpu, memory, disk]: [Option<u64>; 3], machine: Resources) -> Resources {
+        let offered = |has: u64, reserved: u64, factor: u64| {
+            u64::try_from(u128::from(has.saturating_sub(reserved)) * u128::from(factor) / 1_000).unwrap_or(u64::MAX)
+        };
+        let Self { reserved, cpu_overcommit, memory_overcommit, .. } = *self;
+        Resources {
+            cpu_milli: offered(cpu.unwrap_or(machine.cpu_milli), reserved.cpu_milli, cpu_overcommit),
+            memory_bytes: offered(memory.unwrap_or(machine.memory_bytes), reserved.memory_bytes, memory_overcommit),
+            disk_bytes: disk.unwrap_or(machine.disk_bytes).saturating_sub(reserved.disk_bytes),
+        }
+    }
+}
