@@ -111,7 +111,12 @@ impl Fleet {
     /// Reserves room on a worker.
     pub(super) fn change_worker<T>(&mut self, id: u64, change: impl FnOnce(&mut Worker) -> T) -> Option<T> {
         self.touch(id);
-        self.workers.get_mut(&id).map(change)
+        let worker = self.workers.get_mut(&id)?;
+        let holds = worker.holds.len();
+        let result = change(worker);
+        // A hold cannot be preempted, but the attempt that takes its place can.
+        self.news.improved.extend((worker.holds.len() < holds).then_some(id));
+        Some(result)
     }
 
     /// Stores a task's attempt with its worker, or that it has none.

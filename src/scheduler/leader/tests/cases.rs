@@ -154,6 +154,20 @@ fn a_task_does_not_preempt_what_its_affinity_requires() {
 }
 
 #[test]
+fn an_instance_that_restarts_in_its_held_room_becomes_a_victim() {
+    let mut world = cluster(&[""]);
+    world.put_service("db", Service { count: 1, ..Service::default() }, cpu(600), priority(-1));
+    world.control();
+    world.schedule();
+    let instance = world.live()[0].id;
+    world.report(instance, Some((Reason::Exited, 1)));
+    world.submit(500, priority(0));
+    world.wait(5_000, 0);
+    world.schedule();
+    assert_eq!(victims(&world), [instance]);
+}
+
+#[test]
 fn a_large_task_is_not_overtaken_forever() {
     let mut world = cluster(&[""]);
     let first = world.submit(500, priority(0));
