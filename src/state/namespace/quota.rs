@@ -137,11 +137,11 @@ fn amounts(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amou
         let sum = all.entry(super::of(&job.name).into()).or_default();
         *sum = sum.plus(of_job(rows, job)?);
     }
-    let names = only.map_or_else(
-        || Ok(super::all(rows)?.into_iter().map(|it| it.name).collect()),
-        |it| Ok::<_, Fault>(vec![it.into()]),
-    );
-    for name in names? {
+    let names = match only {
+        Some(name) => vec![name.to_owned()],
+        None => super::all(rows)?.into_iter().map(|it| it.name).collect(),
+    };
+    for name in names {
         let tasks = of_tasks(rows, &name)?;
         let sum = all.entry(name).or_default();
         *sum = sum.plus(tasks);
@@ -163,20 +163,26 @@ pub(in crate::state) fn count_task(apply: &mut Apply<'_>, task: &Task) -> Result
     let namespace = super::of_task(task);
     // Saturating would lose count of a task that asks for more than any worker has.
     let combine = if task::is_ended(task) { u64::wrapping_sub } else { u64::wrapping_add };
-    match of_tasks(&apply.rows, namespace)?.with(Amounts::of_task(task::wanted(task)), combine).usage() {
-        Usage { instances: 0, .. } => apply.rows.remove(Table::TaskUsage, namespace.as_bytes()).map(drop),
-        usage => apply.rows.put(Table::TaskUsage, namespace.as_bytes(), &usage.encode_to_vec()),
-    }
+    let sum = of_tasks(&apply.rows, namespace)?.with(Amounts::of_task(task::wanted(task)), combine);
+    write_usage(apply, namespace, sum)
 }
 
 /// Counts the tasks of earlier formats, which are all in the default namespace.
 pub(in crate::state) fn count_all_tasks(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let mut wanted = Vec::new();
-    task::each_live(&apply.rows, |task| wanted.extend(task.job.is_empty().then(|| task::wanted(&task))))?;
-    wanted.into_iter().try_for_each(|resources| {
-        let spec = Some(TaskSpec { resources: Some(resources), ..TaskSpec::default() });
-        count_task(apply, &Task { spec, ..Task::default() })
-    })
+    let mut sum = Amounts::default();
+    task::each_live(&apply.rows, |task| {
+        if task.job.is_empty() {
+            sum = sum.with(Amounts::of_task(task::wanted(&task)), u64::wrapping_add);
+        }
+    })?;
+    write_usage(apply, super::DEFAULT, sum)
+}
+
+fn write_usage(apply: &mut Apply<'_>, namespace: &str, sum: Amounts) -> Result<(), Fault> {
+    match sum.usage() {
+        Usage { instances: 0, .. } => apply.rows.remove(Table::TaskUsage, namespace.as_bytes()).map(drop),
+        usage => apply.rows.put(Table::TaskUsage, namespace.as_bytes(), &usage.encode_to_vec()),
+    }
 }
 
 /// What one namespace uses, or each.
