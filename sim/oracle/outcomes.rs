@@ -185,7 +185,8 @@ fn wrong_end(submission: &Submission, task: &Task, ledger: &Ledger) -> Option<&'
     let code: i32 = spec.command[2].parse().expect("written by the workload");
     let ran = ledger.ended_with(TaskId(task.id), 0) > 0;
     let no_rerun = task.options.as_ref().is_some_and(|options| options.no_rerun);
-    let is_only_run_lost = no_rerun && task.attempts.last().is_some_and(|it| it.exit.is_some() && !has_failed(it));
+    let last = task.attempts.last().and_then(|attempt| attempt.exit.as_ref()).map(|exit| exit.reason());
+    let is_only_run_lost = no_rerun && matches!(last, Some(Reason::Lost | Reason::LeaseEnded | Reason::Drained));
     match task.phase() {
         TaskPhase::Succeeded if code != 0 || !ran => Some("it succeeded and never did"),
         TaskPhase::Stopped if !stopped => Some("nobody wanted it stopped"),

@@ -11,7 +11,7 @@ use crate::limits::{OUTAGE_PATIENCE, STARVING_AFTER};
 use crate::proto::v1::control_job::Verb;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::get_task::By;
-use crate::proto::v1::{Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus};
+use crate::proto::v1::{Affinity, JobSpec, Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus};
 use crate::sim::host::timer::sleep;
 use crate::sim::load::services::specs::{GOOD, parts, service};
 use crate::sim::oracle::jobs::Patience;
@@ -35,10 +35,11 @@ pub(super) async fn run(submitter: &mut Submitter, mut rng: RngStream) -> Result
     let mut workers = submitter.client.list_workers().await.map_err(failed)?;
     workers.retain(|worker| worker.status() == WorkerStatus::Online && !worker.counted.is_empty());
     let workers: Vec<u64> = workers.iter().map(|worker| worker.id).collect();
-    match (rng.range(0, 3), &workers[..]) {
+    match (rng.range(0, 4), &workers[..]) {
         (_, []) => Ok(()),
         (0, [_, _, ..]) => rebalance(submitter, &workers).await,
         (1, _) => starvation(submitter, *rng.pick(&workers)).await,
+        (2, _) => required_neighbour(submitter, *rng.pick(&workers)).await,
         _ => preemption(submitter, *rng.pick(&workers)).await,
     }
 }
@@ -104,6 +105,36 @@ async fn starvation(submitter: &mut Submitter, worker: u64) -> Result<(), String
     stop(&client, &small).await
 }
 
+/// Two instances of [`SERVICE`], with one GPU each.
+fn crowded(rules: Scheduling) -> JobSpec {
+    let mut spec = service(SERVICE, GOOD, 2);
+    let (_, task, options) = parts(&mut spec);
+    (task.resources, options.ports) = (Some(Default::default()), Vec::new());
+    options.scheduling = Some(Scheduling { resources: gpus(1), ..rules });
+    spec
+}
+
+/// A task waits instead of preempting the service that it must be near.
+async fn required_neighbour(submitter: &mut Submitter, worker: u64) -> Result<(), String> {
+    let client = submitter.client.clone();
+    client
+        .put_job(crowded(Scheduling { worker, priority: -1, ..Scheduling::default() }), None)
+        .await
+        .map_err(failed)?;
+    settled(&client).await?;
+    let affinities = vec![Affinity { job: SERVICE.into(), ..Affinity::default() }];
+    let scheduling = Some(Scheduling { affinities, resources: gpus(GPUS), ..Scheduling::default() });
+    let near = submitter.submit(100, TaskOptions { scheduling, ..TaskOptions::default() }).await.map_err(failed)?;
+    sleep(Duration::from_secs(3)).await;
+    let instances = client.get_job(SERVICE).await.map_err(failed)?.instances;
+    let mut exits = instances.iter().flat_map(|task| &task.attempts).flat_map(|attempt| &attempt.exit);
+    if exits.any(|exit| exit.reason() == Reason::Preempted) {
+        return Err(format!("a task has preempted what its affinity requires: {instances:?}"));
+    }
+    stop(&client, &[near]).await?;
+    client.stop_job(SERVICE, true).await.map(drop).map_err(failed)
+}
+
 /// The workers of the instances of [`SERVICE`], once it has two and both run.
 async fn settled(client: &Client) -> Result<BTreeSet<u64>, String> {
     let patience = Patience::begin(STEP_MAX * 4);
@@ -124,14 +155,10 @@ async fn rebalance(submitter: &mut Submitter, workers: &[u64]) -> Result<(), Str
     for worker in &workers[1..] {
         blockers.push(submitter.submit_to(*worker, GPUS, 0, LONG).await?);
     }
-    let mut spec = service(SERVICE, GOOD, 2);
-    let (_, task, options) = parts(&mut spec);
-    (task.resources, options.ports) = (Some(Default::default()), Vec::new());
-    options.scheduling = Some(Scheduling { resources: gpus(1), ..Scheduling::default() });
     for id in &blockers {
         reaches(&client, *id, TaskPhase::Running).await?;
     }
-    client.put_job(spec, None).await.map_err(failed)?;
+    client.put_job(crowded(Scheduling::default()), None).await.map_err(failed)?;
     let before = settled(&client).await?;
     stop(&client, &blockers).await?;
     for id in &blockers {

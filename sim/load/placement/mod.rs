@@ -1,5 +1,5 @@
 //! Load: tasks with priorities, rules and groups, which compete for the GPUs of the workers. Once all is healed,
-//! `exercise` checks that preemption, starvation and a rebalance come to their ends. `oracle/placement` judges the rest.
+//! `exercise` checks preemption, starvation and a rebalance. `oracle/placement` judges the rest.
 
 mod exercise;
 
@@ -9,10 +9,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
+use super::services::specs::MANY;
 use super::tasks::{Heard, MARK, Submission, Submissions};
 use crate::client::{Client, ClientError};
 use crate::ids::TaskId;
 use crate::io::RngStream;
+use crate::proto::v1::get_task::By;
 use crate::proto::v1::{
     Affinity, Counted, EnvVar, Group, LabelMatch, Preference, Resources, Scheduling, SubmitWith, TaskOptions, TaskSpec,
 };
@@ -50,7 +52,9 @@ impl Load for Placement {
                 for _ in 0..size {
                     let (millis, no_rerun) = (*rng.pick(&[300, 4_000, 12_000]), rng.chance(100));
                     let options = TaskOptions { scheduling: Some(rules.clone()), no_rerun, ..TaskOptions::default() };
-                    submitter.submit(millis, options).await.ok();
+                    if let Ok(id) = submitter.submit(millis, options).await {
+                        submitter.client.explain_task(By::Id(id.0)).await.ok();
+                    }
                 }
             }
         });
@@ -94,7 +98,12 @@ fn draw(rng: &mut RngStream, members: u64) -> Scheduling {
         0 | 1 => rules.worker = rng.range(1, members + 1),
         2 | 3 => rules.constraints.push(zone(rng)),
         4 => rules.preferences.push(Preference { condition: Some(zone(rng)), weight: 50 }),
-        5 => rules.affinities.push(Affinity { job: "many".into(), by: ZONE.into(), is_anti: true, weight: 10 }),
+        5 | 6 => rules.affinities.push(Affinity {
+            job: MANY.into(),
+            by: (*rng.pick(&["", ZONE])).into(),
+            is_anti: rng.chance(500),
+            weight: *rng.pick(&[0, 10]),
+        }),
         _ => {}
     }
     rules
@@ -102,7 +111,8 @@ fn draw(rng: &mut RngStream, members: u64) -> Scheduling {
 
 /// Whether some cluster never has a place for a task.
 fn may_wait_forever(rules: &Scheduling) -> bool {
-    rules.worker > 0 || !rules.constraints.is_empty() || rules.group.is_some()
+    let is_bound = rules.affinities.iter().any(Affinity::is_required);
+    is_bound || rules.worker > 0 || !rules.constraints.is_empty() || rules.group.is_some()
 }
 
 /// Waits until the load's tasks have ended. Those that may never start are stopped.

@@ -9,7 +9,7 @@ use crate::proto::v1::{
 use crate::sim::oracle::served::{LABEL, MIGRATION};
 
 /// Stateless, in several instances.
-pub(super) const MANY: &str = "many";
+pub(in crate::sim::load) const MANY: &str = "many";
 /// Exclusive.
 pub(super) const ONE: &str = "one";
 /// With a volume.
