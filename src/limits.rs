@@ -243,7 +243,7 @@ pub const SESSION_TTL: Duration = Duration::from_secs(60);
 pub const EXPIRE_SESSIONS_MAX: usize = 1_000;
 /// Tasks that are not ended; one more is refused.
 pub const TASKS_LIVE_MAX: u64 = 250_000;
-/// The same bound before format 7.
+/// Live tasks that the state machine admits before format 7.
 pub(crate) const TASKS_LIVE_MAX_RELEASED: u64 = 10_000;
 /// Ended tasks that are remembered; then the first that ended is forgotten.
 pub const TASKS_ENDED_KEPT: u64 = 10_000;
