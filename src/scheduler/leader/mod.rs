@@ -4,7 +4,8 @@ mod fleet;
 mod index;
 mod queue;
 mod round;
-#[cfg(all(test, feature = "sim"))]
+#[cfg(test)]
+#[cfg(feature = "sim")]
 mod tests;
 mod tree;
 

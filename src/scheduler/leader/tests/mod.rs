@@ -75,7 +75,7 @@ impl World {
             capacity: Some(capacity),
             features: labels.iter().cloned().chain([task::NAMESPACES.into()]).collect(),
             counted: gpus(gpu_count),
-            understands: crate::worker::UNDERSTANDS,
+            understands: task::VOLUMES,
             ..v1::RegisterWorker::default()
         }));
     }
