@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use super::WorkerConfig;
 use crate::error::Fault;
 use crate::limits::OVERCOMMIT_MAX;
 use crate::proto::v1::{Counted, Resources};
-use crate::state::scheduling::check_counted;
+use crate::state::scheduling::{COST, check_counted, parse_cost};
 
 /// Reserved resources, overcommit factors and counted resources of a worker.
 ///
 /// Tasks may reserve `(capacity - reserved) × overcommit` of each resource, where the capacity is that of
-/// [`WorkerConfig`](super::WorkerConfig) or else the machine's.
+/// [`WorkerConfig`] or else the machine's.
 ///
 /// ```
 /// let mut offer = cairn::node::Offer::default();
@@ -51,6 +52,34 @@ impl Offer {
             }
         }
         check_counted(&self.counted()).map_err(|reject| Fault::new(reject.to_string()))
+    }
+
+    /// What is probably a mistake in a worker's options. These do not stop a node, which may be a voter on a machine
+    /// that has become smaller.
+    pub(crate) fn warnings(&self, config: &WorkerConfig, machine: Resources) -> Vec<String> {
+        let amounts = |it: Resources| [("cpu", it.cpu_milli), ("memory", it.memory_bytes), ("disk", it.disk_bytes)];
+        let pairs = amounts(self.capacity(config.capacity, machine)).into_iter().zip(amounts(self.reserved));
+        let mut warnings: Vec<String> = pairs
+            .filter(|((_, offered), (_, reserved))| *offered == 0 && *reserved > 0)
+            .map(|((name, _), _)| {
+                format!("--reserved-{name} takes all of this worker's {name}, so tasks that need any will wait")
+            })
+            .collect();
+        let mut labels = BTreeMap::new();
+        for (name, value) in config.features.iter().filter_map(|feature| feature.split_once('=')) {
+            let first = *labels.entry(name).or_insert(value);
+            if first != value {
+                warnings
+                    .push(format!("the label {name} is {first} and {value}; rules for placement see only one value"));
+            }
+        }
+        let cost = labels.get(COST).filter(|cost| parse_cost(cost).is_none());
+        warnings.extend(cost.map(|cost| {
+            format!(
+                "the label cost={cost} is not a number such as 0.35, so the strategy cheapest takes this worker last"
+            )
+        }));
+        warnings
     }
 
     pub(super) fn counted(&self) -> Vec<Counted> {

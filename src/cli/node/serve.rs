@@ -103,6 +103,9 @@ pub(in crate::cli) async fn serve(
     io.launcher = Some(Arc::new(shims));
     let clock = io.clock.clone();
     let is_worker = options.role == node::Role::Worker;
+    if let Some(launcher) = &io.launcher {
+        options.offer.warnings(&options.worker, launcher.resources()).iter().for_each(|text| tracing::warn!("{text}"));
+    }
     let mut builder = NodeBuilder::new(io, options.listen)
         .connection_threads(options.threads)
         .program(program)
