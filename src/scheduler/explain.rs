@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::Scene;
-use super::fit::{Obstacle, summary};
+use super::fit::{Obstacle, permanent_obstacle, summary};
 use super::leader::group_key;
 use crate::error::Fault;
 use crate::ids::NodeId;
 use crate::limits::WORKER_ANSWERS_MAX;
 use crate::proto::v1::hold::Cause;
 use crate::proto::v1::{
-    Choice, GetTaskReply, Head, JobSpec, PlannedTask, Task, TaskPhase, TaskSpec, Victim, WorkerAnswer,
+    Choice, GetTaskReply, Head, JobSpec, PlannedTask, Task, TaskPhase, TaskSpec, Victim, Worker, WorkerAnswer,
 };
 use crate::state::kv::Store;
 use crate::state::table::{Table, View};
@@ -34,7 +34,7 @@ pub(crate) fn explain_task(
         if is_pending {
             volume::attach(rows, &mut task)?;
             let obstacles = scene.obstacles(&task);
-            reply.workers = answers(&obstacles);
+            reply.workers = answers(&scene, &task, &obstacles);
             let lacks = summary(obstacles.into_iter().map(|(_, obstacle)| obstacle));
             reply.waiting_for = waits_for(head, rows, &scene, &task, lacks)?;
         }
@@ -45,7 +45,7 @@ pub(crate) fn explain_task(
 
 /// `lacks` is why no worker can take the task by itself.
 fn waits_for(head: &Head, rows: &View, scene: &Scene<'_>, task: &Task, lacks: String) -> Result<String, Fault> {
-    let claimed_on = task.claimed_on;
+    let (claimed_on, named) = (task.claimed_on, scheduling::of(task).worker);
     let claim = scene.worker(claimed_on).and_then(|worker| worker.holds.iter().find(|hold| hold.task == task.id));
     Ok(if let Some(other) = service::predecessor(rows, task)? {
         format!("its predecessor, task {}, has not ended", other.id)
@@ -55,6 +55,8 @@ fn waits_for(head: &Head, rows: &View, scene: &Scene<'_>, task: &Task, lacks: St
         cause.into()
     } else if task.not_before_ms > head.cluster_time_ms {
         "the pause after an attempt that failed, or was lost again".into()
+    } else if named > 0 && scene.worker(named).is_none() {
+        format!("it names worker {named}, and there is no such worker")
     } else if let Some(claim) = claim {
         let who = if scheduling::group(task).is_some() { "its group" } else { "it" };
         match claim.cause() {
@@ -87,19 +89,21 @@ fn group_waits_for(rows: &View, scene: &Scene<'_>, task: &Task, fits: bool) -> R
         return Ok(Some(format!("its group {name} has {waiting} of {size} tasks with this size and priority")));
     }
     if members.iter().all(|member| member.id != task.id) {
-        return Ok(Some(format!("{size} earlier tasks of its group {name} start first")));
+        return Ok(Some(format!("an earlier group with the name {name} starts first")));
     }
     if !fits {
         return Ok(None);
     }
     super::leader::sort_group(&mut members);
-    let mut scene = scene.clone();
+    let (mut scene, count) = (scene.clone(), members.len());
     for (placed, member) in members.iter_mut().enumerate() {
         volume::attach(rows, member)?;
         scene.load(rows, member)?;
         let Some(best) = scene.best(member) else {
             let (other, why) = (task::name(member), scene.summary(member));
-            return Ok(Some(format!("only {placed} tasks of its group {name} fit; for {other} there are {why}")));
+            return Ok(Some(format!(
+                "there is room for {placed} of the {count} tasks of its group {name}, and not for {other} ({why})"
+            )));
         };
         scene.add(member, best.worker);
     }
@@ -107,7 +111,7 @@ fn group_waits_for(rows: &View, scene: &Scene<'_>, task: &Task, fits: bool) -> R
 }
 
 /// What each worker says, in the order of their ids. A large cluster's reasons take turns, so that each is shown.
-fn answers(obstacles: &[(u64, Option<Obstacle>)]) -> Vec<WorkerAnswer> {
+fn answers(scene: &Scene<'_>, task: &Task, obstacles: &[(u64, Option<Obstacle>)]) -> Vec<WorkerAnswer> {
     let mut seen: BTreeMap<Option<Obstacle>, usize> = BTreeMap::new();
     let with_turn = |(worker, obstacle): &'_ (u64, Option<Obstacle>)| {
         let turn = seen.entry(obstacle.as_ref().map(Obstacle::kind)).or_default();
@@ -121,7 +125,7 @@ fn answers(obstacles: &[(u64, Option<Obstacle>)]) -> Vec<WorkerAnswer> {
     let answer = |(_, worker, obstacle): (usize, u64, Option<Obstacle>)| WorkerAnswer {
         worker,
         lacks: obstacle.as_ref().map(ToString::to_string).unwrap_or_default(),
-        help: obstacle.map(|obstacle| obstacle.help(worker)).unwrap_or_default(),
+        help: obstacle.zip(scene.worker(worker)).map(|(obstacle, row)| obstacle.help(task, row)).unwrap_or_default(),
     };
     turns.into_iter().map(answer).collect()
 }
@@ -129,16 +133,33 @@ fn answers(obstacles: &[(u64, Option<Obstacle>)]) -> Vec<WorkerAnswer> {
 fn choice(rows: &View, scene: &mut Scene<'_>, task: &Task) -> Result<Choice, Fault> {
     if let Some(attempt) = task::current(task) {
         scene.remove(task);
-        return Ok(scene.choice(task, Some(attempt.worker)));
+        let is_rule = |it: &Obstacle| matches!(it, Obstacle::Constraint(_) | Obstacle::Affinity { .. });
+        let broken = scene.obstacle(task, attempt.worker).filter(is_rule);
+        let note = broken.map(|rule| format!("its worker would not be chosen now: {rule}")).unwrap_or_default();
+        return Ok(Choice { note, ..scene.choice(task, Some(attempt.worker)) });
     }
     if task.claimed_on == 0 {
-        return Ok(scene.place(rows, task)?.unwrap_or_default());
+        let placed = scene.place(rows, task)?;
+        return Ok(placed.unwrap_or_else(|| Choice { note: why_no_victims(scene, task), ..Choice::default() }));
     }
     let mut choice = Choice { claimed_on: task.claimed_on, ..Choice::default() };
     for id in task::ids_of_worker(rows, NodeId(task.claimed_on))? {
         choice.victims.extend(task::find(rows, id)?.filter(|it| it.preempted_by == task.id).as_ref().map(Victim::of));
     }
     Ok(choice)
+}
+
+/// Why a task that lacks only room preempts nothing. Empty if it lacks more, or nothing has a lower priority.
+fn why_no_victims(scene: &Scene<'_>, task: &Task) -> String {
+    let priority = scheduling::priority(task);
+    let has_lower = |worker: &&Worker| scene.residents(worker.id).iter().any(|it| it.priority < priority);
+    if !scene.workers().filter(has_lower).any(|worker| permanent_obstacle(task, worker).is_none()) {
+        return String::new();
+    }
+    format!(
+        "it preempts nothing: on no worker would the tasks below priority {priority} free enough room; VMs, instances \
+         with volumes, no_rerun tasks and the jobs of its affinities are never its victims"
+    )
 }
 
 /// Where the steps would go that a run of a job begins with.

@@ -6,6 +6,7 @@ use super::{LIMITS, UEFI, VM};
 use crate::proto::v1::hold::Cause;
 use crate::proto::v1::{Resources, Task, Worker, WorkerStatus};
 use crate::state::package::{CONTAINER, WASM};
+use crate::state::scheduling::Violation;
 use crate::state::service::silent_from;
 use crate::state::task::{NAMESPACES, understanding, wanted};
 use crate::state::vm::is_at_home;
@@ -130,8 +131,16 @@ fn dimensions(resources: &Resources) -> [(Dimension, u64); 3] {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Obstacle {
     Unfit(Unfit),
-    /// A named worker, a constraint or an affinity excludes it.
-    Rule(String),
+    /// The task names another worker.
+    Named(String),
+    /// Its labels do not satisfy a constraint.
+    Constraint(String),
+    /// A required affinity to `job` excludes it. `by` is a label, or empty for the worker itself.
+    Affinity {
+        job: String,
+        by: String,
+        is_anti: bool,
+    },
     /// It lacks units of a counted resource.
     Counted {
         name: String,
@@ -145,7 +154,12 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unfit(unfit) => unfit.fmt(f),
-            Self::Rule(rule) => f.write_str(rule),
+            Self::Named(text) | Self::Constraint(text) => f.write_str(text),
+            Self::Affinity { job, by, is_anti } => {
+                let (verb, place) =
+                    (if *is_anti { "with" } else { "without" }, if by.is_empty() { "" } else { " in the same " });
+                write!(f, "{verb} a task of the job {job}{place}{by}")
+            }
             Self::Counted { name, by } => write!(f, "{name} short by {by}"),
             Self::Kept(task) => write!(f, "its room is kept for task {task}"),
         }
@@ -154,14 +168,29 @@ impl fmt::Display for Obstacle {
 
 impl Obstacle {
     /// What an operator can do about it.
-    pub(crate) fn help(&self, worker: u64) -> String {
+    pub(crate) fn help(&self, task: &Task, row: &Worker) -> String {
+        let worker = row.id;
+        // Stopping other tasks does not help on a worker that is too small.
+        match self.is_lack_of_room().then(|| permanent_obstacle(task, row)).flatten() {
+            Some(Self::Counted { name, .. }) => {
+                let (has, wanted) = (room::count_of(&row.counted, &name), scheduling::counted(task));
+                let wanted = room::count_of(wanted, &name);
+                return format!(
+                    "worker {worker} has {has} {name} in all; ask for less, or start it with --resource {name}={wanted}"
+                );
+            }
+            Some(lack) => return format!("ask for less; even when worker {worker} is empty: {lack}"),
+            None => {}
+        }
         match self {
             Self::Unfit(unfit) => unfit.help(worker),
-            Self::Rule(_) => "change the rule; for the workers' labels see: cairn worker list".into(),
-            Self::Counted { name, .. } => {
-                format!("ask for less {name}, free some on worker {worker}, or start it with --resource {name}=COUNT")
+            Self::Named(_) => "name another worker, or none".into(),
+            Self::Constraint(_) => "change the constraint; for the workers' labels see: cairn worker list".into(),
+            Self::Affinity { job, .. } => {
+                format!("give the rule a weight to make it optional; see: cairn job status {job}")
             }
-            Self::Kept(task) => format!("wait, or use a higher priority; see: cairn task why {task}"),
+            Self::Counted { name, .. } => format!("ask for less {name}, or stop something on worker {worker}"),
+            Self::Kept(task) => format!("wait until task {task} has run, or use a priority above that task's"),
         }
     }
 
@@ -213,8 +242,10 @@ pub(crate) fn permanent_obstacle(task: &Task, worker: &Worker) -> Option<Obstacl
 }
 
 fn mismatch(task: &Task, worker: &Worker) -> Option<Obstacle> {
-    if let Some(rule) = scheduling::violated(task, worker) {
-        return Some(Obstacle::Rule(rule));
+    match scheduling::violated(task, worker) {
+        Some(rule @ Violation::Named(_)) => return Some(Obstacle::Named(rule.to_string())),
+        Some(rule @ Violation::Constraint(_)) => return Some(Obstacle::Constraint(rule.to_string())),
+        None => {}
     }
     if worker.understands < understanding(task.options.as_ref()) {
         return Some(Obstacle::Unfit(Unfit::Old));

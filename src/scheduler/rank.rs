@@ -252,12 +252,9 @@ impl<'a> Ranker<'a> {
         if own.as_ref().is_some_and(|it| !it.is_lack_of_room()) {
             return own;
         }
-        let text = |Affinity { job, by, is_anti, .. }: &Affinity| {
-            let (word, there) =
-                (if *is_anti { "has a" } else { "has no" }, if by.is_empty() { "" } else { " in its " });
-            Obstacle::Rule(format!("{word} task of the job {job}{there}{by}"))
-        };
-        self.broken_rule(worker).map(text).or(own)
+        let excluded =
+            |rule: &Affinity| Obstacle::Affinity { job: rule.job.clone(), by: rule.by.clone(), is_anti: rule.is_anti };
+        self.broken_rule(worker).map(excluded).or(own)
     }
 
     /// Whether a worker may take the task once it has room.

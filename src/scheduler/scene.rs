@@ -104,6 +104,11 @@ impl<'a> Scene<'a> {
         self.ranker(task).score(self.worker(id)?)
     }
 
+    /// Why a worker cannot take a task.
+    pub(super) fn obstacle(&self, task: &Task, id: u64) -> Option<Obstacle> {
+        self.ranker(task).obstacle(self.worker(id)?)
+    }
+
     /// Why each worker cannot take a task.
     pub(crate) fn obstacles(&self, task: &Task) -> Vec<(u64, Option<Obstacle>)> {
         let ranker = self.ranker(task);
@@ -131,6 +136,11 @@ impl<'a> Scene<'a> {
             candidates: chosen.into_iter().chain(scores).filter_map(shown).take(CANDIDATES).collect(),
             ..Choice::default()
         }
+    }
+
+    /// The attempts on a worker, if victims were sought there.
+    pub(super) fn residents(&self, id: u64) -> &[Resident] {
+        self.residents.get(&id).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn cheapest_preemption(&mut self, rows: &impl Read, task: &Task) -> Result<Option<Preemption>, Fault> {

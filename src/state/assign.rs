@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use super::machine::Apply;
 use super::room::{self, Share};
-use super::{event, format, scheduling, service, task, vm, volume, worker};
+use super::{event, format, namespace, scheduling, service, task, vm, volume, worker};
 use crate::error::Fault;
 use crate::ids::{NodeId, TaskId};
 use crate::limits::ASSIGN_TASKS_MAX;
@@ -157,8 +157,10 @@ fn preempt(apply: &mut Apply<'_>, id: TaskId, claim: &Claim) -> Result<(), Fault
     // An event without a job is shown to those who may view the default namespace.
     let is_named = !victim.job.is_empty() || !task::name(&victim).contains(':');
     let name = if is_named { task::name(&victim).into() } else { format!("task {id}") };
-    let text =
-        format!("{name} on worker {} is stopped for task {}, whose priority is higher", claim.worker, claim.task);
+    let is_neighbour = |it: &Task| is_named && namespace::of_task(it) == namespace::of_task(&victim);
+    let claimant = task::find(&apply.rows, TaskId(claim.task))?.filter(is_neighbour);
+    let claimant = claimant.map_or_else(|| format!("task {}", claim.task), |it| task::name(&it).into());
+    let text = format!("{name} on worker {} is stopped for {claimant}, whose priority is higher", claim.worker);
     let (kind, job) = ("preempted".into(), victim.job);
     event::note(apply, Event { kind, job, task: id.0, worker: claim.worker, text, ..Event::default() })
 }

@@ -95,13 +95,30 @@ impl Strategy {
     }
 }
 
-/// The named worker or the constraint that excludes a worker, as text that follows "is".
-pub(crate) fn violated(task: &Task, worker: &Worker) -> Option<String> {
+/// A rule that excludes a worker.
+pub(crate) enum Violation<'a> {
+    /// The task names this other worker.
+    Named(u64),
+    Constraint(&'a LabelMatch),
+}
+
+/// The text follows "is".
+impl fmt::Display for Violation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Named(id) => write!(f, "not worker {id}, which it names"),
+            Self::Constraint(rule) => write!(f, "excluded by the constraint {rule}"),
+        }
+    }
+}
+
+/// The first rule that excludes a worker, whatever runs on it.
+pub(crate) fn violated<'a>(task: &'a Task, worker: &Worker) -> Option<Violation<'a>> {
     let Scheduling { worker: named, constraints, .. } = of(task);
     if ![0, worker.id].contains(named) {
-        return Some(format!("not worker {named}, which it names"));
+        return Some(Violation::Named(*named));
     }
-    constraints.iter().find(|rule| !rule.matches(worker)).map(|rule| format!("excluded by the constraint {rule}"))
+    constraints.iter().find(|rule| !rule.matches(worker)).map(Violation::Constraint)
 }
 
 /// The variables that name an attempt's units, such as `CAIRN_RESOURCE_GPU=0,2`.
@@ -156,7 +173,7 @@ pub(crate) fn check_counted(counted: &[Counted]) -> Result<(), Reject> {
 }
 
 /// Checks the bounds of a task's rules.
-pub(super) fn check(rules: &Scheduling) -> Result<(), Reject> {
+pub(crate) fn check(rules: &Scheduling) -> Result<(), Reject> {
     let Scheduling { strategy, priority, worker: _, constraints, preferences, affinities, resources, group } = rules;
     if Strategy::try_from(*strategy).is_err() {
         return invalid("strategy", format!("{strategy}; there are {}", Strategy::ALL.map(Strategy::name).join(", ")));
@@ -188,7 +205,27 @@ pub(super) fn check(rules: &Scheduling) -> Result<(), Reject> {
         }
     }
     group.iter().try_for_each(|group| check_word("group", "its name", &group.name))?;
-    check_counted(resources)
+    check_counted(resources)?;
+    check_consistency(constraints, affinities)
+}
+
+/// Refuses rules that no worker of any cluster satisfies together.
+fn check_consistency(constraints: &[LabelMatch], affinities: &[Affinity]) -> Result<(), Reject> {
+    for rule in constraints.iter().filter(|rule| !rule.is_negated) {
+        let same_label = || constraints.iter().filter(|other| other.label == rule.label);
+        if !rule.values.iter().any(|value| same_label().all(|it| it.values.contains(value) != it.is_negated)) {
+            let rules = same_label().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+            let why = format!("no worker can satisfy {rules}; for one of several values, write {}=a,b", rule.label);
+            return invalid("constraints", why);
+        }
+    }
+    let required = |is_anti| affinities.iter().filter(move |rule| rule.is_required() && rule.is_anti == is_anti);
+    match required(false).find(|near| required(true).any(|apart| (&apart.job, &apart.by) == (&near.job, &near.by))) {
+        Some(Affinity { job, .. }) => {
+            invalid("affinity", format!("{job} is also an anti_affinity; remove one, or give one a weight"))
+        }
+        None => Ok(()),
+    }
 }
 
 fn group_in(options: Option<&TaskOptions>) -> Option<&Group> {
@@ -198,10 +235,10 @@ fn group_in(options: Option<&TaskOptions>) -> Option<&Group> {
 /// Checks what only a task that belongs to no job needs.
 pub(super) fn check_task(options: Option<&TaskOptions>) -> Result<(), Reject> {
     match group_in(options).filter(|group| !(1..=GROUP_TASKS_MAX).contains(&group.size)) {
-        Some(Group { name, size }) => invalid(
-            "group",
-            format!("{name} has the size {size}; give one from 1 to {GROUP_TASKS_MAX}, as in {name}:4"),
-        ),
+        Some(Group { name, size }) => {
+            let given = if *size == 0 { "no size".into() } else { format!("the size {size}") };
+            invalid("group", format!("{name} has {given}; give one from 1 to {GROUP_TASKS_MAX}, as in {name}:4"))
+        }
         None => Ok(()),
     }
 }
@@ -240,6 +277,25 @@ pub(super) fn check_job(spec: &JobSpec) -> Result<(), Reject> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rules_that_contradict_each_other_are_refused() {
+        let zone = |values: &str, is_negated| LabelMatch {
+            label: "zone".into(),
+            values: values.split(',').map(String::from).collect(),
+            is_negated,
+        };
+        let is_valid = |constraints: &[LabelMatch]| check_consistency(constraints, &[]).is_ok();
+        assert!(!is_valid(&[zone("a", false), zone("b", false)]));
+        assert!(!is_valid(&[zone("a", true), zone("a,b", false), zone("b", true)]));
+        assert!(is_valid(&[zone("a,b", false), zone("b,c", false), zone("a", true)]));
+
+        let db = |by: &str, is_anti, weight| Affinity { job: "db".into(), by: by.into(), is_anti, weight };
+        let is_valid = |affinities: &[Affinity]| check_consistency(&[], affinities).is_ok();
+        assert!(!is_valid(&[db("zone", false, 0), db("zone", true, 0)]));
+        assert!(is_valid(&[db("zone", false, 0), db("", true, 0)]), "in its zone, on another worker");
+        assert!(is_valid(&[db("", false, 0), db("", true, 5)]));
+    }
 
     #[test]
     fn a_cost_is_a_plain_decimal_number() {

@@ -67,7 +67,34 @@ fn a_task_gets_the_worker_and_the_units_that_it_asks_for() {
     setup.say(0, "task submit --name waits --resource gpu=2 --constraint zone=a,c true", &[]);
     let why = setup.say(0, "task why waits", &[]);
     assert!(why.contains("gpu") && why.contains("zone=a,c"), "{why}");
-    assert!(setup.say(2, "run --priority 101 true", &[]).contains("from -100 to 100"));
+}
+
+#[test]
+fn a_mistake_in_a_rule_is_refused_or_named() {
+    let setup = Setup::new();
+    for (status, rules, expected) in [
+        (2, "--priority 101", "from -100 to 100"),
+        (2, "--constraint zone=", "is not a rule"),
+        (2, "--resource cpu=1", "not a counted resource"),
+        (2, "--group ring", "has no size"),
+        (1, "--constraint zone=a --constraint zone=b", "no worker can satisfy zone=a and zone=b"),
+        (1, "--affinity db --anti-affinity db", "db is also an anti_affinity"),
+        (0, "--constraint zone=x", "names zone=x, which no worker has"),
+        (0, "--resource fpga=1", "no worker has the resource fpga"),
+        (0, "--name large --resource gpu=2", "the most is 1"),
+        (0, "--name lost --worker 9", "there is no worker 9"),
+    ] {
+        let printed = setup.say(status, &format!("task submit {rules} true"), &[]);
+        assert!(printed.contains(expected), "{rules}: {printed}");
+    }
+    assert!(setup.say(0, "task why large", &[]).contains("worker 1 has 1 gpu in all"));
+    assert!(setup.say(0, "task why lost", &[]).contains("there is no such worker"));
+
+    setup.say(0, "task submit --name kept --no-rerun --resource gpu=1 sleep 999", &[]);
+    until("the task starts", || setup.say(0, "task why kept", &[]).contains("running"));
+    setup.say(0, "task submit --name urgent --priority 5 --resource gpu=1 true", &[]);
+    assert!(setup.say(0, "task why urgent", &[]).contains("it preempts nothing"));
+    setup.say(0, "task stop kept", &[]);
 }
 
 #[test]

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 
 use crate::cli::units::Amount;
 use crate::client::Client;
-use crate::error::{Context, Fault};
+use crate::error::{Context, Fault, Reject};
 use crate::limits::{COUNTED_UNITS_MAX, GROUP_TASKS_MAX, PRIORITY_MAX, WEIGHT_MAX};
 use crate::proto::v1::scheduling::Strategy;
-use crate::proto::v1::{Affinity, Counted, Group, LabelMatch, Preference, Scheduling, TaskOptions};
-use crate::state::{namespace, scheduling};
+use crate::proto::v1::{Affinity, Counted, Group, LabelMatch, Preference, Scheduling, TaskOptions, Worker};
+use crate::state::{namespace, room, scheduling};
 
 const HEADING: &str = "Placement";
 
@@ -97,12 +97,24 @@ fn worker(text: &str) -> Result<u64, String> {
     })
 }
 
+/// Applies the server's checks to one rule, so that a mistake in it is an error of the command line.
+fn check(rules: Scheduling) -> Result<(), String> {
+    scheduling::check(&rules).map_err(|reject| match reject {
+        Reject::Invalid { why, .. } => why,
+        other => other.to_string(),
+    })
+}
+
 fn label_match(text: &str) -> Result<LabelMatch, String> {
     let wrong = || format!("{text:?} is not a rule: write zone=a, zone!=a, or zone=a,b for one of several");
     let (label, values) = text.split_once('=').filter(|(_, values)| !values.contains('=')).ok_or_else(wrong)?;
     let (label, is_negated) = label.strip_suffix('!').map_or((label, false), |label| (label, true));
-    let values = values.split(',').map(|value| value.trim().to_owned()).collect();
-    Ok(LabelMatch { label: label.trim().into(), values, is_negated })
+    let values: Vec<String> = values.split(',').map(|value| value.trim().to_owned()).collect();
+    if label.trim().is_empty() || values.iter().any(String::is_empty) {
+        return Err(wrong());
+    }
+    let rule = LabelMatch { label: label.trim().into(), values, is_negated };
+    check(Scheduling { constraints: vec![rule.clone()], ..Scheduling::default() }).map(|()| rule)
 }
 
 fn preference(text: &str) -> Result<Preference, String> {
@@ -131,7 +143,7 @@ fn affinity_of<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Resul
             _ => return Err(format!("{key:?} is no part of an affinity: there are job, by and weight")),
         }
     }
-    Ok(rule)
+    check(Scheduling { affinities: vec![rule.clone()], ..Scheduling::default() }).map(|()| rule)
 }
 
 /// A job's name, or a table with `job`, `by` and `weight`.
@@ -144,7 +156,8 @@ fn affinity_in_file(value: &Value) -> Result<Affinity, String> {
 
 pub(in crate::cli) fn counted(text: &str) -> Result<Counted, String> {
     let (name, count) = text.split_once('=').ok_or_else(|| format!("{text:?} has no count: write {text}=1"))?;
-    Ok(Counted { name: name.into(), count: units(count)? })
+    let counted = Counted { name: name.into(), count: units(count)? };
+    check(Scheduling { resources: vec![counted.clone()], ..Scheduling::default() }).map(|()| counted)
 }
 
 fn units(text: &str) -> Result<u32, String> {
@@ -160,12 +173,18 @@ pub(in crate::cli) fn counted_in_file(table: &BTreeMap<String, Amount>) -> Resul
     table.iter().map(one).collect()
 }
 
-pub(super) fn group(text: &str) -> Result<Group, String> {
+/// The group of a task that belongs to no job.
+pub(super) fn sized_group(text: &str) -> Result<Group, String> {
+    Some(group(text)?).filter(|group| group.size > 0).ok_or_else(|| format!("{text:?} has no size: write {text}:4"))
+}
+
+fn group(text: &str) -> Result<Group, String> {
     let size = crate::cli::units::whole("size of a group", 1..=GROUP_TASKS_MAX.into());
-    Ok(match text.split_once(':') {
+    let group = match text.split_once(':') {
         Some((name, count)) => Group { name: name.into(), size: size(count)? },
         None => Group { name: text.into(), size: 0 },
-    })
+    };
+    check(Scheduling { group: Some(group.clone()), ..Scheduling::default() }).map(|()| group)
 }
 
 impl PlacementFile {
@@ -248,20 +267,42 @@ pub(in crate::cli) fn describe(options: Option<&TaskOptions>) {
     }
 }
 
-/// Warns of workers, labels and jobs that the cluster does not know, which are probably mistyped.
-pub(super) async fn warn(client: &Client, namespace: &str, own_job: Option<&str>, rules: &Scheduling) {
+/// The workers, labels and counted resources that rules name, and that no worker has.
+fn unknown_names(rules: &Scheduling, workers: &[Worker]) -> BTreeSet<String> {
+    let mut unknown = BTreeSet::new();
+    if rules.worker > 0 && workers.iter().all(|worker| worker.id != rules.worker) {
+        unknown.insert(format!("there is no worker {}", rules.worker));
+    }
+    let values_of = |label| workers.iter().filter_map(move |worker| scheduling::label(worker, label));
     let conditions = rules.constraints.iter().chain(rules.preferences.iter().flat_map(|it| &it.condition));
-    let labels = conditions.map(|it| &it.label).chain(rules.affinities.iter().map(|it| &it.by));
-    let labels: BTreeSet<&String> = labels.filter(|label| !label.is_empty()).collect();
-    if (rules.worker > 0 || !labels.is_empty())
+    let by = rules.affinities.iter().filter(|rule| !rule.by.is_empty()).map(|rule| (&*rule.by, &[][..]));
+    for (label, values) in conditions.map(|rule| (&*rule.label, &rule.values[..])).chain(by) {
+        if values_of(label).next().is_none() {
+            unknown.insert(format!("a rule names the label {label}, which no worker has"));
+        } else if !values.is_empty() && !values_of(label).any(|value| values.iter().any(|it| it == value)) {
+            unknown.insert(format!("a rule names {label}={}, which no worker has", values.join(",")));
+        }
+    }
+    for Counted { name, count } in &rules.resources {
+        match workers.iter().map(|worker| room::count_of(&worker.counted, name)).max().unwrap_or(0) {
+            0 => unknown.insert(format!("no worker has the resource {name}")),
+            most => most < *count && unknown.insert(format!("no worker has {name}={count}; the most is {most}")),
+        };
+    }
+    let has_cost = values_of(scheduling::COST).any(|cost| scheduling::parse_cost(cost).is_some());
+    if rules.strategy() == Strategy::Cheapest && !has_cost {
+        unknown.insert("no worker has a numeric label cost, so the strategy cheapest only packs".into());
+    }
+    unknown
+}
+
+/// Warns of workers, labels, resources and jobs that the cluster does not know, which are probably mistyped.
+pub(super) async fn warn(client: &Client, namespace: &str, own_job: Option<&str>, rules: &Scheduling) {
+    // A list of all workers is large, and is read only if the rules name something.
+    if !unknown_names(rules, &[]).is_empty()
         && let Ok(workers) = client.list_workers().await
     {
-        if rules.worker > 0 && workers.iter().all(|worker| worker.id != rules.worker) {
-            tell!("warning: there is no worker {}; see: cairn worker list", rules.worker);
-        }
-        for label in labels.iter().filter(|label| workers.iter().all(|it| scheduling::label(it, label).is_none())) {
-            tell!("warning: a rule names the label {label}, which no worker has; see: cairn worker list");
-        }
+        unknown_names(rules, &workers).iter().for_each(|text| tell!("warning: {text}; see: cairn worker list"));
     }
     let jobs: BTreeSet<String> = rules.affinities.iter().map(|rule| namespace::qualify(namespace, &rule.job)).collect();
     for job in jobs.iter().filter(|job| Some(job.as_str()) != own_job) {

@@ -99,7 +99,7 @@ pub struct Spec {
     #[command(flatten)]
     placement: Placement,
     /// Start together with the other tasks of this group, when all fit: train:8
-    #[arg(long, help_heading = "Placement", value_parser = placement::group, value_name = "NAME:SIZE")]
+    #[arg(long, help_heading = "Placement", value_parser = placement::sized_group, value_name = "NAME:SIZE")]
     group: Option<Group>,
     /// Command to run, with its arguments
     #[arg(trailing_var_arg = true)]

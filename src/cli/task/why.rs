@@ -47,6 +47,7 @@ pub(in crate::cli) fn choice_json(choice: &Choice) -> Value {
         "worker": chosen(choice),
         "candidates": choice.candidates.iter().map(candidate).collect::<Vec<_>>(),
         "victims": choice.victims.iter().map(victim).collect::<Vec<_>>(),
+        "note": (!choice.note.is_empty()).then_some(&choice.note),
     })
 }
 
@@ -62,6 +63,7 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
             "waiting_for": waiting_for,
             "last_end": last,
             "trouble": trouble,
+            "preempted_by": (task.preempted_by > 0).then_some(task.preempted_by),
             "workers": workers.iter().map(one).collect::<Vec<_>>(),
             "choice": choice.as_ref().map(choice_json),
         }));
@@ -77,6 +79,9 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
             }
             (_, Some(attempt)) => say!("task {} is {} on worker {}", name(task), phase_text(task), attempt.worker),
             (_, None) => say!("task {} has ended: {}", name(task), phase_text(task)),
+        }
+        if task.preempted_by > 0 {
+            say!("it is preempted by task {}, and will be pending again", task.preempted_by);
         }
         if let Some(last) = last {
             say!("its last attempt: {last}");
@@ -97,6 +102,9 @@ fn print_choice(task: &Task, choice: &Choice) {
     if !choice.victims.is_empty() {
         let verb = if task.claimed_on > 0 { "preempts" } else { "would preempt" };
         say!("on worker {} it {verb} {}", choice.claimed_on, victims_text(&choice.victims));
+    }
+    if !choice.note.is_empty() {
+        say!("{}", choice.note);
     }
     let first = if current(task).is_some() { "its worker" } else { "best" };
     let row = |(at, candidate): (usize, &Candidate)| {
