@@ -36,6 +36,7 @@ mod node;
 mod output;
 mod package;
 mod parse;
+mod shim;
 mod store;
 mod task;
 mod units;
@@ -394,12 +395,6 @@ enum Command {
         after_help = "Examples:\n  source <(cairn generate completions bash)\n  cairn generate man ~/.local/share/man/man1"
     )]
     Generate(generate::Generate),
-    /// Supervise one attempt of a task; started by a node
-    #[command(hide = true)]
-    Shim {
-        /// Directory of the attempt
-        dir: PathBuf,
-    },
     /// Report the instances of a stopped node until it is back; started by the node
     #[command(hide = true)]
     Watchdog(stopped::RunWatchdog),
@@ -412,20 +407,6 @@ enum Command {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
-    /// Become the command of an attempt; started by a shim
-    #[command(hide = true)]
-    ShimExec {
-        /// Directory of the attempt
-        dir: PathBuf,
-        /// Process id of the shim
-        shim: i32,
-        /// Command and arguments
-        #[arg(last = true, required = true)]
-        command: Vec<String>,
-    },
-    /// Run a step between a shim and runc; started by a shim
-    #[command(hide = true, subcommand)]
-    ShimContainer(os::driver::container::stages::Stage),
 }
 
 /// The name that the program was called by: `cairn` or `node`. Usage lines and `--version` show it.
@@ -436,6 +417,9 @@ fn called_as() -> String {
 
 /// Runs the command line and gives the exit status.
 pub fn main() -> i32 {
+    if let Some(status) = shim::run() {
+        return status;
+    }
     let Parsed::<Cli> { cli, needs } = match parse(std::env::args_os()) {
         Ok(parsed) => parsed,
         Err(error) => {
@@ -445,9 +429,6 @@ pub fn main() -> i32 {
         }
     };
     match &cli.command {
-        Command::Shim { dir } => return os::shim::run(dir),
-        Command::ShimExec { dir, shim, command } => return os::shim::become_program(dir, *shim, command),
-        Command::ShimContainer(stage) => return stage.run(),
         Command::Beside { parent, command } => return os::process::child::become_program(*parent, command),
         // At a shutdown it must outlive the instances, to report their end.
         Command::Watchdog(_) => os::block_stop_signals(),
@@ -506,7 +487,7 @@ pub fn main() -> i32 {
             Command::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Bench { connection, load } => load.run(&connection).await.map(|()| 0),
             Command::Cluster { connection, command } => command.run(&connection).await.map(|()| 0),
-            Command::Shim { .. } | Command::ShimExec { .. } | Command::ShimContainer(_) | Command::Beside { .. } => {
+            Command::Beside { .. } => {
                 unreachable!("handled before the runtime was made")
             }
         }

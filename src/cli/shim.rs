@@ -1,0 +1,45 @@
+//! The commands by which the binary starts itself for an attempt. They have a parser of their own: each attempt runs at
+//! least two of them, and building the users' parser takes longer than all else that they do to start a program.
+
+use std::path::PathBuf;
+
+use clap::{Parser, Subcommand as _};
+
+use crate::os;
+
+#[derive(Parser)]
+#[command(name = "cairn")]
+enum Command {
+    /// Supervise one attempt of a task; started by a node
+    Shim {
+        /// Directory of the attempt
+        dir: PathBuf,
+    },
+    /// Become the command of an attempt; started by a shim
+    ShimExec {
+        /// Directory of the attempt
+        dir: PathBuf,
+        /// Process id of the shim
+        shim: i32,
+        /// Command and arguments
+        #[arg(last = true, required = true)]
+        command: Vec<String>,
+    },
+    /// Run a step between a shim and runc; started by a shim
+    #[command(subcommand)]
+    ShimContainer(os::driver::container::stages::Stage),
+}
+
+/// Runs the command line if it is one of these commands, and returns the exit status.
+pub(super) fn run() -> Option<i32> {
+    std::env::args_os().nth(1)?.to_str().filter(|name| Command::has_subcommand(name))?;
+    Some(match Command::try_parse() {
+        Ok(Command::Shim { dir }) => os::shim::run(&dir),
+        Ok(Command::ShimExec { dir, shim, command }) => os::shim::become_program(&dir, shim, &command),
+        Ok(Command::ShimContainer(stage)) => stage.run(),
+        Err(error) => {
+            let _ = error.print();
+            error.exit_code()
+        }
+    })
+}
