@@ -41,12 +41,20 @@ pub(super) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
     apply.rows.put(Table::Events, &number_key(number), &event.encode_to_vec())?;
     if !event.job.is_empty() {
         apply.rows.put(Table::JobEvents, &job_key(&event.job, number), &[])?;
-        let numbers = numbers_of_job(&apply.rows, Table::JobEvents, &event.job)?;
-        for old in &numbers[..numbers.len().saturating_sub(JOB_EVENTS_KEPT)] {
-            forget(apply, *old)?;
-        }
+        apply.jobs_with_new_events.insert(event.job);
     }
     if number > EVENTS_KEPT { forget(apply, number - EVENTS_KEPT) } else { Ok(()) }
+}
+
+/// Forgets all but the newest events of the jobs that an entry has added to. Call it at the end of each entry.
+///
+/// The rows are then the same as if this were done after each event, as members of earlier versions do.
+pub(super) fn trim(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    for job in std::mem::take(&mut apply.jobs_with_new_events) {
+        let numbers = numbers_of_job(&apply.rows, Table::JobEvents, &job)?;
+        numbers[..numbers.len().saturating_sub(JOB_EVENTS_KEPT)].iter().try_for_each(|old| forget(apply, *old))?;
+    }
+    Ok(())
 }
 
 /// Forgets an event, if it is still there.

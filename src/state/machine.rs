@@ -5,6 +5,7 @@
 //! as of the last one and the log is replayed from there. Applied index and term, sessions, membership and every
 //! other row change in the same transaction, so what is replayed is exactly what is missing.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 
@@ -23,7 +24,7 @@ use super::feed::{Change, Feed};
 use super::kv::KeyIndex;
 use super::shared_view::SharedView;
 use super::table::{Rows, View, full_digest};
-use super::{command, format, member};
+use super::{command, event, format, member};
 use crate::entry::{Body, Entry, Outcome, Step};
 use crate::error::{Context, Fault};
 use crate::ids::{Index, Term};
@@ -129,6 +130,8 @@ pub(super) struct Apply<'txn> {
     pub(super) budget: Budget,
     /// What the batch has changed, for the [`Feed`].
     pub(super) changes: Vec<Change>,
+    /// See [`event::trim`].
+    pub(super) jobs_with_new_events: BTreeSet<String>,
 }
 
 impl Apply<'_> {
@@ -439,7 +442,8 @@ impl State {
             let (index, auth) = (self.store.index.clone(), self.store.auth.clone());
             let (head, newest) = (self.head.clone(), self.newest);
             let budget = Budget::of(self.entry_reads);
-            let mut apply = Apply { rows, head, index, auth, newest, budget, changes: Vec::new() };
+            let (changes, jobs_with_new_events) = Default::default();
+            let mut apply = Apply { rows, head, index, auth, newest, budget, changes, jobs_with_new_events };
             let mut outcomes = Vec::with_capacity(entries.len());
             let mut answered = 0;
             for entry in entries {
@@ -453,6 +457,7 @@ impl State {
                 }
                 apply.budget = Budget::of(self.entry_reads);
                 let replies = apply_one(&mut apply, &entry.body, &mut bytes)?;
+                event::trim(&mut apply)?;
                 apply.head.applied_index = entry.index.0;
                 apply.head.applied_term = entry.term.0;
                 apply.head.rows_digest = apply.rows.digest();

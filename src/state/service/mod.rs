@@ -175,7 +175,11 @@ pub(super) fn suspend(apply: &mut Apply<'_>, task: &Task, suspends: bool) -> Res
 /// The row of an instance was written: its place is published as it is now, and the leader has something to look at.
 pub(super) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(instance) = &task.instance else { return Ok(()) };
-    apply.rows.put(Table::Instances, &key(&task.job, instance.place, task.id), &[])?;
+    let row = key(&task.job, instance.place, task.id);
+    // A write would copy the row's page.
+    if apply.rows.get(Table::Instances, &row)?.is_none() {
+        apply.rows.put(Table::Instances, &row, &[])?;
+    }
     let Some(mut job) = job::find(&apply.rows, &task.job)? else { return Ok(()) };
     job.changes += 1;
     if !instance.volume.is_empty() && !apply.has(format::VOLUMES) {

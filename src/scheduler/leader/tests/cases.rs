@@ -187,6 +187,19 @@ fn a_large_task_is_not_overtaken_forever() {
 }
 
 #[test]
+fn a_round_with_many_assignments_keeps_only_the_newest_events_of_a_job() {
+    let mut world = cluster(&[""]);
+    world.put_service("web", Service { count: 150, ..Service::default() }, cpu(1), priority(0));
+    world.control();
+    world.schedule();
+    let asked = v1::ListEvents { job: "web".into(), limit: 1_000, ..v1::ListEvents::default() };
+    let (head, rows) = world.state.reader().view().unwrap();
+    let numbers: Vec<u64> =
+        crate::state::event::list(&rows, &asked).unwrap().events.iter().map(|it| it.number).collect();
+    assert_eq!((numbers.len(), numbers.last()), (crate::limits::JOB_EVENTS_KEPT, Some(&head.events)));
+}
+
+#[test]
 fn namespaces_take_turns() {
     let mut world = cluster(&[""]);
     let tasks = ["early", "late"].map(|name| {
