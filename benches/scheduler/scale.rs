@@ -73,6 +73,7 @@ pub async fn measure(dir: &Path, workers: u64, each: u64) -> f64 {
     until("all instances start", async || fleet.started.load(Ordering::Relaxed) >= instances).await;
     println!("  starts recorded: {:.0} a second", instances as f64 / began.elapsed().as_secs_f64());
     println!("  idle with tasks: {:.2} CPUs and {} MiB", idle(&cluster).await, cluster.memory() >> 20);
+    println!("  instances replaced because renewals were late: {}", *fleet.assigned.borrow() - instances);
 
     let alone = latency_ms(&client, &fleet).await;
     // Each has another size, so that no failure speaks for another task.
