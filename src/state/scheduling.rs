@@ -1,9 +1,12 @@
 //! The rules by which a task is placed: their bounds, and what they say of one worker.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use super::{job, namespace, service, task};
-use crate::error::Reject;
+use super::table::Read;
+use super::{job, namespace, service, task, worker};
+use crate::error::{Fault, Reject};
+use crate::ids::NodeId;
 use crate::limits::{
     COUNTED_KINDS_MAX, COUNTED_UNITS_MAX, FEATURE_BYTES_MAX, GROUP_TASKS_MAX, LABEL_VALUES_MAX, PLACEMENT_RULES_MAX,
     PRIORITY_MAX, WEIGHT_MAX,
@@ -80,6 +83,39 @@ impl Affinity {
     pub(crate) fn is_required(&self) -> bool {
         self.weight == 0
     }
+
+    /// Its key in a file.
+    pub(super) fn key(&self) -> &'static str {
+        if self.is_anti { "anti_affinity" } else { "affinity" }
+    }
+
+    /// Whether a worker satisfies it, if its job's tasks are on `hosts`.
+    pub(super) fn allows(&self, worker: &Worker, hosts: &[Worker]) -> bool {
+        let is_near = |host: &Worker| match &*self.by {
+            "" => host.id == worker.id,
+            by => label(host, by).is_some_and(|value| label(worker, by) == Some(value)),
+        };
+        hosts.iter().any(is_near) != self.is_anti
+    }
+}
+
+/// The required affinities of a task of `own_job` to other jobs, each with the workers that run that job.
+pub(super) fn required_neighbours<'a>(
+    rows: &impl Read,
+    task: &'a Task,
+    own_job: &str,
+) -> Result<Vec<(&'a Affinity, Vec<Worker>)>, Fault> {
+    let mut all = Vec::new();
+    for rule in of(task).affinities.iter().filter(|rule| rule.is_required()) {
+        let name = namespace::qualify(namespace::of(own_job), &rule.job);
+        if name != own_job {
+            let tasks = job::live_tasks(rows, &name)?;
+            let ids: BTreeSet<u64> = tasks.iter().filter_map(task::current).map(|attempt| attempt.worker).collect();
+            let hosts = ids.into_iter().filter_map(|id| worker::find(rows, NodeId(id)).transpose());
+            all.push((rule, hosts.collect::<Result<_, _>>()?));
+        }
+    }
+    Ok(all)
 }
 
 impl Strategy {
@@ -193,8 +229,8 @@ pub(crate) fn check(rules: &Scheduling) -> Result<(), Reject> {
             return invalid("prefer", format!("weight {weight}; from -{WEIGHT_MAX} to {WEIGHT_MAX}, and not 0"));
         }
     }
-    for Affinity { job, by, is_anti, weight } in affinities {
-        let field = if *is_anti { "anti_affinity" } else { "affinity" };
+    for rule @ Affinity { job, by, weight, .. } in affinities {
+        let field = rule.key();
         let (namespace, name) = namespace::split(task::cut(job, 4 * FEATURE_BYTES_MAX));
         namespace::check_name(namespace).and_then(|()| job::check_name(field, name))?;
         if !by.is_empty() {
@@ -215,7 +251,10 @@ fn check_consistency(constraints: &[LabelMatch], affinities: &[Affinity]) -> Res
         let same_label = || constraints.iter().filter(|other| other.label == rule.label);
         if !rule.values.iter().any(|value| same_label().all(|it| it.values.contains(value) != it.is_negated)) {
             let rules = same_label().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
-            let why = format!("no worker can satisfy {rules}; for one of several values, write {}=a,b", rule.label);
+            let why = format!(
+                "no worker can satisfy {rules}; all constraints must hold, and {}=a,b means one of several",
+                rule.label
+            );
             return invalid("constraints", why);
         }
     }
@@ -252,7 +291,7 @@ pub(super) fn check_job(spec: &JobSpec) -> Result<(), Reject> {
             return invalid("group", format!("{}:{}; in a job, write only the name", group.name, group.size));
         }
         let start = |step: &JobStep| {
-            let after: std::collections::BTreeSet<String> = step.after.iter().cloned().collect();
+            let after: BTreeSet<String> = step.after.iter().cloned().collect();
             (after, step.when_failed, rules(step).priority)
         };
         let mut members = spec.steps.iter().filter(|other| group_in(other.options.as_ref()) == Some(group));

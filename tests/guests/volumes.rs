@@ -369,3 +369,15 @@ fn a_teams_guest_runs_as_its_user_and_moves_between_workers_with_credentials() {
     let audit = site.done(&["audit", "--after", "0"]);
     assert!(["vm put", "console", "vm move", "vm export"].iter().all(|action| audit.contains(action)), "{audit}");
 }
+
+#[test]
+fn a_move_against_an_affinity_is_refused() {
+    let site = Site::start();
+    let service = "name = 'cache'\nrun = 'always'\ncommand = ['sleep', '999']\nworker = 2";
+    fs::write(site.path("cache.toml"), service).unwrap();
+    site.done(&["job", "run", &site.path("cache.toml")]);
+    site.done(&["job", "run", &site.file("memory = '128Mi'\nanti_affinity = ['cache']", "")]);
+    site.write("started");
+    site.refused(&["vm", "move", "a"], "worker 2 is excluded by the anti_affinity to the job cache");
+    site.done(&["job", "stop", "cache"]);
+}

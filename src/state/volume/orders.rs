@@ -159,6 +159,7 @@ fn choose_target(
     let now = ClusterTime(apply.head.cluster_time_ms);
     let copies = copies::of_volume(&apply.rows, &volume.name)?;
     let used = volume.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes);
+    let neighbours = scheduling::required_neighbours(&apply.rows, &task, &spec.name)?;
     let lacks = |worker: &Worker| {
         let free = worker.capacity.unwrap_or_default().disk_bytes;
         let has_copy = copies.iter().any(|(id, copy)| *id == worker.id && !copy.is_of_move());
@@ -170,6 +171,8 @@ fn choose_target(
             Some(format!("lacks the feature {feature}"))
         } else if let Some(rule) = scheduling::violated(&task, worker) {
             Some(format!("is {rule}"))
+        } else if let Some((rule, _)) = neighbours.iter().find(|(rule, hosts)| !rule.allows(worker, hosts)) {
+            Some(format!("is excluded by the {} to the job {}", rule.key(), rule.job))
         } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
             Some("has too little CPU or memory left".into())
         } else if let Some((name, _)) = room::short_of_counted(worker, &task) {
