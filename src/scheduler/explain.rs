@@ -1,5 +1,6 @@
 //! Why a task waits or is where it is, and where a job's steps would go.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::Scene;
@@ -95,14 +96,14 @@ fn group_waits_for(rows: &View, scene: &Scene<'_>, task: &Task, fits: bool) -> R
         return Ok(None);
     }
     super::leader::sort_group(&mut members);
-    let (mut scene, count) = (scene.clone(), members.len());
-    for (placed, member) in members.iter_mut().enumerate() {
+    let mut scene = scene.clone();
+    for member in &mut members {
         volume::attach(rows, member)?;
         scene.load(rows, member)?;
         let Some(best) = scene.best(member) else {
             let (other, why) = (task::name(member), scene.summary(member));
             return Ok(Some(format!(
-                "there is room for {placed} of the {count} tasks of its group {name}, and not for {other} ({why})"
+                "its group {name} does not fit as a whole; no worker is left for {other} ({why})"
             )));
         };
         scene.add(member, best.worker);
@@ -166,22 +167,37 @@ fn why_no_victims(scene: &Scene<'_>, task: &Task) -> String {
 pub(crate) fn plan_steps(head: &Head, rows: &View, spec: &JobSpec) -> Result<Vec<PlannedTask>, Fault> {
     let workers = worker::of_members(rows)?;
     let mut scene = Scene::new(&workers, ClusterTime(head.cluster_time_ms));
-    let mut planned = Vec::new();
+    // A group is placed as one unit, and any other step alone.
+    let mut units: Vec<Vec<Task>> = Vec::new();
     for (step, id) in spec.steps.iter().zip(head.tasks_submitted + 1..).filter(|(step, _)| step.after.is_empty()) {
         let Some(wanted) = step.task.clone() else { continue };
         let name = if step.name.is_empty() { spec.name.clone() } else { format!("{}/{}", spec.name, step.name) };
-        let (wanted, options) = (Some(TaskSpec { name: name.clone(), ..wanted }), step.options.clone());
+        let (wanted, options) = (Some(TaskSpec { name, ..wanted }), step.options.clone());
         let task = Task { id, spec: wanted, options, job: spec.name.clone(), run: 1, ..Task::default() };
-        let choice = scene.place(rows, &task)?;
-        let why = if choice.is_some() { String::new() } else { scene.summary(&task) };
-        planned.push((scheduling::group(&task).cloned(), PlannedTask { name, choice, why }));
-    }
-    let waiting: Vec<_> = planned.iter().filter(|it| it.1.choice.is_none()).filter_map(|it| it.0.clone()).collect();
-    let with_group = |(group, step): (Option<_>, PlannedTask)| match group.filter(|group| waiting.contains(group)) {
-        Some(group) if step.choice.is_some() => {
-            PlannedTask { choice: None, why: format!("not all of its group {} fits", group.name), ..step }
+        let group = scheduling::group(&task);
+        match units.iter().position(|unit| group.is_some() && scheduling::group(&unit[0]) == group) {
+            Some(at) => units[at].push(task),
+            None => units.push(vec![task]),
         }
-        _ => step,
-    };
-    Ok(planned.into_iter().map(with_group).collect())
+    }
+    units.sort_by_key(|unit| Reverse(scheduling::priority(&unit[0])));
+    let mut planned = BTreeMap::new();
+    for mut unit in units {
+        super::leader::sort_group(&mut unit);
+        let (mut trial, mut steps) = (scene.clone(), Vec::new());
+        for task in &unit {
+            let choice = trial.place(rows, task)?;
+            let why = if choice.is_some() { String::new() } else { trial.summary(task) };
+            steps.push(PlannedTask { name: task::name(task).into(), choice, why });
+        }
+        if steps.iter().all(|step| step.choice.is_some()) {
+            scene = trial;
+        } else if let Some(group) = scheduling::group(&unit[0]) {
+            for step in steps.iter_mut().filter(|step| step.choice.is_some()) {
+                (step.choice, step.why) = (None, format!("not all of its group {} fits", group.name));
+            }
+        }
+        planned.extend(unit.iter().map(|task| task.id).zip(steps));
+    }
+    Ok(planned.into_values().collect())
 }

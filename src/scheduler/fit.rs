@@ -170,6 +170,9 @@ impl Obstacle {
     /// What an operator can do about it.
     pub(crate) fn help(&self, task: &Task, row: &Worker) -> String {
         let worker = row.id;
+        if task.claimed_on == worker && self.is_lack_of_room() {
+            return "wait: this worker keeps room for it".into();
+        }
         // Stopping other tasks does not help on a worker that is too small.
         match self.is_lack_of_room().then(|| permanent_obstacle(task, row)).flatten() {
             Some(Self::Counted { name, .. }) => {

@@ -80,6 +80,7 @@ fn a_mistake_in_a_rule_is_refused_or_named() {
         (1, "--constraint zone=a --constraint zone=b", "no worker can satisfy zone=a and zone=b"),
         (1, "--affinity db --anti-affinity db", "db is also an anti_affinity"),
         (0, "--constraint zone=x", "names zone=x, which no worker has"),
+        (0, "--worker 1 --constraint zone!=a", "worker 1 does not satisfy the constraint zone!=a"),
         (0, "--resource fpga=1", "no worker has the resource fpga"),
         (0, "--name large --resource gpu=2", "the most is 1"),
         (0, "--name lost --worker 9", "there is no worker 9"),
@@ -95,6 +96,21 @@ fn a_mistake_in_a_rule_is_refused_or_named() {
     setup.say(0, "task submit --name urgent --priority 5 --resource gpu=1 true", &[]);
     assert!(setup.say(0, "task why urgent", &[]).contains("it preempts nothing"));
     setup.say(0, "task stop kept", &[]);
+}
+
+#[test]
+fn the_plan_of_a_group_is_what_the_scheduler_does() {
+    let setup = Setup::new();
+    let _worker = setup.add_worker();
+    let step = |name: &str, gpus: u32| {
+        format!(
+            "[step.{name}]\ncommand = ['true']\ngroup = 'ring'\nresources = {{ gpu = {gpus} }}\nprefer = {{ 'zone=b' = 1 }}\n"
+        )
+    };
+    let file = setup.write("ring.toml", &format!("name = 'ring'\n{}{}", step("a", 1), step("b", 2)));
+    let plan = setup.json("job plan -o json", &[&file]);
+    assert_eq!([0, 1].map(|at| plan["tasks"][at]["choice"]["worker"].as_u64()), [Some(1), Some(2)], "{plan}");
+    setup.say(0, "job run", &[&file]);
 }
 
 #[test]

@@ -270,8 +270,13 @@ pub(in crate::cli) fn describe(options: Option<&TaskOptions>) {
 /// The workers, labels and counted resources that rules name, and that no worker has.
 fn unknown_names(rules: &Scheduling, workers: &[Worker]) -> BTreeSet<String> {
     let mut unknown = BTreeSet::new();
-    if rules.worker > 0 && workers.iter().all(|worker| worker.id != rules.worker) {
-        unknown.insert(format!("there is no worker {}", rules.worker));
+    match workers.iter().find(|worker| worker.id == rules.worker) {
+        Some(named) => {
+            let broken = rules.constraints.iter().filter(|rule| !rule.matches(named));
+            unknown.extend(broken.map(|rule| format!("worker {} does not satisfy the constraint {rule}", named.id)));
+        }
+        None if rules.worker > 0 => _ = unknown.insert(format!("there is no worker {}", rules.worker)),
+        None => {}
     }
     let values_of = |label| workers.iter().filter_map(move |worker| scheduling::label(worker, label));
     let conditions = rules.constraints.iter().chain(rules.preferences.iter().flat_map(|it| &it.condition));
