@@ -210,7 +210,10 @@ fn what_takes_too_long_is_said_to() {
         };
         (lock(7, "").0, lock(8, "Grpc-Timeout: 1S\r\n"))
     };
-    assert_eq!(story(&node.address), story(&etcd.address));
+    // In etcd the gateway's timer races with the server's, which gives one of two messages.
+    let mut expected = story(&etcd.address);
+    expected.1.1["message"] = json!("context deadline exceeded");
+    assert_eq!(story(&node.address), expected);
 }
 
 /// What is no request is said after what came of those before.
