@@ -1,7 +1,7 @@
 //! Which task goes to which worker. The plan is a pure function of the state, the same on every member.
 //!
 //! Pending tasks are served by priority, then by their namespaces' shares, then by age. A task gets the worker with the
-//! best [score](rank::Score). If none has room it may claim one, by preemption or against starvation. A task that fits
+//! best score. If none has room it may claim one, by preemption or against starvation. A task that fits
 //! nowhere does not hold up those behind it.
 //!
 //! | file | owns |
