@@ -1,7 +1,6 @@
 //! QEMU's command line, and the cloud-init seed that it names.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use serde_json::json;
@@ -12,8 +11,6 @@ use crate::proto::v1::Shape;
 
 /// Where Debian and Ubuntu install UEFI firmware as one file.
 const FIRMWARE: [&str; 2] = ["/usr/share/ovmf/OVMF.fd", "/usr/share/qemu/OVMF.fd"];
-/// The alias of the newest version of the machine type.
-const MACHINE: &str = "pc";
 
 /// How an attempt runs, besides its settings.
 pub(super) struct Run<'a> {
@@ -30,21 +27,6 @@ pub(super) struct Run<'a> {
 
 pub(super) fn firmware() -> Option<PathBuf> {
     FIRMWARE.into_iter().map(PathBuf::from).find(|path| path.exists())
-}
-
-/// The versioned machine type for a volume: the one that it has, so that its saved memory still loads after an upgrade
-/// of QEMU. A new volume, or one from a newer QEMU, gets the emulator's default.
-pub(super) fn machine(emulator: &str, pinned: &str) -> String {
-    let listed = Command::new(emulator).args(["-machine", "help"]).stdin(Stdio::null()).output();
-    let listed = listed.map(|listed| String::from_utf8_lossy(&listed.stdout).into_owned()).unwrap_or_default();
-    let line_of = |name| listed.lines().find(|line| line.split(' ').next() == Some(name));
-    let newest = line_of(MACHINE).and_then(|line| line.split_once("(alias of ")?.1.split_once(')'));
-    match newest {
-        Some((newest, _)) if line_of(pinned).is_none() => newest,
-        _ if pinned.is_empty() => MACHINE,
-        _ => pinned,
-    }
-    .into()
 }
 
 /// Whether a user's arguments add a network, which the firewall does not see.

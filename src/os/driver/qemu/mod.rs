@@ -7,6 +7,7 @@ mod arguments;
 mod firewall;
 pub(crate) mod image;
 mod kvm;
+mod machine;
 mod qmp;
 mod volume;
 
@@ -158,8 +159,8 @@ impl Driver for Qemu {
             true => kvm::accelerator(&vm.volumes, emulator),
             false => "tcg",
         };
-        let shape = |machine: &str| Shape {
-            machine: arguments::machine(emulator, machine),
+        let shape = |pinned: &str| Shape {
+            machine: machine::choose(&vm.volumes, emulator, pinned),
             cpu: vm.cpu,
             memory_bytes: vm.memory_bytes,
             uefi: vm.uefi,
