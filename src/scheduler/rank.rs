@@ -7,7 +7,7 @@ use crate::error::Fault;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::scheduling::Strategy;
 use crate::proto::v1::{Affinity, Attempt, Candidate, Resources, Task, Worker};
-use crate::state::scheduling::{self, COST, label, parse_cost};
+use crate::state::scheduling::{self, COST, Near, held_on, label, parse_cost};
 use crate::state::table::Read;
 use crate::state::{job, namespace, task};
 use crate::time::ClusterTime;
@@ -106,12 +106,6 @@ fn staying_place(task: &Task) -> Option<u32> {
     task.instance.as_ref().filter(|instance| instance.retired_ms == 0 && !task.stop_wanted).map(|it| it.place)
 }
 
-/// The worker that holds room for a pending task; 0 if none does.
-fn held_on(task: &Task) -> u64 {
-    let reserved_on = task.instance.as_ref().map_or(0, |instance| instance.reserved_on);
-    if task.claimed_on > 0 { task.claimed_on } else { reserved_on }
-}
-
 fn job_of(task: &Task, rule: &Affinity) -> String {
     namespace::qualify(namespace::of_task(task), &rule.job)
 }
@@ -191,24 +185,6 @@ pub(super) struct Ranker<'a> {
     pub(super) spared: BTreeSet<u64>,
 }
 
-/// An affinity, and where its job's tasks are.
-struct Near<'a> {
-    rule: &'a Affinity,
-    workers: BTreeSet<u64>,
-    /// Their values of the rule's label.
-    values: BTreeSet<String>,
-}
-
-impl Near<'_> {
-    fn is_satisfied(&self, worker: &Worker) -> bool {
-        let is_near = match &*self.rule.by {
-            "" => self.workers.contains(&worker.id),
-            by => label(worker, by).is_some_and(|value| self.values.contains(value)),
-        };
-        is_near != self.rule.is_anti
-    }
-}
-
 /// The label over whose values a task's service is spread; empty if there is none.
 pub(super) fn spread_label(task: &Task) -> &str {
     task.instance.as_ref().map_or("", |instance| &instance.spread)
@@ -234,12 +210,9 @@ impl<'a> Ranker<'a> {
         let near = |rule: &'a Affinity| {
             let job = job_of(task, rule);
             let located = neighbours.0.get(&job).into_iter().flat_map(|job| &job.located);
-            let counts = located.filter(|(id, (_, is_assigned))| **id != task.id && (*is_assigned || rule.is_anti));
-            let workers: BTreeSet<u64> = counts.map(|(_, (worker, _))| *worker).collect();
-            let values = workers.iter().filter(|_| !rule.by.is_empty()).filter_map(|id| label(worker(*id)?, &rule.by));
-            let values = values.collect::<BTreeSet<_>>().into_iter().map(String::from).collect();
+            let near = Near::new(rule, located.filter(|(id, _)| **id != task.id).map(|(_, place)| *place), &worker);
             // The first task of a job that keeps together may go anywhere.
-            (job != task.job || !workers.is_empty() || rule.is_anti).then_some(Near { rule, workers, values })
+            (job != task.job || !near.workers.is_empty() || rule.is_anti).then_some(near)
         };
         let rules = scheduling::of(task).affinities.iter().filter_map(near).collect();
         let zones = zones.into_iter().map(|(zone, count)| (zone.into(), count)).collect();

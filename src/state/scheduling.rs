@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use super::table::Read;
-use super::{job, namespace, service, task, worker};
+use super::{job, namespace, service, task};
 use crate::error::{Fault, Reject};
-use crate::ids::NodeId;
 use crate::limits::{
     COUNTED_KINDS_MAX, COUNTED_UNITS_MAX, FEATURE_BYTES_MAX, GROUP_TASKS_MAX, LABEL_VALUES_MAX, PLACEMENT_RULES_MAX,
     PRIORITY_MAX, WEIGHT_MAX,
@@ -88,31 +87,60 @@ impl Affinity {
     pub(super) fn key(&self) -> &'static str {
         if self.is_anti { "anti_affinity" } else { "affinity" }
     }
+}
 
-    /// Whether a worker satisfies it, if its job's tasks are on `hosts`.
-    pub(super) fn allows(&self, worker: &Worker, hosts: &[Worker]) -> bool {
-        let is_near = |host: &Worker| match &*self.by {
-            "" => host.id == worker.id,
-            by => label(host, by).is_some_and(|value| label(worker, by) == Some(value)),
+/// The worker that holds room for a pending task; 0 if none does.
+pub(crate) fn held_on(task: &Task) -> u64 {
+    let reserved_on = task.instance.as_ref().map_or(0, |instance| instance.reserved_on);
+    if task.claimed_on > 0 { task.claimed_on } else { reserved_on }
+}
+
+/// An affinity, and where its job's tasks are.
+pub(crate) struct Near<'a> {
+    pub(crate) rule: &'a Affinity,
+    pub(crate) workers: BTreeSet<u64>,
+    /// Their values of the rule's label.
+    values: BTreeSet<String>,
+}
+
+impl<'a> Near<'a> {
+    /// `located` has the worker of each task of the job, and whether the task has an attempt there or only a hold. A hold
+    /// repels, but does not attract.
+    pub(crate) fn new<'w>(
+        rule: &'a Affinity,
+        located: impl Iterator<Item = (u64, bool)>,
+        worker: impl Fn(u64) -> Option<&'w Worker>,
+    ) -> Self {
+        let counted = located.filter(|(_, is_assigned)| *is_assigned || rule.is_anti);
+        let workers: BTreeSet<u64> = counted.map(|(worker, _)| worker).collect();
+        let values = workers.iter().filter(|_| !rule.by.is_empty()).filter_map(|id| label(worker(*id)?, &rule.by));
+        let values = values.collect::<BTreeSet<_>>().into_iter().map(String::from).collect();
+        Self { rule, workers, values }
+    }
+
+    pub(crate) fn is_satisfied(&self, worker: &Worker) -> bool {
+        let is_near = match &*self.rule.by {
+            "" => self.workers.contains(&worker.id),
+            by => label(worker, by).is_some_and(|value| self.values.contains(value)),
         };
-        hosts.iter().any(is_near) != self.is_anti
+        is_near != self.rule.is_anti
     }
 }
 
-/// The required affinities of a task of `own_job` to other jobs, each with the workers that run that job.
+/// The required affinities of a task of `own_job` to other jobs. `workers` are sorted by id.
 pub(super) fn required_neighbours<'a>(
     rows: &impl Read,
     task: &'a Task,
     own_job: &str,
-) -> Result<Vec<(&'a Affinity, Vec<Worker>)>, Fault> {
+    workers: &[Worker],
+) -> Result<Vec<Near<'a>>, Fault> {
+    let worker = |id| workers.binary_search_by_key(&id, |worker| worker.id).ok().map(|at| &workers[at]);
+    let locate = |task: &Task| task::current(task).map_or((held_on(task), false), |attempt| (attempt.worker, true));
     let mut all = Vec::new();
     for rule in of(task).affinities.iter().filter(|rule| rule.is_required()) {
         let name = namespace::qualify(namespace::of(own_job), &rule.job);
         if name != own_job {
-            let tasks = job::live_tasks(rows, &name)?;
-            let ids: BTreeSet<u64> = tasks.iter().filter_map(task::current).map(|attempt| attempt.worker).collect();
-            let hosts = ids.into_iter().filter_map(|id| worker::find(rows, NodeId(id)).transpose());
-            all.push((rule, hosts.collect::<Result<_, _>>()?));
+            all.push(Near::new(rule, job::live_tasks(rows, &name)?.iter().map(locate), worker));
         }
     }
     Ok(all)

@@ -21,6 +21,7 @@ use crate::proto::v1::{
     VolumeOrder, VolumeReport, Worker, WorkerStatus,
 };
 use crate::state::machine::Apply;
+use crate::state::scheduling::Near;
 use crate::state::table::Read;
 use crate::state::{job, room, scheduling, service, task, vm, worker};
 use crate::time::ClusterTime;
@@ -159,7 +160,8 @@ fn choose_target(
     let now = ClusterTime(apply.head.cluster_time_ms);
     let copies = copies::of_volume(&apply.rows, &volume.name)?;
     let used = volume.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes);
-    let neighbours = scheduling::required_neighbours(&apply.rows, &task, &spec.name)?;
+    let mut workers = worker::of_members(&apply.rows)?;
+    let neighbours = scheduling::required_neighbours(&apply.rows, &task, &spec.name, &workers)?;
     let lacks = |worker: &Worker| {
         let free = worker.capacity.unwrap_or_default().disk_bytes;
         let has_copy = copies.iter().any(|(id, copy)| *id == worker.id && !copy.is_of_move());
@@ -171,7 +173,7 @@ fn choose_target(
             Some(format!("lacks the feature {feature}"))
         } else if let Some(rule) = scheduling::violated(&task, worker) {
             Some(format!("is {rule}"))
-        } else if let Some((rule, _)) = neighbours.iter().find(|(rule, hosts)| !rule.allows(worker, hosts)) {
+        } else if let Some(Near { rule, .. }) = neighbours.iter().find(|near| !near.is_satisfied(worker)) {
             Some(format!("is excluded by the {} to the job {}", rule.key(), rule.job))
         } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
             Some("has too little CPU or memory left".into())
@@ -185,7 +187,6 @@ fn choose_target(
             has_copy.then(|| "has another copy of the volume; see: cairn volume list".into())
         }
     };
-    let mut workers = worker::of_members(&apply.rows)?;
     workers.retain(|worker| worker.id != volume.home && [0, worker.id].contains(&wanted));
     reserve_for_others(&apply.rows, volume, &mut workers)?;
     let fitting = workers.iter().filter(|worker| lacks(worker).is_none());
