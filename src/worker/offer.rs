@@ -69,8 +69,7 @@ impl Offer {
         for (name, value) in config.features.iter().filter_map(|feature| feature.split_once('=')) {
             let first = *labels.entry(name).or_insert(value);
             if first != value {
-                warnings
-                    .push(format!("the label {name} is {first} and {value}; rules for placement see only one value"));
+                warnings.push(format!("the label {name} is {first} and {value}; rules see only {name}={first}"));
             }
         }
         let cost = labels.get(COST).filter(|cost| parse_cost(cost).is_none());
@@ -97,5 +96,33 @@ impl Offer {
             memory_bytes: offered(memory.unwrap_or(machine.memory_bytes), reserved.memory_bytes, memory_overcommit),
             disk_bytes: disk.unwrap_or(machine.disk_bytes).saturating_sub(reserved.disk_bytes),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MACHINE: Resources = Resources { cpu_milli: 4_000, memory_bytes: 1_000, disk_bytes: 500 };
+
+    #[test]
+    fn the_reserve_is_subtracted_before_the_overcommit() {
+        let reserved = Resources { cpu_milli: 1_000, memory_bytes: 200, disk_bytes: 100 };
+        let offer = Offer { reserved, cpu_overcommit: 2_500, memory_overcommit: 2_000, ..Offer::default() };
+        let offered = Resources { cpu_milli: 7_500, memory_bytes: 800, disk_bytes: 400 };
+        assert_eq!(offer.capacity([None, Some(600), None], MACHINE), offered);
+    }
+
+    #[test]
+    fn probable_mistakes_get_warnings() {
+        let warnings = |disk_bytes, labels: &[&str]| {
+            let offer = Offer { reserved: Resources { disk_bytes, ..Resources::default() }, ..Offer::default() };
+            let features = labels.iter().map(ToString::to_string).collect();
+            offer.warnings(&WorkerConfig { features, ..WorkerConfig::default() }, MACHINE).join("\n")
+        };
+        assert_eq!(warnings(499, &["zone=a", "zone=a", "cost=0.35"]), "");
+        assert!(warnings(500, &[]).starts_with("--reserved-disk takes all"));
+        assert!(warnings(0, &["zone=b", "zone=a"]).ends_with("see only zone=b"));
+        assert!(warnings(0, &["cost=high"]).starts_with("the label cost=high is not a number"));
     }
 }

@@ -7,7 +7,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cli::units::bytes_text;
 use crate::error::{Context, Fault};
+use crate::limits::FEATURE_BYTES_MAX;
 use crate::os;
 use crate::proto::v1::{Counted, Resources};
 use crate::state::scheduling::check_counted;
@@ -82,6 +84,12 @@ impl Remembered {
         if let Some(label) = self.labels.iter().flatten().find(is_wrong) {
             return Err(Fault::new(format!("{label:?} is not a label: write NAME=VALUE, such as zone=a")));
         }
+        for label in self.labels.iter().flatten() {
+            check_features(std::slice::from_ref(label)).map_err(|_| {
+                let rule = format!("at most {FEATURE_BYTES_MAX} letters, digits, or any of - _ . /");
+                Fault::new(format!("{label:?} is not a label: NAME=VALUE has {rule}"))
+            })?;
+        }
         let all: Vec<String> = self.features.iter().chain(&self.labels).flatten().cloned().collect();
         check_features(&all).map_err(|reject| Fault::new(reject.to_string()))?;
         Ok(all)
@@ -93,12 +101,13 @@ impl Remembered {
 
     pub(super) fn offer(&self) -> Result<Offer, Fault> {
         let [cpu_milli, memory_bytes, disk_bytes] = self.reserved.map(Option::unwrap_or_default);
-        let limits = [("cpu", "m", self.cpu), ("memory", " bytes", self.memory), ("disk", " bytes", self.disk)];
-        for ((name, unit, has), reserved) in limits.into_iter().zip([cpu_milli, memory_bytes, disk_bytes]) {
+        let limits =
+            [("cpu", self.cpu, cpu_milli), ("memory", self.memory, memory_bytes), ("disk", self.disk, disk_bytes)];
+        for (name, has, reserved) in limits {
             if let Some(has) = has.filter(|has| reserved > *has) {
-                return Err(Fault::new(format!(
-                    "reserved {name} {reserved}{unit}: must be at most --{name}, {has}{unit}"
-                )));
+                let [reserved, has] =
+                    [reserved, has].map(|it| if name == "cpu" { format!("{it}m") } else { bytes_text(it) });
+                return Err(Fault::new(format!("reserved {name} {reserved}: must be at most --{name}, {has}")));
             }
         }
         let resources = self.resources.clone().unwrap_or_default();
