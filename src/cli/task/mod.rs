@@ -159,8 +159,18 @@ fn by(text: &str) -> By {
 
 async fn find(client: &Client, text: &str) -> Result<(Task, String), Failure> {
     let reply = client.get_task(by(text)).await?;
-    let missing = || Failure::Refused(format!("there is no task {text}; see: cairn task list --all"));
-    Ok((reply.found.ok_or_else(missing)?, reply.waiting_for))
+    let Some(task) = reply.found else { return Err(missing(client, text).await) };
+    Ok((task, reply.waiting_for))
+}
+
+/// The error for a task that does not exist. Users often give the name of its job or VM.
+async fn missing(client: &Client, text: &str) -> Failure {
+    let reply = client.get_job(text).await.unwrap_or_default();
+    Failure::Refused(match (reply.job, reply.instances.last()) {
+        (Some(_), Some(task)) => format!("there is no task {text}; the job {text} has tasks such as {}", name(task)),
+        (Some(_), None) => format!("there is no task {text}, but a job; for its tasks see: cairn job status {text}"),
+        (None, _) => format!("there is no task {text}; see: cairn task list --all"),
+    })
 }
 
 impl TaskCommand {
@@ -220,8 +230,8 @@ impl TaskCommand {
             }
             Self::Why { task } => {
                 let reply = client.explain_task(by(task)).await?;
-                let missing = || Failure::Refused(format!("there is no task {task}; see: cairn task list --all"));
-                why::print(connection.output, reply.found.as_ref().ok_or_else(missing)?, &reply);
+                let Some(found) = &reply.found else { return Err(missing(&client, task).await) };
+                why::print(connection.output, found, &reply);
             }
             Self::Logs { task, follow: true, tail, .. } => {
                 let (task, _) = find(&client, task).await?;

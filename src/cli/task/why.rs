@@ -94,6 +94,9 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
     let text = |text: &str, none: &str| if text.is_empty() { none.to_owned() } else { text.to_owned() };
     let row = |one: &WorkerAnswer| vec![one.worker.to_string(), text(&one.lacks, "can take it"), text(&one.help, "-")];
     if !workers.is_empty() {
+        if output == Output::Table && choice.as_ref().is_some_and(|choice| !choice.candidates.is_empty()) {
+            say!("");
+        }
         output::table(output, &["WORKER", "WHY NOT", "WHAT WOULD HELP"], &workers.iter().map(row).collect::<Vec<_>>());
     }
 }
