@@ -16,6 +16,8 @@ const RULES: &str = "a task runs where its rules allow";
 pub(crate) const GPU: &str = "gpu";
 /// How many each worker has, in the runs with this load.
 pub(crate) const GPUS: u32 = 2;
+/// The highest priority of the load.
+pub(crate) const HIGHEST: i32 = 1;
 pub(crate) const ZONE: &str = "zone";
 pub(crate) const ZONES: [&str; 2] = ["a", "b"];
 
@@ -48,15 +50,17 @@ pub(crate) fn began(host: HostId, LaunchRequest { launch, options, .. }: &Launch
 pub(crate) fn check(tasks: &[Task], violations: &Violations) {
     let mut groups: BTreeMap<&str, Vec<Option<u64>>> = BTreeMap::new();
     for task in tasks {
-        let (named, priority) = rules(task).map_or((0, 0), |rules| (rules.worker, rules.priority));
+        let named = rules(task).map_or(0, |rules| rules.worker);
         if named > 0 && task.attempts.iter().any(|attempt| attempt.worker != named) {
             violations.add(RULES, format!("{task:?}"));
         }
         let is_victim = task.attempts.iter().flat_map(|it| &it.exit).any(|exit| exit.reason() == Reason::Preempted);
-        if is_victim && (priority == 0 || task.options.as_ref().is_some_and(|options| options.no_rerun)) {
+        // A task without rules has no GPU, so its end would help no other.
+        let is_in_the_way = rules(task).is_some_and(|rules| rules.priority < HIGHEST);
+        if is_victim && (!is_in_the_way || task.options.as_ref().is_some_and(|options| options.no_rerun)) {
             violations.add("only a lower priority that can run again is preempted", format!("{task:?}"));
         }
-        if let Some(group) = rules(task).and_then(|rules| rules.group.as_ref()) {
+        if let Some(group) = rules(task).and_then(|rules| rules.group.as_ref()).filter(|_| task.job.is_empty()) {
             let starts = groups.entry(&group.name).or_insert_with(|| vec![None; group.size as usize]);
             // The oldest attempts are forgotten.
             starts.pop();

@@ -11,10 +11,11 @@ use crate::limits::{OUTAGE_PATIENCE, STARVING_AFTER};
 use crate::proto::v1::control_job::Verb;
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::get_task::By;
-use crate::proto::v1::{Affinity, JobSpec, Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus};
+use crate::proto::v1::{Affinity, Group, JobSpec, JobStep, Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus};
 use crate::sim::host::timer::sleep;
 use crate::sim::load::services::specs::{GOOD, parts, service};
 use crate::sim::oracle::jobs::Patience;
+use crate::sim::oracle::outcomes;
 use crate::sim::oracle::placement::GPUS;
 use crate::state::task;
 
@@ -35,11 +36,12 @@ pub(super) async fn run(submitter: &mut Submitter, mut rng: RngStream) -> Result
     let mut workers = submitter.client.list_workers().await.map_err(failed)?;
     workers.retain(|worker| worker.status() == WorkerStatus::Online && !worker.counted.is_empty());
     let workers: Vec<u64> = workers.iter().map(|worker| worker.id).collect();
-    match (rng.range(0, 4), &workers[..]) {
+    match (rng.range(0, 5), &workers[..]) {
         (_, []) => Ok(()),
         (0, [_, _, ..]) => rebalance(submitter, &workers).await,
         (1, _) => starvation(submitter, *rng.pick(&workers)).await,
         (2, _) => required_neighbour(submitter, *rng.pick(&workers)).await,
+        (3, _) => group_of_job(submitter, *rng.pick(&workers), rng.chance(500)).await,
         _ => preemption(submitter, *rng.pick(&workers)).await,
     }
 }
@@ -132,6 +134,31 @@ async fn required_neighbour(submitter: &mut Submitter, worker: u64) -> Result<()
         return Err(format!("a task has preempted what its affinity requires: {instances:?}"));
     }
     stop(&client, &[near]).await?;
+    client.stop_job(SERVICE, true).await.map(drop).map_err(failed)
+}
+
+/// Two steps or two instances of a group wait while there is room for one, and then start together.
+async fn group_of_job(submitter: &mut Submitter, worker: u64, has_steps: bool) -> Result<(), String> {
+    let client = submitter.client.clone();
+    let blocker = submitter.submit_to(worker, GPUS - 1, 0, LONG).await?;
+    reaches(&client, blocker, TaskPhase::Running).await?;
+    let group = Some(Group { name: "pair".into(), size: 0 });
+    let mut spec = crowded(Scheduling { worker, group, ..Scheduling::default() });
+    if has_steps {
+        let steps = ["a", "b"].map(|name| JobStep { name: name.into(), ..spec.steps[0].clone() });
+        (spec.service, spec.steps) = (None, steps.into());
+    }
+    client.put_job(spec, None).await.map_err(failed)?;
+    sleep(Duration::from_secs(3)).await;
+    stop(&client, &[blocker]).await?;
+    let tasks = outcomes::all(&client).await.map_err(failed)?;
+    let mut starts = Vec::new();
+    for task in tasks.iter().filter(|task| task.job == SERVICE) {
+        starts.push(reaches(&client, TaskId(task.id), TaskPhase::Running).await?.attempts[0].assigned_ms);
+    }
+    if !matches!(starts[..], [first, second] if first == second) {
+        return Err(format!("the two tasks of a job's group were assigned at {starts:?}"));
+    }
     client.stop_job(SERVICE, true).await.map(drop).map_err(failed)
 }
 

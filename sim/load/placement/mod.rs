@@ -1,5 +1,5 @@
 //! Load: tasks with priorities, rules and groups, which compete for the GPUs of the workers. Once all is healed,
-//! `exercise` checks preemption, starvation and a rebalance. `oracle/placement` judges the rest.
+//! `exercise` checks preemption, starvation, the groups of jobs and a rebalance. `oracle/placement` judges the rest.
 
 mod exercise;
 
@@ -21,7 +21,7 @@ use crate::proto::v1::{
 use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::oracle::jobs::Patience;
 use crate::sim::oracle::outcomes;
-use crate::sim::oracle::placement::{self, GPU, GPUS, ZONE, ZONES};
+use crate::sim::oracle::placement::{self, GPU, GPUS, HIGHEST, ZONE, ZONES};
 use crate::sim::oracle::recovery::TASKS_MAX;
 use crate::sim::run::{Run, Verdict};
 use crate::state::task;
@@ -81,7 +81,7 @@ fn gpus(count: u32) -> Vec<Counted> {
     vec![Counted { name: GPU.into(), count }]
 }
 
-/// No priority is above the default, so the tasks of other loads are never victims.
+/// The tasks compete only for GPUs, so those of other loads are never victims.
 fn draw(rng: &mut RngStream, members: u64) -> Scheduling {
     let zone = |rng: &mut RngStream| LabelMatch {
         label: ZONE.into(),
@@ -90,7 +90,7 @@ fn draw(rng: &mut RngStream, members: u64) -> Scheduling {
     };
     let mut rules = Scheduling {
         strategy: rng.range(0, 4) as i32,
-        priority: -(rng.range(0, 3) as i32),
+        priority: HIGHEST - rng.range(0, 4) as i32,
         resources: gpus(rng.range(1, u64::from(GPUS) + 1) as u32),
         ..Scheduling::default()
     };
