@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use cairn::client::Client;
 use clap::Parser;
 
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_secs(1_200);
 
 /// Measures placement at scale, and the latency of short tasks.
 #[derive(Parser)]
