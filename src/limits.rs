@@ -347,6 +347,8 @@ pub(crate) const FEED_CHANGES_MAX: usize = 262_144;
 pub(crate) const SUBSCRIPTION_TASKS_MAX: usize = 1_024;
 /// Instances after which the leader ends one pass over the services.
 pub(crate) const PASS_INSTANCES_MAX: usize = 2_000;
+/// The leader slows its own work down while at least so many workers, and one in a hundred, are late with a renewal.
+pub(crate) const LATE_WORKERS_MIN: usize = 32;
 /// Workers whose leases one command ends.
 pub(crate) const EXPIRE_WORKERS_MAX: usize = 256;
 /// Workers in the answer to why a task waits.

@@ -2,10 +2,12 @@
 
 use crate::error::Fault;
 use crate::ids::NodeId;
+use crate::limits::{LATE_WORKERS_MIN, WORKER_RENEWAL, WORKER_SILENCE};
 use crate::proto::v1::{Head, Worker};
 use crate::state::feed::Cursor;
 use crate::state::table::View;
 use crate::state::{member, worker};
+use crate::time::ClusterTime;
 
 #[derive(Default)]
 pub(crate) struct Workers {
@@ -38,6 +40,14 @@ impl Workers {
             }
         }
         Ok(())
+    }
+
+    /// Whether many workers are late with a renewal, which is the first sign of overloaded servers. Silent workers do
+    /// not count, so the loss of a zone looks like this only until its instances are due for replacement.
+    pub(super) fn are_late(&self, now: ClusterTime) -> bool {
+        let late = WORKER_RENEWAL + WORKER_RENEWAL / 4..WORKER_SILENCE;
+        let count = self.members.iter().filter(|it| late.contains(&now.since(ClusterTime(it.renewed_ms)))).count();
+        count >= LATE_WORKERS_MIN.max(self.members.len() / 100)
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Worker> {

@@ -2,6 +2,7 @@
 //! keep watch, so that a new leader begins at once.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -24,10 +25,15 @@ use crate::time::Monotonic;
 
 /// A round of the scheduler that takes less is followed by no pause.
 const ROUND_SHORT: Duration = Duration::from_millis(2);
+/// A round with fewer assignments is followed by no pause on overloaded servers, either.
+const ROUND_LARGE: usize = 64;
+
+/// Whether the servers are overloaded. The controllers set it, and the scheduler reads it.
+pub(super) type Overload = Arc<AtomicBool>;
 
 /// Runs the controllers, once in each control period and when a user has changed a service: expiry, jobs, compaction,
 /// formats, promotion of learners.
-pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historian: Historian) {
+pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historian: Historian, overload: Overload) {
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
     let mut registrar = Registrar::default();
@@ -39,6 +45,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
     loop {
         match std::mem::take(&mut is_urgent) {
             true => drop(server.io.clock.timeout(limits::CONTROL_PERIOD, wait_confirmed(&server)).await),
+            false if jobs.services.is_overloaded => server.io.clock.sleep(limits::CONTROL_PERIOD).await,
             false if jobs.services.is_behind => server.io.clock.sleep(took.min(limits::CONTROL_PERIOD)).await,
             false => {
                 let _ = server.io.clock.timeout(limits::CONTROL_PERIOD, server.reader.feed().services.notified()).await;
@@ -50,7 +57,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
         };
         if !server.leads() || !server.raft.is_time_anchored() {
             jobs.leads_since = None;
-            jobs.services.is_behind = false;
+            (jobs.services.is_behind, jobs.services.is_overloaded) = (false, false);
             continue;
         }
         // Entries carry cluster time: while anything may expire, it must advance without clients, too.
@@ -63,6 +70,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
             return;
         };
         jobs = returned;
+        overload.store(jobs.services.is_overloaded, Ordering::Relaxed);
         took = server.io.clock.now().since(began);
         match async { carry_out(&server, decided?, oldest, voters_max).await }.await {
             Ok(has_raised) => is_urgent = has_raised,
@@ -186,7 +194,7 @@ pub(super) async fn sweep(server: Arc<Server>) {
 }
 
 /// Runs a round of the scheduler whenever a pending task may have become placeable, and once in each control period.
-pub(super) async fn schedule(server: Arc<Server>) {
+pub(super) async fn schedule(server: Arc<Server>, overload: Overload) {
     let clock = server.io.clock.clone();
     // A round can take longer than Raft can wait.
     let thread = Pool::new(&*server.io.spawn, "scheduler", 1, 1);
@@ -214,7 +222,15 @@ pub(super) async fn schedule(server: Arc<Server>) {
         match plan {
             Err(fault) => return server.io.spawn.fail_stop(fault),
             // Tasks that arrive meanwhile share the next round, which the commit starts.
-            Ok(Some(plan)) => propose(&server, command::plain(ROOT, Kind::AssignTasks(plan))).await,
+            Ok(Some(plan)) => {
+                let is_large = plan.assignments.len() >= ROUND_LARGE;
+                propose(&server, command::plain(ROOT, Kind::AssignTasks(plan))).await;
+                // Renewals need the CPU time more: the instances of a silent worker would have to be placed again.
+                let until = clock.now() + limits::WORKER_RENEWAL;
+                while is_large && overload.load(Ordering::Relaxed) && clock.now() < until {
+                    clock.sleep(limits::TICK).await;
+                }
+            }
             // Rounds that place nothing take at most half of a thread. Timers are too coarse for the short ones.
             Ok(None)
                 if let took = clock.now().since(began)

@@ -125,14 +125,15 @@ impl NodeBuilder {
         let health = Health::default();
         let handler = api::handler(&server, &health, self.events_max, self.program);
         let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
+        let (historian, overload) = (Historian::new(self.history), controllers::Overload::default());
         let mut tasks = vec![
             manager,
             listening,
             io.spawn.spawn(
                 "controllers",
-                Box::pin(controllers::control(server.clone(), self.voters_max, Historian::new(self.history))),
+                Box::pin(controllers::control(server.clone(), self.voters_max, historian, overload.clone())),
             ),
-            io.spawn.spawn("scheduler", Box::pin(controllers::schedule(server.clone()))),
+            io.spawn.spawn("scheduler", Box::pin(controllers::schedule(server.clone(), overload))),
             io.spawn.spawn("sweeps", Box::pin(controllers::sweep(server.clone()))),
             io.spawn.spawn("runs", Box::pin(controllers::turn_runs(server.clone()))),
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),

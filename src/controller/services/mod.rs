@@ -47,6 +47,8 @@ pub struct Services {
     passes: u64,
     /// The last pass has left changed jobs for the next.
     pub(crate) is_behind: bool,
+    /// Many renewals were late at the last pass, so it has decided for only one changed job.
+    pub(crate) is_overloaded: bool,
     /// By job, as of the last look.
     pub(crate) discoveries: BTreeMap<String, Discovery>,
 }
@@ -127,10 +129,12 @@ impl Services {
         turns.sort_by_key(|(turn, _)| *turn);
         self.passes += 1;
         self.is_behind = false;
+        self.is_overloaded = self.workers.are_late(soon);
+        let budget = if self.is_overloaded { 1 } else { PASS_INSTANCES_MAX };
         // Changed jobs come first, and those whose time has come have a budget of their own.
         let (mut due, mut instances) = (Vec::new(), [0, 0]);
         for ((is_timed, _), job) in turns {
-            if instances[usize::from(is_timed)] >= PASS_INSTANCES_MAX {
+            if instances[usize::from(is_timed)] >= budget {
                 self.is_behind |= !is_timed;
                 continue;
             }

@@ -221,3 +221,21 @@ fn each_attempt_has_units_of_its_own() {
     world.schedule();
     assert_eq!(world.task(tasks[3]).attempts[0].units[0].numbers, [0, 2]);
 }
+
+#[test]
+fn services_are_decided_one_at_a_time_while_many_renewals_are_late() {
+    let mut world = cluster(&[""; crate::limits::LATE_WORKERS_MIN]);
+    let mut decided_after = |millis: u64| {
+        world.time += millis;
+        for name in ["a", "b", "c"] {
+            let service = Service { count: 1, ..Service::default() };
+            world.put_service(&format!("{name}{}", world.time), service, cpu(1), priority(0));
+        }
+        let before = world.live().len();
+        world.control();
+        (world.services.is_overloaded, world.live().len() - before)
+    };
+    assert_eq!(decided_after(2_600), (false, 3), "the renewals are only due");
+    assert_eq!(decided_after(1_000), (true, 1));
+    assert_eq!(decided_after(3_000), (false, 5), "silent workers hold nothing up");
+}
