@@ -17,17 +17,28 @@ const STORED_AS_JSON: [&str; 9] = [
     "VolumeSnapshot",
 ];
 
-/// Messages that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 10] = [
+/// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
+const HASHED: [&str; 21] = [
     "Attempt",
+    "AttemptProgress",
+    "AttemptProgress.end",
+    "CallOutcome",
     "ChangeInstances",
     "Hold",
+    "Invoke",
     "Job",
+    "Operation",
+    "Operation.Call",
+    "Operation.Promise",
+    "Operation.kind",
     "RegisterWorker",
     "RenewWorker",
     "RollbackReserve",
     "RunEntry",
     "RunOrigin",
+    "RunRecord",
+    "RunRecord.kind",
+    "SignalInvocation",
     "Worker",
 ];
 
@@ -42,12 +53,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     std::fs::write(out.join("ui.rs"), dashboard()?)?;
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
-    let attributes = STORED_AS_JSON.map(|name| (name, serde)).into_iter();
-    attributes
-        .chain(HASHED.map(|name| (name, "#[derive(Eq, Hash)]")))
-        .fold(tonic_prost_build::configure(), |builder, (name, attribute)| {
-            builder.message_attribute(format!(".cairn.v1.{name}"), attribute)
-        })
+    let mut builder = tonic_prost_build::configure();
+    for name in STORED_AS_JSON {
+        builder = builder.message_attribute(format!(".cairn.v1.{name}"), serde);
+    }
+    for name in HASHED {
+        // Without a leading dot, the path does not match the types that are nested in it.
+        builder = builder.type_attribute(format!("cairn.v1.{name}"), "#[derive(Eq, Hash)]");
+    }
+    builder
         // Transports are chosen at the network seam, never by generated code.
         .build_transport(false)
         .bytes(".")
