@@ -28,6 +28,12 @@
       <artifactId>vertx-core</artifactId>
       <version>4.5.18</version>
     </dependency>
+    <!-- Maven would take the version of Vert.x, which is too old for the SDK's jackson-databind. -->
+    <dependency>
+      <groupId>com.fasterxml.jackson.core</groupId>
+      <artifactId>jackson-core</artifactId>
+      <version>2.18.4</version>
+    </dependency>
   </dependencies>
 
   <build>
