@@ -169,7 +169,10 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
     if run.is_empty() {
         tell!("warning: run = \"\" means \"once\", so the job runs now; write \"once\", \"always\" or a schedule");
     }
-    if !["", "once", "always"].contains(&&*run) && run.chars().all(char::is_alphabetic) {
+    if !["once", "always"].contains(&&*run)
+        && run.starts_with(char::is_alphabetic)
+        && !run.contains(char::is_whitespace)
+    {
         return Err(Fault::new(format!(
             "run = {run:?}: write \"once\", \"always\", or a schedule such as \"0 3 * * *\""
         )));
