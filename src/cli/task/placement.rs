@@ -282,10 +282,12 @@ fn unknown_names(rules: &Scheduling, workers: &[Worker]) -> BTreeSet<String> {
     let conditions = rules.constraints.iter().chain(rules.preferences.iter().flat_map(|it| &it.condition));
     let by = rules.affinities.iter().filter(|rule| !rule.by.is_empty()).map(|rule| (&*rule.by, &[][..]));
     for (label, values) in conditions.map(|rule| (&*rule.label, &rule.values[..])).chain(by) {
+        let absent: Vec<&str> =
+            values.iter().map(String::as_str).filter(|it| values_of(label).all(|has| has != *it)).collect();
         if values_of(label).next().is_none() {
             unknown.insert(format!("a rule names the label {label}, which no worker has"));
-        } else if !values.is_empty() && !values_of(label).any(|value| values.iter().any(|it| it == value)) {
-            unknown.insert(format!("a rule names {label}={}, which no worker has", values.join(",")));
+        } else if !absent.is_empty() {
+            unknown.insert(format!("a rule names {label}={}, which no worker has", absent.join(",")));
         }
     }
     for Counted { name, count } in &rules.resources {
