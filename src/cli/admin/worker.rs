@@ -94,8 +94,11 @@ impl WorkerCommand {
             Self::Resume { id } => (*id, WorkerStatus::Online),
         };
         client.set_worker_status(set.0, set.1).await?;
-        if let Self::Drain { id, move_volumes: true, .. } = self {
-            move_volumes(&client, *id).await?;
+        if let Self::Drain { id, move_volumes: true, .. } = self
+            && let Err(failure) = move_volumes(&client, *id).await
+        {
+            remaining(&client, *id).await?.stuck.iter().for_each(|line| tell!("warning: {line}"));
+            return Err(failure);
         }
         match self {
             Self::Drain { id, wait: true, .. } => wait_moved(&client, *id).await?,
@@ -125,9 +128,11 @@ async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
     }
     match left.is_empty() {
         true => Ok(()),
-        false => {
-            Err(Failure::Refused(format!("worker {id} is draining, and keeps the volumes of {}", left.join(", "))))
-        }
+        false => Err(Failure::Refused(format!(
+            "worker {id} is draining, and keeps the volumes of {}; its VMs are powered off until they are moved, \
+             or until: cairn worker resume {id}",
+            left.join(", ")
+        ))),
     }
 }
 
