@@ -11,7 +11,7 @@ use crate::ids::NodeId;
 use crate::limits::WORKER_ANSWERS_MAX;
 use crate::proto::v1::hold::Cause;
 use crate::proto::v1::{
-    Choice, GetTaskReply, Head, JobSpec, PlannedTask, Task, TaskPhase, TaskSpec, Victim, Worker, WorkerAnswer,
+    Choice, GetTaskReply, Head, JobSpec, JobStep, PlannedTask, Task, TaskPhase, TaskSpec, Victim, Worker, WorkerAnswer,
 };
 use crate::state::kv::Store;
 use crate::state::table::{Table, View};
@@ -69,7 +69,7 @@ fn waits_for(head: &Head, rows: &View, scene: &Scene<'_>, task: &Task, lacks: St
     } else {
         match group_waits_for(rows, scene, task, lacks.is_empty())? {
             Some(group) if lacks.is_empty() => group,
-            Some(group) => format!("{lacks}; and {group}"),
+            Some(group) => format!("{group}; and {lacks}"),
             None => lacks,
         }
     })
@@ -163,13 +163,31 @@ fn why_no_victims(scene: &Scene<'_>, task: &Task) -> String {
     )
 }
 
-/// Where the steps would go that a run of a job begins with.
+/// Where the steps of a run would go. They are placed in stages, each as if the stages before it had ended.
 pub(crate) fn plan_steps(head: &Head, rows: &View, spec: &JobSpec) -> Result<Vec<PlannedTask>, Fault> {
     let workers = worker::of_members(rows)?;
-    let mut scene = Scene::new(&workers, ClusterTime(head.cluster_time_ms));
+    let (mut left, mut planned) = (Vec::from_iter(spec.steps.iter().zip(head.tasks_submitted + 1..)), Vec::new());
+    loop {
+        let is_left = |name: &String| left.iter().any(|(step, _)| step.name == *name);
+        let (later, stage): (Vec<_>, Vec<_>) = left.iter().partition(|(step, _)| step.after.iter().any(is_left));
+        if stage.is_empty() {
+            return Ok(planned);
+        }
+        planned.extend(plan_stage(Scene::new(&workers, ClusterTime(head.cluster_time_ms)), rows, spec, stage)?);
+        left = later;
+    }
+}
+
+/// Places steps that start together, each of which has the id of its task.
+fn plan_stage(
+    mut scene: Scene<'_>,
+    rows: &View,
+    spec: &JobSpec,
+    stage: Vec<(&JobStep, u64)>,
+) -> Result<Vec<PlannedTask>, Fault> {
     // A group is placed as one unit, and any other step alone.
     let mut units: Vec<Vec<Task>> = Vec::new();
-    for (step, id) in spec.steps.iter().zip(head.tasks_submitted + 1..).filter(|(step, _)| step.after.is_empty()) {
+    for (step, id) in stage {
         let Some(wanted) = step.task.clone() else { continue };
         let name = if step.name.is_empty() { spec.name.clone() } else { format!("{}/{}", spec.name, step.name) };
         let (wanted, options) = (Some(TaskSpec { name, ..wanted }), step.options.clone());

@@ -239,3 +239,20 @@ fn services_are_decided_one_at_a_time_while_many_renewals_are_late() {
     assert_eq!(decided_after(1_000), (true, 1));
     assert_eq!(decided_after(3_000), (false, 5), "silent workers hold nothing up");
 }
+
+#[test]
+fn a_plan_has_the_later_steps_in_the_room_that_the_earlier_ones_leave() {
+    let world = cluster(&[""]);
+    let step = |name: &str, cpu_milli, after: &[&str]| v1::JobStep {
+        name: name.into(),
+        task: Some(spec(cpu(cpu_milli))),
+        after: after.iter().map(ToString::to_string).collect(),
+        ..v1::JobStep::default()
+    };
+    let steps = vec![step("huge", 9_000, &["second"]), step("first", 1_000, &[]), step("second", 1_000, &["first"])];
+    let (head, rows) = world.state.reader().view().unwrap();
+    let job = v1::JobSpec { name: "j".into(), steps, ..v1::JobSpec::default() };
+    let plan = crate::scheduler::plan_steps(&head, &rows, &job).unwrap();
+    let placed: Vec<_> = plan.iter().map(|task| (&*task.name, task.choice.is_some())).collect();
+    assert_eq!(placed, [("j/first", true), ("j/second", true), ("j/huge", false)]);
+}
