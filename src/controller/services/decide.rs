@@ -106,8 +106,8 @@ impl<'a> Decision<'a> {
         let is_awaited = self.view.in_place(seen.instance.place).any(|other| other.worker == 0 && other.is_wanted());
         // An exclusive instance ends with its worker's lease, unless that was extended for a restart.
         let lasts = service::lasts(&seen.task) || cluster.worker(seen.worker).is_some_and(|it| it.lease_ms > 0);
-        // A deployment's retired instance has no address, but may have calls.
-        let is_in_use = seen.is_wanted() || is_awaited || seen.instance.program != 0;
+        // A deployment's retired instance has no address, but may have calls. A client waits for the end of a stopped job.
+        let is_in_use = seen.is_wanted() || is_awaited || seen.instance.program != 0 || self.view.job.stopped;
         match seen.condition {
             Some(Condition::Over) => self.change.lose.push(id),
             Some(Condition::Silent) if !seen.instance.silent && lasts && is_in_use => {
