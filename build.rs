@@ -5,7 +5,8 @@
 use std::path::{Path, PathBuf};
 
 /// Messages that a volume, an attempt's directory or an exported VM holds as JSON. Their field names are stored formats.
-const STORED_AS_JSON: [&str; 9] = [
+const STORED_AS_JSON: [&str; 10] = [
+    "Interface",
     "Manifest",
     "OrderResult",
     "Placement",

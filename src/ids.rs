@@ -47,6 +47,10 @@ id! {
     Seq
 }
 id! {
+    /// A private network of VMs: its VXLAN network identifier, which has 24 bits.
+    NetworkId
+}
+id! {
     /// A task. Counted from 1 by the replicated state, never reused.
     TaskId
 }

@@ -499,6 +499,20 @@ pub(crate) const VOLUME_REPORTS_MAX: usize = 16;
 pub(crate) const MOVE_PATIENCE: Duration = Duration::from_secs(60);
 /// Size of cloud-init's user data, in bytes.
 pub(crate) const USER_DATA_BYTES_MAX: usize = 64 * 1024;
+/// Virtual CPUs under Firecracker, by its API's specification.
+pub(crate) const FIRECRACKER_CPUS_MAX: u32 = 32;
+/// Private networks in a cluster.
+pub(crate) const NETWORKS_MAX: usize = 64;
+/// Addresses that are taken in one network, held ones included.
+pub(crate) const NETWORK_ADDRESSES_MAX: usize = 1_024;
+/// Reserved addresses and ranges of a network.
+pub(crate) const NETWORK_RESERVED_MAX: usize = 32;
+/// Name servers of a network: as many as the kernel's `ip=` takes.
+pub(crate) const NETWORK_DNS_MAX: usize = 2;
+/// The MTU of a private network: that of Ethernet, less the 50 bytes of VXLAN over IPv4 (RFC 7348, section 5).
+pub(crate) const NETWORK_MTU: u16 = 1_450;
+/// Connections that the shim of a VM relays at once; further ones are closed.
+pub(crate) const RELAYED_CONNECTIONS_MAX: usize = 256;
 /// Changes of health that one command reports.
 pub const HEALTH_CHANGES_MAX: usize = 256;
 /// Shortest pause between two such commands of a worker.

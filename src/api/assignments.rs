@@ -28,7 +28,7 @@ use crate::proto::v1::{self, LookEnd, MemberRole, WatchReply, WatchRequest, watc
 use crate::raft::transport::REMOVED;
 use crate::server::{Caller, Server, desired, internal};
 use crate::state::feed::Subscription;
-use crate::state::{credential, member, task, volume, worker};
+use crate::state::{credential, member, network, task, volume, worker};
 use crate::time::Monotonic;
 
 const QUESTIONS_A_SECOND: u64 = 200;
@@ -73,6 +73,7 @@ impl v1::work_server::Work for WorkService {
             sent: BTreeMap::new(),
             changes: None,
             volatile: BTreeSet::new(),
+            networked: BTreeSet::new(),
             has_orders: false,
             end: LookEnd::default(),
             parts: VecDeque::new(),
@@ -106,6 +107,8 @@ struct Watching {
     changes: Option<Subscription>,
     /// The tasks that every look reads again.
     volatile: BTreeSet<TaskId>,
+    /// The tasks that are in a private network.
+    networked: BTreeSet<TaskId>,
     /// Its volumes have orders, which other workers' reports advance.
     has_orders: bool,
     /// The end of the last look that was sent.
@@ -237,11 +240,13 @@ impl Watching {
         ids.append(&mut self.volatile);
         for task in ids {
             let Some(mut row) = task::for_worker(rows, id, task).map_err(internal)? else {
+                self.networked.remove(&task);
                 self.parts.extend(self.sent.remove(&task).map(|_| WatchReply { kind: Some(Kind::Gone(task.0)) }));
                 continue;
             };
             desired::supply(head, rows, &mut row).map_err(internal)?;
             self.volatile.extend(desired::is_volatile(&row).then_some(task));
+            self.networked.extend(network::interface(&row).map(|_| task));
             let hash = xxh3_64(&row.encode_to_vec());
             if self.sent.insert(task, hash) != Some(hash) {
                 self.parts.push_back(WatchReply { kind: Some(Kind::Task(row)) });
@@ -249,6 +254,7 @@ impl Watching {
         }
         let work = volume::work(head, rows, id).map_err(internal)?;
         self.has_orders = work.as_ref().is_some_and(|work| !work.volumes.is_empty());
+        let peers = (!self.networked.is_empty()).then(|| network::peers(rows, id)).transpose().map_err(internal)?;
         let end = LookEnd {
             applied_index: index.0,
             epoch: worker::find(rows, id).map_err(internal)?.map_or(0, |worker| worker.epoch),
@@ -257,11 +263,13 @@ impl Watching {
             address,
             servers: member::servers(rows).map_err(internal)?.into_iter().map(|member| member.address).collect(),
             volumes: work.map(|work| work.encode_to_vec().into()),
+            peers: peers.unwrap_or_default().encode_to_vec().into(),
             period_ms: period(head.workers_live).as_millis() as u32,
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);
-        if asked.is_some() || !self.parts.is_empty() || elsewhere || end.volumes != self.end.volumes {
+        let has_news = elsewhere || end.volumes != self.end.volumes || end.peers != self.end.peers;
+        if asked.is_some() || !self.parts.is_empty() || has_news {
             self.parts.push_back(WatchReply { kind: Some(Kind::End(end.clone())) });
             self.end = end;
         }

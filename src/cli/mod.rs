@@ -155,6 +155,15 @@ enum Command {
         #[command(subcommand)]
         command: vm::VmCommand,
     },
+    /// Manage private networks, in which VMs on all workers reach each other
+    #[command(after_help = "Examples:\n  cairn network create lan --range 10.42.0.0/24\n  \
+        cairn vm create db --image debian.qcow2 --network lan\n  cairn network status lan")]
+    Network {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: vm::network::NetworkCommand,
+    },
     /// List and delete the volumes of services and VMs, and decide about copies that nothing uses
     #[command(
         after_help = "Examples:\n  cairn volume list\n  cairn volume delete db/2\n  cairn volume discard web-1767225600000 --worker 2"
@@ -458,6 +467,7 @@ pub fn main() -> i32 {
             Command::Reset(reset) => reset.run().await.map(|()| 0),
             Command::StopTasks(stop) => stop.run().await.map(|()| 0),
             Command::Watchdog(watchdog) => watchdog.run().await.map(|()| 0),
+            Command::Network { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Volume { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),

@@ -13,7 +13,7 @@ use crate::state::actor::{APPLICATIONS, INBOXES, NODES};
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 8] = ["run", "task", "job", "vm", "volume", "events", "deployment", "app"];
+const NAMESPACED: [&str; 9] = ["run", "task", "job", "vm", "network", "volume", "events", "deployment", "app"];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 
@@ -74,6 +74,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
     };
     let permission = match (command, verb) {
         ("kv", "compact")
+        | ("network", "create" | "delete" | "release")
         | ("volume", "adopt" | "discard")
         | ("deployment", "add" | "remove")
         | ("object", "delete") => {

@@ -31,7 +31,9 @@ use crate::limits::{
     WATCH_PERIOD_MAX, WORKER_ATTEMPT,
 };
 use crate::proto::v1::work_client::WorkClient;
-use crate::proto::v1::{LookEnd, Task, VolumeWork, WatchRequest, WhoAmIReply, command::Kind, reply, watch_reply};
+use crate::proto::v1::{
+    LookEnd, NetworkPeers, Task, VolumeWork, WatchRequest, WhoAmIReply, command::Kind, reply, watch_reply,
+};
 use crate::raft::log::Identity;
 use crate::raft::transport::REMOVED;
 use crate::state::task;
@@ -62,6 +64,7 @@ pub struct Remote {
 struct Known {
     look: Option<Look>,
     volumes: Option<VolumeWork>,
+    peers: NetworkPeers,
     /// The server that sent `look`.
     server: Option<Address>,
     /// The worker's address as recorded in the cluster.
@@ -94,6 +97,7 @@ impl Remote {
         let known = Known {
             look: None,
             volumes: None,
+            peers: NetworkPeers::default(),
             server: None,
             address: None,
             client: client(&io, &servers, &seeds),
@@ -312,6 +316,7 @@ impl Remote {
         let Ok(volumes) = end.volumes.clone().map(VolumeWork::decode).transpose() else {
             return odd("has unreadable volumes");
         };
+        let Ok(peers) = NetworkPeers::decode(end.peers.clone()) else { return odd("has unreadable peers") };
         let look = Look {
             index: Index(end.applied_index),
             epoch: Some(end.epoch).filter(|epoch| *epoch > 0),
@@ -333,6 +338,7 @@ impl Remote {
                 known.servers = servers;
             }
             known.volumes = volumes;
+            known.peers = peers;
             known.answered = known.answered.max(end.answered);
             (known.look, known.address) = (Some(look), Some(address));
         }
@@ -384,6 +390,10 @@ impl Desired for Remote {
 
     fn volumes(&self) -> Result<Option<VolumeWork>, Fault> {
         Ok(self.lock().volumes.clone())
+    }
+
+    fn peers(&self) -> Result<NetworkPeers, Fault> {
+        Ok(self.lock().peers.clone())
     }
 
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {

@@ -15,6 +15,7 @@ mod kv;
 mod leases;
 mod lock;
 mod maintenance;
+mod networks;
 mod objects;
 mod tasks;
 pub(crate) mod troubles;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 
-use super::{Blobs, Volumes};
+use super::{Blobs, Overlay, Volumes};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{
-    ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Limits, OrderResult, Placement, Resources, Snapshot,
-    TaskOptions, TemplateInputs, VmStatus, VolumeOrder, exit::Reason,
+    ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Interface, Limits, OrderResult, Placement, Resources,
+    Snapshot, TaskOptions, TemplateInputs, VmStatus, VolumeOrder, exit::Reason,
 };
 use crate::time::Monotonic;
 
@@ -73,6 +73,8 @@ pub struct LaunchRequest {
     pub placement: Option<Placement>,
     /// What the task's templates read; `None` if it has none, or while that is not known.
     pub inputs: Option<TemplateInputs>,
+    /// The interface of a VM in a private network.
+    pub interface: Option<Interface>,
 }
 
 /// The rendered templates of an attempt.
@@ -102,7 +104,7 @@ pub struct FirstRendering {
 impl From<Launch> for LaunchRequest {
     fn from(launch: Launch) -> Self {
         let options = TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() };
-        Self { options, launch, placement: None, inputs: None }
+        Self { options, launch, placement: None, inputs: None, interface: None }
     }
 }
 
@@ -277,6 +279,11 @@ pub trait Launcher: Send + Sync + 'static {
     /// The volumes with their manifests. A launcher that has them also implements [`Self::give_order`] and
     /// [`Self::vm_status`], and honours [`LaunchRequest::placement`].
     fn volume_store(&self) -> Option<Arc<dyn Volumes>> {
+        None
+    }
+
+    /// The private networks. A launcher that has them honours [`LaunchRequest::interface`].
+    fn overlay(&self) -> Option<Arc<dyn Overlay>> {
         None
     }
 

@@ -48,6 +48,8 @@ pub(super) async fn is_replaced(io: &Io, own: ClusterId, seeds: &[Address], serv
 pub(crate) async fn reset(io: &Io) -> Result<(), Fault> {
     if let Some(launcher) = &io.launcher {
         end_attempts(io, &**launcher).await?;
+        let removed = launcher.overlay().map(|overlay| overlay.reconcile(&crate::io::Topology::default()));
+        removed.transpose().context(|| "remove the devices of private networks".into())?;
     }
     let what = || format!("reset {}", io.disk.describe());
     let names = io.disk.list().context(what)?;

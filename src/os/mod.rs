@@ -9,6 +9,7 @@ mod clock;
 pub(crate) mod driver;
 mod launcher;
 mod net;
+mod overlay;
 pub(crate) mod process;
 pub mod shim;
 pub(crate) mod source;
@@ -25,6 +26,7 @@ use crate::io::{Io, Rng};
 use crate::node::{Node, NodeBuilder, Origin};
 
 pub use clock::{SystemClock, wall_ms};
+pub use driver::firecracker::FirecrackerConfig;
 pub use launcher::Shims;
 pub use net::Sockets;
 pub(crate) use net::route_to;

@@ -5,11 +5,13 @@ use std::fmt;
 use super::{LIMITS, UEFI, VM};
 use crate::proto::v1::hold::Cause;
 use crate::proto::v1::{Resources, Task, Worker, WorkerStatus};
+use crate::state::network;
 use crate::state::package::{CONTAINER, WASM};
 use crate::state::scheduling::Violation;
 use crate::state::service::silent_from;
 use crate::state::task::{NAMESPACES, understanding, wanted};
 use crate::state::vm::is_at_home;
+use crate::state::vm::{FIRECRACKER, WORKER_KERNEL, WORKER_ROOTFS};
 use crate::state::worker::{self, is_available};
 use crate::state::{room, scheduling};
 use crate::time::ClusterTime;
@@ -78,6 +80,19 @@ impl Unfit {
             }
             Self::Features(missing) if missing.iter().any(|name| name == VM) => {
                 format!("install qemu-system-x86_64 and qemu-img on worker {worker}, and start it again")
+            }
+            Self::Features(missing) if missing.iter().any(|name| name == network::FEATURE) => format!(
+                "install iproute2 and nftables on worker {worker}, and start it again with CAP_NET_ADMIN, as the first \
+                 worker of its machine"
+            ),
+            Self::Features(missing) if missing.iter().any(|name| name == FIRECRACKER) => {
+                format!("worker {worker} needs access to /dev/kvm, and firecracker in its PATH or as binary_path")
+            }
+            Self::Features(missing) if missing.iter().any(|name| name == WORKER_KERNEL) => {
+                format!("give the VM a kernel, or set kernel_path under [firecracker] on worker {worker}")
+            }
+            Self::Features(missing) if missing.iter().any(|name| name == WORKER_ROOTFS) => {
+                format!("give the VM an image, or set rootfs_path under [firecracker] on worker {worker}")
             }
             Self::Features(missing) if missing.iter().any(|name| name == CONTAINER) => format!(
                 "install runc and tini on worker {worker}, and start it again; if it has them, its log says what fails"

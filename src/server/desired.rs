@@ -17,7 +17,7 @@ use crate::state::command::{self, Checked};
 use crate::state::feed::Subscription;
 use crate::state::kv::Store;
 use crate::state::table::View;
-use crate::state::{credential, member, secret, task, template, volume, worker};
+use crate::state::{credential, member, network, secret, task, template, volume, worker};
 use crate::worker::{self as workers, Desired, Look, Refusal};
 
 impl Desired for Server {
@@ -29,6 +29,10 @@ impl Desired for Server {
     fn volumes(&self) -> Result<Option<v1::VolumeWork>, Fault> {
         let (head, rows) = self.reader.view()?;
         volume::work(&head, &rows, self.identity.id)
+    }
+
+    fn peers(&self) -> Result<v1::NetworkPeers, Fault> {
+        network::peers(&self.reader.view()?.1, self.identity.id)
     }
 
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {
@@ -84,6 +88,10 @@ impl Desired for OwnWorker {
 
     fn volumes(&self) -> Result<Option<v1::VolumeWork>, Fault> {
         self.server.volumes()
+    }
+
+    fn peers(&self) -> Result<v1::NetworkPeers, Fault> {
+        Desired::peers(&*self.server)
     }
 
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {

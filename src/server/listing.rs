@@ -6,7 +6,7 @@ use crate::proto::v1::{self, Head, NamespacePermission as Permission};
 use crate::state::auth::Rights;
 use crate::state::kv::NoAnswer;
 use crate::state::table::View;
-use crate::state::{audit, calendar, credential, event, format, job, namespace, task, volume};
+use crate::state::{audit, calendar, credential, event, format, job, namespace, network, task, volume};
 use crate::time::ClusterTime;
 
 /// A list of what is in namespaces.
@@ -79,6 +79,14 @@ listing!(v1::ListJobs => v1::ListJobsReply {
 listing!(v1::ListVolumes => v1::ListVolumesReply {
     fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault> {
         volume::list(rows, is_visible)
+    }
+});
+
+listing!(v1::ListNetworks => v1::ListNetworksReply {
+    fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault> {
+        let mut networks = network::all(rows)?;
+        networks.retain(|network| is_visible(network.namespace()));
+        Ok(v1::ListNetworksReply { networks })
     }
 });
 

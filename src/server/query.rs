@@ -20,7 +20,7 @@ use crate::state::auth::{DASHBOARD_ROLE, Rights};
 use crate::state::kv::{NoAnswer, Store, check_txn_within};
 use crate::state::namespace::permit::Deployer;
 use crate::state::table::View;
-use crate::state::{calendar, command, job, lease, namespace, task, worker, workflow};
+use crate::state::{calendar, command, job, lease, namespace, network, task, worker, workflow};
 use crate::time::{ClusterTime, Monotonic};
 use crate::{controller, scheduler};
 
@@ -103,6 +103,9 @@ impl Server {
             }
             Kind::ListEvents(list) => {
                 told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListEvents)
+            }
+            Kind::ListNetworks(list) => {
+                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListNetworks)
             }
             Kind::ListVolumes(list) => {
                 told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListVolumes)
@@ -325,7 +328,8 @@ impl Query for v1::PlanJob {
         let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, now: calendar::now(head).unwrap_or_default() };
-        let mut reply = match deployer.check(&v1::command::Kind::PutJob(put))? {
+        let permitted = deployer.check(&v1::command::Kind::PutJob(put))?;
+        let mut reply = match permitted.and(network::allocation::check_put(rows, &spec)?.map(drop)) {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },
             Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,
             Ok(()) => v1::PlanJobReply { tasks: scheduler::plan_steps(head, rows, &spec)?, ..Default::default() },

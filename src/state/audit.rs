@@ -85,6 +85,14 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             };
             entry(&format!("vm {}", words(order.verb().as_str_name(), "VERB_")), job, detail)
         }
+        Kind::ChangeNetwork(request) => match &request.change {
+            Some(v1::change_network::Change::Create(spec)) => entry("network create", &spec.name, &spec.range),
+            Some(v1::change_network::Change::Delete(name)) => entry("network delete", name, ""),
+            Some(v1::change_network::Change::Release(it)) => {
+                entry("network release", &it.network, std::net::Ipv4Addr::from(it.address))
+            }
+            None => return Ok(None),
+        },
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {
             let action = if *adopts { "volume adopt" } else { "volume discard" };

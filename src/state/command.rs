@@ -7,8 +7,8 @@ use super::kind::{Batching, traits};
 use super::kv::NoAnswer;
 use super::machine::Apply;
 use super::{
-    access, actor, alarm, assign, audit, auth, calendar, credential, format, job, kv, lease, service, session, task,
-    tuple, volume, worker, workflow,
+    access, actor, alarm, assign, audit, auth, calendar, credential, format, job, kv, lease, network, service, session,
+    task, tuple, volume, worker, workflow,
 };
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
@@ -133,6 +133,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
+        command::Kind::ChangeNetwork(change) => network::check(change),
         command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) | command::Kind::ControlJob(_) => Ok(()),
     }
 }
@@ -290,6 +291,7 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
         command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => volume::decide(apply, decide)?.map(reply::Kind::DecideCopy),
+        command::Kind::ChangeNetwork(change) => network::change(apply, change)?.map(reply::Kind::ChangeNetwork),
         command::Kind::DeleteVolume(delete) => volume::delete(apply, delete)?.map(reply::Kind::DeleteVolume),
         command::Kind::ControlJob(control) => job::control(apply, control)?.map(reply::Kind::ControlJob),
         command::Kind::ReportAway(report) => service::report_away(apply, report)?.map(reply::Kind::ReportAway),

@@ -167,6 +167,7 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::OrderVolume(_)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::DecideCopy(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::ChangeNetwork(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::DeleteVolume(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::ControlJob(it)     => row(User,                                      of_verb(it),   Applied, Single,  SHORT,           Visible, 7),
         Kind::ReportAway(_)      => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),

@@ -26,6 +26,7 @@ pub mod lease;
 pub mod machine;
 pub mod member;
 pub(crate) mod namespace;
+pub(crate) mod network;
 pub(crate) mod package;
 pub(crate) mod publish;
 pub(crate) mod room;

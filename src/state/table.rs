@@ -122,10 +122,12 @@ pub enum Table {
     TaskUsage,
     /// Ids of the live tasks that have a package.
     Packaged,
+    /// Name to [`crate::proto::v1::Network`].
+    Networks,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 50] = [
+pub const TABLES: [Table; 51] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -176,6 +178,7 @@ pub const TABLES: [Table; 50] = [
     Table::CallEnds,
     Table::TaskUsage,
     Table::Packaged,
+    Table::Networks,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -233,6 +236,7 @@ impl Table {
             Self::CallEnds => "call ends",
             Self::TaskUsage => "task usage",
             Self::Packaged => "packaged",
+            Self::Networks => "networks",
         }
     }
 

@@ -23,7 +23,8 @@ use super::feed::Change;
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
 use super::{
-    calendar, credential, format, job, namespace, package, room, scheduling, service, template, vm, volume, worker,
+    calendar, credential, format, job, namespace, network, package, room, scheduling, service, template, vm, volume,
+    worker,
 };
 use crate::error::{Fault, Reject};
 use crate::ids::{NodeId, TaskId, Token};
@@ -125,7 +126,8 @@ pub(crate) fn features(task: &Task) -> impl Iterator<Item = &str> {
     let asked = task.spec.iter().flat_map(|spec| &spec.features).map(String::as_str);
     let driver = package::of(task).and_then(v1::Package::driver);
     let platform = package::of(task).and_then(|it| package::platform(&it.image.as_ref()?.architecture));
-    asked.chain(driver).chain(platform).chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
+    let implied = driver.into_iter().chain(platform).chain(vm::of_task(task).into_iter().flat_map(vm::features));
+    asked.chain(implied).chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
 }
 
 /// The feature of workers that take the tasks of namespaces other than `default`.
@@ -710,6 +712,7 @@ pub(super) fn begin_attempt(apply: &mut Apply<'_>, task: &mut Task, id: NodeId) 
     apply.rows.put(Table::Assigned, &assigned_key(id, TaskId(task.id)), &[])?;
     service::on_going(apply, task, &[])?;
     volume::on_assigned(apply, task)?;
+    network::allocation::on_assigned(apply, task, id)?;
     go(apply, task, Some(TaskPhase::Pending), TaskPhase::Assigned)
 }
 
@@ -789,6 +792,7 @@ pub(super) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
     room::release(apply, id, task)?;
     apply.rows.remove(Table::Assigned, &assigned_key(id, TaskId(task.id)))?;
     service::on_attempt_ended(apply, task, &exit)?;
+    network::allocation::on_attempt_ended(apply, task, exit.reason())?;
     let mut to = match task.instance {
         Some(_) => next_phase_of_instance(task, &exit, ClusterTime(now)),
         None => next_phase(task, &exit, ClusterTime(now), apply.has(format::BOUNDED)),

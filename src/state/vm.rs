@@ -9,18 +9,49 @@
 //! ```
 
 use super::machine::Apply;
-use super::{calendar, format, task, volume, worker};
+use super::{calendar, format, network, task, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::limits::{
-    FILE_BYTES_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX, USER_DATA_BYTES_MAX, VOLUMES_MAX,
+    FILE_BYTES_MAX, FIRECRACKER_CPUS_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX,
+    USER_DATA_BYTES_MAX, VOLUMES_MAX,
 };
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, File, Guest, Job, JobSpec, RegisterWorker, Task, TaskOptions, TaskSpec, Worker};
 
-/// The driver of VMs, and their default command.
+/// The default driver of VMs, and its command.
 pub(crate) const DRIVER: &str = "qemu";
 pub(crate) const EMULATOR: &str = "qemu-system-x86_64";
+/// The other driver, its command, and the feature of workers that have it.
+pub(crate) const FIRECRACKER: &str = "firecracker";
+/// The features of workers whose configuration names a kernel and a root file system for Firecracker.
+pub(crate) const WORKER_KERNEL: &str = "firecracker/kernel";
+pub(crate) const WORKER_ROOTFS: &str = "firecracker/rootfs";
+
+impl Guest {
+    pub(crate) fn is_firecracker(&self) -> bool {
+        self.driver == FIRECRACKER
+    }
+
+    pub(crate) fn driver_name(&self) -> &'static str {
+        if self.is_firecracker() { FIRECRACKER } else { DRIVER }
+    }
+
+    /// The default command.
+    pub(crate) fn hypervisor(&self) -> &'static str {
+        if self.is_firecracker() { FIRECRACKER } else { EMULATOR }
+    }
+
+    /// The guest's port behind the task's port of this name.
+    pub(crate) fn port(&self, name: &str) -> Option<u16> {
+        self.ports.iter().find(|port| port.name == name).map(|port| port.number as u16)
+    }
+
+    /// Whether its disk is a copy of its worker's `rootfs_path`.
+    pub(crate) fn uses_worker_rootfs(&self) -> bool {
+        self.is_firecracker() && self.image.is_none() && self.initrd.is_none() && self.volume.is_empty()
+    }
+}
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })
@@ -31,10 +62,26 @@ pub fn of(spec: &JobSpec) -> Option<&Guest> {
     spec.steps.first()?.options.as_ref()?.guest.as_ref()
 }
 
+pub(crate) fn of_task(task: &Task) -> Option<&Guest> {
+    task.options.as_ref()?.guest.as_ref()
+}
+
+/// The features that a VM's settings imply.
+pub(super) fn features(guest: &Guest) -> impl Iterator<Item = &str> {
+    let needed = [
+        (network::FEATURE, !guest.network.is_empty()),
+        (FIRECRACKER, guest.is_firecracker()),
+        (WORKER_KERNEL, guest.is_firecracker() && guest.kernel.is_none()),
+        (WORKER_ROOTFS, guest.uses_worker_rootfs()),
+    ];
+    needed.into_iter().filter_map(|(feature, is_needed)| is_needed.then_some(feature))
+}
+
 /// Whether a VM uses settings that format 7 has added.
 pub(super) fn needs_volumes(guest: &Guest) -> bool {
     let is_imported = guest.imported.is_some() || guest.imported_disk.is_some();
-    guest.uefi || guest.loopback || is_imported || !guest.user_data.is_empty() || !guest.volume.is_empty()
+    let texts = [&guest.user_data, &guest.volume, &guest.network, &guest.address, &guest.driver];
+    guest.uefi || guest.loopback || is_imported || texts.iter().any(|text| !text.is_empty())
 }
 
 /// Validates the VM-specific part of a specification.
@@ -51,11 +98,14 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     for (field, file) in files.into_iter().filter_map(|(field, file)| Some((field, file.as_ref()?))) {
         check_file(field, file)?;
     }
+    check_network(guest)?;
+    check_driver(guest, options)?;
     let has_disk = has_disk(guest);
-    if !has_disk && guest.kernel.is_none() {
+    let has_kernel = guest.kernel.is_some() || guest.is_firecracker();
+    if !has_disk && !has_kernel {
         return invalid("vm", "there is nothing to start; give it an image or a kernel".into());
     }
-    if guest.kernel.is_none() && (guest.initrd.is_some() || !guest.append.is_empty()) {
+    if !has_kernel && (guest.initrd.is_some() || !guest.append.is_empty()) {
         return invalid("vm.kernel", "missing; initrd and append are for a kernel".into());
     }
     if !has_disk && (guest.disk_bytes > 0 || !guest.user.is_empty() || !guest.ssh_keys.is_empty()) {
@@ -98,6 +148,43 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     Ok(())
 }
 
+fn check_network(guest: &Guest) -> Result<(), Reject> {
+    if !guest.address.is_empty() {
+        network::pool::parse_address("vm.address", &guest.address)?;
+    }
+    match &*guest.network {
+        "" if guest.address.is_empty() => Ok(()),
+        "" => invalid("vm.network", "missing; an address belongs to a private network".into()),
+        _ if guest.loopback => invalid("vm.loopback", "a guest in a private network cannot reach its worker".into()),
+        name => network::check_name("vm.network", name),
+    }
+}
+
+fn check_driver(guest: &Guest, options: &TaskOptions) -> Result<(), Reject> {
+    let only_qemu = [
+        ("vm.uefi", guest.uefi),
+        ("vm.loopback", guest.loopback),
+        ("vm.imported", guest.imported.is_some() || guest.imported_disk.is_some()),
+    ];
+    match &*guest.driver {
+        "" => Ok(()),
+        FIRECRACKER if let Some((field, _)) = only_qemu.iter().find(|(_, is_set)| *is_set) => {
+            invalid(field, format!("it needs the driver {DRIVER}"))
+        }
+        FIRECRACKER if guest.cpu > FIRECRACKER_CPUS_MAX => {
+            invalid("vm.cpu", format!("{}; Firecracker has at most {FIRECRACKER_CPUS_MAX}", guest.cpu))
+        }
+        FIRECRACKER if guest.network.is_empty() && !options.ports.is_empty() => {
+            invalid("vm.network", "missing; under Firecracker, ports need a private network".into())
+        }
+        FIRECRACKER => Ok(()),
+        other => invalid(
+            "vm.driver",
+            format!("{:?}; write \"{FIRECRACKER}\", or leave it out for QEMU", task::cut(other, 64)),
+        ),
+    }
+}
+
 pub(crate) fn check_hash(field: &str, hash: &str) -> Result<(), Reject> {
     if hash.len() != 64 || !hash.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte)) {
         return invalid(field, format!("{hash:?}; a file is named by its SHA-256"));
@@ -113,8 +200,14 @@ fn check_file(field: &str, file: &File) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Refuses a change of image once the job's disk exists.
+/// Refuses a change of driver, and a change of image once the job's disk exists.
 pub(super) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(), Reject> {
+    if let Some((old, new)) = of(before).zip(of(spec)).filter(|(old, new)| old.driver != new.driver) {
+        let [old, new] = [old, new].map(Guest::driver_name);
+        let text =
+            format!("{} has the driver {old}, whose disk {new} cannot use; give the new VM another name", job.name);
+        return Err(Reject::Conflict(text));
+    }
     let image = |spec: &JobSpec| of(spec).and_then(|guest| guest.image.clone()).map(|image| image.hash);
     if job.home == 0 || image(before) == image(spec) {
         return Ok(());
@@ -218,5 +311,5 @@ pub(crate) fn origin(guest: &Guest) -> Option<&File> {
 }
 
 pub(super) fn has_disk(guest: &Guest) -> bool {
-    origin(guest).is_some() || !guest.volume.is_empty()
+    origin(guest).is_some() || !guest.volume.is_empty() || guest.uses_worker_rootfs()
 }

@@ -19,6 +19,7 @@ mod executor;
 mod health_changes;
 mod launch;
 pub(crate) mod mask;
+mod networks;
 mod offer;
 mod offload;
 pub(crate) mod resolve;
@@ -45,11 +46,13 @@ use self::executor::{Executor, Goal, Job, Observed, Wanted};
 pub(crate) use self::launch::TOKEN_VARIABLE;
 use self::launch::launch;
 use self::mask::Masks;
+use self::networks::Networks;
 pub use self::offer::Offer;
+use self::offload::Offload;
 use self::transfer::VolumeStore;
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, Token};
-use crate::io::{Channel, Clock, Found, Io, Launch, LaunchRequest, LogPiece, SnapshotOrder, TaskHandle, own};
+use crate::io::{Channel, Clock, Found, Io, Launch, LaunchRequest, LogPiece, Overlay, SnapshotOrder, TaskHandle, own};
 use crate::limits::{
     CONTROL_PERIOD, EXIT_MESSAGE_BYTES_MAX, FEATURES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE,
     REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_AWAY, WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD,
@@ -57,11 +60,11 @@ use crate::limits::{
 };
 use crate::metrics::spans::{self, Tracer};
 use crate::proto::v1::{
-    Exit, FilesProgress, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth, SetWorkerStatus,
-    Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus, command::Kind, exit::Reason,
-    reply,
+    Exit, FilesProgress, NetworkPeers, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth,
+    SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
+    command::Kind, exit::Reason, reply,
 };
-use crate::state::{self, command, credential, service, task};
+use crate::state::{self, command, credential, network, service, task};
 use crate::time::Monotonic;
 
 /// What workers of this version can do, if their launcher has a volume store.
@@ -131,6 +134,14 @@ pub trait Desired: Send + Sync + 'static {
     /// This node's database failed.
     fn volumes(&self) -> Result<Option<VolumeWork>, Fault> {
         Ok(None)
+    }
+
+    /// Where the other guests of this worker's private networks are known to be.
+    ///
+    /// # Errors
+    /// This node's database failed.
+    fn peers(&self) -> Result<NetworkPeers, Fault> {
+        Ok(NetworkPeers::default())
     }
 
     /// Waits until there may be another look than the one at `seen`, and says where. Give it a deadline.
@@ -264,6 +275,8 @@ struct Shared {
     files: Option<BlobStore>,
     downloads: Mutex<Downloads>,
     volumes: Option<VolumeStore>,
+    overlay: Option<Offload<dyn Overlay>>,
+    networks: Networks,
     tracer: Option<Arc<Tracer>>,
 }
 
@@ -272,6 +285,7 @@ pub struct Worker {
     shared: Arc<Shared>,
     lease: TaskHandle,
     _rounds: [TaskHandle; 2],
+    networks: Option<TaskHandle>,
 }
 
 impl Worker {
@@ -300,6 +314,7 @@ impl Worker {
         io.launcher.iter().for_each(|launcher| _ = launcher.is_probed());
         let files = BlobStore::open(&io);
         let volumes = transfer::open_store(&io);
+        let overlay = io.launcher.as_ref().and_then(|it| Some(Offload::start(&*io.spawn, "networks", it.overlay()?)));
         let shared = Shared {
             io,
             id,
@@ -318,6 +333,8 @@ impl Worker {
             files,
             downloads,
             volumes,
+            overlay,
+            networks: Networks::default(),
             tracer,
         };
         let shared = Arc::new(shared);
@@ -325,7 +342,9 @@ impl Worker {
         let lease = spawn.spawn("worker lease", Box::pin(keep_lease(shared.clone())));
         let rounds = spawn.spawn("worker rounds", Box::pin(run_rounds(shared.clone())));
         let volumes = spawn.spawn("worker volumes", Box::pin(volumes::keep(shared.clone())));
-        Self { shared, lease, _rounds: [rounds, volumes] }
+        let keep = |overlay| spawn.spawn("worker networks", Box::pin(networks::keep(shared.clone(), overlay)));
+        let networks = shared.overlay.clone().map(keep);
+        Self { shared, lease, _rounds: [rounds, volumes], networks }
     }
 
     /// What a watchdog needs to know if this worker stops now: its life, the other servers, and the attempts of the
@@ -363,7 +382,7 @@ impl Worker {
     /// Takes nothing new, ends what runs, and leaves; all of it within `patience`. What has not ended by then ends with
     /// the lease. Of one whose node was `removed` nobody hears any more: it tells nobody.
     pub async fn drain(self, patience: Duration, removed: bool) {
-        let Self { shared, lease, _rounds } = self;
+        let Self { shared, lease, _rounds, networks } = self;
         let clock = &shared.io.clock;
         // First, for it needs nobody else: what runs is asked to end.
         shared.removed.store(removed, Ordering::Relaxed);
@@ -396,6 +415,8 @@ impl Worker {
             Ok(Err(fault)) => tracing::error!(%fault, "the worker could not be drained"),
             Err(_) => tracing::warn!(?patience, "the worker's tasks have not ended; they end with its lease"),
         }
+        drop(networks);
+        let _ = clock.timeout(REQUEST_TIMEOUT, networks::clean_up(&shared, removed)).await;
     }
 }
 
@@ -557,6 +578,7 @@ impl Shared {
         // What nobody looks after ends with its deadline.
         let Some(look) = self.desired.look()? else { return Ok(Round::default()) };
         let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
+        self.networks.follow(&tasks);
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
             let span = self.tracer.as_ref().and_then(|_| trace::context(task));
@@ -565,12 +587,13 @@ impl Shared {
             let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len()) + usize::from(has_role);
             let lacks = match &*task.missing_key {
                 "" if task.inputs.is_none() && !state::template::of(task).is_empty() => Some(String::new()),
-                "" => (launch.secrets.len() < secrets).then(String::new),
+                "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| self.networks.obstacle(task)),
                 key => Some(format!("the key {key} is missing, which it needs as a secret")),
             };
             let placement = task.instance.as_ref().and_then(|instance| instance.placement.clone());
             let options = task.options.clone().unwrap_or_default();
-            let request = LaunchRequest { launch, options, placement, inputs: task.inputs.clone() };
+            let interface = network::interface(task).cloned();
+            let request = LaunchRequest { launch, options, placement, inputs: task.inputs.clone(), interface };
             let begun = task.phase() == TaskPhase::Running;
             let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
             Some(Wanted { request, lacks, begun, stop, kills: task.kill_wanted, only_prepares })
@@ -598,7 +621,7 @@ impl Shared {
         };
         Ok(Round {
             epoch,
-            found: attempts.into_iter().filter_map(of_task).collect(),
+            found: attempts.into_iter().map(|found| self.networks.observe(found)).filter_map(of_task).collect(),
             templates,
             is_preparing: !progress.is_empty(),
             progress: tasks.iter().filter_map(news).take(HEALTH_CHANGES_MAX).collect(),
@@ -726,6 +749,7 @@ async fn run_rounds(shared: Arc<Shared>) {
             biased;
             index = shared.desired.changed(seen) => seen = index,
             () = exited => {}
+            () = shared.networks.settled.notified() => {}
             () = clock.sleep(period) => {}
         }
     }

@@ -56,7 +56,7 @@ pub struct Settings {
     /// Quota of VMs, running or not: a number or none
     #[arg(long, value_parser = limit(whole("number of VMs", 0..=u64::MAX)))]
     vms: Option<Limit>,
-    /// Drivers that it may use, separated by commas [default: process,qemu,container,wasm]
+    /// Drivers that it may use, separated by commas [default: process,qemu,container,wasm,firecracker]
     #[arg(long, value_delimiter = ',')]
     drivers: Option<Vec<String>>,
     /// Unix users that its tasks may name in run_as, separated by commas; '' for none [default: none]

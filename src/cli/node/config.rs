@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::start::Role;
 use crate::cli::units::Amount;
 use crate::error::{Context, Fault};
+use crate::os::FirecrackerConfig;
 
 /// The keys of `cairn.toml`. An unknown key is an error.
 #[derive(Debug, Default, Deserialize, PartialEq)]
@@ -93,6 +94,9 @@ pub struct Config {
     pub labels: Option<Vec<String>>,
     /// Range of dynamic ports, such as `20000-29999`.
     pub service_ports: Option<String>,
+    /// Files of the Firecracker driver.
+    #[serde(default)]
+    pub firecracker: FirecrackerConfig,
 }
 
 impl Config {

@@ -46,6 +46,7 @@ pub struct Options {
     /// What the data directory remembers for the next start.
     pub remembered: Option<Remembered>,
     pub service_ports: Option<RangeInclusive<u16>>,
+    pub firecracker: os::FirecrackerConfig,
     pub floor: u64,
     pub keys_quota: u64,
     pub txn_operations: usize,
@@ -95,6 +96,9 @@ pub(in crate::cli) async fn serve(
     let mut shims = options.access.tls_ca.clone().into_iter().fold(shims, Shims::with_authority);
     if let Some(user) = options.task_user.as_ref().filter(|_| options.role != node::Role::Server) {
         shims = shims.with_task_user(user).map_err(|why| Failure::usage(format!("task_user {user:?}: {why}")))?;
+    }
+    if options.role != node::Role::Server {
+        shims = shims.with_firecracker(options.firecracker.clone()).map_err(Failure::usage)?;
     }
     warn_of_tasks(&options, has_token);
     if options.role == node::Role::Server {

@@ -105,6 +105,11 @@ impl StopTasks {
             left.retain(|token| launcher.find(*token).is_ok_and(|found| found.is_some_and(|it| it.exit.is_none())));
         }
         asked.context(what)?;
+        launcher
+            .overlay()
+            .map(|overlay| overlay.reconcile(&crate::io::Topology::default()))
+            .transpose()
+            .context(what)?;
         say!("{count} stopped; nothing runs in {dir}");
         Ok(())
     }

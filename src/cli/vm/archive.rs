@@ -127,6 +127,9 @@ pub(super) async fn export(client: &Client, vm: &str, path: &Path) -> Result<u64
         }
         client.pause(ORDER_POLL_PERIOD).await;
     };
+    if crate::state::vm::of(&seen.spec).is_some_and(|guest| guest.is_firecracker()) {
+        return Err(refuse("the archive holds only disks of the driver qemu"));
+    }
     if seen.task().is_some() {
         return Err(refuse("stop or suspend it first"));
     }

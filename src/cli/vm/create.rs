@@ -1,7 +1,9 @@
 //! `cairn vm create` and `import`.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 
 use super::archive;
@@ -11,14 +13,19 @@ use crate::cli::task::placement::Placement;
 use crate::cli::units::{Amount, bytes, cpu, memory, whole};
 use crate::cli::{Connection, Failure, job};
 use crate::limits::GUEST_CPUS_MAX;
-use crate::proto::v1::{GuestPort, JobSpec, JobStep, Port, Resources, Service, TaskOptions, TaskSpec};
+use crate::proto::v1::{Guest, GuestPort, JobSpec, JobStep, Port, Resources, Service, Shape, TaskOptions, TaskSpec};
+use crate::state::vm::{DRIVER, FIRECRACKER};
 
 /// Options of `cairn vm create`.
 #[derive(Args)]
-#[command(group = ArgGroup::new("contents").args(["image", "volume"]).multiple(true))]
+#[command(group = ArgGroup::new("contents").args(["image", "volume", "driver"]).multiple(true))]
+#[command(group = ArgGroup::new("direct").args(["kernel", "driver"]).multiple(true))]
 pub struct Create {
     /// Name: at most 63 lower-case letters, digits or -
     name: String,
+    /// Hypervisor [default: qemu]
+    #[arg(long, value_parser = [DRIVER, FIRECRACKER])]
+    driver: Option<String>,
     /// Disk image to boot from, qcow2 or raw; the file is copied
     #[arg(long, value_name = "FILE")]
     image: Option<PathBuf>,
@@ -26,10 +33,10 @@ pub struct Create {
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
     /// Initial ramdisk for the kernel
-    #[arg(long, value_name = "FILE", requires = "kernel")]
+    #[arg(long, value_name = "FILE", requires = "direct")]
     initrd: Option<PathBuf>,
     /// Command line for the kernel
-    #[arg(long, value_name = "TEXT", requires = "kernel", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT", requires = "direct", allow_hyphen_values = true)]
     append: Option<String>,
     /// Number of virtual CPUs
     #[arg(long, default_value = "1", value_parser = whole::<u32>("number of CPUs", 1..=GUEST_CPUS_MAX.into()))]
@@ -40,6 +47,12 @@ pub struct Create {
     /// Size of the disk [default: that of the image]
     #[arg(long, value_parser = bytes, requires = "contents")]
     disk: Option<u64>,
+    /// Private network to join; see `cairn network`
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    network: Option<String>,
+    /// Fixed address in that network [default: the first free one]
+    #[arg(long, requires = "network")]
+    address: Option<Ipv4Addr>,
     /// Forward a port of the worker to a port of the VM, such as 2222:22; 0 picks a free worker port; repeatable
     #[arg(long = "port", value_name = "PORT:GUEST PORT", value_parser = port)]
     ports: Vec<(u32, u32)>,
@@ -71,7 +84,7 @@ pub struct Create {
     placement: Placement,
 }
 
-pub(super) fn port(text: &str) -> Result<(u32, u32), String> {
+fn port(text: &str) -> Result<(u32, u32), String> {
     let number = |text: &str, least: u16| text.parse::<u16>().ok().filter(|number| *number >= least).map(u32::from);
     let pair = text.split_once(':').and_then(|(outer, inner)| Some((number(outer, 0)?, number(inner, 1)?)));
     pair.ok_or_else(|| format!("{text:?}: write a port of the worker and a port of the VM, such as 2222:22"))
@@ -103,6 +116,9 @@ impl Create {
             uefi: self.uefi,
             loopback: self.loopback,
             volume: self.volume.clone().unwrap_or_default(),
+            driver: self.driver.clone().unwrap_or_default(),
+            network: self.network.clone().unwrap_or_default(),
+            address: self.address.map(|address| address.to_string()).unwrap_or_default(),
         };
         let resources = Resources {
             cpu_milli: self.reserve_cpu.unwrap_or(DEFAULT_CPU),
@@ -130,24 +146,57 @@ async fn check_new(connection: &Connection, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// Creates a VM from an exported one. `ports` replace the worker's side of its forwarded ports.
-pub(super) async fn import(
-    connection: &Connection,
-    name: &str,
-    file: &Path,
-    ports: &[(u32, u32)],
-) -> Result<i32, Failure> {
-    check_new(connection, name).await?;
-    let (mut spec, sources) = archive::read(file)?;
-    spec.name = name.into();
-    let options = spec.steps[0].options.get_or_insert_default();
-    // An id means another worker in another cluster.
-    options.scheduling.iter_mut().for_each(|rules| rules.worker = 0);
-    for (outer, inner) in ports {
-        let forward = options.guest.iter().flat_map(|guest| &guest.ports).find(|port| port.number == *inner);
-        let port = forward.and_then(|forward| options.ports.iter_mut().find(|port| port.name == forward.name));
-        let unknown = || Failure::Refused(format!("--port {outer}:{inner}: the exported VM forwards no port {inner}"));
-        port.ok_or_else(unknown)?.number = *outer;
+/// Options of `cairn vm import`.
+#[derive(Args)]
+pub struct Import {
+    /// Name of the new virtual machine
+    vm: String,
+    /// File that `export` has written
+    file: PathBuf,
+    /// Forward another port of the worker to a forwarded port of the VM, such as 2223:22; repeatable
+    #[arg(long = "port", value_name = "PORT:GUEST PORT", value_parser = port)]
+    ports: Vec<(u32, u32)>,
+    /// Private network to join, at its first free address [default: the exported VM's]
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    network: Option<String>,
+    /// Fixed address in its network
+    #[arg(long)]
+    address: Option<Ipv4Addr>,
+}
+
+impl Import {
+    /// Sets the guest's network. Saved memory runs only at the address that it was saved with.
+    fn connect(&self, guest: &mut Guest) -> Result<(), Failure> {
+        if let Some(network) = &self.network {
+            guest.network.clone_from(network);
+            guest.address.clear();
+        }
+        let saved = guest.imported.as_ref().and_then(|manifest| manifest.saved_memory()?.1.cloned());
+        if let Some(address) = self.address.map(|it| it.to_string()).or(saved.as_ref().map(|it| it.address.clone())) {
+            guest.address = address;
+        }
+        match saved.and_then(|saved| saved.mismatch(&Shape::of(guest))) {
+            Some(why) => Err(Failure::Refused(format!("the exported memory {why}; export the VM while it is off"))),
+            None => Ok(()),
+        }
     }
-    job::run(connection, spec, Some(0), &sources).await
+
+    pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let Self { vm: name, file, ports, .. } = self;
+        check_new(connection, name).await?;
+        let (mut spec, sources) = archive::read(file)?;
+        spec.name = name.into();
+        let options = spec.steps[0].options.get_or_insert_default();
+        // An id means another worker in another cluster.
+        options.scheduling.iter_mut().for_each(|rules| rules.worker = 0);
+        options.guest.iter_mut().try_for_each(|guest| self.connect(guest))?;
+        for (outer, inner) in ports {
+            let forward = options.guest.iter().flat_map(|guest| &guest.ports).find(|port| port.number == *inner);
+            let port = forward.and_then(|forward| options.ports.iter_mut().find(|port| port.name == forward.name));
+            let unknown =
+                || Failure::Refused(format!("--port {outer}:{inner}: the exported VM forwards no port {inner}"));
+            port.ok_or_else(unknown)?.number = *outer;
+        }
+        job::run(connection, spec, Some(0), &sources).await
+    }
 }

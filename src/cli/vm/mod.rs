@@ -2,6 +2,7 @@
 
 mod archive;
 mod create;
+pub(super) mod network;
 pub(super) mod orders;
 pub(super) mod spec;
 pub(super) mod status;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 
-use self::create::Create;
+use self::create::{Create, Import};
 use self::orders::order;
 use self::status::{SUSPENDED, find, list, status};
 use super::job::{self, service};
@@ -128,15 +129,7 @@ pub enum VmCommand {
         file: PathBuf,
     },
     /// Create a virtual machine from an exported one, start it and wait until it runs
-    Import {
-        /// Name of the new virtual machine
-        vm: String,
-        /// File that `export` has written
-        file: PathBuf,
-        /// Forward another port of the worker to a forwarded port of the VM, such as 2223:22; repeatable
-        #[arg(long = "port", value_name = "PORT:GUEST PORT", value_parser = create::port)]
-        ports: Vec<(u32, u32)>,
-    },
+    Import(Import),
     /// Power a virtual machine off, and remove it with its disk
     Delete {
         /// Name of the virtual machine
@@ -237,7 +230,7 @@ impl VmCommand {
                 let words = format_args!("{vm} is exported to {file} ({})", bytes_text(bytes));
                 output::told(connection.output, &document, &[vm, &file], words);
             }
-            Self::Import { vm, file, ports } => return create::import(connection, vm, file, ports).await,
+            Self::Import(import) => return import.run(connection).await,
             Self::Delete { vm } => {
                 let home = find(&client, vm).await?.reply.job.map_or(0, |job| job.home);
                 let is_offline = |worker: &Worker| worker.id == home && worker.status() == WorkerStatus::Offline;

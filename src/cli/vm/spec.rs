@@ -8,11 +8,12 @@ use crate::cli::units::{Amount, bytes};
 use crate::cli::upload::{Source, Sources};
 use crate::error::{Context, Fault};
 use crate::limits::{EMULATOR_BYTES, POWER_OFF_GRACE};
+use crate::os::driver::firecracker;
 use crate::os::driver::qemu::image;
 use crate::os::storage::user_files::{WHOLE, digest};
 use crate::proto::v1::{File, Guest, GuestPort, TaskOptions, TaskSpec};
 use crate::scheduler::{UEFI, VM};
-use crate::state::vm::EMULATOR;
+use crate::state::vm::{DRIVER, FIRECRACKER};
 
 /// Memory of a VM whose specification sets none.
 pub(in crate::cli) const DEFAULT_MEMORY: u64 = 512 << 20;
@@ -34,6 +35,9 @@ pub(in crate::cli) struct VmSpec {
     pub(in crate::cli) uefi: bool,
     pub(in crate::cli) loopback: bool,
     pub(in crate::cli) volume: String,
+    pub(in crate::cli) driver: String,
+    pub(in crate::cli) network: String,
+    pub(in crate::cli) address: String,
 }
 
 /// Checks that an image can be the disk of a VM.
@@ -44,10 +48,7 @@ fn check_image(path: &Path, has_kernel: bool, disk_bytes: u64) -> Result<(), Str
             "the image is neither qcow2 nor a raw disk with a boot sector; a bare file system needs a kernel".into()
         );
     }
-    if (1..header.bytes).contains(&disk_bytes) {
-        return Err(format!("the image has {} bytes, so the disk cannot have {disk_bytes}", header.bytes));
-    }
-    Ok(())
+    header.check_size(disk_bytes)
 }
 
 /// Reads cloud-init's user data. cloud-init ignores a file whose first line it does not know.
@@ -82,8 +83,16 @@ impl VmSpec {
         };
         let disk_bytes = Amount::read("vm.disk", self.disk.as_ref(), bytes)?.unwrap_or(0);
         let user_data = self.user_data.map(|path| read_user_data(&beside.join(path))).transpose()?.unwrap_or_default();
+        let is_firecracker = self.driver == FIRECRACKER;
+        if let Some(kernel) = self.kernel.as_ref().filter(|_| is_firecracker) {
+            let checked = firecracker::files::check_kernel(&beside.join(kernel));
+            checked.map_err(|why| Fault::new(format!("vm.kernel: {why}")))?;
+        }
         if let Some(image) = &self.image {
-            let checked = check_image(&beside.join(image), self.kernel.is_some(), disk_bytes);
+            let checked = match is_firecracker {
+                true => firecracker::files::check_image(&beside.join(image), disk_bytes),
+                false => check_image(&beside.join(image), self.kernel.is_some(), disk_bytes),
+            };
             checked.map_err(|why| Fault::new(format!("vm.image: {why}")))?;
         }
         let (image, kernel, initrd) =
@@ -113,15 +122,18 @@ impl VmSpec {
             volume: self.volume,
             imported_disk: None,
             imported: None,
+            network: self.network,
+            address: self.address,
+            driver: if self.driver == DRIVER { String::new() } else { self.driver },
         };
         resources.memory_bytes += EMULATOR_BYTES;
         if task.command.is_empty() {
-            task.command = vec![EMULATOR.into()];
+            task.command = vec![guest.hypervisor().into()];
         }
         if task.kill_grace_ms == 0 {
             task.kill_grace_ms = POWER_OFF_GRACE.as_millis() as u64;
         }
-        for feature in [VM].into_iter().chain(self.uefi.then_some(UEFI)) {
+        for feature in (!is_firecracker).then_some(VM).into_iter().chain(self.uefi.then_some(UEFI)) {
             if !task.features.iter().any(|name| name == feature) {
                 task.features.push(feature.into());
             }

@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::proto::v1::vm_status::State;
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{File, GetJobReply, JobSpec, Manifest, Task, TaskPhase, VmStatus, exit::Reason, get_task::By};
+use crate::state::network::pool::mac;
 use crate::state::task::{current, is_ended};
 use crate::state::vm;
 
@@ -119,11 +120,17 @@ fn shown(seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
     let worker = attempt.map(|attempt| attempt.worker);
     let address = seen.task().map_or("-".into(), |task| service::address(task, hosts));
     let since = attempt.map_or(0, |attempt| attempt.started_at_ms);
+    let interface = seen.reply.interface.as_ref();
+    let addresses = match interface.map(|it| it.ip()) {
+        Some(private) if address == "-" => private.to_string(),
+        Some(private) => format!("{private} {address}"),
+        None => address.clone(),
+    };
     let row = vec![
         seen.spec.name.clone(),
         seen.state().into(),
         worker.map_or("-".into(), |worker| worker.to_string()),
-        address.clone(),
+        addresses,
         guest.cpu.to_string(),
         bytes_text(guest.memory_bytes),
         if since > 0 { time_text(since) } else { "-".into() },
@@ -136,6 +143,9 @@ fn shown(seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
         "cpu": guest.cpu,
         "memory_bytes": guest.memory_bytes,
         "since_ms": since,
+        "driver": guest.driver_name(),
+        "network": interface.map(|it| &it.network),
+        "private_address": interface.map(|it| it.ip()),
     });
     Shown { row, document }
 }
@@ -194,11 +204,20 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
     if connection.output == Output::Table {
         let made = files.iter().filter(|(_, name)| !name.is_empty()).map(|(what, name)| format!("{what} {name}"));
         let home = if job.home > 0 { format!("; its disk is on worker {}", job.home) } else { String::new() };
+        let of_worker =
+            [("rootfs", guest.uses_worker_rootfs()), ("kernel", guest.is_firecracker() && guest.kernel.is_none())];
+        let made = made.chain(of_worker.iter().filter(|it| it.1).map(|(what, _)| format!("its worker's {what}")));
+        let network = seen
+            .reply
+            .interface
+            .as_ref()
+            .map(|it| format!("network {}: {}/{}, MAC {}", it.network, it.ip(), it.prefix_length, mac(it.ip())));
         say!("\nmade from {}{home}", made.collect::<Vec<_>>().join(", "));
         let disk = seen.manifest().map(|it| format!("volume {}: a disk of {}", job.volume, bytes_text(it.disk_bytes)));
         let cpu = uses_kvm.map(|kvm| if kvm { "runs under KVM" } else { "runs without KVM: its CPU is emulated" });
         let lines = [
             disk,
+            network,
             cpu.map(|cpu| machine.map_or(cpu.into(), |machine| format!("{machine}; {cpu}"))),
             guest.loopback.then(|| "the guest may reach its worker's loopback interface".into()),
             seen.exposure(),

@@ -7,7 +7,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::overwrite;
-use crate::io::Launch;
+use crate::io::LaunchRequest;
 use crate::limits::TROUBLE_BYTES_MAX;
 use crate::proto::v1::health_check::Way;
 use crate::state::task;
@@ -41,8 +41,8 @@ pub(in crate::os) enum Kind {
 }
 
 impl Check {
-    /// The check of an attempt whose ports are allocated.
-    pub(in crate::os) fn of(launch: &Launch) -> Option<Self> {
+    /// The check of an attempt whose ports are allocated. A guest in a private network is probed at its own address.
+    pub(in crate::os) fn of(LaunchRequest { launch, interface, .. }: &LaunchRequest) -> Option<Self> {
         let health = launch.health.clone()?;
         let port = launch.ports.iter().find(|(name, _)| health.port.is_empty() || *name == health.port);
         let kind = match health.way {
@@ -52,9 +52,13 @@ impl Check {
             Some(Way::Exec(program)) => Kind::Exec(program.command),
             Some(Way::Banner(text)) => Kind::Banner(text),
         };
+        let (host, port) = match interface.as_ref().zip(launch.guest.as_ref()) {
+            Some((interface, guest)) => (interface.ip().to_string(), port.and_then(|(name, _)| guest.port(name))),
+            None => (launch.host.clone(), port.map(|(_, number)| *number)),
+        };
         Some(Self {
-            host: launch.host.clone(),
-            port: port.map_or(0, |(_, number)| *number),
+            host,
+            port: port.unwrap_or(0),
             kind,
             interval_ms: health.interval_ms,
             timeout_ms: health.timeout_ms,

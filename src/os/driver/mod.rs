@@ -4,8 +4,10 @@
 //! for all drivers, and none of their business. `docs/internals/drivers.md` has the steps to add one.
 
 pub(crate) mod container;
+pub(crate) mod firecracker;
 mod process;
 pub(crate) mod qemu;
+mod vm;
 mod wasm;
 
 use std::io;
@@ -23,10 +25,11 @@ use super::storage::prepared::{PreparedDir, Recipe};
 use super::storage::volumes::DATA;
 use crate::io::LaunchRequest;
 use crate::proto::v1::{Manifest, TaskOptions, VmStatus};
-use crate::supervisor::vm;
+use crate::supervisor;
 
 /// The first driver that accepts an attempt runs it. The last accepts all.
-const DRIVERS: &[&dyn Driver] = &[&qemu::Qemu, &container::Container, &wasm::Wasm, &process::Process];
+const DRIVERS: &[&dyn Driver] =
+    &[&firecracker::Firecracker, &qemu::Qemu, &container::Container, &wasm::Wasm, &process::Process];
 
 /// A way to run attempts. Its methods run in three processes, which share only the attempt's directory.
 pub(super) trait Driver: Sync {
@@ -66,7 +69,8 @@ pub(super) trait Driver: Sync {
     }
 
     /// In the child: prepares what the task's `command` needs, and returns what to execute. It may take long, and may
-    /// be killed at any point. An error fails the attempt as not started.
+    /// be killed at any point. An error fails the attempt as not started. A driver whose child stays as the program's
+    /// parent exits instead of returning.
     fn prepare(&self, attempt: &Attempt, command: &[String]) -> Result<Command, String>;
 
     /// In the child: whether that process gets the task's variables. A hypervisor must not: they could replace it.
@@ -91,6 +95,7 @@ pub(super) struct Machine {
     pub(super) binary: PathBuf,
     pub(super) blobs: Arc<BlobDir>,
     pub(super) prepared: Arc<PreparedDir>,
+    pub(super) firecracker: firecracker::FirecrackerConfig,
 }
 
 #[derive(Default)]
@@ -101,13 +106,13 @@ pub(super) struct Configured {
     pub(super) owner: Option<(u32, u32)>,
 }
 
-/// The control channel of a VM. It executes single commands; [`vm`] decides their order.
+/// The control channel of a VM. It executes single commands; [`supervisor::vm`] decides their order.
 pub(super) trait Hypervisor: Send {
     /// Blocks until the started hypervisor accepts commands. Returns the volume's manifest, and how the VM runs.
     fn connect(&mut self) -> Result<(Manifest, VmStatus), String>;
 
     /// Blocks until a command has ended.
-    fn execute(&mut self, command: &vm::Command) -> Result<vm::Reply, String>;
+    fn execute(&mut self, command: &supervisor::vm::Command) -> Result<supervisor::vm::Reply, String>;
 }
 
 /// An attempt, as its shim and the shim's children see it.
@@ -174,7 +179,7 @@ fn mounts(options: &TaskOptions) -> Vec<(String, String)> {
 }
 
 /// Looks for a program in `PATH`.
-fn find_program(name: &str) -> Option<PathBuf> {
+pub(super) fn find_program(name: &str) -> Option<PathBuf> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     std::path::absolute(std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file())?).ok()
 }

@@ -31,21 +31,22 @@ use super::attempt::{
     SCRATCH, WORK, files, output, read_exit, read_launch, snapshots, write_exit,
 };
 use super::driver::Machine;
+use super::overlay::Bridges;
 use super::shim::cgroup::{self, Bounds};
 use super::storage::blobs::BlobDir;
 use super::storage::prepared::PreparedDir;
 use super::storage::volumes::{DATA, VolumeDir};
-use super::{SystemClock, driver};
+use super::{FirecrackerConfig, SystemClock, driver};
 use crate::ids::Token;
 use crate::io::{
-    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Readiness, Rendered,
-    SnapshotOrder, Volumes, vm_readiness,
+    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Overlay, Readiness,
+    Rendered, SnapshotOrder, Volumes, vm_readiness,
 };
 use crate::proto::v1::{
     ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, exit::Reason,
 };
 use crate::scheduler::LIMITS;
-use crate::state::template;
+use crate::state::{network, template};
 use crate::time::Monotonic;
 use crate::worker::mask::Masks;
 use crate::worker::resolve::{Directories, resolve};
@@ -67,6 +68,8 @@ pub struct Shims {
     blobs: Arc<BlobDir>,
     prepared: Arc<PreparedDir>,
     volumes: Arc<VolumeDir>,
+    bridges: Arc<Bridges>,
+    firecracker: FirecrackerConfig,
     trials: Once,
     exits: Exits,
     /// The drivers whose trial has failed, once all have ended.
@@ -108,10 +111,25 @@ impl Shims {
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
         let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
         let prepared = Arc::new(PreparedDir::new(dir.parent().unwrap_or(&dir)));
-        let (installed, users, authority, exits, unusable, inner) = Default::default();
+        let bridges = Arc::new(Bridges::new(&dir));
+        let (installed, users, authority, firecracker, exits, unusable, inner) = Default::default();
         let trials = Once::new();
-        let shims =
-            Self { dir, binary, installed, users, authority, blobs, prepared, volumes, trials, exits, unusable, inner };
+        let shims = Self {
+            dir,
+            binary,
+            installed,
+            users,
+            authority,
+            blobs,
+            prepared,
+            volumes,
+            bridges,
+            firecracker,
+            trials,
+            exits,
+            unusable,
+            inner,
+        };
         // Removals that the last stop of the node interrupted.
         let names = fs::read_dir(&shims.dir)?.flatten().map(|entry| entry.path());
         names.filter(|path| path.extension().is_some_and(|end| end == REMOVED)).for_each(remove_in_background);
@@ -146,9 +164,22 @@ impl Shims {
         Self { authority: Some(file), ..self }
     }
 
+    /// Sets the files of the Firecracker driver.
+    ///
+    /// # Errors
+    /// A file is missing, or is not of its kind.
+    pub fn with_firecracker(self, config: FirecrackerConfig) -> io::Result<Self> {
+        Ok(Self { firecracker: config.checked().map_err(io::Error::other)?, ..self })
+    }
+
     fn machine(&self) -> Machine {
         let binary = self.installed.clone().unwrap_or_else(self.binary);
-        Machine { binary, blobs: self.blobs.clone(), prepared: self.prepared.clone() }
+        Machine {
+            binary,
+            blobs: self.blobs.clone(),
+            prepared: self.prepared.clone(),
+            firecracker: self.firecracker.clone(),
+        }
     }
 
     fn dir_of(&self, token: Token) -> PathBuf {
@@ -229,7 +260,7 @@ impl Shims {
             dir: launch.dir.clone(),
             run_as: run_as.clone(),
             confinement: *confinement,
-            check: Check::of(launch),
+            check: Check::of(request),
             ports: launch.ports.clone(),
             lasts: launch.lasts,
             bounds: launch.limits.as_ref().map(Bounds::of).filter(|_| cgroup::top().is_some()),
@@ -356,12 +387,14 @@ impl Launcher for Shims {
             .into_iter()
             .chain(cgroup::top().map(|_| LIMITS))
             .chain(self.users.features())
+            .chain(self.bridges.is_claimed().then_some(network::FEATURE))
             .map(str::to_owned)
             .collect()
     }
 
     fn is_probed(&self) -> bool {
         self.trials.call_once(|| {
+            let _ = self.bridges.claim();
             self.prepared.leftovers().into_iter().for_each(remove_in_background);
             let (machine, unusable) = (self.machine(), self.unusable.clone());
             if std::thread::Builder::new().spawn(move || unusable.set(driver::try_all(&machine))).is_err() {
@@ -394,6 +427,10 @@ impl Launcher for Shims {
 
     fn volume_store(&self) -> Option<Arc<dyn Volumes>> {
         Some(self.volumes.clone())
+    }
+
+    fn overlay(&self) -> Option<Arc<dyn Overlay>> {
+        Some(self.bridges.clone())
     }
 
     fn give_order(&self, token: Token, order: &VolumeOrder) -> io::Result<Option<OrderResult>> {

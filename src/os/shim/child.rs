@@ -29,7 +29,7 @@ const BESIDE: &str = "CAIRN_SHIM_PROBE";
 const WITH_TERMINAL: &str = "terminal";
 
 /// The command that starts the attempt's program, in a new process group.
-pub(super) fn program(attempt: &Attempt, cgroup: Option<&Path>) -> Command {
+pub(in crate::os) fn program(attempt: &Attempt, cgroup: Option<&Path>) -> Command {
     let mut command = command(attempt, cgroup, &attempt.launch.command);
     command.env_remove(BESIDE).process_group(0);
     command

@@ -7,7 +7,7 @@
 
 mod artifacts;
 pub(super) mod cgroup;
-mod child;
+pub(super) mod child;
 mod directories;
 mod exec;
 mod probe;

@@ -15,6 +15,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 use super::eviction::{Cached, victims};
+use super::raw::RAW_DISK;
 use super::volumes::DISK;
 use crate::io::Blobs;
 use crate::proto::v1::{self, Guest};
@@ -123,9 +124,8 @@ impl Blobs for BlobDir {
 
     fn lacks(&self, guest: &Guest, volume: &str) -> io::Result<Option<v1::File>> {
         let volume = self.volumes.join(plain(volume)?);
-        let is_made = |file: &v1::File| {
-            volume.join(&file.hash).exists() || vm::origin(guest) == Some(file) && volume.join(DISK).exists()
-        };
+        let has_disk = [DISK, RAW_DISK].iter().any(|disk| volume.join(disk).exists());
+        let is_made = |file: &v1::File| volume.join(&file.hash).exists() || vm::origin(guest) == Some(file) && has_disk;
         for file in vm::files(guest).filter(|file| !is_made(file)) {
             if !self.has(&file.hash)? {
                 return Ok(Some(file.clone()));

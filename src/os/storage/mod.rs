@@ -7,6 +7,7 @@ pub(crate) mod data_dir;
 pub(crate) mod encrypted;
 mod eviction;
 pub(super) mod prepared;
+pub(crate) mod raw;
 pub(super) mod scratch;
 pub(crate) mod text;
 pub mod user_files;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   volumes/<name>/disk.qcow2      the disk of a VM, with its snapshots
+//!   volumes/<name>/disk.raw        instead, a raw disk; see `raw.rs`
 //!   volumes/<name>/data/           instead, the directories of a service's instance
 //!   volumes/<name>/manifest.json   missing if only a released version has used the volume
 //!   volumes/<name>/suspended       the tag of suspended memory; released versions read and write it, too
@@ -26,7 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::atomic::replace;
 use super::blobs::{check_space, plain};
-use crate::io::{Position, Volumes};
+use super::raw::{RAW_DISK, RawVolume, is_snapshot_file};
+use crate::io::{BoxError, Position, Volumes};
 use crate::os::attempt::remove_all;
 use crate::os::driver::qemu::image;
 use crate::proto::v1::{CopyRole, Manifest, VolumeContents, VolumeCopy, VolumeFile};
@@ -67,10 +69,12 @@ pub(in crate::os) fn is_blob(name: &str) -> bool {
 /// Checks that a name from outside is one of a volume's data files.
 fn data_file(name: &str) -> io::Result<&str> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, format!("a volume has no file {name:?}"));
-    Some(name).filter(|name| *name == DISK || is_blob(name)).ok_or_else(invalid)
+    Some(name)
+        .filter(|name| [DISK, RAW_DISK].contains(name) || is_blob(name) || is_snapshot_file(name))
+        .ok_or_else(invalid)
 }
 
-fn optional<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+pub(in crate::os) fn optional<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     match read {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some),
@@ -115,15 +119,22 @@ pub(in crate::os) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
     if is_directory(dir) {
         return Ok(manifest);
     }
+    let raw = RawVolume::find(dir);
     if stored.is_none() {
-        manifest.sync(&image::snapshots(&dir.join(DISK)).map_err(io::Error::other)?);
+        manifest.sync(&match &raw {
+            Some(raw) => raw.snapshots()?,
+            None => image::snapshots(&dir.join(DISK)).map_err(io::Error::other)?,
+        });
     }
     if manifest.suspended != marker {
         manifest.drop_suspended();
         manifest.suspended = marker;
     }
     let no_disk = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", dir.join(DISK).display()));
-    manifest.disk_bytes = image::inspect(&dir.join(DISK)).map_err(no_disk)?.bytes;
+    manifest.disk_bytes = match &raw {
+        Some(raw) => fs::metadata(raw.disk())?.len(),
+        None => image::inspect(&dir.join(DISK)).map_err(no_disk)?.bytes,
+    };
     let files = fs::read_dir(dir)?.flatten().filter_map(|entry| entry.metadata().ok());
     manifest.used_bytes = files.map(|file| file.blocks() * 512).sum();
     Ok(manifest)
@@ -254,6 +265,17 @@ impl VolumeDir {
     }
 }
 
+/// Frees the snapshots that a manifest does not name.
+fn prune(dir: &Path, manifest: &Manifest, lock: &File) -> Result<(), BoxError> {
+    if let Some(raw) = RawVolume::find(dir) {
+        manifest.garbage(&raw.snapshots()?).iter().try_for_each(|tag| raw.delete(tag))?;
+        return Ok(raw.remove_unfinished()?);
+    }
+    let disk = image::Disk { path: dir.join(DISK), lock };
+    manifest.garbage(&image::snapshots(&disk.path)?).iter().try_for_each(|tag| disk.delete(tag))?;
+    Ok(disk.reclaim()?)
+}
+
 fn read_checkpoint(partial: &Path) -> Checkpoint {
     fs::read(partial.join(CHECKPOINT)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
@@ -270,8 +292,10 @@ impl Volumes for VolumeDir {
     fn copies(&self) -> io::Result<Vec<(VolumeCopy, u64)>> {
         optional(fs::read_dir(&self.0))?;
         let own_id = fs::read_to_string(self.0.join(DIRECTORY_ID)).unwrap_or_default();
-        let complete =
-            self.names().into_iter().filter(|name| [DISK, DATA].iter().any(|it| self.0.join(name).join(it).exists()));
+        let complete = self
+            .names()
+            .into_iter()
+            .filter(|name| [DISK, RAW_DISK, DATA].iter().any(|it| self.0.join(name).join(it).exists()));
         let mut copies: Vec<_> = complete.map(|name| self.describe(name, &own_id)).collect();
         for dir in self.with_extension(PARTIAL) {
             let name = dir.file_stem().and_then(|name| name.to_str()).filter(|name| plain(name).is_ok());
@@ -298,14 +322,9 @@ impl Volumes for VolumeDir {
             if is_directory(&dir) {
                 return Ok(manifest);
             }
-            let disk = image::Disk { path: dir.join(DISK), lock: &lock };
             // The next attempt prunes what is left.
-            let prune = || {
-                manifest.garbage(&image::snapshots(&disk.path)?).iter().try_for_each(|tag| disk.delete(tag))?;
-                disk.reclaim()
-            };
-            if let Err(error) = prune() {
-                tracing::warn!(volume = name, error, "cannot free the space of a snapshot");
+            if let Err(error) = prune(&dir, &manifest, &lock) {
+                tracing::warn!(volume = name, %error, "cannot free the space of a snapshot");
             }
         }
         Ok(manifest)

@@ -25,6 +25,7 @@ pub(super) use self::runs::{go_back, on_task_ended, on_workflow_ended, start_run
 use super::event::{self, job_key, job_prefix, numbers_of_job};
 use super::feed::Change;
 use super::machine::Apply;
+use super::network::allocation::{self, Outcome};
 use super::schedule::Schedule;
 use super::table::{self, Read, Table};
 use super::{calendar, format, namespace, publish, scheduling, service, task, template, vm, volume, workflow};
@@ -164,7 +165,9 @@ fn all_of<M: prost::Message + Default>(rows: &impl Read, table: Table, job: &str
 /// The database failed.
 pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let Some(job) = find(rows, name)? else { return Ok(v1::GetJobReply::default()) };
-    let versions = all_of(rows, Table::JobVersions, name)?;
+    let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, name)?;
+    let in_force = versions.last().and_then(|version| version.spec.as_ref());
+    let interface = in_force.map(|spec| allocation::of_job(rows, spec)).transpose()?.flatten();
     let runs = all_of(rows, Table::JobRuns, name)?.into_iter().map(|run| as_now(rows, run));
     let instances = service::outline(rows, name)?;
     let volume = volume::find(rows, &job.volume)?;
@@ -172,7 +175,7 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let mut preparations = service::preparation::all(rows, &job)?;
     preparations.iter_mut().for_each(|task| task.options = None);
     let runs = runs.collect::<Result<_, Fault>>()?;
-    Ok(v1::GetJobReply { job: Some(job), versions, runs, instances, volume, hook, preparations })
+    Ok(v1::GetJobReply { job: Some(job), versions, runs, instances, volume, hook, preparations, interface })
 }
 
 /// The versions that may start again without being put from a file: the newest, those that runs and deployments use,
@@ -294,6 +297,10 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     if let Err(reject) = template::check_cycles(&apply.rows, spec)? {
         return Ok(Err(reject));
     }
+    let address = match allocation::check_put(&apply.rows, spec)? {
+        Ok(outcome) => outcome,
+        Err(reject) => return Ok(Err(reject)),
+    };
     let runs_now = spec.schedule.is_empty() && spec.service.is_none();
     // Ending the last run of a job that is being removed would delete the row that was read above.
     if runs_now && found.as_ref().is_some_and(|job| !job.removed) {
@@ -311,6 +318,12 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     job.suspended = false;
     if job.removed && apply.has(format::ROLLOUTS) {
         disown_versions(apply, &mut job)?;
+    }
+    if let Outcome::Changes(address) = address {
+        // A rollback would need the address that the job gives up.
+        disown_versions(apply, &mut job)?;
+        before.iter().try_for_each(|before| allocation::leave(apply, before))?;
+        address.into_iter().try_for_each(|address| allocation::take(apply, spec, address))?;
     }
     job.paused &= !was_stopped && !runs_now;
     service::on_started(apply, &mut job, before.as_ref(), spec)?;
@@ -351,7 +364,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     Ok(Ok(v1::PutJobReply { version: job.version, changed: !is_same, run }))
 }
 
-/// A job that is put while its removal is under way is a new one, and never goes back to what was removed.
+/// Keeps a job from rolling back to any of its versions so far. One that is put during its removal is a new job.
 fn disown_versions(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
     job.good_version = 0;
     job.gone_back_from = 0;
@@ -402,6 +415,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         runs::forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
+    allocation::leave(apply, &spec(&apply.rows, job)?)?;
     workflow::object::jobs::on_removed(apply, job)?;
     if job.hook > 0 {
         task::forget(apply, TaskId(job.hook))?;

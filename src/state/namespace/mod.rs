@@ -21,7 +21,7 @@ pub(super) use self::quota::{count_all_tasks, count_task};
 use super::auth::{self, Auth, Rights};
 use super::machine::Apply;
 use super::table::{self, ALL, Read, Table};
-use super::{job, publish, task, vm, volume, workflow};
+use super::{job, network, publish, task, vm, volume, workflow};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::limits::{AUTH_NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, NAMESPACE_USERS_MAX, NAMESPACES_MAX, PRIORITY_MAX};
@@ -30,7 +30,8 @@ use crate::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, Namespace
 /// The namespace of names without a prefix.
 pub(crate) const DEFAULT: &str = "default";
 /// The drivers that a namespace can allow.
-pub(crate) const DRIVERS: [&str; 4] = [PROCESS, vm::DRIVER, super::package::CONTAINER, super::package::WASM];
+pub(crate) const DRIVERS: [&str; 5] =
+    [PROCESS, vm::DRIVER, super::package::CONTAINER, super::package::WASM, vm::FIRECRACKER];
 const PROCESS: &str = "process";
 
 /// The Unix ids of namespaces. systemd's table of id ranges lists those from 0x7000_0000 to 0x7ffd_ffff as unused.
@@ -235,6 +236,8 @@ pub(super) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
     } else if let Some(volume) = volume::all(rows)?.iter().find(|volume| !volume.is_deleted && of(&volume.job) == name)
     {
         format!("has the volume {0}; first: cairn volume delete {0}", volume.name)
+    } else if let Some(network) = network::all(rows)?.iter().find(|network| network.namespace() == name) {
+        format!("has the network {0}; first: cairn network delete {0}", network.name())
     } else if let Some(it) = workflow::object::deployments(rows)?.iter().find(|it| it.namespace == name) {
         format!("has the deployment {0}; first: cairn deployment remove {0}", it.id)
     } else if let Some(it) = workflow::object::first_name_of(rows, name)? {

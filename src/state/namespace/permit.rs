@@ -167,7 +167,7 @@ impl<R: Read> Deployer<'_, R> {
         }
         let is_root = self.rights.all().is_ok();
         // The node itself runs the emulator, to find out what that supports.
-        if options.guest.is_some() && task.command != [vm::EMULATOR] && !is_root {
+        if options.guest.as_ref().is_some_and(|guest| task.command != [guest.hypervisor()]) && !is_root {
             return invalid("command", "only root may choose a VM's emulator and its arguments".into());
         }
         if is_root && namespace.name == DEFAULT { Ok(()) } else { check_policy(namespace, options) }
@@ -198,7 +198,7 @@ fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reje
     }
     let lacks = |driver: &str| !namespace.drivers.iter().any(|allowed| allowed == driver);
     let packaged = options.package.as_ref().and_then(Package::driver);
-    let driver = packaged.unwrap_or(if options.guest.is_some() { vm::DRIVER } else { PROCESS });
+    let driver = packaged.unwrap_or(options.guest.as_ref().map_or(PROCESS, |guest| guest.driver_name()));
     if lacks(driver) {
         return refuse("driver", driver.into(), &namespace.drivers);
     }

@@ -186,7 +186,7 @@ fn check_health(check: &v1::HealthCheck, options: &TaskOptions) -> Result<(), Re
     {
         return invalid("health", format!("banner = {text:?}; from 1 to {TROUBLE_BYTES_MAX} bytes"));
     }
-    if options.guest.is_some() && matches!(check.way, Some(Way::Tcp(_))) {
+    if options.guest.as_ref().is_some_and(|guest| guest.network.is_empty()) && matches!(check.way, Some(Way::Tcp(_))) {
         let text = "a virtual machine's port is always open, whatever is behind it; write { http = \"/\" } or { banner = \"SSH-\" }";
         return invalid("health", text.into());
     }

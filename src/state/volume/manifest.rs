@@ -14,7 +14,14 @@ pub(crate) const SNAPSHOT_PREFIX: &str = "cairn-snapshot-";
 impl Shape {
     /// The part of a shape that a job specifies.
     pub(crate) fn of(guest: &Guest) -> Self {
-        Self { cpu: guest.cpu, memory_bytes: guest.memory_bytes, uefi: guest.uefi, ..Self::default() }
+        Self {
+            cpu: guest.cpu,
+            memory_bytes: guest.memory_bytes,
+            uefi: guest.uefi,
+            network: guest.network.clone(),
+            address: guest.address.clone(),
+            ..Self::default()
+        }
     }
 
     /// Why memory that was saved with this shape cannot be loaded into `now`. Parts that `now` leaves empty are ignored.
@@ -26,6 +33,8 @@ impl Shape {
                 ("firmware", if shape.uefi { "UEFI" } else { "BIOS" }.to_owned()),
                 ("machine type", shape.machine.clone()),
                 ("CPU model", shape.processor.clone()),
+                ("network", if shape.network.is_empty() { "(none)".into() } else { shape.network.clone() }),
+                ("address", shape.address.clone()),
             ]
         };
         let mut pairs = parts(self).into_iter().zip(parts(now));

@@ -1,13 +1,15 @@
-//! QEMU's command line, and the cloud-init seed that it names.
+//! QEMU's command line.
 
+use std::io;
+use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use serde_json::json;
-
-use super::{DISK_NODE, FIREWALL_SOCKETS, QMP_SOCKET, Settings};
+use super::{DISK_NODE, FIREWALL_SOCKETS, QMP_SOCKET};
+use crate::limits::NETWORK_MTU;
+use crate::os::driver::vm::{Settings, boot};
 use crate::os::storage::volumes::DISK;
 use crate::proto::v1::Shape;
+use crate::state::network::pool::mac;
 
 /// Where Debian and Ubuntu install UEFI firmware as one file.
 const FIRMWARE: [&str; 2] = ["/usr/share/ovmf/OVMF.fd", "/usr/share/qemu/OVMF.fd"];
@@ -21,6 +23,8 @@ pub(super) struct Run<'a> {
     /// The directories of the volume and the seed, as QEMU reaches them.
     pub(super) volume: &'a Path,
     pub(super) seed: &'a Path,
+    /// Of a VM in a private network.
+    pub(super) tap: Option<RawFd>,
     /// The user's own arguments, which come last.
     pub(super) extra: &'a [String],
 }
@@ -32,6 +36,11 @@ pub(super) fn firmware() -> Option<PathBuf> {
 /// Whether a user's arguments add a network, which the firewall does not see.
 pub(super) fn adds_network(extra: &[String]) -> bool {
     has_option(extra, &["netdev", "nic", "net"])
+}
+
+/// Whether the shim filters the guest's frames, which then go to QEMU's user network.
+pub(super) fn is_filtered(vm: &Settings) -> bool {
+    !vm.loopback && vm.interface.is_none()
 }
 
 fn has_option(arguments: &[String], names: &[&str]) -> bool {
@@ -57,9 +66,17 @@ pub(super) fn build(vm: &Settings, run: &Run<'_>) -> io::Result<Vec<String>> {
     add("-mon", "chardev=orders,mode=control");
     // The order of PCI devices decides their addresses, which saved memory depends on.
     add("-device", "virtio-rng-pci");
-    add("-device", "virtio-net-pci,netdev=net,romfile=");
-    add("-netdev", &format!("user,id=net,hostname={}{forwards}", vm.name));
-    if !vm.loopback {
+    if let Some((interface, tap)) = vm.interface.as_ref().zip(run.tap) {
+        add(
+            "-device",
+            &format!("virtio-net-pci,netdev=net,romfile=,mac={},host_mtu={NETWORK_MTU}", mac(interface.ip())),
+        );
+        add("-netdev", &format!("tap,id=net,fd={tap}"));
+    } else {
+        add("-device", "virtio-net-pci,netdev=net,romfile=");
+        add("-netdev", &format!("user,id=net,hostname={}{forwards}", vm.name));
+    }
+    if is_filtered(vm) {
         for (id, variable) in ["from-guest", "to-network"].into_iter().zip(FIREWALL_SOCKETS) {
             add("-chardev", &format!("socket,id={id},fd={}", socket(variable)?));
         }
@@ -88,38 +105,13 @@ pub(super) fn build(vm: &Settings, run: &Run<'_>) -> io::Result<Vec<String>> {
     }
     if let Some(hash) = &vm.kernel {
         add("-kernel", &run.volume.join(hash).display().to_string());
-        // A kernel without a driver for pvpanic reboots by itself. The user's own setting comes later, and wins.
-        add("-append", format!("panic=1 {}", vm.append).trim_end());
+        // A kernel without a driver for pvpanic reboots by itself.
+        add("-append", &boot::command_line(vm, "panic=1"));
     }
     if let Some(hash) = &vm.initrd {
         add("-initrd", &run.volume.join(hash).display().to_string());
     }
     Ok([&all, run.extra].concat())
-}
-
-/// Writes cloud-init's `NoCloud` files. JSON is valid YAML, and quotes the user's text.
-pub(super) fn write_seed(vm: &Settings, seed: &Path) -> io::Result<()> {
-    fs::create_dir_all(seed)?;
-    // cloud-init runs once for each instance id, so the id belongs to the disk.
-    let meta_data = json!({ "instance-id": vm.volume, "local-hostname": vm.name });
-    fs::write(seed.join("meta-data"), meta_data.to_string())?;
-    let mut config = json!({ "manage_etc_hosts": "localhost" });
-    let mut user = json!({ "name": vm.user, "shell": "/bin/bash", "sudo": "ALL=(ALL) NOPASSWD:ALL" });
-    // cloud-init's schema rejects an empty list.
-    if !vm.ssh_keys.is_empty() {
-        config["ssh_authorized_keys"] = json!(vm.ssh_keys);
-        user["ssh_authorized_keys"] = json!(vm.ssh_keys);
-    }
-    if !vm.user.is_empty() {
-        config["users"] = json!([user]);
-    }
-    let config = format!("#cloud-config\n{config}\n");
-    if vm.user_data.is_empty() {
-        return fs::write(seed.join("user-data"), config);
-    }
-    // cloud-init merges the user's data over the vendor's.
-    fs::write(seed.join("vendor-data"), config)?;
-    fs::write(seed.join("user-data"), &vm.user_data)
 }
 
 /// Escapes the commas of a path, which would end an option.

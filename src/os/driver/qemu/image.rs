@@ -12,7 +12,7 @@ use crate::proto::v1::VolumeSnapshot;
 
 /// The program that works on images.
 pub(super) const TOOL: &str = "qemu-img";
-const SECTOR_BYTES: u64 = 512;
+pub(in crate::os) const SECTOR_BYTES: u64 = 512;
 /// The size of a disk that only holds snapshots.
 pub(super) const EMPTY_BYTES: u64 = 1 << 20;
 /// The exit statuses of `qemu-img check` for an image with errors, and for one that only has leaked clusters.
@@ -39,6 +39,16 @@ pub(crate) struct Header {
     pub(crate) bytes: u64,
     /// False for a raw disk without a boot sector, which only a separate kernel can use.
     pub(crate) may_boot: bool,
+}
+
+impl Header {
+    /// Checks that the image fits a disk of this size; 0 stands for the image's own.
+    pub(crate) fn check_size(&self, disk_bytes: u64) -> Result<(), String> {
+        match (1..self.bytes).contains(&disk_bytes) {
+            true => Err(format!("the image has {} bytes, so the disk cannot have {disk_bytes}", self.bytes)),
+            false => Ok(()),
+        }
+    }
 }
 
 /// Reads the header of an image. One that names another file is refused: it would let the guest read the worker's files.
