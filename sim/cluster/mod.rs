@@ -83,6 +83,9 @@ pub struct Cluster {
 impl Cluster {
     /// Hosts that are off, with empty disks. The oracles see what leaves them until the network's wiretap is let go.
     pub fn new(world: Arc<World>, plan: Plan, watch: Arc<Watch>) -> Arc<Self> {
+        if plan.has_networks {
+            world.add_overlays();
+        }
         if plan.has_packages {
             world.add_blobs();
         }

@@ -14,12 +14,13 @@ use futures_util::stream::{self, BoxStream};
 use madsim::runtime::NodeHandle;
 
 use super::blobs::SimBlobs;
+use super::overlay::SimOverlay;
 use super::shim::{AttemptDir, Shim};
 pub use super::shim::{Program, program};
 use super::volumes::SimVolumes;
 use crate::ids::Token;
 use crate::io::{
-    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Readiness, Rendered, Rng,
+    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Overlay, Readiness, Rendered, Rng,
     RngStream, SnapshotOrder, Volumes,
 };
 use crate::limits::WORKER_LEASE;
@@ -30,10 +31,11 @@ use crate::scheduler::VM;
 use crate::sim::host::clock::SimClock;
 use crate::sim::host::network::HostId;
 use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::placement;
+use crate::sim::oracle::{networks, placement};
 use crate::sim::record::trace::Trace;
 use crate::state::package::{CONTAINER, WASM};
 use crate::state::task::NAMESPACES;
+use crate::state::{network, vm};
 use crate::supervisor::Orders;
 use crate::supervisor::health::Status;
 use crate::supervisor::vm::Answer;
@@ -64,6 +66,7 @@ pub struct SimLauncher {
     claim: Mutex<Claim>,
     volumes: Arc<SimVolumes>,
     blobs: Option<Arc<SimBlobs>>,
+    pub(super) overlay: Option<Arc<SimOverlay>>,
     /// While its node is slow, what draws whether it stands still in the middle of a launch.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
@@ -79,12 +82,29 @@ impl SimLauncher {
         let label = format!("volumes of {host} at {:?}", clock.wall());
         let volumes = Arc::new(SimVolumes::new(&label, attempts.clone(), ledger.clone()));
         let slow = Mutex::default();
-        Self { host, attempts, clock, shims: Mutex::new(shims), claim, volumes, blobs: None, slow, ledger, trace }
+        Self {
+            host,
+            attempts,
+            clock,
+            shims: Mutex::new(shims),
+            claim,
+            volumes,
+            blobs: None,
+            overlay: None,
+            slow,
+            ledger,
+            trace,
+        }
     }
 
     /// Gives the host a blob store and the drivers of packages, or none.
     pub(super) fn with_blobs(self, has_blobs: bool) -> Self {
         Self { blobs: has_blobs.then(Arc::default), ..self }
+    }
+
+    /// Gives the host private networks whose failures `rng` draws, or none.
+    pub(super) fn with_overlay(self, rng: Option<RngStream>) -> Self {
+        Self { overlay: rng.map(|rng| Arc::new(SimOverlay::new(rng))), ..self }
     }
 
     /// Has it say from now on that it has so many quarters of what it has.
@@ -106,6 +126,7 @@ impl SimLauncher {
     pub fn power_cut(&self, shims: NodeHandle) {
         *self.shims.lock().unwrap() = shims;
         self.volumes.power_cut();
+        self.overlay.iter().for_each(|overlay| overlay.power_cut());
         for (token, attempt) in self.attempts.lock().unwrap().iter_mut().filter(|(_, a)| a.exit.is_none()) {
             self.ledger.end(attempt.launch.task, *token, None);
             attempt.exit = Some(Exit { reason: Reason::Lost.into(), ..Exit::default() });
@@ -184,6 +205,7 @@ impl SimLauncher {
         if !request.options.volumes.is_empty() {
             self.ledger.enter(&launch.volume, task);
         }
+        networks::began(&request, self.overlay.as_deref(), &self.ledger);
         if launch.guest.is_some() {
             self.ledger.enter(&launch.volume, task);
             // Formats before 7 take the volume of a started attempt for made.
@@ -247,6 +269,7 @@ impl Launcher for SimLauncher {
         [VM, NAMESPACES]
             .into_iter()
             .chain(self.blobs.iter().flat_map(|_| [CONTAINER, WASM]))
+            .chain(self.overlay.iter().flat_map(|_| [network::FEATURE, vm::FIRECRACKER, vm::WORKER_ROOTFS]))
             .map(String::from)
             .chain(placement::labels(self.host))
             .collect()
@@ -274,6 +297,10 @@ impl Launcher for SimLauncher {
 
     fn volume_store(&self) -> Option<Arc<dyn Volumes>> {
         Some(self.volumes.clone())
+    }
+
+    fn overlay(&self) -> Option<Arc<dyn Overlay>> {
+        Some(self.overlay.clone()?)
     }
 
     fn give_order(&self, token: Token, order: &VolumeOrder) -> io::Result<Option<OrderResult>> {

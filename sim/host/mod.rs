@@ -6,6 +6,7 @@ pub mod clock;
 pub mod disk;
 pub mod launcher;
 pub mod network;
+pub(crate) mod overlay;
 pub(crate) mod shim;
 pub mod spawn;
 pub mod timer;

@@ -104,6 +104,7 @@ pub struct World {
     executor: Handle,
     hosts: Mutex<Vec<Arc<Host>>>,
     has_blobs: OnceLock<()>,
+    has_overlays: OnceLock<()>,
     fail_stops: Arc<Mutex<Vec<FailStop>>>,
 }
 
@@ -120,6 +121,7 @@ impl World {
             executor: Handle::current(),
             hosts: Mutex::default(),
             has_blobs: OnceLock::new(),
+            has_overlays: OnceLock::new(),
             fail_stops: Arc::default(),
         })
     }
@@ -127,6 +129,11 @@ impl World {
     /// Gives a blob store to the hosts that are created from now on.
     pub(crate) fn add_blobs(&self) {
         self.has_blobs.get_or_init(|| ());
+    }
+
+    /// The same for private networks.
+    pub(crate) fn add_overlays(&self) {
+        self.has_overlays.get_or_init(|| ());
     }
 
     /// A new host with an empty disk, off.
@@ -147,7 +154,9 @@ impl World {
             crowd: Crowd::default(),
             shims: shims.id(),
             launcher: Arc::new(
-                SimLauncher::new(id, clock.clone(), shims, ledger, trace).with_blobs(self.has_blobs.get().is_some()),
+                SimLauncher::new(id, clock.clone(), shims, ledger, trace)
+                    .with_blobs(self.has_blobs.get().is_some())
+                    .with_overlay(self.has_overlays.get().map(|()| rng.stream("overlay"))),
             ),
             clock,
             rng,
@@ -357,6 +366,11 @@ impl Host {
         self.trace.event(format_args!("replace {}", self.id));
         self.disk.wipe();
         self.launcher.wipe();
+    }
+
+    /// Its part of the private networks.
+    pub(crate) fn overlay(&self) -> Option<Arc<super::overlay::SimOverlay>> {
+        self.launcher.overlay.clone()
     }
 
     /// What its attempts run in is removed.

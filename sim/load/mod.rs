@@ -9,6 +9,7 @@ pub mod jobs;
 pub mod json;
 pub mod keys;
 pub mod leases;
+mod networks;
 pub mod objects;
 pub mod output;
 mod placement;
@@ -76,6 +77,7 @@ impl Loads {
             Arc::<objects::Objects>::default(),
             Arc::<services::Services>::default(),
             Arc::<vms::Vms>::default(),
+            Arc::new(networks::Networks),
             Arc::<workflows::Workflows>::default(),
             Arc::new(placement::Placement),
             Arc::<jobs::Jobs>::default(),

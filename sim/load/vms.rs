@@ -68,8 +68,7 @@ pub(crate) struct Vms(AtomicBool);
 #[async_trait(?Send)]
 impl Load for Vms {
     fn start(self: Arc<Self>, run: &Run) {
-        let plan = &run.cluster.plan;
-        if plan.submitters == 0 || !(plan.has_vm || run.rng("vms").chance(300)) {
+        if !is_in(run) {
             return;
         }
         self.0.store(true, Ordering::Relaxed);
@@ -111,6 +110,12 @@ impl Load for Vms {
         };
         run.ask(node.spawn(recovers)).await
     }
+}
+
+/// Whether a run has this load.
+pub(super) fn is_in(run: &Run) -> bool {
+    let plan = &run.cluster.plan;
+    plan.submitters > 0 && (plan.has_vm || run.rng("vms").chance(300))
 }
 
 /// Starts the VM. Says why it does not run on exactly one copy, unless its volume is lost or it has no room.
@@ -284,7 +289,7 @@ fn draw(rng: &mut RngStream) -> JobSpec {
     spec
 }
 
-fn spec(millis: &str, memory_bytes: u64) -> JobSpec {
+pub(super) fn spec(millis: &str, memory_bytes: u64) -> JobSpec {
     let mut spec = service(NAME, &format!("sim {millis} 0"), 1);
     let kernel = Some(File { hash: "a".repeat(64), bytes: 1, name: "kernel".into() });
     let guest = Some(Guest { cpu: 1, memory_bytes, kernel, ..Guest::default() });

@@ -3,6 +3,7 @@
 //! while nobody else may; Kleppmann's fencing tokens: later holders have greater ones).
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use madsim::time::TimeHandle;
 use super::Violations;
 use super::guest::{Guests, Notes};
 use super::served::{self, Served};
-use crate::ids::{TaskId, Token};
+use crate::ids::{NetworkId, TaskId, Token};
 use crate::proto::v1::Resources;
 use crate::sim::host::network::HostId;
 
@@ -46,6 +47,8 @@ struct Inner {
     places: BTreeMap<String, TaskId>,
     /// The attempt that has last got each GPU.
     units: BTreeMap<(HostId, u32), (TaskId, Token)>,
+    /// The same for each address of a private network.
+    addresses: BTreeMap<(NetworkId, Ipv4Addr), Token>,
     began: u64,
     cut_short: u64,
 }
@@ -108,6 +111,18 @@ impl Ledger {
         if let Some((before, _)) = before.filter(is_live) {
             self.violations.add(CAPACITY, format!("task {task} began with the GPU {unit:?} of task {before}"));
         }
+    }
+
+    /// What began has got this address.
+    pub(crate) fn take_address(&self, address: (NetworkId, Ipv4Addr), token: Token) {
+        self.inner.lock().unwrap().addresses.insert(address, token);
+    }
+
+    /// The attempt that runs with an address, and its host.
+    pub(crate) fn user_of(&self, address: (NetworkId, Ipv4Addr)) -> Option<(Token, HostId)> {
+        let inner = self.inner.lock().unwrap();
+        let last = inner.addresses.get(&address)?;
+        inner.live.values().find(|(token, ..)| token == last).map(|(token, host, _)| (*token, *host))
     }
 
     /// The disk of a virtual machine was removed while that ran.

@@ -59,8 +59,8 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
         let bytes = (key.len() + value.len()) as u64;
         keys_bytes += bytes;
         // The cluster publishes addresses whatever the quota says.
-        published +=
-            if KeyValue::decode(value).is_ok_and(|row| row.key.starts_with(b"/services/")) { bytes } else { 0 };
+        let is_address = |row: KeyValue| row.key.starts_with(b"/services/") || row.key.starts_with(b"/skydns/");
+        published += if KeyValue::decode(value).is_ok_and(is_address) { bytes } else { 0 };
         Ok(ControlFlow::Continue(()))
     })?;
     if let Some(most) = keys_bytes_max.filter(|most| keys_bytes - published > *most) {

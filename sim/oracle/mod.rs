@@ -31,6 +31,7 @@ pub mod linearizable;
 pub mod logs;
 pub mod membership;
 pub mod monotonic;
+pub(crate) mod networks;
 pub mod objects;
 pub mod outcomes;
 pub(crate) mod placement;

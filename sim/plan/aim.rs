@@ -553,6 +553,25 @@ const AIMS: &[(&str, Aim)] = &[
             at += millis(rng, 3_000, 9_000);
         }
     }),
+    ("networks-whose-workers-fail", |rng, plan| {
+        if rng.chance(500) {
+            run_elsewhere(plan);
+        }
+        (plan.has_networks, plan.workers, plan.submitters, plan.tasks) = (true, 3, 1, 2);
+        for _ in 0..4 {
+            let (node, down) = (plan.nodes + rng.range(0, 2) as Place, millis(rng, 50, 5_000));
+            let fault = match rng.range(0, 3) {
+                0 => Fault::Kill { node, down },
+                1 => Fault::Move { node, down },
+                _ => Fault::Power { node, cut: cut(rng), down },
+            };
+            add(rng, plan, 50_000, fault);
+        }
+        // A worker is removed while its guests keep running.
+        let (node, at) = (plan.nodes + 2, millis(rng, 8_000, 15_000));
+        plan.faults.push((at, Fault::Kill { node, down: Duration::from_secs(45) }));
+        plan.faults.push((at + Duration::from_secs(1), Fault::Remove { node, returns: false, cut: None }));
+    }),
     ("services-whose-workers-fail", |rng, plan| {
         run_elsewhere(plan);
         (plan.has_services, plan.workers, plan.submitters, plan.tasks) = (true, 2, 1, 2);

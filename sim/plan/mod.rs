@@ -137,6 +137,9 @@ pub struct Plan {
     /// Whether hosts store blobs, and services bring artifacts, images and WebAssembly.
     #[serde(default)]
     pub has_packages: bool,
+    /// Whether workers have private networks, in which clients run VMs.
+    #[serde(default)]
+    pub has_networks: bool,
     /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
     #[serde(default)]
     pub lease_reads: bool,
@@ -323,6 +326,7 @@ impl Plan {
             has_tuples: false,
             has_objects: false,
             has_packages: false,
+            has_networks: false,
             lease_reads: false,
             retention: Retention::default(),
             flow: Flow::default(),
@@ -411,6 +415,7 @@ impl Plan {
             has_tuples: false,
             has_objects: false,
             has_packages: false,
+            has_networks: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
                 entries: *load.pick(&[1, 8, 40, 200, LOG_ENTRIES_KEPT]),
@@ -449,6 +454,7 @@ impl Plan {
             plan.has_objects |= rng.stream("plan/objects").chance(120);
             plan.has_packages = plan.submitters > 0 && rng.stream("plan/packages").chance(100);
             plan.has_placement |= plan.submitters > 0 && rng.stream("plan/placement").chance(150);
+            plan.has_networks |= plan.submitters > 0 && rng.stream("plan/networks").chance(120);
             plan.has_actors |= rng.stream("plan/actors").chance(120);
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
@@ -527,6 +533,9 @@ impl fmt::Display for Plan {
         }
         if self.has_team {
             writeln!(f, "a team deploys into its namespace, and workers get credentials")?;
+        }
+        if self.has_networks {
+            writeln!(f, "workers have private networks")?;
         }
         if self.has_packages {
             writeln!(f, "services bring packages")?;

@@ -1,0 +1,66 @@
+//! A host's simulated bridges, tunnels and firewall. Reconciliations fail in streaks, and may be half done.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard};
+
+use crate::ids::{NetworkId, Token};
+use crate::io::{Overlay, RngStream, Topology};
+use crate::proto::v1::Interface;
+
+/// How many of 1,000 reconciliations begin a streak of failures.
+const FAILS_PERMILLE: u64 = 60;
+
+pub(crate) struct SimOverlay(Mutex<Kernel>);
+
+pub(crate) struct Kernel {
+    pub(crate) topology: Topology,
+    /// A tap that is deleted does not come back during its attempt.
+    pub(crate) taps: BTreeMap<Token, Interface>,
+    /// Draws the failures; `None` once faults have ended.
+    pub(crate) faults: Option<RngStream>,
+    failures_left: u64,
+}
+
+impl SimOverlay {
+    pub(super) fn new(rng: RngStream) -> Self {
+        Self(Mutex::new(Kernel {
+            topology: Topology::default(),
+            taps: BTreeMap::new(),
+            faults: Some(rng),
+            failures_left: 0,
+        }))
+    }
+
+    pub(crate) fn kernel(&self) -> MutexGuard<'_, Kernel> {
+        self.0.lock().unwrap()
+    }
+
+    pub(super) fn power_cut(&self) {
+        let mut kernel = self.kernel();
+        kernel.topology = Topology::default();
+        kernel.taps.clear();
+    }
+
+    /// Another program deletes the rules, and with them the peers and the published ports.
+    pub(crate) fn flush(&self) {
+        let topology = &mut self.kernel().topology;
+        topology.others = Default::default();
+        topology.guests.iter_mut().for_each(|guest| guest.forwards.clear());
+    }
+}
+
+impl Overlay for SimOverlay {
+    fn reconcile(&self, wanted: &Topology) -> io::Result<BTreeMap<NetworkId, String>> {
+        let Kernel { topology, taps, faults, failures_left } = &mut *self.kernel();
+        taps.retain(|_, tap| wanted.guests.iter().any(|guest| guest.interface == *tap));
+        if let Some(rng) = faults {
+            *failures_left = if rng.chance(FAILS_PERMILLE) { rng.range(1, 5) } else { failures_left.saturating_sub(1) };
+            if *failures_left > 0 {
+                return Err(io::Error::other("no buffer space available"));
+            }
+        }
+        topology.clone_from(wanted);
+        Ok(BTreeMap::new())
+    }
+}

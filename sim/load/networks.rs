@@ -1,0 +1,231 @@
+//! Load: clients that create and delete private networks, and VMs that compete for their few addresses.
+//! `oracle/networks` checks the guests.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::{Load, vms};
+use crate::client::{Client, ClientError};
+use crate::ids::NetworkId;
+use crate::io::{BoxError, RngStream};
+use crate::limits::{GUEST_MEMORY_MIN, WORKER_LEASE};
+use crate::proto::v1::{GuestPort, JobSpec, NetworkSpec, Port, VolumeOrder, get_task::By, volume_order};
+use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::sim::host::timer::timeout;
+use crate::sim::oracle::jobs::Patience;
+use crate::sim::oracle::networks::deliver;
+use crate::sim::run::{Run, Verdict};
+use crate::state::task;
+
+/// Names, and the third byte of their ranges. The last two overlap.
+const NETWORKS: [(&str, u8); 3] = [("lan", 1), ("dmz", 2), ("twin", 2)];
+const GUESTS: [&str; 5] = ["guest-a", "guest-b", "guest-c", "guest-d", "guest-e"];
+const RECORDS: &str = "/skydns/internal/cairn/";
+const COMMAND_MAX: Duration = Duration::from_secs(20);
+/// How long each phase in a healed cluster may take: an abandoned move, and pauses after failures.
+const SETTLED_MAX: Duration = Duration::from_secs(900);
+/// How long frames may be lost while all guests run.
+const CONNECTED_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, Debug)]
+enum Verb {
+    CreateNetwork,
+    DeleteNetwork,
+    Release,
+    Put,
+    Stop,
+    Delete,
+    Move,
+    FlushFirewall,
+}
+
+const VERBS: [&[Verb]; 3] = {
+    use Verb::*;
+    [&[Put], &[Put, Put, Put, Stop, Delete, CreateNetwork, DeleteNetwork], &[Move, Move, Release, FlushFirewall]]
+};
+
+pub(crate) struct Networks;
+
+/// The oracle of restores and power cuts assumes that their VM is the only one.
+fn is_in(run: &Run) -> bool {
+    run.cluster.plan.has_networks && !vms::is_in(run)
+}
+
+#[async_trait(?Send)]
+impl Load for Networks {
+    fn start(self: Arc<Self>, run: &Run) {
+        for (id, verbs) in VERBS.into_iter().enumerate().filter(|_| is_in(run)) {
+            let (client, node) = run.client(CLIENT_TIMEOUT);
+            let cluster = run.cluster.clone();
+            let mut rng = run.rng(&format!("network client {id}"));
+            run.background.start(&node, move |goes_on| async move {
+                let _ = client.create_network(network(NETWORKS[id])).await;
+                while goes_on() {
+                    let verb = *rng.pick(verbs);
+                    let result = timeout(COMMAND_MAX, perform(verb, &client, &cluster, &mut rng)).await;
+                    cluster.world.trace.event(format_args!("network {verb:?}: {result:?}"));
+                    client.pause(Duration::from_millis(rng.range(1, 2_500))).await;
+                }
+            });
+        }
+    }
+
+    async fn healed(&self, run: &Run) -> Result<(), Verdict> {
+        if !is_in(run) {
+            return Ok(());
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let cluster = run.cluster.clone();
+        cluster.members.iter().filter_map(|it| it.host.overlay()).for_each(|overlay| overlay.kernel().faults = None);
+        let settles = async move {
+            await_connected(&client, &cluster).await?;
+            cluster.members.iter().filter_map(|it| it.host.overlay()).for_each(|overlay| overlay.flush());
+            await_connected(&client, &cluster).await?;
+            let patience = Patience::begin(SETTLED_MAX);
+            while let Err(why) = remove_all(&client, &cluster).await.map_err(|why| why.to_string()) {
+                patience.pause(&format!("private networks are not removed ({why})")).await?;
+            }
+            Ok(())
+        };
+        run.ask(node.spawn(settles)).await
+    }
+}
+
+/// It has three addresses for any VM, and two reserved ones.
+fn network((name, byte): (&str, u8)) -> NetworkSpec {
+    NetworkSpec {
+        name: name.into(),
+        range: format!("10.0.{byte}.0/29"),
+        reserved: vec![format!("10.0.{byte}.5-10.0.{byte}.6")],
+        dns: vec![format!("10.0.{byte}.1")],
+        ..NetworkSpec::default()
+    }
+}
+
+fn vm(name: &str, (network, byte): (&str, u8), rng: &mut RngStream) -> JobSpec {
+    let mut spec = JobSpec { name: name.into(), ..vms::spec("1000000000", GUEST_MEMORY_MIN) };
+    let options = spec.steps[0].options.get_or_insert_default();
+    options.ports = vec![Port { name: "http".into(), number: 0 }];
+    let guest = options.guest.get_or_insert_default();
+    guest.ports = vec![GuestPort { name: "http".into(), number: 80 }];
+    guest.driver = if (name == GUESTS[0]) != rng.chance(50) { "firecracker" } else { "" }.into();
+    if rng.chance(950) {
+        guest.network = network.into();
+    }
+    if rng.chance(200) {
+        guest.address = format!("10.0.{byte}.{}", rng.range(1, 8));
+    }
+    spec
+}
+
+async fn perform(verb: Verb, client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Result<(), ClientError> {
+    let any = *rng.pick(&NETWORKS);
+    let guest = *rng.pick(&GUESTS);
+    match verb {
+        Verb::CreateNetwork => client.create_network(network(any)).await,
+        Verb::DeleteNetwork => client.delete_network(any.0).await,
+        Verb::Put => {
+            client.put_job(vm(guest, if rng.chance(700) { NETWORKS[0] } else { any }, rng), None).await.map(drop)
+        }
+        Verb::Stop => client.stop_job(guest, false).await.map(drop),
+        Verb::Delete => client.stop_job(guest, true).await.map(drop),
+        Verb::Move => {
+            let verb = volume_order::Verb::Move.into();
+            let order =
+                VolumeOrder { id: rng.bits().max(1), verb, suspends: rng.chance(400), ..VolumeOrder::default() };
+            client.order_volume(guest, order, |_| {}).await
+        }
+        // An operator makes sure that a lost guest is off. The cluster must refuse the address of any other.
+        Verb::Release => {
+            let Some(network) = client.list_networks().await?.pop().filter(|it| !it.allocations.is_empty()) else {
+                return Ok(());
+            };
+            let allocation = rng.pick(&network.allocations);
+            let address = Ipv4Addr::from(allocation.address);
+            if allocation.lost_on > 0 {
+                client.pause(WORKER_LEASE).await;
+            }
+            let user = cluster.world.ledger.user_of((NetworkId(network.id.into()), address));
+            match user.is_some_and(|(_, host)| allocation.lost_on > 0 || cluster.staying().all(|it| it.host.id != host))
+            {
+                true => Ok(()),
+                false => client.release_address(network.name(), address).await,
+            }
+        }
+        Verb::FlushFirewall => {
+            rng.pick(&cluster.members).host.overlay().iter().for_each(|overlay| overlay.flush());
+            Ok(())
+        }
+    }
+}
+
+/// Waits until all guests that can run do, and reach each other.
+async fn await_connected(client: &Client, cluster: &Cluster) -> Result<(), String> {
+    let settled = Patience::begin(SETTLED_MAX);
+    let mut connected = None;
+    loop {
+        match running_guests(client).await.map_err(|why| why.to_string()) {
+            Ok(guests) => {
+                let Err(why) = deliver_all(cluster, &guests) else { return Ok(()) };
+                let patience = connected.get_or_insert_with(|| Patience::begin(CONNECTED_MAX));
+                patience.pause(&format!("guests do not reach each other ({why})")).await?;
+            }
+            Err(why) => {
+                connected = None;
+                settled.pause(&format!("the guests of private networks do not run ({why})")).await?;
+            }
+        }
+    }
+}
+
+fn deliver_all(cluster: &Cluster, guests: &[(NetworkId, Ipv4Addr)]) -> Result<(), String> {
+    let mut pairs = guests.iter().flat_map(|a| guests.iter().filter(|b| a.0 == b.0).map(move |b| (a, b)));
+    pairs.try_for_each(|(a, b)| deliver(cluster, a.0, [a.1, b.1]))
+}
+
+/// The addresses of the running guests, as DNS has them. Fails while one that could run does not.
+async fn running_guests(client: &Client) -> Result<Vec<(NetworkId, Ipv4Addr)>, BoxError> {
+    let mut running = Vec::new();
+    for name in GUESTS {
+        let reply = client.get_job(name).await?;
+        let Some(interface) = reply.interface.filter(|_| reply.job.is_some_and(|job| !job.stopped)) else { continue };
+        let task = reply.instances.iter().rfind(|task| !task::is_ended(task)).ok_or(format!("{name} has no task"))?;
+        if !task.instance.as_ref().is_some_and(|it| it.healthy && !it.silent) || task.stop_wanted {
+            let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
+            let why = format!("{name}: {waits}; {:?}", task.attempts.last());
+            // Its volume is lost, it has no room, or it was suspended at another address.
+            match ["on no worker of this cluster", "short by", "was saved with"].iter().any(|it| why.contains(it)) {
+                true => continue,
+                false => return Err(why.into()),
+            }
+        }
+        let record =
+            client.get(format!("{RECORDS}{}/{name}", interface.network)).await?.ok_or("a record is missing")?;
+        let record: serde_json::Value = serde_json::from_slice(&record.value)?;
+        running.push((NetworkId(interface.network_id.into()), record["host"].as_str().unwrap_or_default().parse()?));
+    }
+    Ok(running)
+}
+
+/// Deletes all VMs and networks. Fails while anything of them is left.
+async fn remove_all(client: &Client, cluster: &Cluster) -> Result<(), BoxError> {
+    for name in GUESTS {
+        if client.get_job(name).await?.job.is_some_and(|job| !job.removed) {
+            client.stop_job(name, true).await?;
+        }
+    }
+    for network in client.list_networks().await? {
+        client.delete_network(network.name()).await?;
+    }
+    if let Some(record) = client.list(RECORDS).await?.first() {
+        return Err(format!("{record:?} is left").into());
+    }
+    let mut overlays = cluster.staying().filter_map(|member| Some((member.host.id, member.host.overlay()?)));
+    match overlays.find(|(_, overlay)| !overlay.kernel().topology.guests.is_empty()) {
+        Some((host, _)) => Err(format!("host {host} keeps its devices").into()),
+        None => Ok(()),
+    }
+}
