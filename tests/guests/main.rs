@@ -1,8 +1,10 @@
 //! Virtual machines, as a user types them, with the real QEMU. It needs qemu-system-x86, qemu-utils, busybox-static and cpio of Debian.
+//! The tests of private networks also need root, iproute2 and nftables.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(not(feature = "sim"))]
 
+mod networks;
 #[path = "../process/running.rs"]
 #[allow(dead_code)] // shared with the other tests of processes
 mod running;

@@ -1,0 +1,214 @@
+//! Private networks. Each machine is a network namespace of the test's own, without a route out.
+
+use std::fs;
+use std::process::{Command, Output};
+
+use tempfile::TempDir;
+
+use crate::running::{Running, text, until};
+use crate::signal_emulators;
+use crate::small::small_guest;
+
+/// Machine N has the address 192.168.77.N, and node N. The first has the switch, the server and the clients.
+const HUB: u8 = 1;
+const WORKERS: [u8; 2] = [2, 3];
+const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
+
+struct Lab(TempDir);
+
+#[track_caller]
+fn stdout(output: Output) -> String {
+    assert!(output.status.success(), "{output:?}");
+    text(&output.stdout).trim().into()
+}
+
+impl Lab {
+    fn new() -> Self {
+        let lab = Self(tempfile::tempdir().unwrap());
+        for machine in [HUB].into_iter().chain(WORKERS) {
+            let name = lab.namespace(machine);
+            stdout(Command::new("ip").args(["netns", "add", &name]).output().unwrap());
+            let cable = format!("ip link add port{machine} master eth0 up type veth peer name eth0 netns {name}");
+            lab.sh(HUB, if machine == HUB { "ip link add eth0 address 02:00:00:00:00:01 type bridge" } else { &cable });
+            lab.sh(
+                machine,
+                &format!("ip address add 192.168.77.{machine}/24 dev eth0; ip link set eth0 up; ip link set lo up"),
+            );
+        }
+        lab
+    }
+
+    fn namespace(&self, machine: u8) -> String {
+        format!("cairn{}-{machine}", self.0.path().file_name().unwrap().display())
+    }
+
+    fn on(&self, machine: u8) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace(machine)]).current_dir(self.0.path());
+        command
+    }
+
+    #[track_caller]
+    fn sh(&self, machine: u8, script: &str) -> String {
+        stdout(self.on(machine).args(["sh", "-ec", script]).output().unwrap())
+    }
+
+    fn start(&self, machine: u8) -> Running {
+        let role = if machine == HUB { "server --bootstrap" } else { "worker --join 192.168.77.1:7400" };
+        let options =
+            format!("start --insecure --data-dir n{machine} --listen 192.168.77.{machine}:7400 --role {role}");
+        let mut command = self.on(machine);
+        command.arg(CAIRN).args(options.split(' '));
+        Running::spawn(command)
+    }
+
+    fn cairn(&self, line: &str) -> Output {
+        let mut command = self.on(HUB);
+        command.args(["timeout", "120", CAIRN]).args(shlex::split(line).unwrap());
+        command.env("CAIRN_ENDPOINTS", "192.168.77.1:7400").output().unwrap()
+    }
+
+    #[track_caller]
+    fn done(&self, line: &str) -> String {
+        stdout(self.cairn(line))
+    }
+
+    #[track_caller]
+    fn refused(&self, line: &str, why: &str) {
+        let output = self.cairn(line);
+        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(why), "{line}: {output:?}");
+    }
+
+    /// Runs a script in the guest behind a published port. Empty if that does not answer.
+    fn guest(&self, from: u8, address: &str, script: &str) -> String {
+        let url = format!("http://{address}/cgi-bin/run");
+        let wget = ["timeout", "20", "busybox", "wget", "-Y", "off", "-qO-", "--post-data", script, &url];
+        text(&self.on(from).args(wget).output().unwrap().stdout).trim().into()
+    }
+
+    fn is_clean(&self, machine: u8) -> bool {
+        !self.sh(machine, "ip -brief link; nft list tables").contains("cairn")
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        for name in [HUB].into_iter().chain(WORKERS).map(|machine| self.namespace(machine)) {
+            let script = r#"ip netns pids "$0" | xargs -r kill -KILL; ip netns delete "$0""#;
+            let _ = Command::new("sh").args(["-c", script, &name]).status();
+        }
+    }
+}
+
+fn create(options: &str) -> String {
+    let guest = small_guest().display().to_string();
+    format!(
+        "vm create {options} --memory 128Mi --kernel '{guest}/vmlinuz' --initrd '{guest}/initrd.img' --append 'console=ttyS0 quiet'"
+    )
+}
+
+#[test]
+fn guests_reach_each_other_and_no_node() {
+    let lab = Lab::new();
+    let _server = lab.start(HUB);
+    let worker = lab.start(2);
+    lab.done("network create lan --range 10.42.0.0/24");
+    lab.done("network create dmz --range 10.43.0.0/24");
+    lab.done(&create("a --network lan --port 8001:80"));
+    lab.done(&create("b --network lan --port 8002:80 --address 10.42.0.9"));
+    lab.done(&create("c --network dmz --port 8003:80"));
+    let _other = lab.start(3);
+    let boot_of = |address| lab.guest(HUB, address, "cat /www/boot");
+    for address in ["192.168.77.2:8001", "192.168.77.2:8002", "192.168.77.2:8003"] {
+        until("the guest is up", || !boot_of(address).is_empty());
+    }
+    let b = boot_of("192.168.77.2:8002");
+    let in_a = |script: &str| lab.guest(HUB, "192.168.77.2:8001", script);
+    let a_reaches_b = || in_a("timeout 3 wget -qO- http://10.42.0.9/boot") == b;
+    assert!(a_reaches_b());
+    assert_eq!(in_a("cat /sys/class/net/eth0/mtu /sys/class/net/eth0/address"), "1450\n02:ca:0a:2a:00:02");
+
+    // A published port keeps the client's address, and also answers on the worker itself.
+    assert!(in_a("echo $REMOTE_ADDR").contains("192.168.77.1"));
+    assert_eq!(lab.guest(2, "127.0.0.1:8002", "cat /www/boot"), b);
+    assert_eq!(in_a("wget -qO- http://192.168.77.2:8002/boot"), b);
+
+    lab.done("vm move b --to 3 --suspend");
+    until("the address has moved", a_reaches_b);
+    assert_eq!(
+        in_a("wget -qO- --post-data 'head -c 3000000 /dev/zero' http://10.42.0.9/cgi-bin/run | wc -c"),
+        "3000000"
+    );
+
+    // The hub has no route to the guests, so this takes NAT.
+    fs::write(lab.0.path().join("hello"), "outside").unwrap();
+    lab.sh(HUB, "busybox httpd -p 8080 > /dev/null 2>&1");
+    assert_eq!(in_a("wget -qO- http://192.168.77.1:8080/hello"), "outside");
+    let is_refused =
+        |target: &str| in_a(&format!("timeout 5 wget -qO- http://{target}/health")).contains("No route to host");
+    for target in ["192.168.77.1:7400", "192.168.77.2:7400", "192.168.77.3:7400", "10.43.0.2"] {
+        assert!(is_refused(target), "{target}");
+    }
+    let ping = |source: &str| in_a(&format!("ping -c 1 -W 2 -I {source} 10.42.0.9 > /dev/null; echo $?"));
+    assert_eq!(in_a("ip address add 10.42.0.77/24 dev eth0; echo $?"), "0");
+    assert_eq!(["10.42.0.2", "10.42.0.77"].map(ping), ["0", "1"]);
+
+    lab.sh(2, "nft flush ruleset; for it in $(ls /sys/class/net | grep '^cairn-b'); do ip link delete $it; done");
+    until("the network is repaired", || a_reaches_b() && is_refused("192.168.77.2:7400"));
+
+    worker.kill();
+    assert!(a_reaches_b());
+    let worker = lab.start(2);
+    lab.done("vm delete c");
+    until("its bridge is gone", || !lab.sh(2, "ip route").contains("10.43."));
+    assert!(a_reaches_b());
+
+    worker.kill();
+    signal_emulators(&lab.0.path().join("n2"), "-KILL");
+    lab.done("vm delete b");
+    lab.done("vm delete a");
+    lab.refused("network delete lan", "in use by the VM a");
+    assert!(!lab.is_clean(2));
+    let _worker = lab.start(2);
+    until("nothing is left", || WORKERS.into_iter().all(|machine| lab.is_clean(machine)));
+    lab.done("network delete lan");
+}
+
+#[test]
+fn an_address_has_one_owner() {
+    let lab = Lab::new();
+    let _server = lab.start(HUB);
+    let worker = lab.start(2);
+    lab.done("network create lan --range 10.42.0.0/29 --reserve 10.42.0.2-10.42.0.5");
+    lab.done(&create("a --network lan"));
+    assert!(lab.done("kv get /skydns/internal/cairn/lan/a").contains(r#""host":"10.42.0.6""#));
+    for (line, why) in [
+        ("network create two --range 10.0.0.0/8".into(), "overlaps 10.42.0.0/29 of the network lan"),
+        ("network create two --range 192.168.0.0/16".into(), "contains the address 192.168.77.1:7400"),
+        ("network create two --range 10.1.0.5/24".into(), "write it as 10.1.0.0/24"),
+        ("network create lan --range 10.1.0.0/24".into(), "exists with other settings"),
+        ("network release lan 10.42.0.6".into(), "belongs to the VM a"),
+        (create("b --network lan"), "no address of 10.42.0.0/29 is free"),
+        (create("b --network lan --address 10.42.0.6"), "belongs to the VM a"),
+        (create("b --network lan --address 10.42.0.1"), "has 10.42.0.2 to 10.42.0.6"),
+        (create("b --network wan"), "network wan"),
+        (create("b --driver firecracker"), "uncompressed ELF kernel"),
+    ] {
+        lab.refused(&line, why);
+    }
+    lab.done("namespace create team");
+    lab.refused(&create("team:b --network lan --address 10.42.0.2"), "network lan in the namespace team");
+    lab.sh(2, "ip address add 10.9.0.1/16 dev eth0");
+    lab.done("network create clash --range 10.9.9.0/24");
+    lab.refused(&create("c --network clash"), "overlaps this worker's route to 10.9.0.0/16 on eth0");
+
+    worker.kill();
+    lab.done("cluster remove 2");
+    lab.done("vm delete a");
+    until("its address is held", || lab.done("network status lan").contains("held"));
+    lab.refused(&create("b --network lan --address 10.42.0.6"), "may still run on the removed worker 2");
+    stdout(lab.on(2).args([CAIRN, "reset", "--data-dir", "n2"]).output().unwrap());
+    assert!(lab.is_clean(2));
+    lab.done("network release lan 10.42.0.6");
+    assert!(!lab.done("network status lan").contains("10.42.0.6"));
+}
