@@ -133,7 +133,7 @@ impl Shim {
             let next = from_log.or_else(|| dir.snapshot_orders.get(dir.answers.len()).cloned().map(Into::into));
             if let Some(order) = next.filter(|_| self.order.is_none()) {
                 self.order = Some(order.token);
-                events.push_back(Event::Vm(vm::Event::Order(order)));
+                events.push_back(Event::Vm(vm::Event::Order(Box::new(order))));
             }
         }
         let killed = |signal| Event::Exited(Termination { signal: Some(signal), ..Termination::default() });

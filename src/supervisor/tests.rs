@@ -46,7 +46,12 @@ fn running_vm() -> Supervisor {
 }
 
 fn order(verb: Verb) -> Event {
-    Event::Vm(vm::Event::Order(VolumeOrder { token: 9, verb: verb.into(), snapshot: "s".into(), ..Default::default() }))
+    Event::Vm(vm::Event::Order(Box::new(VolumeOrder {
+        token: 9,
+        verb: verb.into(),
+        snapshot: "s".into(),
+        ..Default::default()
+    })))
 }
 
 fn finished(supervisor: &mut Supervisor, millis: u64, event: Event) -> (Reason, String) {

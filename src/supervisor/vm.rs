@@ -92,7 +92,7 @@ pub(crate) enum Event {
     Done(Result<Reply, String>),
     /// An order, with token 0 if it does not come from the log. The caller delivers each once, and the next only after
     /// [`Effect::Answer`].
-    Order(VolumeOrder),
+    Order(Box<VolumeOrder>),
 }
 
 /// An action for the caller.
@@ -265,7 +265,7 @@ impl Sequencer {
                     Err(error) => self.on_error(now, command, on_error, error),
                 }
             }
-            Event::Order(order) => assert!(self.order.replace(order).is_none(), "orders arrive one at a time"),
+            Event::Order(order) => assert!(self.order.replace(*order).is_none(), "orders arrive one at a time"),
         }
     }
 

@@ -112,11 +112,11 @@ impl Exchange {
         let answered = self.report.result.as_ref().map_or(0, |result| result.token);
         if let Some(order) = read_order(&self.dir).filter(|order| order.token > answered) {
             self.order = Some(Source::Log(order.token));
-            self.deliver(Event::Order(order));
+            self.deliver(Event::Order(Box::new(order)));
         } else if let Some((number, order)) = snapshots::take(&self.dir) {
             self.order = Some(Source::Call(number));
             match order {
-                Ok(order) => self.deliver(Event::Order(order.into())),
+                Ok(order) => self.deliver(Event::Order(Box::new(order.into()))),
                 Err(error) => self.answer = Some(Err(format!("cannot read the order: {error}"))),
             }
         }
