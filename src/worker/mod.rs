@@ -18,11 +18,14 @@ pub(crate) mod downloads;
 mod executor;
 mod health_changes;
 mod launch;
+mod lease;
 pub(crate) mod mask;
 mod networks;
 mod offer;
 mod offload;
+mod outputs;
 pub(crate) mod resolve;
+mod rounds;
 pub(crate) mod template;
 mod trace;
 pub(crate) mod transfer;
@@ -31,40 +34,28 @@ mod volumes;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_worker::*;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
-use tokio::sync::{mpsc, oneshot};
+use futures_util::future::BoxFuture;
 
 use self::blobs::BlobStore;
 use self::downloads::Downloads;
-use self::executor::{Executor, Goal, Job, Observed, Wanted};
 pub(crate) use self::launch::TOKEN_VARIABLE;
-use self::launch::launch;
-use self::mask::Masks;
+use self::lease::Lease;
 use self::networks::Networks;
 pub use self::offer::Offer;
 use self::offload::Offload;
+pub use self::outputs::{Outputs, outputs};
 use self::transfer::VolumeStore;
 use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, Token};
-use crate::io::{Channel, Clock, Found, Io, Launch, LaunchRequest, LogPiece, Overlay, SnapshotOrder, TaskHandle, own};
-use crate::limits::{
-    CONTROL_PERIOD, EXIT_MESSAGE_BYTES_MAX, FEATURES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, KEPT_LEASE,
-    REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_AWAY, WORKER_JOBS_MAX, WORKER_LEASE, WORKER_PAUSE, WORKER_PERIOD,
-    WORKER_RENEWAL,
-};
-use crate::metrics::spans::{self, Tracer};
-use crate::proto::v1::{
-    Exit, FilesProgress, NetworkPeers, Port, RegisterWorker, RenewWorker, Reply, ReportAttempt, ReportHealth,
-    SetWorkerStatus, Snapshot, Task, TaskPhase, TemplateChange, TemplateStatus, VolumeWork, WorkerStatus,
-    command::Kind, exit::Reason, reply,
-};
-use crate::state::{self, command, credential, network, service, task};
+use crate::io::{Channel, Io, Overlay, TaskHandle};
+use crate::limits::{REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_PAUSE};
+use crate::metrics::spans::Tracer;
+use crate::proto::v1::{NetworkPeers, Reply, SetWorkerStatus, Task, VolumeWork, WorkerStatus, command::Kind, reply};
+use crate::state::{command, service, task};
 use crate::time::Monotonic;
 
 /// What workers of this version can do, if their launcher has a volume store.
@@ -171,86 +162,6 @@ pub trait Desired: Send + Sync + 'static {
     fn execute(&self, kind: Kind, patience: Duration) -> BoxFuture<'_, Result<reply::Kind, Refusal>>;
 }
 
-/// The way to the output of the attempts that were here. Cheap to copy.
-#[derive(Clone)]
-pub struct Outputs(mpsc::Sender<Job>);
-
-impl Outputs {
-    /// A piece of an attempt's output from an offset on; `None` if there is no such attempt here.
-    pub async fn read(&self, token: Token, offset: u64) -> Option<LogPiece> {
-        self.read_as(token, offset, false).await
-    }
-
-    /// The same; a reader that `holds` the program has had everything before the offset, and the program waits for it rather than have
-    /// output dropped. To be [released](Self::release).
-    pub async fn read_as(&self, token: Token, offset: u64, holds: bool) -> Option<LogPiece> {
-        let (reply, answer) = oneshot::channel();
-        self.0.send(Job::Read { token, offset, holds, reply }).await.ok()?;
-        answer.await.ok()?
-    }
-
-    /// Types something at the console of a virtual machine. Says whether it runs here.
-    pub async fn type_keys(&self, token: Token, keys: Bytes) -> bool {
-        let (reply, answer) = oneshot::channel();
-        self.0.send(Job::Type { token, keys, reply }).await.is_ok() && answer.await.unwrap_or(false)
-    }
-
-    /// Has something done with the snapshots of a virtual machine, and waits for that.
-    ///
-    /// # Errors
-    /// Why it was not done; `None`: it does not run here.
-    pub async fn order(
-        &self,
-        clock: &dyn Clock,
-        token: Token,
-        order: SnapshotOrder,
-    ) -> Result<Vec<Snapshot>, Option<String>> {
-        let ask = async |job: Job| self.0.send(job).await.map_err(|_| None);
-        let (reply, given) = oneshot::channel();
-        ask(Job::Order { token, order, reply }).await?;
-        let number = given.await.ok().flatten().ok_or(None)?;
-        loop {
-            let (reply, came) = oneshot::channel();
-            ask(Job::Answer { token, number, reply }).await?;
-            match came.await.ok().flatten().ok_or(None)? {
-                Some(answer) => return answer.map_err(Some),
-                None => clock.sleep(WORKER_PERIOD).await,
-            }
-        }
-    }
-
-    /// Lets a program go on without its reader.
-    pub fn release(&self, token: Token) {
-        // If too much waits, the program waits a little longer, too.
-        let _ = self.0.try_send(Job::Release { token });
-    }
-}
-
-/// Starts the owner of this machine's processes; `None` if nothing may be run here.
-pub fn outputs(io: &Io) -> Option<Outputs> {
-    let launcher = io.launcher.clone()?;
-    Some(Outputs(own(&*io.spawn, "worker", Executor::new(launcher, io.clock.clone()), WORKER_JOBS_MAX)))
-}
-
-/// A lease: in which epoch, and until when by this worker's clock.
-#[derive(Clone, Copy)]
-struct Lease {
-    epoch: u64,
-    ends: Monotonic,
-}
-
-/// The attempts that one round has found, with their tasks, in an epoch of this worker.
-#[derive(Default)]
-struct Round {
-    epoch: u64,
-    found: Vec<(Task, Found)>,
-    templates: BTreeMap<Token, TemplateStatus>,
-    /// Some attempt waits for its files.
-    is_preparing: bool,
-    /// What the state does not know yet of those attempts.
-    progress: Vec<FilesProgress>,
-}
-
 struct Shared {
     io: Io,
     id: NodeId,
@@ -339,8 +250,8 @@ impl Worker {
         };
         let shared = Arc::new(shared);
         let spawn = &shared.io.spawn;
-        let lease = spawn.spawn("worker lease", Box::pin(keep_lease(shared.clone())));
-        let rounds = spawn.spawn("worker rounds", Box::pin(run_rounds(shared.clone())));
+        let lease = spawn.spawn("worker lease", Box::pin(lease::keep(shared.clone())));
+        let rounds = spawn.spawn("worker rounds", Box::pin(rounds::run(shared.clone())));
         let volumes = spawn.spawn("worker volumes", Box::pin(volumes::keep(shared.clone())));
         let keep = |overlay| spawn.spawn("worker networks", Box::pin(networks::keep(shared.clone(), overlay)));
         let networks = shared.overlay.clone().map(keep);
@@ -363,10 +274,10 @@ impl Worker {
         self.shared.is_watched.store(true, Ordering::Relaxed);
     }
 
-    /// Takes nothing new, and leaves what runs to the next life of this worker, which must come within [`KEPT_LEASE`]: what it has not taken
+    /// Takes nothing new, and leaves what runs to the next life of this worker, which must come within [`KEPT_LEASE`](crate::limits::KEPT_LEASE): what it has not taken
     /// over by then ends. Where that cannot be arranged, it [drains](Self::drain).
     pub async fn leave(self, patience: Duration) {
-        match self.shared.io.clock.timeout(patience, self.shared.keep()).await {
+        match self.shared.io.clock.timeout(patience, self.shared.extend_for_restart()).await {
             Ok(Ok(())) => {}
             Ok(Err(refusal)) => {
                 tracing::warn!(?refusal, "tasks cannot be kept, and are ended");
@@ -439,40 +350,6 @@ impl Shared {
         done.map(|_| ())
     }
 
-    /// Gets a lease for what runs that lasts until the next life, and gives it to all of that.
-    async fn keep(self: &Arc<Self>) -> Result<(), Refusal> {
-        self.set_status(WorkerStatus::Draining).await?;
-        let Some(Lease { epoch, .. }) = *self.lease() else {
-            return Err(Refusal::Failed("this worker has no lease".into()));
-        };
-        let clock = &self.io.clock;
-        // A new cluster learns to keep tasks a moment after it was founded.
-        let until = clock.now() + 4 * CONTROL_PERIOD;
-        let (sent, lease) = loop {
-            let sent = clock.now();
-            let renew = RenewWorker {
-                worker: self.id.0,
-                epoch,
-                registered: None,
-                keep_ms: KEPT_LEASE.as_millis() as u64,
-                number: 0,
-            };
-            match self.desired.execute(Kind::RenewWorker(renew), REQUEST_TIMEOUT).await? {
-                reply::Kind::WorkerLease(lease) if lease.lease_ms > WORKER_LEASE.as_millis() as u64 => {
-                    break (sent, lease);
-                }
-                _ if clock.now() < until => clock.sleep(TICK).await,
-                other => return Err(Refusal::Failed(format!("the cluster keeps no tasks: {other:?}"))),
-            }
-        };
-        let ends = sent + Duration::from_millis(lease.lease_ms).min(KEPT_LEASE);
-        *self.lease() = Some(Lease { epoch, ends });
-        match self.look().await {
-            Ok(_) => Ok(()),
-            Err(fault) => Err(Refusal::Failed(fault.to_string())),
-        }
-    }
-
     fn lease(&self) -> std::sync::MutexGuard<'_, Option<Lease>> {
         self.lease.lock().expect("no code panics while it holds the lease")
     }
@@ -481,276 +358,8 @@ impl Shared {
         self.downloads.lock().expect("no code panics while it holds the downloads")
     }
 
-    /// Registers, or renews the lease. Counted from before the request was sent: whatever the cluster counts from is
-    /// later.
-    async fn renew(&self, number: u64) -> Result<(), Refusal> {
-        let clock = &self.io.clock;
-        // Whoever has not caught up, or cannot look after its attempts, must not be given any.
-        match clock.timeout(WORKER_RENEWAL, self.desired.up_to_date()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(why)) => return Err(Refusal::Failed(format!("this worker is not up to date: {why}"))),
-            Err(_) => return Err(Refusal::Failed("this worker is not up to date".into())),
-        }
-        let looked = *self.looked.lock().expect("no code panics while it holds the time");
-        if looked.is_none_or(|at| clock.now().since(at) >= WORKER_LEASE / 2) {
-            return Err(Refusal::Failed("this worker's attempts cannot be looked after".into()));
-        }
-        // A registration gives instances their addresses back, and makes the reports of the old epoch void.
-        if !self.has_reported.load(Ordering::Relaxed) {
-            return Err(Refusal::Failed("this worker has not yet reported the instances that have ended".into()));
-        }
-        // A feature that is missing for a moment would end the instances of `count = "all"`.
-        if self.io.launcher.as_ref().is_some_and(|launcher| !launcher.is_probed()) {
-            return Err(Refusal::Failed("this worker is still trying its drivers".into()));
-        }
-        let before = *self.lease();
-        if before.is_none() && self.draining.load(Ordering::Relaxed) {
-            return Err(Refusal::Failed("this worker is leaving".into()));
-        }
-        if before.is_none() && !self.hastened.load(Ordering::Relaxed) {
-            let (reply, done) = oneshot::channel();
-            let _ = self.hands.0.send(Job::Hasten { deadline: clock.now() + WORKER_LEASE, reply }).await;
-            if done.await != Ok(true) {
-                return Err(Refusal::Failed("what an earlier life has left cannot be looked after".into()));
-            }
-            self.hastened.store(true, Ordering::Relaxed);
-        }
-        let sent = clock.now();
-        let worker = self.id.0;
-        let (launcher, mut features) = (self.io.launcher.as_ref(), self.config.features.clone());
-        let found = launcher.map(|launcher| launcher.features()).unwrap_or_default();
-        let room = FEATURES_MAX.saturating_sub(features.len());
-        features.extend(found.into_iter().filter(|name| !self.config.features.contains(name)).take(room));
-        let volumes = launcher.map(|launcher| launcher.volumes()).unwrap_or_default();
-        let machine = launcher.map(|launcher| launcher.resources()).unwrap_or_default();
-        let (capacity, life) = (Some(self.offer.capacity(self.config.capacity, machine)), self.life);
-        let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
-        let register =
-            RegisterWorker { worker, capacity, features, life, understands, volumes, counted: self.offer.counted() };
-        let kind = match before {
-            Some(Lease { epoch, .. }) => {
-                Kind::RenewWorker(RenewWorker { worker, epoch, registered: Some(register), keep_ms: 0, number })
-            }
-            None => Kind::RegisterWorker(register),
-        };
-        match self.desired.execute(kind, WORKER_RENEWAL).await? {
-            reply::Kind::WorkerLease(lease) => {
-                if let Some(launcher) = launcher {
-                    lease.discard.iter().for_each(|volume| launcher.discard(volume));
-                }
-                let span = Duration::from_millis(lease.lease_ms).min(WORKER_LEASE);
-                let (epoch, ends) = (lease.epoch, sent + span);
-                let mut lease = self.lease();
-                // One that was got to be kept lasts longer.
-                if lease.is_none_or(|before| before.epoch != epoch || before.ends < ends) {
-                    *lease = Some(Lease { epoch, ends });
-                }
-                Ok(())
-            }
-            other => Err(Refusal::Failed(format!("an answer of another kind: {other:?}"))),
-        }
-    }
-
-    /// Until when what a look shows may run; `None` for nothing may begin or go on.
-    fn deadline(&self, look: &Look) -> Option<Monotonic> {
-        // What was seen before the lease's epoch may still have tasks that were given to others since.
-        let lease = self.lease().filter(|lease| Some(lease.epoch) == look.epoch && lease.ends > self.io.clock.now());
-        lease.map(|lease| lease.ends)
-    }
-
-    fn stop_reason(&self, task: &Task) -> Option<Reason> {
-        let is_removed = self.removed.load(Ordering::Relaxed);
-        let drains = self.draining.load(Ordering::Relaxed) && !self.is_left(task, is_removed);
-        match (task.stop_wanted, task.suspend_wanted) {
-            (true, true) => Some(Reason::Suspended),
-            (true, false) => Some(Reason::Stopped),
-            (false, _) => drains.then_some(Reason::Drained),
-        }
-    }
-
     /// Whether a task runs on when this worker leaves.
     fn is_left(&self, task: &Task, is_removed: bool) -> bool {
         service::lasts(task) && !is_removed && !self.config.ends_services
-    }
-
-    /// Compares what should be with what is, once. Says what is.
-    async fn look(self: &Arc<Self>) -> Result<Round, Fault> {
-        // What nobody looks after ends with its deadline.
-        let Some(look) = self.desired.look()? else { return Ok(Round::default()) };
-        let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
-        self.networks.follow(&tasks);
-        let wanted = tasks.iter().filter_map(|task| {
-            let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
-            let span = self.tracer.as_ref().and_then(|_| trace::context(task));
-            launch.env.extend(span.map(|span| (spans::VARIABLE.into(), span.to_string())));
-            let has_role = !credential::role_of(task).is_empty();
-            let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len()) + usize::from(has_role);
-            let lacks = match &*task.missing_key {
-                "" if task.inputs.is_none() && !state::template::of(task).is_empty() => Some(String::new()),
-                "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| self.networks.obstacle(task)),
-                key => Some(format!("the key {key} is missing, which it needs as a secret")),
-            };
-            let placement = task.instance.as_ref().and_then(|instance| instance.placement.clone());
-            let options = task.options.clone().unwrap_or_default();
-            let interface = network::interface(task).cloned();
-            let request = LaunchRequest { launch, options, placement, inputs: task.inputs.clone(), interface };
-            let begun = task.phase() == TaskPhase::Running;
-            let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
-            Some(Wanted { request, lacks, begun, stop, kills: task.kill_wanted, only_prepares })
-        });
-        let (reply, found) = oneshot::channel();
-        let unfetched = self.downloads().failures();
-        let job =
-            Job::Round { goal: Goal { wanted: wanted.collect(), deadline, may_begin: look.live, unfetched }, reply };
-        if self.hands.0.send(job).await.is_err() {
-            return Ok(Round::default());
-        }
-        let Ok(Observed { attempts, templates, lacking, mut progress }) = found.await else {
-            return Ok(Round::default());
-        };
-        if let Some(store) = &self.files {
-            progress.extend(self.downloads().follow((&self.io, &self.desired, store), &lacking));
-        }
-        *self.looked.lock().expect("no code panics while it holds the time") = Some(self.io.clock.now());
-        let has = |task: &&Task, token: Token| task::current(task).is_some_and(|attempt| attempt.token == token.0);
-        let of_task = |found: Found| Some((tasks.iter().find(|task| has(task, found.token))?.clone(), found));
-        let news = |task: &Task| {
-            let token = task::current(task)?.token;
-            let text = task::cut(progress.get(&Token(token))?, TROUBLE_BYTES_MAX);
-            (task::progress(task) != Some(text)).then(|| FilesProgress { task: task.id, token, text: text.into() })
-        };
-        Ok(Round {
-            epoch,
-            found: attempts.into_iter().map(|found| self.networks.observe(found)).filter_map(of_task).collect(),
-            templates,
-            is_preparing: !progress.is_empty(),
-            progress: tasks.iter().filter_map(news).take(HEALTH_CHANGES_MAX).collect(),
-        })
-    }
-
-    /// Reports the health, templates and progress that differ from the state's, in one command. True if there were any.
-    async fn report_health(&self, round: &Round, causes: &mut health_changes::Causes) -> bool {
-        let Round { epoch, found, templates, progress, .. } = round;
-        // Causes came with the same format as volumes.
-        let changes = causes.changes(found, self.io.clock.now(), || matches!(self.desired.volumes(), Ok(Some(_))));
-        let outdated = found.iter().filter_map(|(task, found)| {
-            let status = templates.get(&found.token).filter(|_| task.phase() == TaskPhase::Running)?;
-            let is_news = *status != task.instance.as_ref()?.templates.clone().unwrap_or_default();
-            is_news.then(|| TemplateChange { task: task.id, token: found.token.0, status: Some(status.clone()) })
-        });
-        let templates: Vec<_> = outdated.take(HEALTH_CHANGES_MAX).collect();
-        if changes.is_empty() && templates.is_empty() && progress.is_empty() {
-            return false;
-        }
-        // What does not get through is told again.
-        let report = ReportHealth { worker: self.id.0, epoch: *epoch, changes, templates, progress: progress.clone() };
-        if let Err(refusal) = self.desired.execute(Kind::ReportHealth(report), WORKER_RENEWAL).await {
-            tracing::info!(?refusal, "a change of health did not get through");
-        }
-        true
-    }
-
-    /// Tells the cluster of an attempt that was seen in an epoch. True if it need not be told again.
-    async fn report(&self, epoch: u64, task: &Task, found: Found) -> bool {
-        let ports = found.ports.into_iter().map(|(name, number)| Port { name, number: number.into() }).collect();
-        let lacks_volume = found.exit.is_some() && volumes::is_uncreated(self, task).await;
-        // The shim knows the values of its start; a template may have read others since.
-        let masks = Masks::of_inputs(task.inputs.as_ref());
-        let mask = |text: &str| task::cut(&masks.apply(text), EXIT_MESSAGE_BYTES_MAX).to_owned();
-        let exit = found.exit.map(|exit| Exit { message: mask(&exit.message), ..exit });
-        let report = ReportAttempt { task: task.id, token: found.token.0, exit, epoch, ports, lacks_volume };
-        // Briefly: meanwhile nothing is extended.
-        match self.desired.execute(Kind::ReportAttempt(report), WORKER_RENEWAL).await {
-            // It has another epoch since: what is seen in that is said again.
-            Err(Refusal::Rejected(Reject::Conflict(_))) => false,
-            Ok(_) | Err(Refusal::Rejected(_)) => true,
-            Err(Refusal::Failed(why)) => {
-                sometimes!("a report had to be repeated");
-                tracing::info!(token = %found.token, why, "a report did not get through");
-                false
-            }
-        }
-    }
-}
-
-/// Keeps the lease for as long as the worker lives.
-async fn keep_lease(shared: Arc<Shared>) {
-    let clock = shared.io.clock.clone();
-    // In a new cluster the state can note all that a worker says of itself only a moment after its first registration.
-    let mut soon = 5_u32;
-    for number in 1.. {
-        let next = clock.now() + if soon > 0 { WORKER_RENEWAL / 5 } else { WORKER_RENEWAL };
-        match shared.renew(number).await {
-            Ok(()) => {
-                soon = soon.saturating_sub(1);
-                clock.sleep_until(next).await;
-            }
-            Err(Refusal::Rejected(Reject::WorkerOffline(_))) if shared.lease().take().is_some() => {
-                sometimes!("a worker registered again after its lease had ended");
-                tracing::warn!("this worker's lease has ended; it registers again");
-            }
-            Err(refusal) => {
-                tracing::info!(?refusal, "the worker's lease was not renewed");
-                clock.sleep(TICK).await;
-            }
-        }
-    }
-}
-
-/// Looks after the attempts whenever their tasks have changed or one has ended, and now and then.
-async fn run_rounds(shared: Arc<Shared>) {
-    let clock = shared.io.clock.clone();
-    // What was seen from before this life may give what has run and was reported.
-    while !matches!(clock.timeout(REQUEST_TIMEOUT, shared.desired.up_to_date()).await, Ok(Ok(()))) {
-        clock.sleep(TICK).await;
-    }
-    let mut seen = Index(0);
-    // What was told of each attempt: that it runs, or that it ended.
-    let mut told: BTreeMap<Token, bool> = BTreeMap::new();
-    let mut health_told = clock.now();
-    let mut causes = health_changes::Causes::default();
-    loop {
-        let round = match shared.look().await {
-            Ok(round) => round,
-            Err(fault) => return shared.io.spawn.fail_stop(fault),
-        };
-        if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round, &mut causes).await {
-            health_told = clock.now();
-        }
-        let Round { epoch, found, is_preparing, .. } = round;
-        told.retain(|token, _| found.iter().any(|(_, found)| found.token == *token));
-        let period = if found.is_empty() && !is_preparing { WORKER_PERIOD * 10 } else { WORKER_PERIOD };
-        let has_ended = |(task, found): &&(Task, Found)| task.instance.is_some() && found.exit.is_some();
-        let ended: Vec<Token> = found.iter().filter(has_ended).map(|(_, found)| found.token).collect();
-        let news = found.into_iter().filter(|(task, found)| match (&found.exit, told.get(&found.token)) {
-            (Some(_), told) => told != Some(&true),
-            (None, told) => told.is_none() && task.phase() == TaskPhase::Assigned,
-        });
-        let reports = news.map(|(task, found)| {
-            let (token, ended, shared) = (found.token, found.exit.is_some(), &shared);
-            let traced = shared.tracer.as_ref().zip(found.exit.as_ref());
-            let span = traced.and_then(|(tracer, exit)| Some((tracer, trace::span(&task, exit, clock.wall())?)));
-            async move {
-                let is_told = shared.report(epoch, &task, found).await;
-                if let Some((tracer, span)) = span.filter(|_| is_told) {
-                    tracer.record(span);
-                }
-                is_told.then_some((token, ended))
-            }
-        });
-        told.extend(join_all(reports).await.into_iter().flatten());
-        let has_looked = shared.looked.lock().expect("no code panics while it holds the time").is_some();
-        if has_looked && ended.iter().all(|token| told.get(token) == Some(&true)) {
-            shared.has_reported.store(true, Ordering::Relaxed);
-        }
-        let exited =
-            shared.io.launcher.as_ref().map_or_else(|| Box::pin(std::future::pending()) as _, |it| it.exited());
-        tokio::select! {
-            biased;
-            index = shared.desired.changed(seen) => seen = index,
-            () = exited => {}
-            () = shared.networks.settled.notified() => {}
-            () = clock.sleep(period) => {}
-        }
     }
 }

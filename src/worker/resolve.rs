@@ -79,7 +79,7 @@ mod tests {
             phase: TaskPhase::Assigned.into(),
             ..Default::default()
         };
-        let request = LaunchRequest { options, ..super::super::launch(&task).unwrap().into() };
+        let request = LaunchRequest { options, ..super::super::launch::launch(&task).unwrap().into() };
         let directories = Directories { volumes: "/v".into(), templates: "/t".into() };
         let launch = resolve(&request, vec![("db".into(), 5432)], &directories).unwrap().0.launch;
         assert_eq!(lookup(&launch.env, "DIR").unwrap(), "/v/my-data/pg $HOME");
