@@ -16,7 +16,7 @@ use super::{dns_prefix, find, interface, invalid, not_found, write};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::limits::NETWORK_ADDRESSES_MAX;
-use crate::proto::v1::{Allocation, Guest, Interface, JobSpec, Network, Task, exit::Reason};
+use crate::proto::v1::{Allocation, Guest, Interface, JobSpec, Network, Shape, Task, exit::Reason};
 use crate::state::machine::Apply;
 use crate::state::table::Read;
 use crate::state::{job, kv, member, namespace, service, vm};
@@ -48,6 +48,12 @@ impl Network {
 /// The interface of a job whose specification in force is `spec`.
 pub(in crate::state) fn of_job(rows: &impl Read, spec: &JobSpec) -> Result<Option<Interface>, Fault> {
     find(rows, network_of(spec))?.map_or(Ok(None), |network| network.interface(&spec.name))
+}
+
+/// The shape that a VM's next attempt has, with the address that its specification may leave open.
+pub(in crate::state) fn shape(rows: &impl Read, spec: &JobSpec) -> Result<Option<Shape>, Fault> {
+    let address = of_job(rows, spec)?.map(|interface| interface.ip().to_string()).unwrap_or_default();
+    Ok(vm::of(spec).map(|guest| Shape { address, ..Shape::of(guest) }))
 }
 
 /// Decides which address a job has after a put.

@@ -17,13 +17,14 @@ use crate::ids::{NodeId, TaskId};
 use crate::limits::{MOVE_PATIENCE, ORDERS_KEPT, ORDERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
-    CopyRole, JobSpec, OrderVolume, OrderVolumeReply, Progress, Resources, Shape, StopJob, Task, TaskSpec, Volume,
+    CopyRole, JobSpec, OrderVolume, OrderVolumeReply, Progress, Resources, StopJob, Task, TaskSpec, Volume,
     VolumeOrder, VolumeReport, Worker, WorkerStatus,
 };
 use crate::state::machine::Apply;
+use crate::state::network::allocation;
 use crate::state::scheduling::Near;
 use crate::state::table::Read;
-use crate::state::{job, room, scheduling, service, task, vm, worker};
+use crate::state::{job, room, scheduling, service, task, worker};
 use crate::time::ClusterTime;
 
 impl VolumeOrder {
@@ -253,7 +254,7 @@ pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), 
         let job = job::find(&apply.rows, &volume.job)?;
         let spec = job.map(|job| job::spec(&apply.rows, &job)).transpose()?.unwrap_or_default();
         let order = &mut volume.orders[0];
-        order.shape = vm::of(&spec).map(Shape::of);
+        order.shape = allocation::shape(&apply.rows, &spec)?;
         order.token = draw_token(apply);
         order.progress_ms = apply.head.cluster_time_ms;
         if let Some(task) = running(&apply.rows, volume)?.filter(|_| is_move) {
