@@ -16,7 +16,7 @@ use crate::metrics::{Labelled, Streams};
 use crate::proto::v1::{Head, JobSummary, ListJobs, RunPhase, Task, TaskPhase};
 use crate::server::Server;
 use crate::state::table::{self, Table, View};
-use crate::state::{job, machine, service, task, workflow};
+use crate::state::{job, machine, network, service, task, workflow};
 use crate::time::ClusterTime;
 
 /// Metrics for one answer.
@@ -75,6 +75,7 @@ impl Census {
         census.count_tasks(&head, &rows)?;
         census.count_jobs(&rows)?;
         census.count_runs(&rows)?;
+        census.count_addresses(&rows)?;
         Ok(census)
     }
 
@@ -141,6 +142,19 @@ impl Census {
             failed.get_or_create(&[("workflow", name.clone())]).inc_by(count);
         }
         self.0.register("workflow_runs_failed", "Runs that have failed", failed);
+        Ok(())
+    }
+
+    fn count_addresses(&mut self, rows: &View) -> Result<(), Fault> {
+        let (mut free, mut held) = (Vec::new(), Vec::new());
+        let all = network::all(rows)?;
+        // Names of networks are labels of DNS: they need no escaping.
+        for network in &all {
+            free.push((network.name(), network.free_count()?));
+            held.push((network.name(), network.allocations.iter().filter(|it| it.job.is_empty()).count() as u64));
+        }
+        self.add("network_addresses_free", "Addresses that new VMs can get", "network", free);
+        self.add("network_addresses_held", "Addresses that wait for `cairn network release`", "network", held);
         Ok(())
     }
 

@@ -127,7 +127,7 @@ fn summary(network: &Network) -> Result<Value, Failure> {
         "range": spec.range,
         "gateway": gateway(pool.range),
         "taken": network.allocations.len(),
-        "free": pool.free(&network.allocations).iter().map(|free| free.end() - free.start() + 1).sum::<u32>(),
+        "free": network.free_count()?,
         "reserved": spec.reserved,
         "dns": spec.dns,
         "domain": domain(&spec.name),

@@ -22,7 +22,7 @@ use super::table::{self, Read, Table, View};
 use super::{job, kv, member, namespace, task};
 use crate::error::{Context, Fault, Reject};
 use crate::ids::{NetworkId, NodeId};
-use crate::limits::{NETWORK_DNS_MAX, NETWORKS_MAX};
+use crate::limits::{NETWORK_ADDRESSES_MAX, NETWORK_DNS_MAX, NETWORKS_MAX};
 use crate::proto::v1::change_network::{self, Release};
 use crate::proto::v1::{
     ChangeNetwork, ChangeNetworkReply, Interface, MemberRole, Network, NetworkPeer, NetworkPeers, NetworkSpec, Task,
@@ -67,6 +67,12 @@ impl Network {
 
     pub(crate) fn pool(&self) -> Result<Pool, Fault> {
         Pool::of(&self.spec.clone().unwrap_or_default()).context(|| format!("read the network {}", self.name()))
+    }
+
+    /// How many more VMs get an address without naming one.
+    pub(crate) fn free_count(&self) -> Result<u64, Fault> {
+        let free: u32 = self.pool()?.free(&self.allocations).iter().map(|free| free.end() - free.start() + 1).sum();
+        Ok(u64::from(free).min(NETWORK_ADDRESSES_MAX.saturating_sub(self.allocations.len()) as u64))
     }
 }
 
