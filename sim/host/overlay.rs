@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard};
 
-use crate::ids::{NetworkId, Token};
-use crate::io::{Overlay, RngStream, Topology};
+use crate::ids::Token;
+use crate::io::{Overlay, RngStream, Shortfall, Topology};
 use crate::proto::v1::Interface;
 
 /// How many of 1,000 reconciliations begin a streak of failures.
 const FAILS_PERMILLE: u64 = 60;
+/// How many of 1,000 lookups of a peer's name fail.
+const UNRESOLVED_PERMILLE: u64 = 100;
 
 pub(crate) struct SimOverlay(Mutex<Kernel>);
 
@@ -51,7 +53,7 @@ impl SimOverlay {
 }
 
 impl Overlay for SimOverlay {
-    fn reconcile(&self, wanted: &Topology) -> io::Result<BTreeMap<NetworkId, String>> {
+    fn reconcile(&self, wanted: &Topology) -> io::Result<Shortfall> {
         let Kernel { topology, taps, faults, failures_left } = &mut *self.kernel();
         taps.retain(|_, tap| wanted.guests.iter().any(|guest| guest.interface == *tap));
         if let Some(rng) = faults {
@@ -61,6 +63,11 @@ impl Overlay for SimOverlay {
             }
         }
         topology.clone_from(wanted);
-        Ok(BTreeMap::new())
+        let mut fails = |_: &mut _| faults.as_mut().is_some_and(|rng| rng.chance(UNRESOLVED_PERMILLE));
+        let unresolved = topology.others.peers.extract_if(.., &mut fails);
+        Ok(Shortfall {
+            unreached: unresolved.map(|peer| (peer.node, "no such name".into())).collect(),
+            ..Shortfall::default()
+        })
     }
 }

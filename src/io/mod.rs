@@ -35,7 +35,7 @@ pub use launcher::{
 };
 pub(crate) use launcher::{lookup, port_variables, substitute, variable, vm_readiness};
 pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
-pub use overlay::{LocalGuest, Overlay, Topology};
+pub use overlay::{LocalGuest, Overlay, Shortfall, Topology};
 pub(crate) use rng::scale;
 pub use rng::{Rng, RngStream};
 pub use spawn::{BlockingLoop, Process, Spawn, TaskHandle, Wanted, Worker, own};

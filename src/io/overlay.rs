@@ -28,12 +28,22 @@ pub struct LocalGuest {
     pub forwards: Vec<(u16, u16)>,
 }
 
+/// What a reconciliation could not do.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Shortfall {
+    /// The networks that could not be set up, each with the cause.
+    pub failed: BTreeMap<NetworkId, String>,
+    /// The advertised addresses of peers that no tunnel leads to, each with the cause.
+    pub unreached: BTreeMap<String, String>,
+}
+
 /// One machine's part of all private networks. It outlives the node, as VMs do, and is gone after a reboot.
 pub trait Overlay: Send + Sync + 'static {
-    /// Creates, repairs and removes whatever differs from `topology`, without disturbing the rest. Returns the networks
-    /// that could not be set up, each with the cause. It blocks, so only a dedicated thread calls it.
+    /// Creates, repairs and removes whatever differs from `topology`, without disturbing the rest. It blocks, so only a
+    /// dedicated thread calls it.
     ///
     /// # Errors
     /// An I/O error that may concern all networks. Any part of the work may be done.
-    fn reconcile(&self, topology: &Topology) -> io::Result<BTreeMap<NetworkId, String>>;
+    fn reconcile(&self, topology: &Topology) -> io::Result<Shortfall>;
 }

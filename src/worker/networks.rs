@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 
 use super::Shared;
 use super::offload::Offload;
-use crate::ids::Token;
+use crate::ids::{NetworkId, Token};
 use crate::io::{Found, LocalGuest, Overlay, Topology};
-use crate::proto::v1::{NetworkPeers, Task};
+use crate::proto::v1::{NetworkPeer, NetworkPeers, Task};
 use crate::state::{network, task, vm};
 
 /// How often the peers are read.
@@ -36,6 +36,8 @@ pub(super) struct Networks {
 struct Inner {
     guests: Option<BTreeMap<Token, LocalGuest>>,
     results: BTreeMap<Token, Result<(), String>>,
+    /// For each network that lacks a tunnel, one such peer and the cause.
+    unreached: BTreeMap<NetworkId, String>,
 }
 
 fn guest_of(task: &Task) -> Option<(Token, LocalGuest)> {
@@ -65,6 +67,11 @@ impl Networks {
     pub(super) fn obstacle(&self, task: &Task) -> Option<String> {
         let token = network::interface(task).and(task::current(task))?.token;
         self.lock().results.get(&Token(token)).cloned().map_or(Some(String::new()), Result::err)
+    }
+
+    /// Why a task's guest does not reach all others in its network; empty if it does.
+    pub(super) fn unreached(&self, task: &Task) -> String {
+        network::interface(task).and_then(|it| self.lock().unreached.get(&it.id()).cloned()).unwrap_or_default()
     }
 
     /// Makes a running attempt unhealthy while its network cannot be repaired.
@@ -97,9 +104,10 @@ pub(super) async fn keep(shared: Arc<Shared>, overlay: Offload<dyn Overlay>) {
         if wanted == applied && io.clock.now() < repair_at {
             continue;
         }
-        let topology = Topology { host: config.host.clone(), guests: guests.values().cloned().collect(), others };
+        let topology =
+            Topology { host: config.host.clone(), guests: guests.values().cloned().collect(), others: others.clone() };
         let outcome = overlay.ask(move |overlay| overlay.reconcile(&topology)).await;
-        failures = if outcome.as_ref().is_ok_and(BTreeMap::is_empty) { 0 } else { failures + 1 };
+        failures = if outcome.as_ref().is_ok_and(|it| it.failed.is_empty()) { 0 } else { failures + 1 };
         is_idle = guests.is_empty() && failures == 0;
         applied = wanted;
         let retries = (1..FAILURES_REPORTED).contains(&failures);
@@ -112,10 +120,19 @@ pub(super) async fn keep(shared: Arc<Shared>, overlay: Offload<dyn Overlay>) {
             tracing::warn!(?outcome, "cannot set up the private networks");
         }
         let result = |LocalGuest { interface, .. }: &LocalGuest| {
-            let cause =
-                outcome.as_ref().map_or_else(|error| Some(error.to_string()), |it| it.get(&interface.id()).cloned());
+            let cause = outcome
+                .as_ref()
+                .map_or_else(|error| Some(error.to_string()), |it| it.failed.get(&interface.id()).cloned());
             cause.map_or(Ok(()), |cause| Err(format!("cannot set up the network {}: {cause}", interface.network)))
         };
+        let unreached = others.peers.iter().filter_map(|NetworkPeer { network_id, node, .. }| {
+            let cause = outcome.as_ref().ok()?.unreached.get(node)?;
+            Some((
+                NetworkId((*network_id).into()),
+                format!("it does not reach the guests on the worker {node}: {cause}"),
+            ))
+        });
+        networks.lock().unreached = unreached.collect();
         networks.lock().results = guests.iter().map(|(token, guest)| (*token, result(guest))).collect();
         networks.settled.notify_one();
     }

@@ -18,8 +18,8 @@ use crate::limits::{EXIT_MESSAGE_BYTES_MAX, VOLUME_REPORTS_MAX, VOLUMES_MAX, WOR
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
-    CopyRole, Instance, Inventory, Manifest, OrderResult, Progress, ReportVolumes, Task, VmReport, Volume, VolumeCopy,
-    VolumeOrder, VolumeReport, VolumeWork,
+    CopyRole, Instance, Inventory, Manifest, OrderResult, Progress, ReportVolumes, Task, VmReport, VmStatus, Volume,
+    VolumeCopy, VolumeOrder, VolumeReport, VolumeWork,
 };
 use crate::state::{task, volume};
 use crate::time::Monotonic;
@@ -151,6 +151,7 @@ impl Keeper {
         for (task, instance) in instances().filter(|(_, instance)| !instance.volume.is_empty()) {
             let Some(token) = task::current(task).map(|attempt| attempt.token) else { continue };
             let status = self.launcher.ask(move |launcher| Ok(launcher.vm_status(Token(token)))).await?;
+            let status = status.map(|it| VmStatus { unreached: cut(&self.shared.networks.unreached(task)), ..it });
             if status.is_some() && status != instance.vm && report.vms.len() < VOLUME_REPORTS_MAX {
                 report.vms.push(VmReport { task: task.id, token, status });
             }

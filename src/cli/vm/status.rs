@@ -183,6 +183,7 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
         Some(format!("{}, {}", time_text(attempt.ended_at_ms), crate::cli::task::exit_text(exit)))
     });
     let uses_kvm = seen.hypervisor().map(|status| status.uses_kvm);
+    let unreached = seen.hypervisor().map(|status| status.unreached.clone()).filter(|why| !why.is_empty());
     let machine = seen.manifest().and_then(|manifest| Some(&manifest.shape.as_ref()?.machine));
     let name = |file: Option<&File>| file.map(|file| file.name.clone()).unwrap_or_default();
     let files = [("image", &guest.image), ("kernel", &guest.kernel), ("initrd", &guest.initrd)];
@@ -193,6 +194,7 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
         document["last_failure"] = json!(last_failure);
         document["kvm"] = json!(uses_kvm);
         document["isolated"] = json!(seen.hypervisor().map(|status| status.is_isolated));
+        document["unreached"] = json!(unreached);
         document["machine"] = json!(machine);
         document["volume"] = json!(job.volume);
         document["generation"] = json!(seen.manifest().map(|manifest| manifest.generation));
@@ -218,6 +220,7 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
         let lines = [
             disk,
             network,
+            unreached,
             cpu.map(|cpu| machine.map_or(cpu.into(), |machine| format!("{machine}; {cpu}"))),
             guest.loopback.then(|| "the guest may reach its worker's loopback interface".into()),
             seen.exposure(),

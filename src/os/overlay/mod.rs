@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::devices::Devices;
 use self::tools::{BRIDGE, IP, NFT};
 use crate::ids::NetworkId;
-use crate::io::{LocalGuest, Overlay, Topology};
+use crate::io::{LocalGuest, Overlay, Shortfall, Topology};
 
 /// IANA's port for VXLAN (RFC 7348).
 const VXLAN_PORT: u16 = 4_789;
@@ -119,11 +119,18 @@ impl Bridges {
         known.retain(|name, _| names.contains(name));
         for name in names {
             let address = resolve(name).or(known.get(name).copied().flatten());
-            if known.insert(name.clone(), address).is_none() && address.is_none() {
-                tracing::warn!(node = name, "the node has no IPv4 address, so private networks do not reach it");
-            }
+            known.insert(name.clone(), address);
         }
         known.iter().filter_map(|(name, address)| Some((name.clone(), (*address)?))).collect()
+    }
+}
+
+/// Why no tunnel can lead to a peer.
+fn unreached(address: Option<&SocketAddrV4>) -> Option<String> {
+    match address.map(SocketAddrV4::ip) {
+        None => Some("its name has no IPv4 address on this VM's worker".into()),
+        Some(ip) if ip.is_loopback() || ip.is_unspecified() => Some(format!("it advertises the local address {ip}")),
+        Some(_) => None,
     }
 }
 
@@ -140,7 +147,8 @@ fn segments<'a>(topology: &'a Topology, nodes: &BTreeMap<String, SocketAddrV4>) 
         all.entry(interface.network_id).or_insert_with(new).guests.push(guest);
     }
     for peer in &topology.others.peers {
-        if let (Some(segment), Some(node)) = (all.get_mut(&peer.network_id), nodes.get(&peer.node)) {
+        let node = nodes.get(&peer.node).filter(|node| unreached(Some(node)).is_none());
+        if let (Some(segment), Some(node)) = (all.get_mut(&peer.network_id), node) {
             segment.remote.extend(peer.guests.iter().map(|guest| (Ipv4Addr::from(*guest), *node.ip())));
         }
     }
@@ -155,11 +163,11 @@ fn source(host: &str) -> io::Result<Option<Ipv4Addr>> {
 }
 
 impl Overlay for Bridges {
-    fn reconcile(&self, topology: &Topology) -> io::Result<BTreeMap<NetworkId, String>> {
-        let mut failed = BTreeMap::new();
+    fn reconcile(&self, topology: &Topology) -> io::Result<Shortfall> {
         if topology.guests.is_empty() && (!devices::exist()? || self.claim().is_err()) {
-            return Ok(failed);
+            return Ok(Shortfall::default());
         }
+        let mut failed = BTreeMap::new();
         self.claim().map_err(io::Error::other)?;
         let nodes = self.nodes(topology);
         let mut segments = segments(topology, &nodes);
@@ -176,6 +184,8 @@ impl Overlay for Bridges {
         if !segments.is_empty() && fs::read_to_string(FORWARDING)?.trim() == "0" {
             fs::write(FORWARDING, "1").map_err(|error| io::Error::other(format!("{FORWARDING}: {error}")))?;
         }
-        Ok(failed)
+        let peers = topology.others.peers.iter();
+        let unreached = peers.filter_map(|peer| Some((peer.node.clone(), unreached(nodes.get(&peer.node))?))).collect();
+        Ok(Shortfall { failed, unreached })
     }
 }

@@ -284,7 +284,7 @@ pub(in crate::state) fn check_report(report: &ReportVolumes) -> Result<(), Rejec
     }
     let errors = report.volumes.iter().filter_map(|volume| Some(&volume.result.as_ref()?.error));
     let troubles = report.volumes.iter().filter_map(|volume| Some(&volume.progress.as_ref()?.trouble));
-    let causes = report.vms.iter().filter_map(|vm| Some(&vm.status.as_ref()?.cause));
+    let causes = report.vms.iter().flat_map(|vm| &vm.status).flat_map(|it| [&it.cause, &it.unreached]);
     match errors.chain(troubles).chain(causes).map(String::len).max().unwrap_or(0) {
         0..=EXIT_MESSAGE_BYTES_MAX => Ok(()),
         bytes => invalid("error", format!("{bytes} bytes; at most {EXIT_MESSAGE_BYTES_MAX}")),
