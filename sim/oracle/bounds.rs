@@ -59,7 +59,8 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
         let bytes = (key.len() + value.len()) as u64;
         keys_bytes += bytes;
         // The cluster publishes addresses whatever the quota says.
-        let is_address = |row: KeyValue| row.key.starts_with(b"/services/") || row.key.starts_with(b"/skydns/");
+        let is_address =
+            |row: KeyValue| [&b"/services/"[..], b"/skydns/internal/cairn/"].iter().any(|it| row.key.starts_with(it));
         published += if KeyValue::decode(value).is_ok_and(is_address) { bytes } else { 0 };
         Ok(ControlFlow::Continue(()))
     })?;
