@@ -7,22 +7,27 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{Load, vms};
+use super::vms::{self, User};
+use super::{Load, team};
 use crate::client::{Client, ClientError};
 use crate::ids::NetworkId;
 use crate::io::{BoxError, RngStream};
 use crate::limits::{GUEST_MEMORY_MIN, WORKER_LEASE};
-use crate::proto::v1::{GuestPort, JobSpec, NetworkSpec, Port, VolumeOrder, get_task::By, volume_order};
+use crate::proto::v1::change_access::Change;
+use crate::proto::v1::{CreateToken, GuestPort, JobSpec, NetworkSpec, Port, VolumeOrder, get_task::By, volume_order};
 use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
 use crate::sim::host::timer::timeout;
 use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::networks::deliver;
+use crate::sim::oracle::networks::{CONFINED, deliver};
 use crate::sim::run::{Run, Verdict};
 use crate::state::task;
 
 /// Names, and the third byte of their ranges. The last two overlap.
 const NETWORKS: [(&str, u8); 3] = [("lan", 1), ("dmz", 2), ("twin", 2)];
 const GUESTS: [&str; 5] = ["guest-a", "guest-b", "guest-c", "guest-d", "guest-e"];
+/// A team with a namespace, a role and a network of this name, and its VMs.
+const TENANT: (&str, u8) = ("tenant", 3);
+const TENANT_GUESTS: [&str; 2] = ["tenant:guest-f", "tenant:guest-g"];
 const RECORDS: &str = "/skydns/internal/cairn/";
 const COMMAND_MAX: Duration = Duration::from_secs(20);
 /// How long each phase in a healed cluster may take: an abandoned move, and pauses after failures.
@@ -34,6 +39,7 @@ const CONNECTED_MAX: Duration = Duration::from_secs(15);
 enum Verb {
     CreateNetwork,
     DeleteNetwork,
+    List,
     Release,
     Put,
     Stop,
@@ -44,20 +50,26 @@ enum Verb {
 
 const VERBS: [&[Verb]; 3] = {
     use Verb::*;
-    [&[Put], &[Put, Put, Put, Stop, Delete, CreateNetwork, DeleteNetwork], &[Move, Move, Release, FlushFirewall]]
+    [&[Put], &[Put, Put, Put, Stop, Delete, CreateNetwork, DeleteNetwork, List], &[Move, Move, Release, FlushFirewall]]
+};
+
+/// What changes a VM's saved memory, which fits only one address.
+const MEMORY_VERBS: [vms::Verb; 6] = {
+    use vms::Verb::*;
+    [Snapshot, Snapshot, Restore, Restore, Suspend, PowerOff]
 };
 
 pub(crate) struct Networks;
 
-/// The oracle of restores and power cuts assumes that their VM is the only one.
-fn is_in(run: &Run) -> bool {
-    run.cluster.plan.has_networks && !vms::is_in(run)
-}
-
 #[async_trait(?Send)]
 impl Load for Networks {
     fn start(self: Arc<Self>, run: &Run) {
-        for (id, verbs) in VERBS.into_iter().enumerate().filter(|_| is_in(run)) {
+        if !run.cluster.plan.has_networks {
+            return;
+        }
+        start_snapshots(run);
+        start_tenant(run);
+        for (id, verbs) in VERBS.into_iter().enumerate() {
             let (client, node) = run.client(CLIENT_TIMEOUT);
             let cluster = run.cluster.clone();
             let mut rng = run.rng(&format!("network client {id}"));
@@ -74,16 +86,19 @@ impl Load for Networks {
     }
 
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
-        if !is_in(run) {
+        if !run.cluster.plan.has_networks {
             return Ok(());
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let cluster = run.cluster.clone();
         cluster.members.iter().filter_map(|it| it.host.overlay()).for_each(|overlay| overlay.kernel().faults = None);
+        let user =
+            |name| User::new(name, client.clone(), run.rng(&format!("healed {name}")), cluster.world.ledger.clone());
+        let mut users: Vec<User> = GUESTS.into_iter().chain(TENANT_GUESTS).map(user).collect();
         let settles = async move {
-            await_connected(&client, &cluster).await?;
+            await_connected(&client, &cluster, &mut users).await?;
             cluster.members.iter().filter_map(|it| it.host.overlay()).for_each(|overlay| overlay.flush());
-            await_connected(&client, &cluster).await?;
+            await_connected(&client, &cluster, &mut users).await?;
             let patience = Patience::begin(SETTLED_MAX);
             while let Err(why) = remove_all(&client, &cluster).await.map_err(|why| why.to_string()) {
                 patience.pause(&format!("private networks are not removed ({why})")).await?;
@@ -92,6 +107,86 @@ impl Load for Networks {
         };
         run.ask(node.spawn(settles)).await
     }
+}
+
+/// A client that snapshots, restores, suspends and powers off the first two guests.
+fn start_snapshots(run: &Run) {
+    let (client, node) = run.client(CLIENT_TIMEOUT);
+    let (world, mut rng) = (run.cluster.world.clone(), run.rng("network snapshots"));
+    let mut users = [0, 1].map(|it| User::new(GUESTS[it], client.clone(), run.rng(GUESTS[it]), world.ledger.clone()));
+    run.background.start(&node, move |goes_on| async move {
+        while goes_on() {
+            let verb = *rng.pick(&MEMORY_VERBS);
+            let result = timeout(COMMAND_MAX, users[usize::from(rng.chance(500))].perform(verb)).await;
+            world.trace.event(format_args!("network {verb:?}: {result:?}"));
+            client.pause(Duration::from_millis(rng.range(1, 4_000))).await;
+        }
+    });
+}
+
+/// A client that may only deploy in its namespace, and tries every verb.
+fn start_tenant(run: &Run) {
+    let (io, node) = run.cluster.world.host().boot();
+    let (cluster, mut rng) = (run.cluster.clone(), run.rng("network tenant"));
+    let root = Client::new(cluster.plan.admit(io.clone()), &cluster.endpoints, CLIENT_TIMEOUT);
+    run.background.start(&node, move |goes_on| async move {
+        let mut tenant = None;
+        while goes_on() {
+            match &tenant {
+                None => {
+                    let token = admit_tenant(&root).await.ok().map(|it| it.parse().expect("the cluster has made it"));
+                    tenant =
+                        token.map(|it| Client::new(io.clone().with_tokens(it), &cluster.endpoints, CLIENT_TIMEOUT));
+                }
+                Some(tenant) => {
+                    let verbs = *rng.pick(&VERBS);
+                    let verb = *rng.pick(verbs);
+                    let result = timeout(COMMAND_MAX, perform_as_tenant(verb, tenant, &mut rng)).await;
+                    cluster.world.trace.event(format_args!("tenant {verb:?}: {result:?}"));
+                    if let Ok(Ok(Some(excess))) = result {
+                        cluster.world.ledger.violations.add(CONFINED, excess);
+                    }
+                }
+            }
+            root.pause(Duration::from_millis(rng.range(1, 3_000))).await;
+        }
+    });
+}
+
+/// Creates the tenant's namespace and network, and returns its token.
+async fn admit_tenant(root: &Client) -> Result<String, ClientError> {
+    team::set_up(root, TENANT.0, None).await?;
+    root.in_namespace(TENANT.0).create_network(network(TENANT)).await?;
+    let create = CreateToken { role: TENANT.0.into(), ..CreateToken::default() };
+    Ok(root.change_access(Change::CreateToken(create)).await?.secret)
+}
+
+/// Returns what the tenant could do beyond its permissions.
+async fn perform_as_tenant(verb: Verb, tenant: &Client, rng: &mut RngStream) -> Result<Option<String>, ClientError> {
+    let guest = *rng.pick(&TENANT_GUESTS);
+    let any = *rng.pick(&[TENANT, TENANT, NETWORKS[0]]);
+    let is_excess = match verb {
+        Verb::Put => {
+            let spec = vm(guest, any, rng);
+            let is_foreign = crate::state::vm::of(&spec).is_some_and(|it| it.network == NETWORKS[0].0);
+            tenant.put_job(spec, None).await.map(|_| is_foreign)
+        }
+        Verb::Stop => tenant.stop_job(guest, false).await.map(|_| false),
+        Verb::Delete => tenant.stop_job(guest, true).await.map(|_| false),
+        Verb::Move => move_guest(tenant, guest, rng).await.map(|()| false),
+        Verb::CreateNetwork => tenant.in_namespace(TENANT.0).create_network(network(any)).await.map(|()| true),
+        Verb::DeleteNetwork => tenant.delete_network(any.0).await.map(|()| true),
+        Verb::Release => tenant.release_address(any.0, Ipv4Addr::new(10, 0, any.1, 2)).await.map(|()| true),
+        Verb::FlushFirewall => Ok(false),
+        Verb::List => tenant.list_networks().await.map(|all| all.iter().any(|it| it.name() != TENANT.0)),
+    };
+    Ok(is_excess?.then(|| format!("{verb:?} with the network {} succeeded", any.0)))
+}
+
+async fn move_guest(client: &Client, guest: &str, rng: &mut RngStream) -> Result<(), ClientError> {
+    let verb = volume_order::Verb::Move.into();
+    let order = VolumeOrder { id: rng.bits().max(1), verb, suspends: rng.chance(400), ..VolumeOrder::default() };
+    client.order_volume(guest, order, |_| {}).await
 }
 
 /// It has three addresses for any VM, and two reserved ones.
@@ -126,18 +221,14 @@ async fn perform(verb: Verb, client: &Client, cluster: &Cluster, rng: &mut RngSt
     let guest = *rng.pick(&GUESTS);
     match verb {
         Verb::CreateNetwork => client.create_network(network(any)).await,
+        Verb::List => client.list_networks().await.map(drop),
         Verb::DeleteNetwork => client.delete_network(any.0).await,
         Verb::Put => {
             client.put_job(vm(guest, if rng.chance(700) { NETWORKS[0] } else { any }, rng), None).await.map(drop)
         }
         Verb::Stop => client.stop_job(guest, false).await.map(drop),
         Verb::Delete => client.stop_job(guest, true).await.map(drop),
-        Verb::Move => {
-            let verb = volume_order::Verb::Move.into();
-            let order =
-                VolumeOrder { id: rng.bits().max(1), verb, suspends: rng.chance(400), ..VolumeOrder::default() };
-            client.order_volume(guest, order, |_| {}).await
-        }
+        Verb::Move => move_guest(client, guest, rng).await,
         // An operator makes sure that a lost guest is off. The cluster must refuse the address of any other.
         Verb::Release => {
             let Some(network) = client.list_networks().await?.pop().filter(|it| !it.allocations.is_empty()) else {
@@ -163,11 +254,11 @@ async fn perform(verb: Verb, client: &Client, cluster: &Cluster, rng: &mut RngSt
 }
 
 /// Waits until all guests that can run do, and reach each other.
-async fn await_connected(client: &Client, cluster: &Cluster) -> Result<(), String> {
+async fn await_connected(client: &Client, cluster: &Cluster, users: &mut [User]) -> Result<(), String> {
     let settled = Patience::begin(SETTLED_MAX);
     let mut connected = None;
     loop {
-        match running_guests(client).await.map_err(|why| why.to_string()) {
+        match running_guests(client, users).await.map_err(|why| why.to_string()) {
             Ok(guests) => {
                 let Err(why) = deliver_all(cluster, &guests) else { return Ok(()) };
                 let patience = connected.get_or_insert_with(|| Patience::begin(CONNECTED_MAX));
@@ -187,23 +278,35 @@ fn deliver_all(cluster: &Cluster, guests: &[(NetworkId, Ipv4Addr)]) -> Result<()
 }
 
 /// The addresses of the running guests, as DNS has them. Fails while one that could run does not.
-async fn running_guests(client: &Client) -> Result<Vec<(NetworkId, Ipv4Addr)>, BoxError> {
+async fn running_guests(client: &Client, users: &mut [User]) -> Result<Vec<(NetworkId, Ipv4Addr)>, BoxError> {
     let mut running = Vec::new();
-    for name in GUESTS {
+    for user in users {
+        let name = user.vm;
         let reply = client.get_job(name).await?;
+        let spec = reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default();
         let Some(interface) = reply.interface.filter(|_| reply.job.is_some_and(|job| !job.stopped)) else { continue };
         let task = reply.instances.iter().rfind(|task| !task::is_ended(task)).ok_or(format!("{name} has no task"))?;
         if !task.instance.as_ref().is_some_and(|it| it.healthy && !it.silent) || task.stop_wanted {
             let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
             let why = format!("{name}: {waits}; {:?}", task.attempts.last());
-            // Its volume is lost, it has no room, or it was suspended at another address.
-            match ["on no worker of this cluster", "short by", "was saved with"].iter().any(|it| why.contains(it)) {
+            // An update has overtaken the report of a suspend. The message names this remedy.
+            if why.contains("was saved with") {
+                user.perform(vms::Verb::PowerOff).await?;
+                client.put_job(spec, None).await?;
+            }
+            // Its volume is lost, or it has no room.
+            match ["on no worker of this cluster", "short by"].iter().any(|it| why.contains(it)) {
                 true => continue,
                 false => return Err(why.into()),
             }
         }
+        let status = task.instance.as_ref().and_then(|it| it.vm.clone()).unwrap_or_default();
+        if !status.unreached.is_empty() {
+            return Err(format!("{name}: {}", status.unreached).into());
+        }
+        let host = name.trim_start_matches("tenant:");
         let record =
-            client.get(format!("{RECORDS}{}/{name}", interface.network)).await?.ok_or("a record is missing")?;
+            client.get(format!("{RECORDS}{}/{host}", interface.network)).await?.ok_or("a record is missing")?;
         let record: serde_json::Value = serde_json::from_slice(&record.value)?;
         running.push((NetworkId(interface.network_id.into()), record["host"].as_str().unwrap_or_default().parse()?));
     }
@@ -212,7 +315,7 @@ async fn running_guests(client: &Client) -> Result<Vec<(NetworkId, Ipv4Addr)>, B
 
 /// Deletes all VMs and networks. Fails while anything of them is left.
 async fn remove_all(client: &Client, cluster: &Cluster) -> Result<(), BoxError> {
-    for name in GUESTS {
+    for name in GUESTS.into_iter().chain(TENANT_GUESTS) {
         if client.get_job(name).await?.job.is_some_and(|job| !job.removed) {
             client.stop_job(name, true).await?;
         }

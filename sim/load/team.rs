@@ -51,7 +51,9 @@ impl Load for Team {
         let submissions = run.loads.get::<Submissions>().clone();
         let mut member = Member { io, root, cluster: run.cluster.clone(), submissions, rng: run.rng(TEAM), number: 0 };
         run.background.start(&node, |goes_on| async move {
-            while goes_on() && member.set_up().await.is_err() {
+            while goes_on()
+                && set_up(&member.root, TEAM, Some(Quota { instances: Some(QUOTA), ..Quota::default() })).await.is_err()
+            {
                 member.pause(2_000).await;
             }
             while goes_on() {
@@ -77,6 +79,20 @@ impl Load for Team {
     }
 }
 
+/// Creates a namespace, and a role of the same name that deploys there. It may be repeated.
+pub(super) async fn set_up(root: &Client, name: &str, quota: Option<Quota>) -> Result<(), ClientError> {
+    let permissions = vec![NamespacePermission::Deploy.into()];
+    let unless_done = |done: Result<(), ClientError>| match done {
+        Err(ClientError::Rejected(Reject::Conflict(_) | Reject::Auth(AuthReject::RoleExists))) => Ok(()),
+        done => done,
+    };
+    let create = Change::CreateNamespace(Namespace { quota, ..Namespace::new(name) });
+    unless_done(root.change_access(create).await.map(drop))?;
+    unless_done(root.change_auth(add_role(name)).await.map(drop))?;
+    let grant = NamespaceGrant { namespace: name.into(), role: name.into(), permissions };
+    root.change_access(Change::Grant(grant)).await.map(drop)
+}
+
 /// The team's client, and its operator.
 struct Member {
     /// Without a token.
@@ -100,20 +116,6 @@ impl Member {
         let endpoints: Vec<Address> = if self.rng.chance(500) { vec![self.rng.pick(all).clone()] } else { all.clone() };
         let io = self.io.clone().with_tokens(credential.parse().expect("the cluster has made it"));
         Client::new(io, &endpoints, CLIENT_TIMEOUT).in_namespace(TEAM)
-    }
-
-    async fn set_up(&self) -> Result<(), ClientError> {
-        let quota = Some(Quota { instances: Some(QUOTA), ..Quota::default() });
-        let permissions = vec![NamespacePermission::Deploy.into()];
-        let unless_done = |done: Result<(), ClientError>| match done {
-            Err(ClientError::Rejected(Reject::Conflict(_) | Reject::Auth(AuthReject::RoleExists))) => Ok(()),
-            done => done,
-        };
-        let create = Change::CreateNamespace(Namespace { quota, ..Namespace::new(TEAM) });
-        unless_done(self.root.change_access(create).await.map(drop))?;
-        unless_done(self.root.change_auth(add_role(TEAM)).await.map(drop))?;
-        let grant = NamespaceGrant { namespace: TEAM.into(), role: TEAM.into(), permissions };
-        self.root.change_access(Change::Grant(grant)).await.map(drop)
     }
 
     /// Creates a token, submits with it, tries the credential of an attempt, and revokes the token.

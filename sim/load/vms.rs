@@ -35,7 +35,7 @@ const COMMAND_MAX: Duration = Duration::from_secs(15);
 const RUNNING_MAX: Duration = Duration::from_secs(900);
 
 #[derive(Clone, Copy, Debug)]
-enum Verb {
+pub(super) enum Verb {
     Start,
     Update,
     Stop,
@@ -78,7 +78,7 @@ impl Load for Vms {
             let (client, node) = run.client(CLIENT_TIMEOUT);
             let world = run.cluster.world.clone();
             let rng = run.rng(&format!("vm client {id}"));
-            let mut user = User { client, rng, ledger: world.ledger.clone(), snapshots: 0, taken: Vec::new() };
+            let mut user = User::new(NAME, client, rng, world.ledger.clone());
             let pause_max = busiest.map_or(5_000, |busiest| if busiest == id { 2_500 } else { 25_000 });
             run.background.start(&node, move |goes_on| async move {
                 while goes_on() {
@@ -113,7 +113,7 @@ impl Load for Vms {
 }
 
 /// Whether a run has this load.
-pub(super) fn is_in(run: &Run) -> bool {
+fn is_in(run: &Run) -> bool {
     let plan = &run.cluster.plan;
     plan.submitters > 0 && (plan.has_vm || run.rng("vms").chance(300))
 }
@@ -143,7 +143,9 @@ async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option
     Ok((!has_recovered).then(|| format!("{waits}; {volume:?}; {task:?}; {copies:?}")))
 }
 
-struct User {
+/// A client of one VM.
+pub(super) struct User {
+    pub(super) vm: &'static str,
     client: Client,
     rng: RngStream,
     ledger: Arc<Ledger>,
@@ -154,7 +156,11 @@ struct User {
 }
 
 impl User {
-    async fn perform(&mut self, verb: Verb) -> Result<(), ClientError> {
+    pub(super) fn new(vm: &'static str, client: Client, rng: RngStream, ledger: Arc<Ledger>) -> Self {
+        Self { vm, client, rng, ledger, snapshots: 0, taken: Vec::new() }
+    }
+
+    pub(super) async fn perform(&mut self, verb: Verb) -> Result<(), ClientError> {
         let client = self.client.clone();
         let recent = match !self.taken.is_empty() && self.rng.chance(750) {
             true => self.rng.pick(&self.taken).clone(),
@@ -168,15 +174,15 @@ impl User {
         match verb {
             Verb::Start => client.put_job(spec("1000000000", GUEST_MEMORY_MIN), None).await.map(drop),
             Verb::Update => client.put_job(draw(&mut self.rng), None).await.map(drop),
-            Verb::Stop => client.stop_job(NAME, false).await.map(drop),
-            Verb::Delete => client.stop_job(NAME, true).await.map(drop),
-            Verb::Suspend if is_direct => client.suspend_job(NAME).await.map(drop),
+            Verb::Stop => client.stop_job(self.vm, false).await.map(drop),
+            Verb::Delete => client.stop_job(self.vm, true).await.map(drop),
+            Verb::Suspend if is_direct => client.suspend_job(self.vm).await.map(drop),
             Verb::Suspend => self.order(OrderVerb::Suspend, VolumeOrder::default()).await,
             Verb::PowerOff => {
-                let number = self.ledger.guests().order(None);
+                let number = self.ledger.guests().order(self.vm, None);
                 let result = self.order(OrderVerb::PowerOff, VolumeOrder::default()).await;
                 // Even a failed one has cut the power.
-                result.inspect(|()| self.ledger.guests().answered(number, true))
+                result.inspect(|()| self.ledger.guests().answered(self.vm, number, true))
             }
             Verb::Snapshot => {
                 self.snapshots += 1;
@@ -212,24 +218,24 @@ impl User {
     /// Gives an order, and sometimes the same again.
     async fn order(&mut self, verb: OrderVerb, order: VolumeOrder) -> Result<(), ClientError> {
         let order = VolumeOrder { id: self.rng.bits().max(1), verb: verb.into(), ..order };
-        let result = self.client.order_volume(NAME, order.clone(), |_| {}).await;
+        let result = self.client.order_volume(self.vm, order.clone(), |_| {}).await;
         if result.is_ok() && verb == OrderVerb::Restore && self.rng.chance(300) {
             self.client.pause(Duration::from_secs(1)).await;
-            let _ = self.client.order_volume(NAME, order, |_| {}).await;
+            let _ = self.client.order_volume(self.vm, order, |_| {}).await;
         }
         result
     }
 
     /// Calls the shim directly.
     async fn call(&self, order: Option<Order>) -> Result<(), ClientError> {
-        let instances = self.client.get_job(NAME).await?.instances;
+        let instances = self.client.get_job(self.vm).await?.instances;
         let running = instances.iter().find_map(|task| Some((task.id, task::current(task)?.token)));
         let (task, token) = running.ok_or_else(|| ClientError::Rejected(Reject::NotFound("a running VM".into())))?;
         self.client.snapshots(SnapshotsRequest { task, token, order }).await.map(drop)
     }
 
     async fn restore(&mut self, snapshot: String, is_direct: bool) -> Result<(), ClientError> {
-        let (number, disk_only) = (self.ledger.guests().order(Some(&snapshot)), self.rng.chance(200));
+        let (number, disk_only) = (self.ledger.guests().order(self.vm, Some(&snapshot)), self.rng.chance(200));
         let result = match is_direct {
             true => self.call(Some(Order::Load(snapshot))).await,
             false => {
@@ -237,9 +243,9 @@ impl User {
             }
         };
         match &result {
-            Ok(()) => self.ledger.guests().answered(number, true),
+            Ok(()) => self.ledger.guests().answered(self.vm, number, true),
             Err(ClientError::Rejected(Reject::Conflict(_) | Reject::NotFound(_))) => {
-                self.ledger.guests().answered(number, false)
+                self.ledger.guests().answered(self.vm, number, false)
             }
             Err(_) => {}
         }
@@ -249,7 +255,7 @@ impl User {
     /// Takes or forgets a snapshot, and compares the list with the answer.
     async fn change_snapshot(&mut self, verb: OrderVerb, name: String) -> Result<(), ClientError> {
         let result = self.order(verb, VolumeOrder { snapshot: name.clone(), ..VolumeOrder::default() }).await;
-        let volume = self.client.get_job(NAME).await?.volume.unwrap_or_default();
+        let volume = self.client.get_job(self.vm).await?.volume.unwrap_or_default();
         let is_finished = volume.finished.iter().any(|order| order.snapshot == name && order.verb() == verb);
         let is_listed =
             volume.manifest.filter(|_| is_finished).map(|it| it.snapshots.iter().any(|one| one.name == name));
@@ -264,7 +270,7 @@ impl User {
 
     /// Reads the volume. If that succeeds, its disk is whole.
     async fn export(&self) -> Result<(), ClientError> {
-        let volume = self.client.get_job(NAME).await?.volume.unwrap_or_default();
+        let volume = self.client.get_job(self.vm).await?.volume.unwrap_or_default();
         let (worker, name) = (volume.home, volume.name);
         let contents = self.client.describe_volume(DescribeVolume { worker, name: name.clone() }).await?;
         let (file, generation) = (&contents.files[0], contents.manifest.unwrap_or_default().generation);

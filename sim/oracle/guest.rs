@@ -35,8 +35,8 @@ struct Inner {
     guests: BTreeMap<String, Guest>,
     /// The volume and the disk of each snapshot that was ever saved, by tag.
     saved: BTreeMap<String, BTreeSet<(String, u64)>>,
-    /// Orders that may lose data, until they have failed, or a guest has run after their success.
-    orders: BTreeMap<u64, Order>,
+    /// For each VM, the orders that may lose data, until they have failed, or a guest has run after their success.
+    orders: BTreeMap<&'static str, BTreeMap<u64, Order>>,
     ordered: u64,
 }
 
@@ -71,6 +71,9 @@ impl Guests<'_> {
     pub(crate) fn run(&self, volume: &str, found: Contents, is_memory_garbage: bool) -> Contents {
         let Inner { writes, guests, saved, orders, .. } = &mut *self.notes.0.lock().unwrap();
         let guest = guests.entry(volume.into()).or_default();
+        let mut none = BTreeMap::new();
+        let is_its = |vm: &str| volume.starts_with(&(vm.replace(':', "_") + "-"));
+        let orders = orders.iter_mut().find(|(vm, _)| is_its(vm)).map_or(&mut none, |(_, orders)| orders);
         let disks_of = |order: &Order| -> Vec<u64> {
             let tags = saved.iter().filter(|(tag, _)| order.snapshot.as_ref().is_some_and(|name| tag.ends_with(name)));
             tags.flat_map(|(_, all)| all).filter(|(of, _)| of == volume).map(|(_, disk)| *disk).collect()
@@ -132,16 +135,21 @@ impl Guests<'_> {
     }
 
     /// The user is about to order a restore of a snapshot, or else a power cut. Returns the order's number.
-    pub(crate) fn order(&self, snapshot: Option<&str>) -> u64 {
+    pub(crate) fn order(&self, vm: &'static str, snapshot: Option<&str>) -> u64 {
         let inner = &mut *self.notes.0.lock().unwrap();
         inner.ordered += 1;
-        inner.orders.insert(inner.ordered, Order { snapshot: snapshot.map(Into::into), ..Order::default() });
+        inner
+            .orders
+            .entry(vm)
+            .or_default()
+            .insert(inner.ordered, Order { snapshot: snapshot.map(Into::into), ..Order::default() });
         inner.ordered
     }
 
     /// The user has learnt for certain whether that order was done.
-    pub(crate) fn answered(&self, number: u64, is_done: bool) {
-        let orders = &mut self.notes.0.lock().unwrap().orders;
+    pub(crate) fn answered(&self, vm: &'static str, number: u64, is_done: bool) {
+        let mut inner = self.notes.0.lock().unwrap();
+        let orders = inner.orders.entry(vm).or_default();
         if is_done {
             orders.entry(number).or_default().has_succeeded = true;
         } else if let Some(Order { snapshot, was_used: true, .. }) = orders.remove(&number) {

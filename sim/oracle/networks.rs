@@ -10,6 +10,7 @@ use crate::sim::cluster::Cluster;
 use crate::sim::host::overlay::SimOverlay;
 
 const UNIQUE: &str = "no address is live twice";
+pub(crate) const CONFINED: &str = "a team uses only its own networks";
 const CONNECTED: &str = "a guest starts in the network that it asked for";
 
 /// An attempt begins. A guest gets its tap.
