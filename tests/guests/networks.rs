@@ -54,9 +54,14 @@ impl Lab {
     }
 
     fn start(&self, machine: u8) -> Running {
+        self.start_as(machine, &format!("192.168.77.{machine}"))
+    }
+
+    fn start_as(&self, machine: u8, host: &str) -> Running {
         let role = if machine == HUB { "server --bootstrap" } else { "worker --join 192.168.77.1:7400" };
-        let options =
-            format!("start --insecure --data-dir n{machine} --listen 192.168.77.{machine}:7400 --role {role}");
+        let options = format!(
+            "start --insecure --data-dir n{machine} --listen 0.0.0.0:7400 --advertise {host}:7400 --role {role}"
+        );
         let mut command = self.on(machine);
         command.arg(CAIRN).args(options.split(' '));
         Running::spawn(command)
@@ -156,9 +161,27 @@ fn guests_reach_each_other_and_no_node() {
     lab.sh(2, "nft flush ruleset; for it in $(ls /sys/class/net | grep '^cairn-b'); do ip link delete $it; done");
     until("the network is repaired", || a_reaches_b() && is_refused("192.168.77.2:7400"));
 
+    let bridge = "$(ip route show 10.42.0.0/24 | cut -d ' ' -f 3)";
+    for damage in ["ip route delete 10.42.0.0/24", &format!("ip link set {bridge} mtu 1000 address 02:00:00:00:00:09")]
+    {
+        lab.sh(2, damage);
+        let is_whole = "ip route show 10.42.0.0/24; ip link | grep -A 1 'cairn-b.*mtu 1450'";
+        until(damage, || ["10.42.0.0/24", "02:ca:0a:2a:00:01"].iter().all(|it| lab.sh(2, is_whole).contains(it)));
+    }
+    until("the guest answers again", a_reaches_b);
+    let shows = |vm: &str, text: &str| lab.done(&format!("vm status {vm}")).contains(text);
+    lab.sh(2, "ip route add 10.42.0.128/25 dev eth0");
+    until("the overlap is shown", || shows("a", "overlaps this worker's route to 10.42.0.128/25"));
+    assert!(a_reaches_b());
+    lab.sh(2, "ip route delete 10.42.0.128/25");
+
     worker.kill();
     assert!(a_reaches_b());
+    let worker = lab.start_as(2, "127.0.0.1");
+    until("both ends show the missing tunnel", || ["a", "b"].iter().all(|vm| shows(vm, "the local address 127.0.0.1")));
+    worker.kill();
     let worker = lab.start(2);
+    until("the tunnel is back", || !shows("b", "local address") && a_reaches_b());
     lab.done("vm delete c");
     until("its bridge is gone", || !lab.sh(2, "ip route").contains("10.43."));
     assert!(a_reaches_b());
@@ -175,6 +198,31 @@ fn guests_reach_each_other_and_no_node() {
 }
 
 #[test]
+fn saved_memory_fits_only_its_address() {
+    let lab = Lab::new();
+    let _nodes = [HUB, 2].map(|machine| lab.start(machine));
+    lab.done("network create lan --range 10.42.0.0/24");
+    let guest = small_guest().display().to_string();
+    let run = |address: &str| {
+        let vm =
+            format!(r#"{{ kernel = "{guest}/vmlinuz", initrd = "{guest}/initrd.img", network = "lan"{address} }}"#);
+        fs::write(
+            lab.0.path().join("a.toml"),
+            format!("name = \"a\"\nmemory = \"128Mi\"\nkill_grace = \"1s\"\nvm = {vm}\n"),
+        )
+        .unwrap();
+        lab.done("job run a.toml");
+    };
+    run("");
+    lab.done("vm snapshot a first");
+    lab.done("vm stop --force a");
+    run(r#", address = "10.42.0.9""#);
+    run("");
+    lab.done("vm stop --force a");
+    lab.refused("vm restore a first", "was saved with address 10.42.0.2, and the VM has 10.42.0.9");
+}
+
+#[test]
 fn an_address_has_one_owner() {
     let lab = Lab::new();
     let _server = lab.start(HUB);
@@ -187,6 +235,8 @@ fn an_address_has_one_owner() {
         ("network create two --range 192.168.0.0/16".into(), "contains the address 192.168.77.1:7400"),
         ("network create two --range 10.1.0.5/24".into(), "write it as 10.1.0.0/24"),
         ("network create lan --range 10.1.0.0/24".into(), "exists with other settings"),
+        ("network create two --range 10.1.0.0/24 --dns 10.1.0.255".into(), "a guest cannot reach a name server there"),
+        ("network create two --range 10.1.0.0/24 --dns 10.42.0.6".into(), "which is in the network lan"),
         ("network release lan 10.42.0.6".into(), "belongs to the VM a"),
         (create("b --network lan"), "no address of 10.42.0.0/29 is free"),
         (create("b --network lan --address 10.42.0.6"), "belongs to the VM a"),
@@ -206,6 +256,9 @@ fn an_address_has_one_owner() {
     lab.done("cluster remove 2");
     lab.done("vm delete a");
     until("its address is held", || lab.done("network status lan").contains("held"));
+    let metrics = lab.sh(HUB, "busybox wget -Y off -qO- http://192.168.77.1:7400/metrics");
+    assert!(metrics.contains(r#"cairn_network_addresses_held{network="lan"} 1"#), "{metrics}");
+    assert!(metrics.contains(r#"cairn_network_addresses_free{network="clash"} 252"#), "{metrics}");
     lab.refused(&create("b --network lan --address 10.42.0.6"), "may still run on the removed worker 2");
     stdout(lab.on(2).args([CAIRN, "reset", "--data-dir", "n2"]).output().unwrap());
     assert!(lab.is_clean(2));

@@ -48,6 +48,41 @@ fn has_flag(device: &Value, flag: &str) -> bool {
     device["flags"].as_array().is_some_and(|flags| flags.iter().any(|it| it == flag))
 }
 
+fn is_up(device: &Value) -> bool {
+    has_flag(device, "UP") && device["mtu"] == NETWORK_MTU
+}
+
+/// The machine's IPv4 routes, in all tables.
+pub(super) struct Routes(Vec<Value>);
+
+impl Routes {
+    pub(super) fn read(segments: &[Segment<'_>]) -> io::Result<Self> {
+        Ok(Self(if segments.is_empty() { Vec::new() } else { list(IP, &["-4", "route", "show", "table", "all"])? }))
+    }
+
+    /// Fails if a network's route and the machine's own would take traffic from each other.
+    pub(super) fn check(&self, range: Ipv4Net, nodes: &BTreeMap<String, SocketAddrV4>) -> io::Result<()> {
+        if let Some((node, _)) = nodes.iter().find(|(_, address)| range.contains(address.ip())) {
+            return Err(io::Error::other(format!("{range} contains the address of the node {node}")));
+        }
+        for route in &self.0 {
+            let [to, device] = ["dst", "dev"].map(|key| route[key].as_str().unwrap_or_default());
+            let Ok(routed) = to.parse().or_else(|_| to.parse::<Ipv4Addr>().map(Ipv4Net::from)) else { continue };
+            // A wider route through a gateway says as little as the default route.
+            if !is_ours(device) && (range.contains(&routed) || route["scope"] == "link" && overlap(range, routed)) {
+                return Err(io::Error::other(format!("{range} overlaps this worker's route to {to} on {device}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn has(&self, range: Ipv4Net, bridge: &str) -> bool {
+        self.0
+            .iter()
+            .any(|route| route["dev"] == bridge && route["dst"] == range.to_string() && route["table"].is_null())
+    }
+}
+
 /// Cairn's devices, as `ip` has described them.
 pub(super) struct Devices(BTreeMap<String, Value>);
 
@@ -83,39 +118,29 @@ impl Devices {
         delete(self.named(BRIDGES).filter(|name| segments.iter().all(|it| bridge(it.id) != **name)))
     }
 
-    /// Creates a missing bridge, which stays down, unless its route would take traffic from the machine.
-    pub(super) fn create_bridge(
-        &self,
-        segment: &Segment<'_>,
-        nodes: &BTreeMap<String, SocketAddrV4>,
-    ) -> io::Result<()> {
+    pub(super) fn has_bridge(&self, id: NetworkId) -> bool {
+        self.0.contains_key(&bridge(id))
+    }
+
+    /// Creates a missing bridge, which stays down.
+    pub(super) fn create_bridge(&self, segment: &Segment<'_>) -> io::Result<()> {
         let Segment { id, range, .. } = *segment;
-        if self.0.contains_key(&bridge(id)) {
+        if self.has_bridge(id) {
             return Ok(());
-        }
-        if let Some((node, _)) = nodes.iter().find(|(_, address)| range.contains(address.ip())) {
-            return Err(io::Error::other(format!("{range} contains the address of the node {node}")));
-        }
-        for route in list(IP, &["-4", "route", "show", "table", "all"])? {
-            let [to, device] = ["dst", "dev"].map(|key| route[key].as_str().unwrap_or_default());
-            let Ok(routed) = to.parse().or_else(|_| to.parse::<Ipv4Addr>().map(Ipv4Net::from)) else { continue };
-            // A wider route through a gateway says as little as the default route.
-            if !is_ours(device) && (range.contains(&routed) || route["scope"] == "link" && overlap(range, routed)) {
-                return Err(io::Error::other(format!("{range} overlaps this worker's route to {to} on {device}")));
-            }
         }
         let settings = format!("address {} mtu {NETWORK_MTU} type bridge mcast_snooping 0", mac(gateway(range)));
         batch(IP, &[format!("link add {} {settings}", bridge(id))])
     }
 
     fn is_port(&self, name: &str, bridge: &str) -> bool {
-        self.0.get(name).is_some_and(|device| device["master"] == bridge && has_flag(device, "UP"))
+        self.0.get(name).is_some_and(|device| device["master"] == bridge && is_up(device))
     }
 
-    /// Brings a bridge up, with its address, its tunnel, and the taps that have lost it.
+    /// Brings a bridge up, with its address, its route, its tunnel, and the taps that have lost it.
     pub(super) fn connect(
         &self,
         segment: &Segment<'_>,
+        routes: &Routes,
         owner: &str,
         source: io::Result<Option<Ipv4Addr>>,
     ) -> io::Result<()> {
@@ -127,7 +152,8 @@ impl Devices {
         };
         // A working tunnel stays while this worker's own name does not resolve.
         let is_current = |device| source.as_ref().ok().is_none_or(|source| has_source(device, *source));
-        if !self.is_port(&tunnel, &bridge) || !self.0.get(&tunnel).is_some_and(is_current) {
+        let is_new = !self.is_port(&tunnel, &bridge) || !self.0.get(&tunnel).is_some_and(is_current);
+        if is_new {
             let local = source?.map(|address| format!("local {address}")).unwrap_or_default();
             let ports = format!("dstport {VXLAN_PORT} srcport {} {UNPRIVILEGED_PORTS}", UNPRIVILEGED_PORTS / 2);
             commands.extend(self.0.get(&tunnel).map(|_| format!("link delete {tunnel}")));
@@ -139,14 +165,23 @@ impl Devices {
                 format!("link set {tunnel} up"),
             ]);
         }
-        let gateway = gateway(range).to_string();
-        let has_gateway =
-            |device: &Value| device["addr_info"].as_array().into_iter().flatten().any(|it| it["local"] == gateway);
+        let gateway = gateway(range);
+        let is_gateway = |it: &Value| it["local"] == gateway.to_string() && it["prefixlen"] == range.prefix_len();
+        let is_whole = |device: &Value| {
+            let has_address = device["addr_info"].as_array().into_iter().flatten().any(is_gateway);
+            has_address && is_up(device) && device["address"] == mac(gateway) && routes.has(range, &bridge)
+        };
         let has_guest = segment.guests.iter().any(|guest| self.0.contains_key(&tap::name(&guest.interface)));
         // A bridge without guests may be one that another data directory has left.
-        if !has_guest || !self.0.get(&bridge).is_some_and(|device| has_flag(device, "UP") && has_gateway(device)) {
-            commands.push(format!("address replace {gateway}/{} dev {bridge}", range.prefix_len()));
-            commands.push(format!("link set {bridge} alias {owner} up"));
+        if !has_guest || !self.0.get(&bridge).is_some_and(is_whole) {
+            commands.extend([
+                format!("address replace {gateway}/{} dev {bridge}", range.prefix_len()),
+                format!("link set {bridge} address {} mtu {NETWORK_MTU} alias {owner} up", mac(gateway)),
+            ]);
+            // Another program's route to the same range must stay.
+            if routes.check(range, &BTreeMap::new()).is_ok() {
+                commands.push(format!("route replace {range} dev {bridge} proto kernel scope link src {gateway}"));
+            }
         }
         for guest in &segment.guests {
             let tap = tap::name(&guest.interface);
@@ -155,7 +190,7 @@ impl Devices {
             }
         }
         batch(IP, &commands)?;
-        set_forwarding_table(segment)
+        set_forwarding_table(segment, is_new)
     }
 }
 
@@ -164,7 +199,7 @@ fn delete<'a>(names: impl Iterator<Item = &'a String>) -> io::Result<()> {
 }
 
 /// Sends each remote guest's frames to its worker alone, and broadcasts to all peers.
-fn set_forwarding_table(segment: &Segment<'_>) -> io::Result<()> {
+fn set_forwarding_table(segment: &Segment<'_>, is_empty: bool) -> io::Result<()> {
     let tunnel = tunnel(segment.id);
     let in_bridge = |mac: &str| format!("{mac} dev {tunnel} master static");
     let in_tunnel = |mac: &str, worker: &dyn std::fmt::Display| format!("{mac} dev {tunnel} dst {worker} self");
@@ -176,7 +211,8 @@ fn set_forwarding_table(segment: &Segment<'_>) -> io::Result<()> {
         (mac, Some(worker)) => Some(in_tunnel(mac, &worker)),
         (mac, None) => (entry["state"] == "static").then(|| in_bridge(mac)),
     };
-    let found: BTreeSet<String> = list(BRIDGE, &["fdb", "show", "dev", &tunnel])?.iter().filter_map(describe).collect();
+    let entries = if is_empty { Vec::new() } else { list(BRIDGE, &["fdb", "show", "dev", &tunnel])? };
+    let found: BTreeSet<String> = entries.iter().filter_map(describe).collect();
     let add = |entry: &String| format!("fdb {} {entry}", if entry.starts_with(FLOOD) { "append" } else { "replace" });
     let deletions = found.difference(&wanted).map(|entry| format!("fdb delete {entry}"));
     batch(BRIDGE, &deletions.chain(wanted.difference(&found).map(add)).collect::<Vec<_>>())

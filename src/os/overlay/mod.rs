@@ -28,7 +28,7 @@ use nix::unistd::Uid;
 use rustix::thread::{CapabilitySet, capabilities, capability_is_in_ambient_set};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::devices::Devices;
+use self::devices::{Devices, Routes};
 use self::tools::{BRIDGE, IP, NFT};
 use crate::ids::NetworkId;
 use crate::io::{LocalGuest, Overlay, Shortfall, Topology};
@@ -175,17 +175,25 @@ impl Overlay for Bridges {
         let mut note =
             |id, result: io::Result<()>| result.map_err(|error| failed.insert(id, error.to_string())).is_ok();
         found.disconnect_unused(&segments)?;
-        segments.retain(|segment| note(segment.id, found.create_bridge(segment, &nodes)));
+        let routes = Routes::read(&segments)?;
+        // Running guests stay connected when an overlap appears.
+        segments.retain(|it| {
+            let may_exist = note(it.id, routes.check(it.range, &nodes)) || found.has_bridge(it.id);
+            may_exist && note(it.id, found.create_bridge(it))
+        });
         tools::run(NFT, &["-f", "-"], &firewall::ruleset(&segments, &nodes.values().copied().collect()))?;
         found.delete_unused_bridges(&segments)?;
         for segment in &segments {
-            note(segment.id, found.connect(segment, &self.owner, source(&topology.host)));
+            note(segment.id, found.connect(segment, &routes, &self.owner, source(&topology.host)));
         }
         if !segments.is_empty() && fs::read_to_string(FORWARDING)?.trim() == "0" {
             fs::write(FORWARDING, "1").map_err(|error| io::Error::other(format!("{FORWARDING}: {error}")))?;
         }
-        let peers = topology.others.peers.iter();
-        let unreached = peers.filter_map(|peer| Some((peer.node.clone(), unreached(nodes.get(&peer.node))?))).collect();
+        let host = &topology.host;
+        let is_local = host == "localhost" || host.parse::<Ipv4Addr>().is_ok_and(|it| it.is_loopback());
+        let own = is_local.then(|| format!("this VM's worker advertises the local address {host}"));
+        let cause = |peer: &String| Some((peer.clone(), unreached(nodes.get(peer)).or_else(|| own.clone())?));
+        let unreached = topology.others.peers.iter().filter_map(|peer| cause(&peer.node)).collect();
         Ok(Shortfall { failed, unreached })
     }
 }
