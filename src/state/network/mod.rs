@@ -152,13 +152,21 @@ fn check_spec(spec: &NetworkSpec) -> Result<Pool, Reject> {
     if spec.dns.len() > NETWORK_DNS_MAX {
         return invalid("dns", format!("{} name servers; at most {NETWORK_DNS_MAX}", spec.dns.len()));
     }
+    let pool = Pool::of(spec)?;
     for text in &spec.dns {
         let server = parse_address("dns", text)?;
-        if server.is_loopback() || server.is_unspecified() || server.is_multicast() || server.is_broadcast() {
+        let is_special =
+            server.is_loopback() || server.is_unspecified() || server.is_multicast() || server.is_broadcast();
+        if is_special || [pool.range.network(), pool.range.broadcast()].contains(&server) {
             return invalid("dns", format!("{server}; a guest cannot reach a name server there"));
         }
     }
-    Pool::of(spec)
+    Ok(pool)
+}
+
+/// A name server of a network that lies in another's range, where its guests cannot reach it.
+fn name_server_in(spec: &NetworkSpec, range: Ipv4Net) -> Option<&String> {
+    spec.dns.iter().find(|server| server.parse::<Ipv4Addr>().is_ok_and(|server| range.contains(&server)))
 }
 
 pub(super) fn change(
@@ -200,6 +208,12 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
         let taken = other.pool()?.range;
         if overlap(range, taken) {
             return conflict(format!("{range} overlaps {taken} of the network {}", other.name()));
+        }
+        if let Some(server) = name_server_in(&spec, taken) {
+            return conflict(format!("its guests cannot reach {server}, which is in the network {}", other.name()));
+        }
+        if let Some(server) = other.spec.as_ref().and_then(|other| name_server_in(other, range)) {
+            return conflict(format!("{range} contains the name server {server} of the network {}", other.name()));
         }
     }
     for member in member::all(&apply.rows)?.iter().filter(|member| member.role() != MemberRole::Removed) {
