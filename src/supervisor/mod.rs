@@ -122,6 +122,9 @@ pub(crate) enum Effect {
     Finish(Exit),
 }
 
+/// Firecracker also exits with status 0 when its guest panics.
+const GUEST_ENDED: &str = "the guest has powered off or rebooted; see: cairn vm logs";
+
 /// The state of one attempt.
 pub(crate) struct Supervisor {
     config: Config,
@@ -251,7 +254,7 @@ impl Supervisor {
     /// A guest that does not run fails its probe, whatever the probe would find.
     fn probe_if_due(&mut self, now: Monotonic) -> Option<Effect> {
         let health = self.health.as_mut()?;
-        health.poll(now).then(|| match self.vm.as_ref().and_then(vm::Sequencer::not_running) {
+        health.poll(now).then(|| match self.vm.as_ref().and_then(|vm| vm.not_running(now)) {
             Some(why) => Effect::PublishHealth(health.record(now, Err(why))),
             None => Effect::Probe,
         })
@@ -328,6 +331,7 @@ impl Supervisor {
             }
             // Usually the cause; the output may be gone by the time a user looks.
             Reason::Exited if code != Some(0) => end.last_error_line,
+            Reason::Exited if self.vm.is_some() => Some(GUEST_ENDED.into()),
             _ => None,
         };
         let cause = end.exceeded_limit.or(self.vm.as_ref().and_then(vm::Sequencer::failure)).or(detail);

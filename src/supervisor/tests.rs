@@ -252,3 +252,23 @@ fn changed_files_are_signalled_once_the_program_can_handle_that() {
     assert!(!reloads(2_100, files(Some(3))) && reloads(3_000, Event::Tick));
     assert!(!reloads(9_000, files(None)) && !reloads(9_100, files(Some(3))), "a torn read is no change");
 }
+
+#[test]
+fn a_guest_that_ends_by_itself_is_named_as_the_cause() {
+    let exited = Event::Exited(Termination { code: Some(0), ..Termination::default() });
+    assert_eq!(finished(&mut running_vm(), 0, exited), (Reason::Exited, GUEST_ENDED.into()));
+}
+
+#[test]
+fn a_silent_hypervisor_fails_the_probes() {
+    let config = Config { probes: Some(health::Timing::new(0, false)), ..CONFIG };
+    let mut supervisor = started(config, NEVER, Some(vm::Boot { attempt: "7".into() }));
+    commands(&mut supervisor, ready(""), "nothing");
+    assert_eq!(supervisor.handle(at(1_000), Event::Tick), [Effect::Vm(vm::Effect::Execute(Command::QueryState))]);
+    assert_eq!(supervisor.handle(at(11_999), Event::Tick), [Effect::Probe]);
+    supervisor.handle(at(11_999), Event::Probed(Ok(())));
+    let silent = health::Status { is_healthy: false, error: "its hypervisor does not answer".into() };
+    assert_eq!(supervisor.handle(at(14_000), Event::Tick), [Effect::PublishHealth(silent)]);
+    supervisor.handle(at(15_000), Event::Vm(vm::Event::Done(Ok(Reply::State(RunState::Running)))));
+    assert_eq!(supervisor.handle(at(16_000), Event::Tick), [Effect::Probe]);
+}

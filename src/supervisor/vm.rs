@@ -28,6 +28,8 @@ use crate::time::Monotonic;
 const POWER_BUTTON_PERIOD: Duration = Duration::from_secs(3);
 /// How often the hypervisor is asked for its state, and a failed store is repeated.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
+/// How long that question may stay unanswered before the VM is unhealthy.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 const DIED_IN_LOAD: &str = "the VM ended while the snapshot was loaded; its disk is unchanged";
 
 /// How a VM was started. The hypervisor starts with the guest paused.
@@ -233,8 +235,10 @@ impl Sequencer {
     }
 
     /// Why the guest does not run.
-    pub(super) fn not_running(&self) -> Option<String> {
+    pub(super) fn not_running(&self, now: Monotonic) -> Option<String> {
+        let is_asked = self.is_busy && matches!(self.steps.front(), Some(Step::Execute(Command::QueryState, _)));
         match &self.state {
+            _ if is_asked && now >= self.watch_at + SILENCE_MAX => Some("its hypervisor does not answer".into()),
             (State::Starting, _) => Some("the VM is starting".into()),
             (State::Paused, cause) => Some(format!("the VM is paused: {cause}")),
             (State::Running, _) => None,
@@ -359,7 +363,11 @@ impl Sequencer {
         if running != *self.manifest() {
             steps.push(self.store(None, |manifest| *manifest = running));
         }
-        steps.extend([CONTINUE, Step::Running, Step::Prune]);
+        steps.extend([
+            Step::Execute(Command::Continue, OnError::Quit("the guest could not start")),
+            Step::Running,
+            Step::Prune,
+        ]);
         steps
     }
 
