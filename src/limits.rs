@@ -501,6 +501,8 @@ pub(crate) const MOVE_PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) const USER_DATA_BYTES_MAX: usize = 64 * 1024;
 /// Virtual CPUs under Firecracker, by its API's specification.
 pub(crate) const FIRECRACKER_CPUS_MAX: u32 = 32;
+/// Bytes of `vm.append` under Firecracker. Its kernel command line has 2,048, with Cairn's options and those of its devices.
+pub(crate) const FIRECRACKER_APPEND_BYTES_MAX: usize = 1_536;
 /// Private networks in a cluster.
 pub(crate) const NETWORKS_MAX: usize = 64;
 /// Addresses that are taken in one network, held ones included.

@@ -13,8 +13,8 @@ use super::{calendar, format, network, task, volume, worker};
 use crate::error::{Fault, Reject};
 use crate::ids::NodeId;
 use crate::limits::{
-    FILE_BYTES_MAX, FIRECRACKER_CPUS_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX, SSH_KEY_BYTES_MAX,
-    USER_DATA_BYTES_MAX, VOLUMES_MAX,
+    FILE_BYTES_MAX, FIRECRACKER_APPEND_BYTES_MAX, FIRECRACKER_CPUS_MAX, GUEST_CPUS_MAX, GUEST_MEMORY_MIN, PORTS_MAX,
+    SSH_KEY_BYTES_MAX, USER_DATA_BYTES_MAX, VOLUMES_MAX,
 };
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, File, Guest, Job, JobSpec, RegisterWorker, Task, TaskOptions, TaskSpec, Worker};
@@ -91,7 +91,10 @@ pub(super) fn check(guest: &Guest, task: &TaskSpec, options: &TaskOptions) -> Re
     }
     let reserved = task.resources.unwrap_or_default().memory_bytes;
     if guest.memory_bytes < GUEST_MEMORY_MIN || guest.memory_bytes > reserved {
-        let bounds = format!("from {} MiB to the {} MiB that are reserved", GUEST_MEMORY_MIN >> 20, reserved >> 20);
+        let bounds = match guest.memory_bytes > reserved {
+            true => format!("at most the {} MiB that are reserved", reserved >> 20),
+            false => format!("at least {} MiB", GUEST_MEMORY_MIN >> 20),
+        };
         return invalid("memory", format!("{} MiB for the guest; {bounds}", guest.memory_bytes >> 20));
     }
     let files = [("vm.image", &guest.image), ("vm.kernel", &guest.kernel), ("vm.initrd", &guest.initrd)];
@@ -173,6 +176,14 @@ fn check_driver(guest: &Guest, options: &TaskOptions) -> Result<(), Reject> {
         }
         FIRECRACKER if guest.cpu > FIRECRACKER_CPUS_MAX => {
             invalid("vm.cpu", format!("{}; Firecracker has at most {FIRECRACKER_CPUS_MAX}", guest.cpu))
+        }
+        FIRECRACKER if guest.append.len() > FIRECRACKER_APPEND_BYTES_MAX => {
+            let bytes = guest.append.len();
+            invalid("vm.append", format!("{bytes} bytes; under Firecracker at most {FIRECRACKER_APPEND_BYTES_MAX}"))
+        }
+        FIRECRACKER if let Some(initrd) = guest.initrd.as_ref().filter(|it| it.bytes >= guest.memory_bytes) => {
+            let [bytes, memory] = [initrd.bytes, guest.memory_bytes].map(|bytes| bytes >> 20);
+            invalid("vm.initrd", format!("{bytes} MiB; it must fit into the memory of {memory} MiB"))
         }
         FIRECRACKER if guest.network.is_empty() && !options.ports.is_empty() => {
             invalid("vm.network", "missing; under Firecracker, ports need a private network".into())

@@ -18,14 +18,28 @@ use crate::state::volume::manifest::SNAPSHOT_PREFIX;
 pub(super) const SEED: &str = "seed.img";
 const SEED_BYTES: usize = 512 * 1024;
 
+/// Checks that a file is a whole ELF executable for x86-64. The offsets are those of `Elf64_Ehdr` in elf(5).
 pub(crate) fn check_kernel(path: &Path) -> Result<(), String> {
-    let mut magic = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(4).read_to_end(&mut magic));
-    read.map_err(|error| format!("{}: {error}", path.display()))?;
-    match &magic[..] {
-        b"\x7fELF" => Ok(()),
-        _ => Err("Firecracker needs an uncompressed ELF kernel (vmlinux); Linux's scripts/extract-vmlinux unpacks one"
-            .into()),
+    const EXECUTABLE: u64 = 2;
+    const X86_64: u64 = 62;
+    let mut header = Vec::new();
+    let read = File::open(path).and_then(|file| (&file).take(64).read_to_end(&mut header).and(file.metadata()));
+    let bytes = read.map_err(|error| format!("{}: {error}", path.display()))?.len();
+    let field =
+        |at: usize, len: usize| header[at..at + len].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+    if header.len() < 64 || !header.starts_with(b"\x7fELF") {
+        return Err(
+            "Firecracker needs an uncompressed ELF kernel (vmlinux); Linux's scripts/extract-vmlinux unpacks one"
+                .into(),
+        );
+    }
+    // Linkers put the table of sections last.
+    let end = field(40, 8).saturating_add(field(58, 2) * field(60, 2));
+    match (field(16, 2), field(18, 2)) {
+        (EXECUTABLE, X86_64) if bytes >= end => Ok(()),
+        (EXECUTABLE, X86_64) => Err(format!("it is truncated: it has {bytes} bytes of at least {end}")),
+        (_, X86_64) => Err("it is a program or a library, and no kernel".into()),
+        (_, machine) => Err(format!("it is for the ELF machine {machine}, and Firecracker needs x86-64 ({X86_64})")),
     }
 }
 
@@ -74,5 +88,28 @@ impl DiskFormat for Settings {
             if grows { disk.set_len(vm.disk_bytes.next_multiple_of(SECTOR_BYTES)) } else { Ok(()) }
         };
         prepare().map_err(|error| format!("prepare the disk: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_kernel_for_this_machine_is_accepted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let check = |edits: &[(usize, u8)], len: usize| {
+            let mut elf = [b"\x7fELF", &[0; 124][..]].concat();
+            [(16, 2), (18, 62), (40, 64), (58, 64), (60, 1)]
+                .iter()
+                .chain(edits)
+                .for_each(|(at, byte)| elf[*at] = *byte);
+            fs::write(&file, &elf[..len]).unwrap();
+            check_kernel(file.path()).err().unwrap_or_default()
+        };
+        assert_eq!(check(&[], 128), "");
+        assert_eq!(check(&[], 127), "it is truncated: it has 127 bytes of at least 128");
+        assert!(check(&[], 20).contains("uncompressed") && check(&[(0, b'M')], 128).contains("uncompressed"));
+        assert!(check(&[(16, 3)], 128).contains("no kernel") && check(&[(18, 183)], 128).contains("machine 183"));
     }
 }

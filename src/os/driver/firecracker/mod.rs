@@ -16,10 +16,10 @@ mod keeper;
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use nix::unistd::Gid;
 use serde::{Deserialize, Serialize};
@@ -28,8 +28,13 @@ use self::control::Control;
 use super::vm::{self, kvm};
 use super::{Attempt, Configured, Driver, Hypervisor, Machine, find_program};
 use crate::io::LaunchRequest;
+use crate::os::process::child::output_within;
 use crate::proto::v1::{Guest, TaskOptions};
 use crate::state::vm::{FIRECRACKER, WORKER_KERNEL, WORKER_ROOTFS};
+
+/// The first version whose API takes an interface's MTU.
+const VERSION_MIN: (u32, u32) = (1, 16);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A worker's files for Firecracker: the table `[firecracker]` of its configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,12 +59,8 @@ impl FirecrackerConfig {
                 .and_then(|it| check(&it).map(|()| Some(it)))
                 .map_err(|why| format!("firecracker.{key} {path:?}: {why}"))
         };
-        let is_program = |path: &Path| match path.metadata() {
-            Ok(file) if file.is_file() && file.mode() & 0o111 != 0 => Ok(()),
-            _ => Err("it is not an executable file".into()),
-        };
         Ok(Self {
-            binary_path: check("binary_path", self.binary_path, is_program)?,
+            binary_path: check("binary_path", self.binary_path, check_version)?,
             kernel_path: check("kernel_path", self.kernel_path, files::check_kernel)?,
             rootfs_path: check("rootfs_path", self.rootfs_path, |path| files::check_image(path, 0))?,
         })
@@ -67,6 +68,19 @@ impl FirecrackerConfig {
 
     fn binary(&self) -> Option<PathBuf> {
         self.binary_path.clone().or_else(|| find_program(FIRECRACKER))
+    }
+}
+
+fn check_version(program: &Path) -> Result<(), String> {
+    let said = output_within(Command::new(program).arg("--version").stdin(Stdio::null()), VERSION_TIMEOUT);
+    let said = String::from_utf8_lossy(&said.map_err(|error| error.to_string())?).into_owned();
+    let mut numbers =
+        said.strip_prefix("Firecracker v").unwrap_or_default().split('.').map(|it| it.parse::<u32>().ok());
+    let (major_min, minor_min) = VERSION_MIN;
+    match numbers.next().flatten().zip(numbers.next().flatten()) {
+        Some(version) if version >= VERSION_MIN => Ok(()),
+        Some((major, minor)) => Err(format!("it has version {major}.{minor}; at least {major_min}.{minor_min}")),
+        None => Err("its --version does not say that it is Firecracker".into()),
     }
 }
 
@@ -94,6 +108,11 @@ impl Driver for Firecracker {
         let defaults = [(WORKER_KERNEL, &firecracker.kernel_path), (WORKER_ROOTFS, &firecracker.rootfs_path)];
         let defaults = defaults.into_iter().filter(|(_, path)| path.is_some()).map(|(feature, _)| feature);
         [FIRECRACKER].into_iter().chain(defaults).collect()
+    }
+
+    fn trial(&self, machine: &Machine) -> io::Result<()> {
+        let check = |path: PathBuf| check_version(&path).map_err(|why| format!("{}: {why}", path.display()));
+        machine.firecracker.binary().map_or(Ok(()), check).map_err(io::Error::other)
     }
 
     fn accepts(&self, options: &TaskOptions) -> bool {
