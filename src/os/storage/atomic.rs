@@ -8,10 +8,8 @@ use std::path::Path;
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8], durable: bool) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     let mut file = File::create(&new)?;
-    file.write_all(bytes)?;
-    if durable {
-        file.sync_all()?;
-    }
+    let written = file.write_all(bytes).and_then(|()| if durable { file.sync_all() } else { Ok(()) });
+    written.inspect_err(|_| drop(fs::remove_file(&new)))?;
     fs::rename(&new, dir.join(name))?;
     if durable {
         File::open(dir)?.sync_all()?;
