@@ -26,7 +26,7 @@ pub struct Create {
     /// Hypervisor [default: qemu]
     #[arg(long, value_parser = [DRIVER, FIRECRACKER])]
     driver: Option<String>,
-    /// Disk image to boot from, qcow2 or raw; the file is copied
+    /// Disk image to boot from, qcow2 or raw (Firecracker: raw); the file is copied
     #[arg(long, value_name = "FILE")]
     image: Option<PathBuf>,
     /// Kernel to boot instead of the image's boot loader
@@ -140,8 +140,8 @@ impl Create {
 }
 
 async fn check_new(connection: &Connection, name: &str) -> Result<(), Failure> {
-    match connection.client()?.get_job(name).await?.job {
-        Some(_) => Err(Failure::Refused(format!("job {name} already exists; see: cairn job status {name}"))),
+    match connection.client()?.get_job(name).await?.job.map(|job| job.name) {
+        Some(name) => Err(Failure::Refused(format!("job {name} already exists; see: cairn job status {name}"))),
         None => Ok(()),
     }
 }

@@ -84,13 +84,11 @@ impl Seen {
             return "moving";
         }
         let Some(task) = self.task() else { return if is_suspended { SUSPENDED } else { "off" } };
+        let has_failed_a_check = task.instance.as_ref().is_some_and(|instance| !instance.trouble.is_empty());
+        let is_starting = !has_failed_a_check || self.hypervisor().is_none_or(|it| it.state() == State::Starting);
         match (service::health(task), task.phase()) {
             ("healthy" | "unhealthy", _) if self.hypervisor().is_some_and(|it| it.state() == State::Paused) => "paused",
-            ("unhealthy", _)
-                if self.takes_orders() && self.hypervisor().is_none_or(|it| it.state() == State::Starting) =>
-            {
-                "starting"
-            }
+            ("unhealthy", _) if self.takes_orders() && is_starting => "starting",
             ("healthy", _) => "running",
             ("stopping", _) => "powering off",
             ("waiting" | "restarting", TaskPhase::Pending) if !task.attempts.is_empty() => "failed",

@@ -53,7 +53,7 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
     let free = free_bytes(dir)?;
     if bytes.saturating_add(SPARE) > free {
         let text = format!(
-            "it needs {} MiB, and {} MiB are free, of which {} MiB are reserved",
+            "it needs {} MiB, and {} MiB are free; {} MiB must stay free",
             bytes >> 20,
             free >> 20,
             SPARE >> 20

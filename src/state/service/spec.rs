@@ -210,9 +210,11 @@ pub(in crate::state) fn check_ports(ports: &[v1::Port]) -> Result<(), Reject> {
         if port.number > u16::MAX.into() {
             return invalid("ports", format!("{} = {}; at most 65535", port.name, port.number));
         }
-        let same = |other: &v1::Port| other.name == port.name || port.number > 0 && other.number == port.number;
-        if ports[..at].iter().any(same) {
-            return invalid("ports", format!("{}; two have the same name or number", port.name));
+        if port.number > 0 && ports[..at].iter().any(|other| other.number == port.number) {
+            return invalid("ports", format!("{}; two have the same number", port.number));
+        }
+        if ports[..at].iter().any(|other| other.name == port.name) {
+            return invalid("ports", format!("{}; two have the same name", port.name));
         }
     }
     Ok(())

@@ -35,7 +35,11 @@ impl Relay {
         let Some(interface) = &vm.interface else { return Ok(Self(Vec::new())) };
         let bind = |(outer, inner): &(u16, u16)| match listen(*outer) {
             Ok(listener) => Ok((listener, (interface.ip(), *inner).into())),
-            Err(error) => Err(io::Error::new(io::ErrorKind::InvalidInput, format!("bind port {outer}: {error}"))),
+            Err(error) => {
+                let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+                let hint = if is_denied { "; a port below 1024 needs CAP_NET_BIND_SERVICE" } else { "" };
+                Err(io::Error::new(io::ErrorKind::InvalidInput, format!("bind port {outer}: {error}{hint}")))
+            }
         };
         vm.forwards.iter().map(bind).collect::<io::Result<_>>().map(Self)
     }
