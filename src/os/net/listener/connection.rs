@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tonic::body::Body;
 
+use super::authority::Repaired;
 use super::gather::Gathered;
 use super::open::{Call, Entry, Order, State};
 use super::threads::Thread;
@@ -164,7 +165,7 @@ where
         .initial_connection_window_size(WINDOW_BYTES)
         .initial_stream_window_size(WINDOW_BYTES / 4);
     let (gathered, stream) = Gathered::pair(stream);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(Repaired::new(stream)), service));
     tokio::select! {
         biased;
         () = gathered.drive(connection.as_mut()) => return,

@@ -7,6 +7,7 @@
 //! | `gather` | one write for all answers of a round |
 //! | `open` | the table of open connections, and which is closed when descriptors get scarce |
 
+mod authority;
 mod connection;
 mod gather;
 mod open;
