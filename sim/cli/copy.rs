@@ -22,6 +22,22 @@ const BINARY: &str = "sim-mutants";
 /// # Errors
 /// What could not be done.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> Result<i32, String> {
+    let simulator = compile("build")?;
+    let status = Command::new(&simulator).args(arguments).status();
+    let status = status.map_err(|error| format!("run {}: {error}", simulator.display()))?;
+    status.code().ok_or_else(|| format!("the simulator ended with {status}"))
+}
+
+/// Makes the copy, and checks its types.
+///
+/// # Errors
+/// The compiler's messages.
+pub fn check() -> Result<(), String> {
+    compile("check").map(drop)
+}
+
+/// Makes the copy, and runs this command of Cargo on it. Returns where a build puts the simulator.
+fn compile(verb: &str) -> Result<PathBuf, String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"));
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| source.join("target"), PathBuf::from);
     // Cargo is run elsewhere than this.
@@ -32,14 +48,14 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> Result<i32, String> {
     for part in PARTS {
         copy_part(source, &copy, Path::new(part), &mutants)?;
     }
-    eprintln!("building the simulator with {} planted bugs in {}", mutants.len(), copy.display());
+    eprintln!("compiling the simulator with {} planted bugs in {}", mutants.len(), copy.display());
     // Dependencies as tests have them, for that is how they are built already where this simulator is not a release.
     fs::create_dir_all(copy.join("tests"))
         .and_then(|()| fs::write(copy.join("tests/none.rs"), ""))
         .map_err(|error| format!("write a test that is none in {}: {error}", copy.display()))?;
     let (profile, place) = if cfg!(debug_assertions) { ("dev", "debug") } else { ("release", "release") };
     let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    build.args(["build", "--quiet", "--locked", "--features", "sim", "--bin", BINARY, "--profile", profile]);
+    build.args([verb, "--quiet", "--locked", "--features", "sim", "--bin", BINARY, "--profile", profile]);
     if cfg!(debug_assertions) {
         build.args(["--test", "none"]);
     }
@@ -54,10 +70,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> Result<i32, String> {
             String::from_utf8_lossy(&built.stderr)
         ));
     }
-    let simulator = target.join(place).join(BINARY);
-    let status = Command::new(&simulator).args(arguments).status();
-    let status = status.map_err(|error| format!("run {}: {error}", simulator.display()))?;
-    status.code().ok_or_else(|| format!("the simulator ended with {status}"))
+    Ok(target.join(place).join(BINARY))
 }
 
 fn copy_part(source: &Path, copy: &Path, part: &Path, mutants: &[Mutant]) -> Result<(), String> {

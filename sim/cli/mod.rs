@@ -144,6 +144,8 @@ enum Command {
         #[arg(long, default_value_t = cores())]
         jobs: usize,
     },
+    /// Check that the sources compile with all bugs planted, without building them
+    CheckMutants,
     /// Bring back what was wrong in each saved run, as a planted bug, and see that it shows
     Scenarios {
         /// Where they are
@@ -281,6 +283,7 @@ fn perform(command: Command, mode: Mode) -> i32 {
             let effort = Effort { from, seeds: renew, kills: 1, ablation: false, jobs };
             bugs::scenarios(&folder, effort, mode).unwrap_or_else(|why| usage(&why))
         }
+        Command::CheckMutants => copy::check().map_or_else(|why| usage(&why), |()| 0),
         Command::Mutants { names, from, seeds, kills, ablation, jobs } => {
             bugs::mutants(&names, Effort { from, seeds, kills, ablation, jobs }, mode)
         }
