@@ -126,6 +126,14 @@ pub const TOKENS_BEYOND_A_COPY: u64 = 1 << 32;
 /// Revisions that a restored cluster may skip: far more than any cluster writes after its backup, and few enough for thousands of
 /// restores one after the other.
 pub const REVISIONS_SKIPPED_MAX: u64 = 1 << 48;
+/// The highest revision in a snapshot of etcd. It leaves room below 2^63 for all later ones.
+pub(crate) const ETCD_REVISION_MAX: u64 = 1 << 62;
+/// Bytes of one node of the B+ tree in such a snapshot. A leaf of large values has up to four.
+pub(crate) const ETCD_NODE_BYTES_MAX: u64 = 128 << 20;
+/// Keys in one message of `RangeStream`.
+pub(crate) const RANGE_STREAM_KEYS_MAX: i64 = 4_096;
+/// Bytes of one such message, unless it has a single key.
+pub(crate) const RANGE_STREAM_PAGE_BYTES: usize = 1 << 20;
 /// How long a machine may take to get over what keeps it from starting an attempt, before that is given back.
 pub const LAUNCH_PATIENCE: Duration = Duration::from_secs(3);
 /// How long after there was no room for a snapshot is looked again.

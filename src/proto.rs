@@ -39,6 +39,9 @@ pub mod authpb {
 /// What etcd's clients call: the services.
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
+
+    /// The method that has no descriptor; see `api::etcd::range_stream`.
+    pub(crate) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 }
 
 /// What etcd's clients call: locks.

@@ -16,7 +16,7 @@ use crate::io::{Channel, ChannelError, Io};
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::{
-    CompactionRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
+    CompactionRequest, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use crate::proto::etcdserverpb::{
     CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse,
@@ -41,6 +41,8 @@ pub struct EtcdClient {
     channels: Vec<Channel>,
     /// The member that is asked next.
     turn: AtomicUsize,
+    /// How many ranges of several keys it has read.
+    ranges: AtomicUsize,
     timeout: Duration,
     /// Who looks at changes that were answered.
     witness: Option<Arc<dyn Witness>>,
@@ -63,12 +65,17 @@ impl EtcdClient {
     /// A client of these members that gives each so long to answer.
     pub fn new(io: Io, members: &[Address], timeout: Duration) -> Self {
         let channels = members.iter().map(|address| io.network.connect(address)).collect();
-        Self { io, channels, turn: AtomicUsize::new(0), timeout, witness: None }
+        Self { io, channels, turn: AtomicUsize::new(0), ranges: AtomicUsize::new(0), timeout, witness: None }
     }
 
     /// With somebody who looks at the changes that are answered.
     pub fn witnessed(self, witness: Arc<dyn Witness>) -> Self {
         Self { witness: Some(witness), ..self }
+    }
+
+    /// Every other range is streamed.
+    fn streams_next(&self) -> bool {
+        self.ranges.fetch_add(1, Ordering::Relaxed) % 2 == 1
     }
 
     /// Changes something.
@@ -113,6 +120,22 @@ impl EtcdClient {
         }
         Err(seen)
     }
+}
+
+/// Reads a range with `RangeStream`, and merges its pages as etcd's clients do.
+async fn stream_range(at: Channel, range: RangeRequest) -> Result<Response<RangeResponse>, Status> {
+    let mut grpc = tonic::client::Grpc::new(at);
+    grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+    let path = http::uri::PathAndQuery::from_static("/etcdserverpb.KV/RangeStream");
+    let codec = tonic_prost::ProstCodec::<RangeRequest, RangeStreamResponse>::default();
+    let mut pages = grpc.server_streaming(tonic::Request::new(range), path, codec).await?.into_inner();
+    let mut whole = RangeResponse::default();
+    while let Some(page) = pages.message().await? {
+        sometimes!(!whole.kvs.is_empty(), "a range was streamed in several pages");
+        let page = page.range_response.unwrap_or_default();
+        whole = RangeResponse { kvs: [whole.kvs, page.kvs].concat(), ..page };
+    }
+    Ok(Response::new(whole))
 }
 
 /// What an error of etcd's says of the outcome.
@@ -160,6 +183,11 @@ impl Protocol {
                 })
             }
             Self::Cairn(client) => client.range(range).await.map_err(failed),
+            Self::Etcd(etcd) if !range.range_end.is_empty() && etcd.streams_next() => {
+                let newest = range.revision == 0;
+                let read = etcd.call(|at| Box::pin(stream_range(at, range))).await;
+                read.map_err(|seen| if newest && matches!(seen, Seen::Compacted) { Seen::NotDone } else { seen })
+            }
             Self::Etcd(etcd) => etcd.call(|at| Box::pin(async move { KvClient::new(at).range(range).await })).await,
         }
     }

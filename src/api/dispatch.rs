@@ -17,11 +17,13 @@ use tonic::metadata::MetadataMap;
 
 use super::answer::{Answer, PREFIX_BYTES};
 use super::etcd::kv;
+use super::etcd::range_stream::range_stream;
 use super::observe::Observed;
 use super::{admission, store};
 use crate::io::{Handler, refused};
 use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use crate::metrics::spans::Context;
+use crate::proto::etcdserverpb::RANGE_STREAM;
 use crate::server::{Caller, Server, asked_timeout};
 use crate::time::Monotonic;
 
@@ -48,6 +50,9 @@ pub(super) fn handler(server: Arc<Server>, routed: Handler) -> Handler {
             "/etcdserverpb.KV/Txn" => unary(server, request, kv::txn),
             "/etcdserverpb.KV/DeleteRange" => unary(server, request, kv::delete_range),
             "/etcdserverpb.KV/Compact" => unary(server, request, kv::compact),
+            RANGE_STREAM => admitted(server, request, |server, caller, parts, body| async {
+                range_stream(Call::new(server, caller, parts, body)).await.unwrap_or_else(Status::into_http)
+            }),
             "/cairn.v1.Store/Execute" => unary(server, request, store::execute),
             "/cairn.v1.Store/PassOn" => unary(server, request, store::pass_on),
             "/cairn.v1.Store/Query" => unary(server, request, store::query),
@@ -90,15 +95,18 @@ fn unary<F: Future<Output = Result<Answer, Status>> + Send + 'static>(
     method: fn(Call) -> F,
 ) -> BoxFuture<'static, Response<Body>> {
     admitted(server, request, move |server, caller, parts, body| {
-        let metadata = MetadataMap::from_headers(parts.headers);
-        let deadline = server.deadline_in(asked_timeout(&metadata));
-        let call =
-            Call { server: server.clone(), caller, deadline, metadata, span: parts.extensions.get().copied(), body };
+        let call = Call::new(server.clone(), caller, parts, body);
         async move { method(call).await.and_then(|answer| answer.into_grpc(&server)).unwrap_or_else(Status::into_http) }
     })
 }
 
 impl Call {
+    fn new(server: Arc<Server>, caller: Caller, parts: Parts, body: Body) -> Self {
+        let metadata = MetadataMap::from_headers(parts.headers);
+        let deadline = server.deadline_in(asked_timeout(&metadata));
+        Self { server, caller, deadline, metadata, span: parts.extensions.get().copied(), body }
+    }
+
     /// The message of a call of etcd's protocol.
     pub(super) fn etcd_message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
         read(&mut self.body, COMMAND_BYTES_MAX, admission::larger_than_max)

@@ -11,10 +11,11 @@ use tonic::Code;
 
 use super::{Count, Times, add};
 use crate::proto::descriptors;
+use crate::proto::etcdserverpb::RANGE_STREAM;
 
 /// The number of each method, by its path.
 static METHODS: LazyLock<BTreeMap<String, usize>> = LazyLock::new(|| {
-    let mut paths = Vec::new();
+    let mut paths = vec![RANGE_STREAM.to_owned()];
     for service in descriptors().services() {
         paths.extend(service.methods().map(|method| format!("/{}/{}", service.full_name(), method.name())));
     }

@@ -6,7 +6,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use crate::io::Clock;
-use crate::limits::{ANSWER_BUDGET_BYTES, ANSWER_PIECE_BYTES, QUERIES_WAITING_MAX, SMALL_BYTES_MAX};
+use crate::limits::{
+    ANSWER_BUDGET_BYTES, ANSWER_PIECE_BYTES, QUERIES_WAITING_MAX, RANGE_STREAM_PAGE_BYTES, SMALL_BYTES_MAX,
+};
 use crate::time::Monotonic;
 
 /// The budget. Readers get room in the order in which they asked, so that a large answer is not passed for ever.
@@ -66,6 +68,11 @@ impl Budget {
     /// The size of the pieces in which larger ones are sent.
     pub(crate) fn piece_bytes(&self) -> usize {
         self.scaled(ANSWER_PIECE_BYTES)
+    }
+
+    /// The size of the pages of a streamed range.
+    pub(crate) fn page_bytes(&self) -> usize {
+        self.scaled(RANGE_STREAM_PAGE_BYTES)
     }
 
     /// Sizes shrink with the budget: that way the simulator's short values make large answers.

@@ -78,7 +78,11 @@ impl Backup {
                     Ok(Some(copied)) => Box::new(Reading::new(server, copied, entered).map_err(internal)?),
                     Ok(None) => return Err(Status::internal("the state could not be copied; the node's log says why")),
                     Err(_) => {
-                        let wait = SnapshotResponse { header: header(&server, 0), ..SnapshotResponse::default() };
+                        let wait = SnapshotResponse {
+                            header: header(&server, 0),
+                            version: ETCD_MINOR.into(),
+                            ..SnapshotResponse::default()
+                        };
                         return Ok(Some((wait, Self::Copying { server, copied, entered })));
                     }
                 }
@@ -137,7 +141,7 @@ impl Reading {
         };
         self.remaining = self.remaining.saturating_sub(blob.len() as u64);
         let header = header(&self.server, signed(self.head.revision));
-        Ok(Some(SnapshotResponse { header, remaining_bytes: self.remaining, blob }))
+        Ok(Some(SnapshotResponse { header, remaining_bytes: self.remaining, blob, version: ETCD_MINOR.into() }))
     }
 }
 
@@ -215,11 +219,10 @@ impl Maintenance for MaintenanceService {
         Err(Status::resource_exhausted(why))
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let (head, _) = self.server.reader.view().map_err(internal)?;
-        let digest = machine::head_digest(&head);
-        let hash = (digest ^ (digest >> 32)) as u32;
-        Ok(Response::new(HashResponse { header: header(&self.server, signed(head.revision)), hash }))
+    /// Only keys count: the rest of the state changes with each election and each renewal of a worker.
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+        let newest = self.hash_kv(request.map(|_| HashKvRequest { revision: 0 })).await?;
+        Ok(newest.map(|HashKvResponse { header, hash, .. }| HashResponse { header, hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {

@@ -11,6 +11,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod members;
+pub(super) mod range_stream;
 mod watch;
 
 use std::sync::Arc;
