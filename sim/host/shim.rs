@@ -20,6 +20,7 @@ use crate::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
 use crate::proto::v1::{Exit, OrderResult, Shape, VmStatus, VolumeOrder, exit::Reason};
 use crate::sim::oracle::attempts::Ledger;
 use crate::sim::oracle::served::Served;
+use crate::state::vm::{EMULATOR, FIRECRACKER};
 use crate::state::volume::manifest::check_create;
 use crate::supervisor::{Config, Effect, Event, Orders, Supervisor, Termination, health, vm};
 use crate::time::Monotonic;
@@ -60,6 +61,10 @@ pub fn program(command: &[String]) -> Option<Program> {
             hangs: rest == ["hangs"],
             is_wrapped: rest == ["wrapped"],
         }),
+        // Only root may give a VM another command.
+        [hypervisor] if [EMULATOR, FIRECRACKER].contains(&&**hypervisor) => {
+            program(&["sim", "1000000000", "0"].map(String::from))
+        }
         _ => None,
     }
 }

@@ -167,8 +167,10 @@ async fn perform_as_tenant(verb: Verb, tenant: &Client, rng: &mut RngStream) -> 
     let any = *rng.pick(&[TENANT, TENANT, NETWORKS[0]]);
     let is_excess = match verb {
         Verb::Put => {
-            let spec = vm(guest, any, rng);
-            let is_foreign = crate::state::vm::of(&spec).is_some_and(|it| it.network == NETWORKS[0].0);
+            let mut spec = vm(guest, any, rng);
+            let asked = crate::state::vm::of(&spec).cloned().unwrap_or_default();
+            spec.steps[0].task.get_or_insert_default().command = vec![asked.hypervisor().into()];
+            let is_foreign = asked.network == NETWORKS[0].0;
             tenant.put_job(spec, None).await.map(|_| is_foreign)
         }
         Verb::Stop => tenant.stop_job(guest, false).await.map(|_| false),
@@ -305,6 +307,7 @@ async fn running_guests(client: &Client, users: &mut [User]) -> Result<Vec<(Netw
             return Err(format!("{name}: {}", status.unreached).into());
         }
         let host = name.trim_start_matches("tenant:");
+        sometimes!(host != name, "a tenant's VM ran in its own network");
         let record =
             client.get(format!("{RECORDS}{}/{host}", interface.network)).await?.ok_or("a record is missing")?;
         let record: serde_json::Value = serde_json::from_slice(&record.value)?;
