@@ -29,6 +29,7 @@ pub(crate) use enrol::has_credential;
 pub(crate) use identity::found;
 pub(crate) use reset::reset;
 pub use restore::restore;
+pub(crate) use restore::restore_etcd;
 
 #[doc(inline)]
 pub use crate::{

@@ -1,6 +1,6 @@
 //! Restores a backup as a new single-member cluster.
 
-use std::io::Read;
+use std::io::{Read, Seek};
 use std::sync::Arc;
 
 use raft::eraftpb::ConfState;
@@ -15,6 +15,7 @@ use crate::proto::v1::{BackupHead, JoinReply, Member, MemberRole};
 use crate::raft::codec;
 use crate::raft::log::{Identity, Log};
 use crate::state::backup::Reader;
+use crate::state::etcd;
 use crate::state::snapshot::{Import, refound};
 
 /// Restores a backup into a data directory without a member, as the only member of a new cluster. Keys, leases and tasks are
@@ -29,16 +30,62 @@ use crate::state::snapshot::{Import, refound};
 /// The directory already holds a member, the backup is invalid or corrupt, or `skipped` is out of range. No member is
 /// created.
 pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> Result<(Identity, BackupHead), Fault> {
-    if skipped > REVISIONS_SKIPPED_MAX {
-        return Err(Fault::new(format!("revisions to skip {skipped}: must be at most {REVISIONS_SKIPPED_MAX}")));
-    }
-    let place = io.disk.describe();
-    let unusable = |error: ImportError| match error {
-        ImportError::Invalid(why) => Fault::new(format!("the backup cannot be used: {why}")),
-        ImportError::Fault(fault) => fault,
-    };
+    check_skipped(skipped)?;
     let mut backup = Reader::open(backup).map_err(unusable)?;
     let mut head = backup.head().clone();
+    let origin =
+        Origin { cluster: ClusterId(head.cluster_id), applied: (Index(head.applied_index), Term(head.applied_term)) };
+    let identity = found(io, address, origin, skipped, |mut import| {
+        while let Some(chunk) = backup.chunk()? {
+            import.add(&chunk)?;
+        }
+        import.finish(head.digest)
+    })?;
+    head.revision += skipped;
+    Ok((identity, head))
+}
+
+/// Like [`restore`], for a snapshot of etcd.
+pub(crate) fn restore_etcd(
+    io: &Io,
+    snapshot: etcd::Snapshot<impl Read + Seek>,
+    address: &Address,
+    skipped: u64,
+) -> Result<Identity, Fault> {
+    check_skipped(skipped)?;
+    let origin = Origin { cluster: ClusterId(io.rng.stream("lineage").bits()), applied: etcd::APPLIED };
+    found(io, address, origin, skipped, |import| snapshot.import(import))
+}
+
+fn check_skipped(skipped: u64) -> Result<(), Fault> {
+    match skipped {
+        0..=REVISIONS_SKIPPED_MAX => Ok(()),
+        _ => Err(Fault::new(format!("revisions to skip {skipped}: must be at most {REVISIONS_SKIPPED_MAX}"))),
+    }
+}
+
+fn unusable(error: ImportError) -> Fault {
+    match error {
+        ImportError::Invalid(why) => Fault::new(format!("the backup cannot be used: {why}")),
+        ImportError::Fault(fault) => fault,
+    }
+}
+
+/// The cluster that a state comes from, and the last entry that it has applied.
+struct Origin {
+    cluster: ClusterId,
+    applied: (Index, Term),
+}
+
+/// Founds a cluster on the state that `build` imports.
+fn found(
+    io: &Io,
+    address: &Address,
+    Origin { cluster, applied }: Origin,
+    skipped: u64,
+    build: impl FnOnce(Import) -> Result<(), ImportError>,
+) -> Result<Identity, Fault> {
+    let place = io.disk.describe();
     let mut log = Log::open(&*io.disk)?;
     if let Some(identity) = log.identity()? {
         let text = format!(
@@ -49,12 +96,8 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
     }
     // Write the uuid first: a directory with a state must never have an empty log.
     let uuid = log.uuid(|| draw_uuid(io))?;
-    let index = Index(head.applied_index);
-    let mut import = Import::begin(Arc::clone(&io.disk), index)?;
-    while let Some(chunk) = backup.chunk().map_err(unusable)? {
-        import.add(&chunk).map_err(unusable)?;
-    }
-    import.finish(head.digest).map_err(unusable)?;
+    let index = applied.0;
+    build(Import::begin(Arc::clone(&io.disk), index)?).map_err(unusable)?;
     let founder = |id: u64| Member {
         id,
         uuid: uuid.to_vec().into(),
@@ -66,15 +109,14 @@ pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> 
     let mut auth_key = [0; 32];
     io.rng.stream("secrets").fill(&mut auth_key);
     let founder = refound(&*io.disk, index, founder, conf_state, auth_key, skipped)?;
-    head.revision += skipped;
     let founded = JoinReply {
-        cluster_id: restored_id(ClusterId(head.cluster_id), io.rng.stream("cluster").bits()).0,
+        cluster_id: restored_id(cluster, io.rng.stream("cluster").bits()).0,
         id: founder.id,
         members: vec![founder],
         ..JoinReply::default()
     };
     // The commit point: after this write, the directory holds a member.
-    log.establish_at(&founded, (index, Term(head.applied_term)))?;
+    log.establish_at(&founded, applied)?;
     io.disk.sync_dir().context(|| format!("restore to {place}"))?;
-    Ok((Identity::of(&founded), head))
+    Ok(Identity::of(&founded))
 }

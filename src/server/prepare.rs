@@ -10,7 +10,7 @@ use tonic::Status;
 use super::Server;
 use crate::limits::{AUTH_NAME_BYTES_MAX, PASSWORD_BYTES_MAX};
 use crate::proto::v1::{self, change_auth::Change, command::Kind};
-use crate::state::auth::Password;
+use crate::state::auth::{Password, is_bcrypt, matches_bcrypt};
 
 /// The checks of passwords that are under way, by a digest of name, stored hash and password.
 pub(super) type Logins = Mutex<BTreeMap<Vec<u8>, Weak<OnceCell<bool>>>>;
@@ -92,6 +92,7 @@ impl Server {
         self.hashers
             .run(move |_| match hash.as_deref().and_then(Password::read) {
                 Some(hash) => hash.is(&password),
+                None if let Some(hash) = hash.as_deref().filter(|it| is_bcrypt(it)) => matches_bcrypt(hash, &password),
                 None => {
                     drop(Password::make(&password, salt, rounds));
                     false

@@ -30,12 +30,12 @@ use crate::proto::etcdserverpb::{
 use crate::proto::v1::{self, LeaseRow};
 use crate::time::ClusterTime;
 
-fn key(lease: LeaseId) -> [u8; 8] {
+pub(super) fn key(lease: LeaseId) -> [u8; 8] {
     number_key(lease.0.cast_unsigned())
 }
 
 /// The key among the ends: in the order of time.
-fn end_key(end_ms: u64, lease: LeaseId) -> [u8; 16] {
+pub(super) fn end_key(end_ms: u64, lease: LeaseId) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&number_key(end_ms));
     bytes[8..].copy_from_slice(&key(lease));

@@ -16,6 +16,7 @@ pub mod calendar;
 pub mod command;
 pub(crate) mod credential;
 pub mod defragment;
+pub mod etcd;
 pub mod event;
 pub(crate) mod feed;
 pub mod format;

@@ -7,6 +7,7 @@
 
 mod edges;
 mod json;
+mod moving;
 mod peer;
 #[path = "../kv/requests.rs"]
 mod requests;

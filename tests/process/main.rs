@@ -8,6 +8,7 @@ mod artifacts;
 mod containers;
 mod embedded;
 mod embedded_actors;
+mod from_etcd;
 mod instances;
 mod job_verbs;
 mod jobs;

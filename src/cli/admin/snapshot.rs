@@ -1,6 +1,6 @@
 //! `cairn snapshot`.
 
-use std::io::Read;
+use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use age::x25519::{Identity, Recipient};
@@ -12,12 +12,13 @@ use crate::cli::units::{bytes_text, whole};
 use crate::cli::{Connection, Failure, Output};
 use crate::error::{Context, Fault, ImportError};
 use crate::ids::{Address, ClusterId};
-use crate::limits::REVISIONS_SKIPPED_MAX;
+use crate::limits::{KEYS_QUOTA, REVISIONS_SKIPPED_MAX};
 use crate::node;
 use crate::os;
 use crate::os::storage::encrypted::{self, Encrypting, open_plain};
-use crate::os::storage::user_files::NewFile;
+use crate::os::storage::user_files::{NewFile, open_seekable};
 use crate::state::backup::Reader;
+use crate::state::etcd::{self, Contents, bolt};
 
 /// Bytes between two progress reports.
 const PROGRESS_BYTES: u64 = 64 << 20;
@@ -40,24 +41,20 @@ pub enum Snapshot {
         #[arg(long, value_name = "PUBLIC KEY")]
         encrypt_to: Vec<String>,
     },
-    /// Verify a backup and print its cluster, revision and size
+    /// Verify a backup or a snapshot of etcd, and print its revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
     Status {
-        /// Backup file
-        file: PathBuf,
         #[command(flatten)]
-        keys: Keys,
+        source: Source,
     },
-    /// Create the first member of a new cluster from a backup
+    /// Create the first member of a new cluster from a backup, or from a snapshot of etcd 3.4 to 3.6
     #[command(
         after_help = "Example:\n  cairn snapshot restore monday.backup --data-dir n1 --advertise 127.0.0.1:7500\n  \
         cairn start --data-dir n1 --listen 127.0.0.1:7500"
     )]
     Restore {
-        /// Backup file
-        file: PathBuf,
         #[command(flatten)]
-        keys: Keys,
+        source: Source,
         /// Data directory for that member; start the node with it afterwards
         #[arg(long)]
         data_dir: PathBuf,
@@ -76,18 +73,54 @@ pub enum Snapshot {
     },
 }
 
-/// The private keys for an encrypted backup.
+/// The file that a command reads.
 #[derive(Args)]
-pub struct Keys {
+pub struct Source {
+    /// Backup file, or snapshot of etcd
+    file: PathBuf,
     /// File with the private key of an encrypted backup, as age-keygen writes it
     #[arg(long, value_name = "FILE", help_heading = "Options")]
     identity: Option<PathBuf>,
+    /// Accept a database of etcd that has no checksum: the file member/snap/db of a stopped member
+    #[arg(long, help_heading = "Options")]
+    skip_hash_check: bool,
 }
 
-impl Keys {
-    fn read(&self) -> Result<Vec<Identity>, Fault> {
+/// A file that was read to its end.
+enum Verified<R> {
+    Backup(Checked),
+    Etcd(etcd::Snapshot<R>),
+}
+
+impl Source {
+    fn identities(&self) -> Result<Vec<Identity>, Fault> {
         let Some(path) = &self.identity else { return Ok(Vec::new()) };
         encrypted::identities(path).context(|| format!("read the identity {}", path.display()))
+    }
+
+    fn open(&self, identities: &[Identity]) -> Result<Box<dyn Read>, Fault> {
+        open_plain(&self.file, identities).context(|| "read a backup".into())
+    }
+
+    fn verify(&self, identities: &[Identity]) -> Result<Verified<impl Read + Seek + use<>>, Fault> {
+        let (path, what) = (&self.file, || format!("read {}", self.file.display()));
+        let start_of = |from: &mut dyn Read| {
+            let mut start = Vec::new();
+            from.take(bolt::SIGNATURE_BYTES as u64).read_to_end(&mut start).map(|_| start).context(what)
+        };
+        let mut plain = self.open(identities)?;
+        let start = start_of(&mut plain)?;
+        if !bolt::is_bolt(&start) {
+            return check(path, Cursor::new(start).chain(plain)).map(Verified::Backup);
+        }
+        let mut file = open_seekable(path).context(what)?;
+        if file.rewind().is_err() || start_of(&mut file)? != start {
+            let path = path.display();
+            return Err(Fault::new(format!(
+                "{path}: a snapshot of etcd must be a plain file, and not encrypted or a pipe"
+            )));
+        }
+        etcd::Snapshot::open(file, !self.skip_hash_check).map(Verified::Etcd).map_err(|error| unusable(path, error))
     }
 }
 
@@ -101,11 +134,15 @@ struct Checked {
     version: String,
 }
 
-fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
-    let unusable = |error: ImportError| match error {
+fn unusable(file: &Path, error: ImportError) -> Fault {
+    match error {
         ImportError::Invalid(why) => Fault::new(format!("{}: {why}", file.display())),
         ImportError::Fault(fault) => fault,
-    };
+    }
+}
+
+fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
+    let unusable = |error| unusable(file, error);
     let mut reader = Reader::open(from).map_err(unusable)?;
     while reader.chunk().map_err(unusable)?.is_some() {}
     let (rows, bytes) = reader.read();
@@ -132,6 +169,25 @@ fn print(file: &Path, checked: &Checked, output: Output) {
     let words = format_args!(
         "{file}: whole, {bytes} bytes\n\
          cluster {cluster}, revision {revision}, entry {index}, {rows} rows, written by version {version}"
+    );
+    output::told(output, &document, &row, words);
+}
+
+fn print_etcd(file: &Path, contents: Contents, output: Output) {
+    let Contents { revision, compacted, keys_bytes, leases, users, roles, is_auth_enabled } = contents;
+    let file = file.display().to_string();
+    let document = json!({
+        "file": file, "format": "etcd", "revision": revision, "compacted": compacted, "keys_bytes": keys_bytes,
+        "leases": leases, "users": users, "roles": roles, "auth_enabled": is_auth_enabled,
+    });
+    let numbers = [revision, compacted, keys_bytes, leases, users, roles].map(|number| number.to_string());
+    let row: Vec<_> = [file.clone()].into_iter().chain(numbers).collect();
+    let words = format_args!(
+        "{file}: a whole snapshot of etcd\n\
+         revisions {} to {revision}, {} of keys, {leases} leases, {users} users, {roles} roles; authentication is {}",
+        compacted.max(1),
+        bytes_text(keys_bytes),
+        if is_auth_enabled { "enabled" } else { "disabled" }
     );
     output::told(output, &document, &row, words);
 }
@@ -187,19 +243,34 @@ impl Snapshot {
                     encrypt_to.iter().map(parse).collect::<Result<_, _>>().map_err(Failure::usage)?;
                 print(file, &save(connection, file, *serializable, &recipients).await?, connection.output);
             }
-            Self::Status { file, keys } => {
-                let from = open_plain(file, &keys.read()?).context(|| "read a backup".into())?;
-                print(file, &check(file, from)?, connection.output);
-            }
-            Self::Restore { file, keys, data_dir, advertise, bump_revision, mark_compacted: _ } => {
-                let keys = keys.read()?;
-                let open = || open_plain(file, &keys).context(|| "read a backup".into());
-                // Verify the whole file before anything is written.
-                check(file, open()?)?;
-                let from = open()?;
-                let io = os::io(data_dir, None)?;
-                let (identity, head) = node::restore(&io, from, advertise, bump_revision.unwrap_or(0))?;
-                let (cluster, id, revision) = (identity.cluster.hex(), identity.id, head.revision);
+            Self::Status { source } => match source.verify(&source.identities()?)? {
+                Verified::Backup(checked) => print(&source.file, &checked, connection.output),
+                Verified::Etcd(snapshot) => print_etcd(&source.file, snapshot.contents(), connection.output),
+            },
+            Self::Restore { source, data_dir, advertise, bump_revision, mark_compacted: _ } => {
+                let (identities, skipped) = (source.identities()?, bump_revision.unwrap_or(0));
+                // Nothing is written before the whole file is verified.
+                let (identity, revision) = match source.verify(&identities)? {
+                    Verified::Backup(_) => {
+                        let from = source.open(&identities)?;
+                        let (identity, head) = node::restore(&os::io(data_dir, None)?, from, advertise, skipped)?;
+                        (identity, head.revision)
+                    }
+                    Verified::Etcd(snapshot) => {
+                        let Contents { revision, keys_bytes, .. } = snapshot.contents();
+                        if keys_bytes > KEYS_QUOTA / 10 * 9 {
+                            let [has, quota] = [keys_bytes, KEYS_QUOTA].map(bytes_text);
+                            tell!(
+                                "warning: the keys take {has}; start all members with a --keys-quota above the default of {quota}"
+                            );
+                        }
+                        (
+                            node::restore_etcd(&os::io(data_dir, None)?, snapshot, advertise, skipped)?,
+                            revision + skipped,
+                        )
+                    }
+                };
+                let (cluster, id) = (identity.cluster.hex(), identity.id);
                 let dir = data_dir.display();
                 let document = json!({ "cluster": cluster, "id": id.0, "revision": revision });
                 let more = match advertise.is_loopback() {

@@ -11,9 +11,11 @@ use redb::backends::FileBackend;
 
 use crate::error::{Context, Fault};
 use crate::io::{Backend, Disk};
+use crate::raft::log::LOG_FILE;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
+const ETCD_DATABASE: &str = "member/snap/db";
 /// Owner-only permissions for a new data directory and its files, which hold every key and the secret that signs users'
 /// tokens.
 const OWNERS_DIR: u32 = 0o700;
@@ -30,9 +32,16 @@ impl DataDir {
     /// Locks `dir`, creating it if needed.
     ///
     /// # Errors
-    /// The directory cannot be created or written, or another node has locked it.
+    /// The directory cannot be created or written, another node has locked it, or it is etcd's.
     pub fn open(dir: &Path) -> Result<Self, Fault> {
         let say = |verb: &str| format!("{verb} the data directory {}", dir.display());
+        if dir.join(ETCD_DATABASE).exists() && !dir.join(LOG_FILE).exists() {
+            return Err(Fault::new(format!(
+                "{} is a data directory of etcd. To move its data, save a snapshot with etcdctl, and restore that to another \
+                 directory: cairn snapshot restore FILE --data-dir NEW",
+                dir.display()
+            )));
+        }
         make_durably(dir).context(|| say("make"))?;
         let lock = writable().open(dir.join(LOCK)).context(|| say("write to"))?;
         match lock.try_lock() {

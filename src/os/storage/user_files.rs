@@ -23,6 +23,11 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
     File::open(path).map(|file| BufReader::with_capacity(1 << 20, file)).map_err(at(path))
 }
 
+/// Opens a file for reads in any order.
+pub(crate) fn open_seekable(path: &Path) -> io::Result<impl Read + Seek + use<>> {
+    File::open(path).map_err(at(path))
+}
+
 /// All of a file, however long.
 pub(crate) const WHOLE: Range<u64> = 0..u64::MAX;
 

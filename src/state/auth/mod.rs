@@ -18,6 +18,7 @@ pub use change::check_change;
 pub(super) use change::{change, change_grants, forget_namespace};
 pub(crate) use principal::Principal;
 pub use secret::{Password, read_token, sign_token};
+pub(crate) use secret::{is_bcrypt, matches_bcrypt};
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

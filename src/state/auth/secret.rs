@@ -54,6 +54,16 @@ impl std::fmt::Display for Password {
     }
 }
 
+/// Whether a stored password is one that came from etcd.
+pub(crate) fn is_bcrypt(hash: &str) -> bool {
+    hash.is_ascii() && hash.parse::<bcrypt::HashParts>().is_ok()
+}
+
+/// Checks a password against such a hash. As in etcd, only its first 72 bytes count.
+pub(crate) fn matches_bcrypt(hash: &str, password: &str) -> bool {
+    bcrypt::verify(password, hash).unwrap_or(false)
+}
+
 /// A token, signed.
 pub fn sign_token(key: &[u8], token: &UserToken) -> String {
     let says = token.encode_to_vec();

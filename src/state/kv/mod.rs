@@ -18,6 +18,7 @@ mod write;
 
 pub use check::{check_delete_range, check_put, check_range, check_txn, check_txn_within, only_reads, puts};
 pub use index::KeyIndex;
+pub(super) use index::Position;
 pub use read::{Change, NoAnswer, Store};
 pub use write::is_sweeping;
 pub(super) use write::{compact, current, delete_range, drop_leased, first_key, put, set_keys, set_leased, sweep, txn};

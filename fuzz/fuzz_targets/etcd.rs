@@ -1,0 +1,27 @@
+//! A file that is given as etcd's snapshot is refused, or becomes a state that opens and has its revision.
+
+#![no_main]
+
+use std::io::Cursor;
+use std::sync::Arc;
+
+use cairn::error::ImportError;
+use cairn::state::etcd::{APPLIED, Snapshot};
+use cairn::state::machine::State;
+use cairn::state::snapshot::Import;
+use cairn_fuzz::MemoryDisk;
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|file: &[u8]| {
+    // Without the checksum, changes reach the pages.
+    let snapshot = match Snapshot::open(Cursor::new(&file[..file.len() / 512 * 512]), false) {
+        Ok(snapshot) => snapshot,
+        Err(ImportError::Invalid(_)) => return,
+        Err(ImportError::Fault(fault)) => panic!("it was read beyond its end: {fault}"),
+    };
+    let (contents, disk) = (snapshot.contents(), Arc::new(MemoryDisk::default()));
+    snapshot.import(Import::begin(disk.clone(), APPLIED.0).unwrap()).unwrap();
+    let reader = State::open(disk, APPLIED.0).unwrap().reader();
+    assert_eq!(reader.view().unwrap().0.revision, contents.revision);
+    assert_eq!(reader.keys_bytes(), contents.keys_bytes);
+});
