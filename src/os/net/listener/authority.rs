@@ -188,7 +188,11 @@ mod tests {
     fn read(input: &[u8], cut: usize) -> Vec<u8> {
         let (first, second) = input.split_at(cut.min(input.len()));
         let mut output = Vec::new();
-        Repaired::new(first.chain(second)).read_to_end(&mut output).now_or_never().unwrap().unwrap();
+        Repaired::new(tokio::io::AsyncReadExt::chain(first, second))
+            .read_to_end(&mut output)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
         output
     }
 
