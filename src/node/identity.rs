@@ -2,13 +2,14 @@
 
 use super::join::Joins;
 use super::{Origin, Role, join};
-use crate::error::Fault;
-use crate::ids::Address;
+use crate::error::{Context, Fault};
+use crate::ids::{Address, Index};
 use crate::io::Io;
 use crate::proto::v1::{JoinReply, Member, MemberRole};
 use crate::raft::core::genesis;
 use crate::raft::log::{Identity, Log};
 use crate::state::format;
+use crate::state::machine::file_name;
 
 /// Checks that the data directory is compatible with `role`.
 pub(super) fn check_role(io: &Io, joined: &JoinReply, role: Role) -> Result<(), Fault> {
@@ -50,7 +51,15 @@ pub(super) async fn establish(
     uuid: &[u8; 16],
     (address, joins): (&Address, Joins),
 ) -> Result<Identity, Fault> {
+    let place = io.disk.describe();
+    let names = io.disk.list().context(|| format!("list {place}"))?;
+    let imported = names.iter().find(|name| name.starts_with("state-") && **name != file_name(Index(0)));
     match origin {
+        Origin::Existing | Origin::Bootstrap if let Some(name) = imported => {
+            return Err(Fault::new(format!(
+                "{place} holds a restore that did not finish. Run `cairn snapshot restore` again, or delete {name} there"
+            )));
+        }
         Origin::Existing => {
             return Err(Fault::new(format!(
                 "{} holds no member of a cluster. To found a new cluster, run `cairn init` once, or start with --bootstrap; to enter an \

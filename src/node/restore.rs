@@ -16,7 +16,7 @@ use crate::raft::codec;
 use crate::raft::log::{Identity, Log};
 use crate::state::backup::Reader;
 use crate::state::etcd;
-use crate::state::snapshot::{Import, refound};
+use crate::state::snapshot::{self, Import, refound};
 
 /// Restores a backup into a data directory without a member, as the only member of a new cluster. Keys, leases and tasks are
 /// preserved, and revisions continue. The old members, workers and sessions are dropped.
@@ -97,7 +97,14 @@ fn found(
     // Write the uuid first: a directory with a state must never have an empty log.
     let uuid = log.uuid(|| draw_uuid(io))?;
     let index = applied.0;
-    build(Import::begin(Arc::clone(&io.disk), index)?).map_err(unusable)?;
+    if let Err(error) = build(Import::begin(Arc::clone(&io.disk), index)?) {
+        // It may have filled the disk.
+        let _ = snapshot::remove(&*io.disk, index);
+        return Err(match error {
+            ImportError::Fault(fault) => Fault::because(format!("restore to {place}"), fault),
+            invalid => unusable(invalid),
+        });
+    }
     let founder = |id: u64| Member {
         id,
         uuid: uuid.to_vec().into(),

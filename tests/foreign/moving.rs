@@ -12,8 +12,11 @@ fn a_restored_node_answers_as_its_etcd_does() {
     let mut requests =
         std::iter::repeat_with(|| asked().new_tree(&mut runner).unwrap().current()).filter(|it| !is_deadly(it));
     let mut theirs = connect(&etcd.address);
-    for asked in requests.by_ref().take(3_000) {
-        let _ = runtime.block_on(ask(&mut theirs, asked));
+    for (number, asked) in requests.by_ref().take(4_000).enumerate() {
+        // Later compactions would leave little history.
+        if number < 1_000 || !matches!(asked, Asked::Compact(_)) {
+            let _ = runtime.block_on(ask(&mut theirs, asked));
+        }
     }
     let [file, data] = ["snapshot", "n1"].map(|name| dir.path().join(name).display().to_string());
     assert!(etcdctl(&etcd.address, &["snapshot", "save", &file]).status.success());
@@ -30,7 +33,7 @@ fn a_restored_node_answers_as_its_etcd_does() {
     let all =
         |revision| RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..RangeRequest::default() };
     let readable: Vec<i64> =
-        (1..3_000).filter(|at| compare(Asked::Alone(Request::RequestRange(all(*at)))).is_ok()).collect();
+        (1..1_000).filter(|at| compare(Asked::Alone(Request::RequestRange(all(*at)))).is_ok()).collect();
     assert!(readable.len() > 100 && readable[0] > 1, "{readable:?}");
     requests
         .take(500)

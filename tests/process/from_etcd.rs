@@ -14,9 +14,11 @@ use tonic::{Code, Status};
 use super::fails;
 use super::running::{PATIENCE, Running, run, text, until};
 
+const COMPRESSED: &[u8] = include_bytes!("etcd-3.4.snapshot.gz");
+
 fn snapshot() -> Vec<u8> {
     let mut bytes = Vec::new();
-    flate2::read::GzDecoder::new(&include_bytes!("etcd-3.4.snapshot.gz")[..]).read_to_end(&mut bytes).unwrap();
+    flate2::read::GzDecoder::new(COMPRESSED).read_to_end(&mut bytes).unwrap();
     bytes
 }
 
@@ -62,9 +64,12 @@ fn a_damaged_snapshot_leaves_nothing() {
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 1;
     let database = &whole[..whole.len() - 32];
-    for (bytes, why) in
-        [(&flipped[..], "sha256"), (&whole[..20_480], "it has 20480 bytes"), (database, "--skip-hash-check")]
-    {
+    for (bytes, why) in [
+        (&flipped[..], "sha256"),
+        (&whole[..20_480], "it has 20480 bytes"),
+        (database, "--skip-hash-check"),
+        (COMPRESSED, "unpack it"),
+    ] {
         fs::write(&file, bytes).unwrap();
         fails(1, &[why], &restore);
         assert!(!fs::exists(&data).unwrap());
@@ -79,7 +84,21 @@ fn etcds_data_directory_is_not_used() {
     fs::write(dir.path().join("member/snap/db"), "").unwrap();
     let start = ["start", "--bootstrap", "--listen", "127.0.0.1:0", "--data-dir", dir.path().to_str().unwrap()];
     fails(1, &["data directory of etcd", "cairn snapshot restore"], &start);
+    fails(1, &["data directory of etcd"], &["init", "--data-dir", dir.path().join("member").to_str().unwrap()]);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn an_interrupted_restore_does_not_become_an_empty_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let [file, data] = ["snapshot", "n1"].map(|name| dir.path().join(name).display().to_string());
+    let start = ["start", "--listen", "127.0.0.1:0", "--data-dir", &data];
+    // This leaves a log without a member, as a restore does until its last write.
+    fails(1, &["holds no member"], &start);
+    fs::write(dir.path().join("n1/state-1.redb"), "half").unwrap();
+    fails(1, &["a restore that did not finish"], &[&start[..], &["--bootstrap"]].concat());
+    fs::write(&file, snapshot()).unwrap();
+    assert!(run(&["snapshot", "restore", &file, "--data-dir", &data]).status.success());
 }
 
 #[test]

@@ -23,6 +23,9 @@ use crate::state::etcd::{self, Contents, bolt};
 /// Bytes between two progress reports.
 const PROGRESS_BYTES: u64 = 64 << 20;
 
+/// How a file of gzip begins. A backup cannot: its first frame is shorter than these bytes would say.
+const GZIP: &[u8] = b"\x1f\x8b";
+
 /// The commands for backups.
 #[derive(Subcommand)]
 pub enum Snapshot {
@@ -99,7 +102,7 @@ impl Source {
     }
 
     fn open(&self, identities: &[Identity]) -> Result<Box<dyn Read>, Fault> {
-        open_plain(&self.file, identities).context(|| "read a backup".into())
+        open_plain(&self.file, identities).context(|| format!("read the backup {}", self.file.display()))
     }
 
     fn verify(&self, identities: &[Identity]) -> Result<Verified<impl Read + Seek + use<>>, Fault> {
@@ -110,6 +113,9 @@ impl Source {
         };
         let mut plain = self.open(identities)?;
         let start = start_of(&mut plain)?;
+        if start.starts_with(GZIP) {
+            return Err(Fault::new(format!("{}: it is compressed; unpack it first", path.display())));
+        }
         if !bolt::is_bolt(&start) {
             return check(path, Cursor::new(start).chain(plain)).map(Verified::Backup);
         }
@@ -184,9 +190,8 @@ fn print_etcd(file: &Path, contents: Contents, output: Output) {
     let row: Vec<_> = [file.clone()].into_iter().chain(numbers).collect();
     let words = format_args!(
         "{file}: a whole snapshot of etcd\n\
-         revisions {} to {revision}, {} of keys, {leases} leases, {users} users, {roles} roles; authentication is {}",
+         revisions {} to {revision}, {keys_bytes} bytes of keys, {leases} leases, {users} users, {roles} roles; authentication is {}",
         compacted.max(1),
-        bytes_text(keys_bytes),
         if is_auth_enabled { "enabled" } else { "disabled" }
     );
     output::told(output, &document, &row, words);

@@ -15,7 +15,8 @@ use crate::raft::log::LOG_FILE;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
-const ETCD_DATABASE: &str = "member/snap/db";
+/// etcd's database, from its data directory and from the one below.
+const ETCD_DATABASES: [&str; 2] = ["member/snap/db", "snap/db"];
 /// Owner-only permissions for a new data directory and its files, which hold every key and the secret that signs users'
 /// tokens.
 const OWNERS_DIR: u32 = 0o700;
@@ -35,7 +36,7 @@ impl DataDir {
     /// The directory cannot be created or written, another node has locked it, or it is etcd's.
     pub fn open(dir: &Path) -> Result<Self, Fault> {
         let say = |verb: &str| format!("{verb} the data directory {}", dir.display());
-        if dir.join(ETCD_DATABASE).exists() && !dir.join(LOG_FILE).exists() {
+        if ETCD_DATABASES.iter().any(|it| dir.join(it).exists()) && !dir.join(LOG_FILE).exists() {
             return Err(Fault::new(format!(
                 "{} is a data directory of etcd. To move its data, save a snapshot with etcdctl, and restore that to another \
                  directory: cairn snapshot restore FILE --data-dir NEW",

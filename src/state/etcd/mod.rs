@@ -107,8 +107,8 @@ impl<R: Read + Seek> Snapshot<R> {
         let mut db = Bolt::open(file, bytes)?;
         if needs_checksum && !has_checksum {
             return Err(invalid(
-                "it does not end with a checksum. Use a file of `etcdctl snapshot save`, or for the member/snap/db of a \
-                 stopped etcd, --skip-hash-check",
+                "it does not end with a checksum, so it may be truncated. Use a file of `etcdctl snapshot save`, or for the \
+                 member/snap/db of a stopped etcd, --skip-hash-check",
             ));
         }
         let mut rows_digest = 0_u64;

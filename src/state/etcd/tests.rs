@@ -63,7 +63,11 @@ fn open(file: Vec<u8>) -> Result<Contents, String> {
 
 fn rows(file: Vec<u8>) -> Vec<Vec<u8>> {
     let (bytes, mut rows) = (file.len() as u64, Vec::new());
-    convert(&mut Bolt::open(Cursor::new(file), bytes).unwrap(), &mut |_, _, row| Ok(rows.push(row))).unwrap();
+    convert(&mut Bolt::open(Cursor::new(file), bytes).unwrap(), &mut |_, _, row| {
+        rows.push(row);
+        Ok(())
+    })
+    .unwrap();
     rows
 }
 
