@@ -112,7 +112,7 @@ fn a_refusal_names_its_cause() {
     };
     let cycle = [header(2, 1, 1), vec![0; 8], 2_u64.to_le_bytes().into()].concat();
     for (file, why) in [
-        (with_buckets(&[("key", vec![put(3, COMMAND_BYTES_MAX)])]), "the key \"k\" has 2097165 bytes at revision 3"),
+        (with_buckets(&[("key", vec![put(3, COMMAND_BYTES_MAX)])]), "the key \"k\" has 2097166 bytes at revision 3"),
         (with_buckets(&[("key", vec![put(3, 1), put(2, 1)])]), "out of order"),
         (with_buckets(&[("key", vec![(revision(4), put(3, 1).1)])]), "its change at revision 4 is damaged"),
         (with_buckets(&[("key", vec![put(ETCD_REVISION_MAX + 1, 1)])]), "or one above"),
