@@ -74,6 +74,7 @@ fn a_damaged_snapshot_leaves_nothing() {
         fails(1, &[why], &restore);
         assert!(!fs::exists(&data).unwrap());
     }
+    fs::write(&file, database).unwrap();
     assert!(run(&[&restore[..], &["--skip-hash-check"]].concat()).status.success());
 }
 
