@@ -256,7 +256,7 @@ fn what_cannot_run_says_why() {
     for (args, why) in [
         (&["create", "a"][..], "give it an image or a kernel"),
         (&["create", "a", "--kernel", "/nowhere"], "/nowhere"),
-        (&["create", "a", "--kernel", kernel, "--memory", "4Mi"], "4 MiB for the guest; from 32 MiB"),
+        (&["create", "a", "--kernel", kernel, "--memory", "4Mi"], "4 MiB for the guest; at least 32 MiB"),
         (&["create", "a", "--image", image], "neither qcow2 nor a raw disk with a boot sector"),
         (&["start", "b"], "there is no virtual machine b"),
     ] {
