@@ -1,13 +1,13 @@
 //! Converts a snapshot of etcd 3.4 to 3.6 into a state.
 //!
-//! A snapshot is a [`bolt`] database, followed by its SHA-256. These buckets are read:
+//! A snapshot is a bbolt database, followed by its SHA-256. These buckets are read:
 //!
 //! | bucket | key | value |
 //! |---|---|---|
 //! | `key` | revision (8, big-endian) ‖ `_` ‖ number of the change (8) ‖ `t` for a deletion | `mvccpb.KeyValue` |
 //! | `meta` | `scheduledCompactRev`, `finishedCompactRev` | a revision in that form |
-//! | `lease` | id | [`Lease`] |
-//! | `auth`, `authUsers`, `authRoles` | see [`users`] | |
+//! | `lease` | id | `leasepb.Lease` |
+//! | `auth`, `authUsers`, `authRoles` | see `users.rs` | |
 //!
 //! Members and alarms belong to the old cluster, and are left out.
 
