@@ -62,7 +62,8 @@ impl Cluster {
             let member = &self.members[place];
             let is_leaving = || self.condemned().iter().any(|it| it.place == place && Some(it.id) == member.id());
             // A replacement joins only after the lost worker's removal, which comes later.
-            while !is_leaving() && !member.waiting.load(Ordering::Relaxed) {
+            // A host that was removed is never booted again, even with a new disk.
+            while !is_leaving() && !member.is_removed() && !member.waiting.load(Ordering::Relaxed) {
                 self.boot(place);
                 let listed = self.operator.list_tokens().await.map(|listed| listed.workers);
                 let own = listed.iter().flatten().find(|worker| Some(worker.worker) == member.id().map(|id| id.0));
