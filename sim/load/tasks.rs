@@ -85,7 +85,7 @@ impl Load for Submissions {
             let tasks = outcomes::all_ended(&client, patience).await;
             let tasks = tasks.map_err(|live| format!("a task did not end within {patience:?}: {live}"))?;
             outcomes::check(&submissions, &tasks, known, &ledger, &watch.violations);
-            outcomes::check_output(&client, &tasks, &gone, &watch.violations).await;
+            outcomes::check_output(&client, &tasks, &gone, &ledger, &watch.violations).await;
             Ok(())
         });
         run.ask(ended).await

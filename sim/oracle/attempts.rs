@@ -49,6 +49,8 @@ struct Inner {
     units: BTreeMap<(HostId, u32), (TaskId, Token)>,
     /// The same for each address of a private network.
     addresses: BTreeMap<(NetworkId, Ipv4Addr), Token>,
+    /// Where each attempt began.
+    hosts: BTreeMap<Token, HostId>,
     began: u64,
     cut_short: u64,
 }
@@ -68,6 +70,7 @@ impl Ledger {
     pub fn begin(&self, task: TaskId, token: Token, (host, has): (HostId, &Resources), wants: Resources, again: bool) {
         let inner = &mut *self.inner.lock().unwrap();
         inner.began += 1;
+        inner.hosts.insert(token, host);
         if again {
             self.violations.add("an attempt is started once", format!("attempt {token} began again on {host}"));
         }
@@ -92,6 +95,12 @@ impl Ledger {
         if !fits {
             self.violations.add(CAPACITY, format!("host {host} runs {used:?} at once"));
         }
+    }
+
+    /// How many later attempts began on an attempt's host, including those of tasks that the cluster has forgotten.
+    pub(crate) fn began_after(&self, token: Token) -> usize {
+        let hosts = &self.inner.lock().unwrap().hosts;
+        hosts.range(token..).filter(|(other, host)| **other != token && hosts.get(&token) == Some(*host)).count()
     }
 
     /// What began is an instance of an exclusive service, in this place; or a virtual machine, on this disk.

@@ -11,7 +11,7 @@ use super::Violations;
 use super::attempts::Ledger;
 use super::workflows::SUBMITTED_BY;
 use crate::client::{Client, ClientError};
-use crate::ids::{NodeId, TaskId};
+use crate::ids::{NodeId, TaskId, Token};
 use crate::limits::{OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE};
 use crate::proto::v1::get_task::By;
 use crate::proto::v1::{Attempt, OutputRequest, Task, TaskPhase, exit::Reason};
@@ -200,15 +200,20 @@ fn wrong_end(submission: &Submission, task: &Task, ledger: &Ledger) -> Option<&'
 
 /// The output of the last attempt of every task can be had from any member, if its worker, and what it kept, is not gone: soon, for
 /// a member may have to catch up first.
-pub(crate) async fn check_output(client: &Client, tasks: &[Task], gone: &[NodeId], violations: &Violations) {
+pub(crate) async fn check_output(
+    client: &Client,
+    tasks: &[Task],
+    gone: &[NodeId],
+    ledger: &Ledger,
+    violations: &Violations,
+) {
     let time = TimeHandle::current();
     for task in tasks {
         let Some(attempt) = task.attempts.last() else { continue };
         let reason = attempt.exit.as_ref().map(crate::proto::v1::Exit::reason);
         let ran = attempt.started_ms > 0 && reason != Some(Reason::Lost);
         // Only of the last of a worker's attempts the output is kept.
-        let is_later = |other: &&Attempt| other.worker == attempt.worker && other.token > attempt.token;
-        let later = tasks.iter().flat_map(|task| &task.attempts).filter(is_later).count();
+        let later = ledger.began_after(Token(attempt.token));
         if gone.contains(&NodeId(attempt.worker)) || !ran || later >= OUTPUTS_KEPT {
             continue;
         }
