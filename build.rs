@@ -19,15 +19,18 @@ const STORED_AS_JSON: [&str; 10] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 21] = [
+const HASHED: [&str; 24] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
     "CallOutcome",
     "ChangeInstances",
+    "Head",
+    "HeardReply",
     "Hold",
     "Invoke",
     "Job",
+    "JoinRequest",
     "Operation",
     "Operation.Call",
     "Operation.Promise",

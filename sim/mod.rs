@@ -14,7 +14,7 @@
 //! | [`record`] | what a run leaves: its trace, histories, marks, diagrams |
 //! | [`model`] | the consensus core alone, on models of all else |
 //! | [`bugs`] | planted bugs, which the oracles must notice |
-//! | [`kit`] | the test kit for users' actors |
+//! | [`kit`] | the test kit for users' actors and executors |
 //! | `cli`, `real` | the program `sim`: its command line, and runs against real processes |
 
 #![allow(clippy::expect_used, clippy::unwrap_used)]

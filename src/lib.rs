@@ -5,6 +5,7 @@
 //! |---|---|
 //! | call a cluster: keys, watches, leases, locks, tuples, tasks, jobs | [`client`] |
 //! | run a node in your process | [`node`], or [`open`] for a single one |
+//! | replicate a state machine of your own | [`executor`], and [`testing`] for a cluster in a test |
 //! | write, serve and test durable workflows and objects | [`workflow`] |
 //! | run actors, supervision trees and applications | [`actor`], and [`release`] to configure them from a file |
 //!
@@ -137,11 +138,13 @@ pub mod invoker;
 pub mod workflow;
 
 pub mod actor;
+pub mod executor;
 
 pub mod node;
 
 pub mod cli;
 pub mod release;
+pub mod testing;
 
 pub mod os;
 

@@ -740,6 +740,23 @@ pub const TUPLE_TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Deadlines of tuples that one command handles.
 pub const EXPIRE_TUPLES_MAX: usize = 5_000;
 
+/// Executors in a cluster.
+pub const EXECUTORS_MAX: usize = 16;
+/// Bytes of the keys and values of one executor's rows.
+pub const EXECUTOR_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
+/// Bytes of the key of an executor's row.
+pub const EXECUTOR_KEY_BYTES_MAX: usize = 1024;
+/// Bytes of the value of an executor's row, and of a command or query as JSON.
+pub const EXECUTOR_VALUE_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of an executor's reply to a command, as JSON. Replies share calls, and sessions cache them.
+pub const EXECUTOR_REPLY_BYTES_MAX: usize = 64 * 1024;
+/// Bytes of an executor's answer to a query, as JSON.
+pub const EXECUTOR_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Bytes that one command of an executor reads and writes. A query may read [`READ_BYTES_MAX`].
+pub const EXECUTOR_WORK_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// What each access to an executor's row counts towards those bounds, beside its key and value.
+pub const EXECUTOR_ACCESS_BYTES: u64 = 64;
+
 /// Raft's tick.
 pub const TICK: Duration = Duration::from_millis(100);
 /// Default election timeout; each node draws its own between one and two of it.

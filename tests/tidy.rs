@@ -12,9 +12,9 @@ const FLOORS: &[(usize, &[&str])] = &[
     (3, &["scheduler", "controller", "supervisor"]),
     (4, &["worker"]),
     (5, &["server", "client", "batcher", "pool"]),
-    (6, &["api", "workflow", "invoker", "actor"]),
+    (6, &["api", "workflow", "invoker", "actor", "executor"]),
     (7, &["node"]),
-    (8, &["cli", "os", "release", "released"]),
+    (8, &["cli", "os", "release", "released", "testing"]),
 ];
 /// Neighbours on one floor that must not know each other.
 const STRANGERS: &[(&str, &str)] = &[("state", "raft"), ("raft", "state")];

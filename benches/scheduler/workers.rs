@@ -79,6 +79,7 @@ impl Worker {
             role: v1::MemberRole::Worker.into(),
             standby: false,
             format: cairn::state::format::NEWEST,
+            executors: Vec::new(),
         };
         for turn in 0..3_000 {
             let channel = fleet.channels[turn % 3].clone();

@@ -36,6 +36,8 @@ pub struct Member {
     pub(super) misled: AtomicBool,
     /// It is an older version, which takes part in the first format alone.
     pub(super) old: AtomicBool,
+    /// Whether its host has booted before.
+    pub(super) has_booted: AtomicBool,
     /// The way into its node from within its process, since it last started.
     pub(super) inside: Mutex<Option<Channel>>,
 }
@@ -56,6 +58,7 @@ impl Member {
             removed,
             misled,
             old: AtomicBool::new(old),
+            has_booted: AtomicBool::new(false),
             inside,
         })
     }

@@ -29,7 +29,9 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::sim::host::network::HostId;
 use crate::sim::host::timer::sleep;
 use crate::sim::host::world::{Down, FailStop, Host, World};
+use crate::sim::load::executors::Journal;
 use crate::sim::load::protocol::Witness;
+use crate::sim::oracle::executors::Versions;
 use crate::sim::oracle::placement::{GPU, GPUS};
 use crate::sim::oracle::promise::Promised;
 use crate::sim::oracle::watch::Watch;
@@ -208,6 +210,14 @@ impl Cluster {
             if self.plan.has_objects && place < self.plan.nodes { builder.ingress(member.ingress()) } else { builder };
         let counted = self.plan.has_placement.then(|| (GPU.into(), GPUS)).into_iter().collect();
         let builder = builder.offer(Offer { counted, ..Offer::default() });
+        // A node that joins during the faults has the executor's new version, too: the cluster may need it by then.
+        let joins_later = place > 0 && (self.plan.early || self.plan.is_late(place));
+        let is_upgraded = member.has_booted.swap(true, Ordering::Relaxed) || joins_later || place % 2 == 1;
+        let builder = match (self.plan.has_executor, is_upgraded) {
+            (false, _) => builder,
+            (true, false) => builder.executor(Journal::<1>),
+            (true, true) => builder.executor(Journal::<1>).executor(Journal::<2>),
+        };
         let (cluster, compacts) = (Arc::downgrade(self), self.plan.history != History::All);
         let life = async move {
             match builder.start().await {
@@ -217,6 +227,9 @@ impl Cluster {
                 }
                 Ok(node) => {
                     member.host.disk.vouch();
+                    if is_upgraded {
+                        watch.state().oracles.get_mut::<Versions>().note_upgraded(node.identity().id);
+                    }
                     *member.id.lock().unwrap() = Some(node.identity().id);
                     *member.inside.lock().unwrap() = Some(node.channel());
                     member.founded.store(true, Ordering::Relaxed);

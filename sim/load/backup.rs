@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::Load;
+use super::executors::Journal;
 use crate::client::{Client, ClientError};
 use crate::ids::Address;
 use crate::node::{self, NodeBuilder};
@@ -88,7 +89,7 @@ async fn restore(world: &Arc<World>, client: Client, spoil: u64, violations: &Vi
     let (_, head) =
         node::restore(&new, &bytes[..], &address, 0).map_err(|fault| format!("it is not restored: {fault}"))?;
     let running = place.spawn(async move {
-        match NodeBuilder::new(new, address).start().await {
+        match NodeBuilder::new(new, address).executor(Journal::<1>).executor(Journal::<2>).start().await {
             // It goes on until it is dropped with its host.
             Ok(node) => {
                 node.wait_ready().await;
@@ -101,6 +102,13 @@ async fn restore(world: &Arc<World>, client: Client, spoil: u64, violations: &Vi
     // Who is in its process needs no token, whoever the users are that were restored.
     let restored = node.client(RECOVERY_MAX);
     let found = all(&restored, 0).await.map_err(|error| format!("the new cluster does not answer: {error}"))?;
+    if client.status().await.is_ok_and(|status| !status.executors.is_empty()) {
+        let before = client.executor::<Journal<1>>().query(0).await;
+        let after = restored.executor::<Journal<1>>().query(0).await;
+        if before != after {
+            violations.add(ORACLE, format!("the executor had {before:?}, and {after:?} is restored"));
+        }
+    }
     // A client of the old one may find the new one in its place: who goes on with a session there would be told what another asked.
     let new_sessions =
         sessions(&restored).await.map_err(|error| format!("the new cluster opens no session: {error}"))?;

@@ -5,6 +5,7 @@
 pub mod actors;
 pub mod backup;
 pub mod compaction;
+pub(crate) mod executors;
 pub mod jobs;
 pub mod json;
 pub mod keys;
@@ -86,6 +87,7 @@ impl Loads {
             Arc::new(readers::Readers),
             Arc::new(output::OutputReader),
             Arc::<tuples::Tuples>::default(),
+            Arc::<executors::Executors>::default(),
             // Its nodes end before the next one waits until all leases have.
             Arc::<actors::Actors>::default(),
             Arc::<leases::LeaseHolders>::default(),

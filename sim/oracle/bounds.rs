@@ -107,7 +107,7 @@ fn counters(
         runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
-        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples, objects,
+        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples, objects, ref executors,
     } = *head;
     let sum = |table, of: fn(&[u8], &[u8]) -> usize| {
         let mut sum = 0;
@@ -138,6 +138,12 @@ fn counters(
     let tuples = tuples.unwrap_or_default();
     let of_tuples = |of: fn(v1::Tuple) -> u64| Ok::<_, Fault>(column(rows, Table::Tuples, of)?.iter().sum());
     Ok(vec![
+        ("rows of executors", executors.iter().map(|it| it.rows).sum(), count(Table::ExecutorRows)?),
+        (
+            "bytes of executors",
+            executors.iter().map(|it| it.bytes + it.rows * (it.name.len() as u64 + 1)).sum(),
+            sum(Table::ExecutorRows, |key, value| key.len() + value.len())?,
+        ),
         ("removed tuples", tuples.removed - tuples.deleted, of_tuples(|tuple| tuple.is_removed.into())?),
         ("tuples", tuples.written - tuples.removed, of_tuples(|tuple| (!tuple.is_removed).into())?),
         ("deadlines of tuples", tuples.deadlines, sum(Table::TupleIndexes, |key, _| (key[0] == b'd').into())?),

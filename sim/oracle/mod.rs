@@ -21,6 +21,7 @@ pub mod digest;
 pub mod disks;
 pub mod election;
 pub mod exactly_once;
+pub(crate) mod executors;
 pub mod fail_stops;
 pub mod far;
 pub mod formats;
@@ -169,6 +170,7 @@ impl Oracles {
             Box::new(watches::Watches),
             Box::new(actors::Promises),
             Box::new(tuples::Promises),
+            Box::<executors::Versions>::default(),
             Box::new(disks::Durability),
             Box::new(bounds::Bounds),
         ]);

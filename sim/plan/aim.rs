@@ -616,6 +616,16 @@ const AIMS: &[(&str, Aim)] = &[
         let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
         add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
     }),
+    ("an-executor-in-a-rolling-upgrade", |rng, plan| {
+        plan.has_executor = true;
+        super::draw::users(rng, plan);
+        for node in 0..plan.nodes {
+            let down = millis(rng, 100, 3_000);
+            add(rng, plan, 20_000, Fault::Kill { node, down });
+        }
+        let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
+        add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
+    }),
     ("objects-whose-members-are-cut-off", |rng, plan| {
         (plan.has_objects, plan.submitters, plan.tasks) = (true, 1, 2);
         super::draw::users(rng, plan);

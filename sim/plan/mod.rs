@@ -131,6 +131,9 @@ pub struct Plan {
     /// Whether clients use a tuple space.
     #[serde(default)]
     pub has_tuples: bool,
+    /// Whether members run an executor, which clients call.
+    #[serde(default)]
+    pub has_executor: bool,
     /// Whether clients call durable objects and a deployment.
     #[serde(default)]
     pub has_objects: bool,
@@ -324,6 +327,7 @@ impl Plan {
             has_placement: false,
             has_actors: false,
             has_tuples: false,
+            has_executor: false,
             has_objects: false,
             has_packages: false,
             has_networks: false,
@@ -413,6 +417,7 @@ impl Plan {
             has_placement: false,
             has_actors: false,
             has_tuples: false,
+            has_executor: false,
             has_objects: false,
             has_packages: false,
             has_networks: false,
@@ -451,6 +456,7 @@ impl Plan {
             draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
             draw::team(&mut rng.stream("plan/team"), &mut plan);
             plan.has_tuples |= rng.stream("plan/tuples").chance(120);
+            plan.has_executor |= rng.stream("plan/executor").chance(150);
             plan.has_objects |= rng.stream("plan/objects").chance(120);
             plan.has_packages = plan.submitters > 0 && rng.stream("plan/packages").chance(100);
             plan.has_placement |= plan.submitters > 0 && rng.stream("plan/placement").chance(150);
@@ -528,6 +534,9 @@ impl fmt::Display for Plan {
             self.history
         )?;
         writeln!(f, "{:?}", self.weather)?;
+        if self.has_executor {
+            writeln!(f, "members run an executor")?;
+        }
         if self.has_placement {
             writeln!(f, "tasks with priorities and rules compete for GPUs")?;
         }

@@ -177,6 +177,7 @@ pub const MARKS: &[&str] = &[
     "an answer was too long to be kept",
     "an effect gave way to a cancellation",
     "an effect of a run had to wait",
+    "an executor was upgraded",
     "an idempotency key was forgotten",
     "an instance inherited the room of one that had not started",
     "an instance of an old version began for its runs",

@@ -21,7 +21,7 @@ use crate::raft::log::Identity;
 use crate::server::forward::{self, not_done, not_leader};
 use crate::server::{Caller, FORWARDED, Server, internal};
 use crate::state::auth::Principal;
-use crate::state::{credential, format, member, task};
+use crate::state::{credential, executor, format, member, task};
 use crate::time::Monotonic;
 
 /// The service about the cluster.
@@ -93,6 +93,8 @@ impl ClusterService {
             alarms_no_space: head.alarms_no_space,
             alarms_corrupt: head.alarms_corrupt,
             certificate_seconds: self.0.io.certificate_seconds(),
+            executors: head.executors,
+            registered_executors: self.0.reader.executors().versions(),
         })
     }
 
@@ -169,6 +171,14 @@ impl ClusterService {
                  newer version, or leave out --format-max",
                 head.format
             )));
+        }
+        if !is_worker {
+            executor::check_registered(&head, &request.executors).map_err(Status::failed_precondition)?;
+            if self.0.raft.status().first <= executor::last_upgrade(&head) {
+                return Err(Status::unavailable(
+                    "the log still has commands of an executor's former version; ask again",
+                ));
+            }
         }
         sometimes!(awaited.is_some(), "a node joined that was expected");
         let id = awaited.map_or(head.members_added + 1, |member| member.id);
@@ -392,7 +402,8 @@ impl v1::cluster_server::Cluster for ClusterService {
         let text = |address: Option<Address>| address.map_or_else(String::new, |address| address.to_string());
         let (address, known) = (text(heard.map(|heard| heard.address)), text(known));
         let Identity { cluster, id, .. } = self.0.identity;
-        Ok(Response::new(HeardReply { cluster_id: cluster.0, frames, address, id: id.0, known }))
+        let executors = self.0.reader.executors().versions();
+        Ok(Response::new(HeardReply { cluster_id: cluster.0, frames, address, id: id.0, known, executors }))
     }
 
     async fn time(&self, request: Request<TimeRequest>) -> Result<Response<TimeReply>, Status> {

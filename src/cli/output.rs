@@ -148,6 +148,9 @@ pub fn status_json(status: &StatusReply, each: &Each, troubles: &[String]) -> Va
             "version": own.map(|own| &own.version),
         }))
     });
+    let executors = status.executors.iter();
+    let executors =
+        executors.map(|it| json!({ "name": it.name, "version": it.version, "rows": it.rows, "bytes": it.bytes }));
     json!({
         "cluster_id": ClusterId(status.cluster_id).hex(),
         "answered_by": status.id,
@@ -157,6 +160,7 @@ pub fn status_json(status: &StatusReply, each: &Each, troubles: &[String]) -> Va
         "commit_index": status.commit_index,
         "applied_index": status.applied_index,
         "joint": status.joint,
+        "executors": executors.collect::<Vec<_>>(),
         "keys_bytes": status.keys_bytes,
         "keys_quota": quota_json(status),
         "first_index": status.first_index,
@@ -181,6 +185,9 @@ fn newest_format(status: &StatusReply) -> Option<u32> {
 pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles: &[String]) {
     if output == Output::Table {
         print_cluster(status);
+        for it in &status.executors {
+            say!("executor {}: version {}, {} rows, {}\n", it.name, it.version, it.rows, bytes_text(it.bytes));
+        }
         for trouble in troubles {
             say!("{trouble}\n");
         }

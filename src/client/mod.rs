@@ -10,6 +10,7 @@ mod assignments;
 mod auth;
 mod backup;
 mod batch;
+pub(crate) mod executors;
 mod jobs;
 mod kv;
 mod leases;

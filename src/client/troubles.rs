@@ -1,6 +1,6 @@
 //! Diagnoses cluster problems and suggests remedies, for `cairn cluster status` and the dashboard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
@@ -79,6 +79,10 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
                 .push(format!("The certificate of member {id} {when}. Replace its files: the member reloads them."));
         }
     }
+    let own = answers.iter().filter_map(|(id, answer)| answer.ok().filter(|own| is_from(*id, status, own)));
+    let servers: Vec<&StatusReply> = own.filter(|own| own.applied_index > 0).collect();
+    troubles.extend(divergence(&servers));
+    troubles.extend(waiting_executors(&servers));
     if status.alarms_no_space > 0 {
         troubles.push(
             "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
@@ -90,4 +94,34 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
         troubles.push("The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list".into());
     }
     troubles
+}
+
+/// Finds two members whose digests differ at the same index. A caller who may not see digests gets 0.
+fn divergence(servers: &[&StatusReply]) -> Option<String> {
+    let shown = || servers.iter().filter(|own| own.digest != 0);
+    shown().find_map(|one| {
+        let other = shown().find(|other| other.applied_index == one.applied_index && other.digest != one.digest)?;
+        Some(format!(
+            "Members {} and {} have different states at index {}. An executor may be nondeterministic, or may have changed \
+             without a new version. Fix it, then remove the wrong members, and let them join with empty data directories.",
+            one.id, other.id, one.applied_index
+        ))
+    })
+}
+
+/// Lists the versions of executors that some members have and others lack.
+fn waiting_executors(servers: &[&StatusReply]) -> BTreeSet<String> {
+    let enabled = || servers.iter().flat_map(|own| &own.executors);
+    let registered = servers.iter().flat_map(|own| &own.registered_executors);
+    registered
+        .filter(|wanted| !enabled().any(|row| row.name == wanted.name && row.version >= wanted.version))
+        .filter_map(|wanted| {
+            let lacking = servers.iter().filter(|own| !own.registered_executors.contains(wanted));
+            let ids = lacking.map(|own| own.id.to_string()).reduce(|ids, id| format!("{ids}, {id}"))?;
+            Some(format!(
+                "Version {} of executor {} is not enabled until it is registered on member {ids}.",
+                wanted.version, wanted.name
+            ))
+        })
+        .collect()
 }

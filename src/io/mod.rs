@@ -10,6 +10,7 @@ mod clock;
 mod disk;
 mod doorbell;
 mod launcher;
+mod memory;
 mod network;
 mod overlay;
 mod rng;
@@ -34,6 +35,7 @@ pub use launcher::{
     FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Readiness, Rendered, SnapshotOrder,
 };
 pub(crate) use launcher::{lookup, port_variables, substitute, variable, vm_readiness};
+pub(crate) use memory::MemoryDisk;
 pub use network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
 pub use overlay::{LocalGuest, Overlay, Shortfall, Topology};
 pub(crate) use rng::scale;

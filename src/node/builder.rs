@@ -14,6 +14,7 @@ use crate::limits;
 use crate::raft::core::Flow;
 use crate::raft::manager::Observer;
 use crate::raft::tail::Retention;
+use crate::state::executor::{CommandExecutor, Registry};
 use crate::state::format;
 use crate::worker::{Offer, WorkerConfig};
 
@@ -95,6 +96,7 @@ pub struct NodeBuilder {
     pub(super) ingress: Option<Address>,
     pub(super) program: api::Program,
     pub(super) observer: Arc<dyn Observer>,
+    pub(super) executors: Registry,
 }
 
 impl NodeBuilder {
@@ -134,6 +136,7 @@ impl NodeBuilder {
             ingress: None,
             program: api::Program::default(),
             observer: Arc::new(()),
+            executors: Registry::default(),
         }
     }
 
@@ -321,6 +324,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Registers a [state machine](crate::executor). The cluster enables it once every member has it, and from then on
+    /// refuses members that do not. During an upgrade, register both versions. A worker-only node does not run it.
+    pub fn executor(mut self, executor: impl CommandExecutor) -> Self {
+        self.executors.add(executor);
+        self
+    }
+
     /// Sets an observer of the member's Raft events.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = observer;
@@ -344,6 +354,7 @@ impl NodeBuilder {
             }
         }
         self.offer.check()?;
+        self.executors.check()?;
         let timeouts = limits::ELECTION_TIMEOUT_MIN..=limits::ELECTION_TIMEOUT_MAX;
         within("election timeout", &self.election_timeout, timeouts)?;
         within("connection threads", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;

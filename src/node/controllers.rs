@@ -174,6 +174,20 @@ pub(super) async fn turn_runs(server: Arc<Server>) {
     }
 }
 
+/// Enables the executors that this member has registered, and ends when all are.
+pub(super) async fn enable_executors(server: Arc<Server>) {
+    // A new cluster is ready within milliseconds, and a rolling upgrade may take days.
+    let mut pause = limits::TICK / 10;
+    loop {
+        match server.enable_executors().await {
+            Ok(true) => server.io.clock.sleep(pause).await,
+            Ok(false) => return,
+            Err(fault) => return server.io.spawn.fail_stop(fault),
+        }
+        pause = (pause * 3 / 2).min(limits::CONTROL_PERIOD);
+    }
+}
+
 /// Removes compacted rows whenever there are any.
 pub(super) async fn sweep(server: Arc<Server>) {
     let clock = server.io.clock.clone();

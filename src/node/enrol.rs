@@ -73,7 +73,7 @@ pub(super) async fn enrol(io: &Io, seeds: &[Address], address: &Address) -> Resu
             return Err(Fault::new(format!("{} {text}", io.disk.describe())));
         }
         None => {
-            let joined = join::join(io, seeds, &uuid, address, Joins::Worker).await?;
+            let joined = join::join(io, seeds, &uuid, address, Joins::Worker, &[]).await?;
             check_taken_in(&joined)?;
             log.establish(&joined, &[])?;
             joined
@@ -96,7 +96,7 @@ async fn renew(
     let known = [&servers(joined)?, seeds].concat();
     // A worker that the cluster knows gets its own id back. Without an answer it does not start: the exchange may have
     // ended its old credential.
-    let answer = match join::ask(io, &known, uuid, address, Joins::Worker).await? {
+    let answer = match join::ask(io, &known, uuid, address, Joins::Worker, &[]).await? {
         Err(why) if joined.credential.is_some() => {
             tracing::warn!(%why, "the join token was not exchanged; this worker keeps its credential");
             return Ok(());

@@ -5,7 +5,7 @@ use super::{Origin, Role, join};
 use crate::error::{Context, Fault};
 use crate::ids::{Address, Index};
 use crate::io::Io;
-use crate::proto::v1::{JoinReply, Member, MemberRole};
+use crate::proto::v1::{ExecutorVersion, JoinReply, Member, MemberRole};
 use crate::raft::core::genesis;
 use crate::raft::log::{Identity, Log};
 use crate::state::format;
@@ -41,7 +41,7 @@ pub(crate) async fn found(io: &Io, address: &Address) -> Result<Identity, Fault>
     }
     let uuid = log.uuid(|| draw_uuid(io))?;
     let joins = Joins::Server { standby: false, format: format::NEWEST };
-    establish(io, &mut log, &Origin::Bootstrap, &uuid, (address, joins)).await
+    establish(io, &mut log, &Origin::Bootstrap, &uuid, (address, joins), &[]).await
 }
 
 pub(super) async fn establish(
@@ -50,6 +50,7 @@ pub(super) async fn establish(
     origin: &Origin,
     uuid: &[u8; 16],
     (address, joins): (&Address, Joins),
+    executors: &[ExecutorVersion],
 ) -> Result<Identity, Fault> {
     let place = io.disk.describe();
     let names = io.disk.list().context(|| format!("list {place}"))?;
@@ -85,7 +86,7 @@ pub(super) async fn establish(
             log.establish(&founded, &[genesis(&founder)])?;
         }
         Origin::Join(seeds) => {
-            let joined = join::join(io, seeds, uuid, address, joins).await?;
+            let joined = join::join(io, seeds, uuid, address, joins, executors).await?;
             log.establish(&joined, &[])?;
         }
     }

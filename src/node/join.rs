@@ -16,7 +16,8 @@ use crate::limits::{CONTROL_PERIOD, RECONNECT_PAUSE_MAX, REQUEST_TIMEOUT};
 use crate::proto::v1::cluster_client::ClusterClient;
 use crate::proto::v1::cluster_server::Cluster;
 use crate::proto::v1::{
-    HeardReply, HeardRequest, JoinReply, JoinRequest, MemberRole, MoveRequest, StatusReply, StatusRequest,
+    ExecutorVersion, HeardReply, HeardRequest, JoinReply, JoinRequest, MemberRole, MoveRequest, StatusReply,
+    StatusRequest,
 };
 use crate::raft::log::Identity;
 use crate::server::forward::LEADER_HINT;
@@ -59,8 +60,9 @@ pub(crate) async fn join(
     uuid: &[u8; 16],
     address: &Address,
     joins: Joins,
+    executors: &[ExecutorVersion],
 ) -> Result<JoinReply, Fault> {
-    ask(io, seeds, uuid, address, joins).await?
+    ask(io, seeds, uuid, address, joins, executors).await?
 }
 
 /// The same, with the cluster's refusal as the inner error. After the outer one, the request may have taken effect.
@@ -70,6 +72,7 @@ pub(super) async fn ask(
     uuid: &[u8; 16],
     address: &Address,
     joins: Joins,
+    executors: &[ExecutorVersion],
 ) -> Result<Result<JoinReply, Fault>, Fault> {
     let (role, standby, format) = match joins {
         Joins::Server { standby, format } => (MemberRole::Unspecified, standby, format),
@@ -92,7 +95,8 @@ pub(super) async fn ask(
         });
         let mut client = ClusterClient::new(io.network.connect(&target));
         let (uuid, address) = (uuid.to_vec().into(), address.to_string());
-        let mut request = Request::new(JoinRequest { uuid, address, role: role.into(), standby, format });
+        let executors = executors.to_vec();
+        let mut request = Request::new(JoinRequest { uuid, address, role: role.into(), standby, format, executors });
         request.set_timeout(REQUEST_TIMEOUT);
         match io.clock.timeout(REQUEST_TIMEOUT, client.join(request)).await {
             Ok(Ok(reply)) => return Ok(Ok(reply.into_inner())),

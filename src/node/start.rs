@@ -37,7 +37,7 @@ impl NodeBuilder {
     ///
     /// # Errors
     /// A setting is out of range, the address is in use, the node has no identity and its origin is
-    /// [`Origin::Existing`], the cluster rejects it, or its data is corrupt. Existing data is left unchanged.
+    /// [`Origin::Existing`], the cluster rejects it, it lacks an executor of its state, or its data is corrupt. Existing data is left unchanged.
     pub async fn start(self) -> Result<Node, Fault> {
         if self.role == Role::Worker {
             if let Some(ingress) = &self.ingress {
@@ -58,16 +58,18 @@ impl NodeBuilder {
         let uuid = log.uuid(|| draw_uuid(&io))?;
         let found = log.joined()?;
         let was_member = found.is_some();
+        let executors = self.executors.versions();
         let identity = match found {
             Some(joined) => check_role(&io, &joined, self.role).map(|()| Identity::of(&joined))?,
             None => {
                 let joins = Joins::Server { standby: self.standby, format: self.newest_format };
-                establish(&io, &mut log, &self.origin, &uuid, (&address, joins)).await?
+                establish(&io, &mut log, &self.origin, &uuid, (&address, joins), &executors).await?
             }
         };
         // Read the log before opening the state, so that a corrupt log leaves the state untouched.
         let changed = if was_member { log.changed_members()? } else { Vec::new() };
         let machine = state_machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
+        let machine = machine.with_executors(self.executors)?;
         let seeds = match self.origin {
             Origin::Join(seeds) => seeds,
             Origin::Existing | Origin::Bootstrap => Vec::new(),
@@ -142,6 +144,9 @@ impl NodeBuilder {
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];
         tasks.extend(sending);
+        if !executors.is_empty() {
+            tasks.push(io.spawn.spawn("executors", Box::pin(controllers::enable_executors(server.clone()))));
+        }
         let ingress = ingress.map(|listener| {
             let address = listener.address();
             let (serving, listening) = Serving::start(&io, listener, api::ingress::handler(&server), self.threads);

@@ -54,6 +54,10 @@ impl StateMachine for State {
         self.cluster_time()
     }
 
+    fn replay_floor(&self) -> Index {
+        self.last_upgrade()
+    }
+
     fn peers(&self) -> Result<BTreeMap<NodeId, Address>, Fault> {
         let (_, rows) = self.reader().view()?;
         let servers = member::servers(&rows)?.into_iter();

@@ -17,6 +17,8 @@
 //! 9. Whoever has heard a leader, or may have before it started, helps no other to lead for an election timeout, unless that leader
 //!    asked for it: a leader's lease (`raft/reads`) counts on that.
 
+mod compaction;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -42,10 +44,6 @@ use crate::limits;
 use crate::proto::v1::{self, MemberRole};
 use crate::time::ClusterTime;
 
-/// How many times the log that is kept may pile up behind a snapshot on its way.
-const SNAPSHOT_RETENTIONS: u64 = 4;
-/// Entries that may pile up however few are kept. Lease renewals alone would otherwise outrun every snapshot.
-const SNAPSHOT_ENTRIES_MIN: u64 = 256;
 /// Ticks after which a snapshot is announced again to a member that has not said that it is installed.
 const ANNOUNCE_TICKS: u64 = (limits::ANNOUNCE_PERIOD.as_millis() / limits::TICK.as_millis()) as u64;
 
@@ -139,6 +137,7 @@ pub struct Core {
     staging: Option<Message>,
     /// Where the state was when a snapshot of it was asked for that is not there yet.
     taking: Option<Index>,
+    kept: compaction::Kept,
     stage: Option<Announced>,
     /// Where the last proposed leave of a joint configuration stands.
     leaving: Index,
@@ -238,6 +237,7 @@ impl Core {
             install: None,
             staging: None,
             taking: None,
+            kept: compaction::Kept::default(),
             stage: None,
             leaving: Index(0),
             changes,
@@ -513,26 +513,6 @@ impl Core {
     pub fn on_snapshot_failed(&mut self, member: NodeId) {
         self.raw.report_snapshot(member.0, SnapshotStatus::Failure);
         self.after_call();
-    }
-
-    /// Forgets what need not be kept of the log.
-    pub fn compact(&mut self) -> Compaction {
-        let store = self.raw.store();
-        let Some(excess) = store.excess(self.applied, 1) else { return Compaction::Nothing };
-        if excess > self.durable {
-            sometimes!("forgetting the log waited for a checkpoint");
-            return Compaction::NeedsCheckpoint;
-        }
-        // Whoever gets a snapshot goes on from there by the log; but one that takes for ever does not hold it up.
-        let in_flight = self.snapshots_in_flight().into_iter().map(|(_, index)| index);
-        let awaited = in_flight.chain(self.taking).chain(self.snapshot_ready()).min().unwrap_or(excess);
-        let patience = store.excess_beyond(self.applied, SNAPSHOT_RETENTIONS, SNAPSHOT_ENTRIES_MIN).unwrap_or_default();
-        let upto = excess.min(awaited.max(patience));
-        sometimes!(upto < excess, "the log was kept for a snapshot on its way");
-        if upto <= store.compacted() || self.installing.is_some() {
-            return Compaction::Nothing;
-        }
-        Compaction::Upto(upto, self.raw.mut_store().compact(upto))
     }
 
     /// Appends a batch of commands.

@@ -487,6 +487,7 @@ impl Manager {
         }
         self.cluster_time = now.time;
         self.core.on_durable(now.durable);
+        self.core.set_replay_floor(now.replay_floor);
         if let Some(peers) = now.peers {
             self.transport.set_peers(&peers);
             if !peers.is_empty() && !peers.contains_key(&self.life.0) && self.core.has_left() {

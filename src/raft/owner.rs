@@ -63,6 +63,12 @@ pub trait StateMachine: Send + 'static {
     /// The latest stamp applied.
     fn cluster_time(&self) -> ClusterTime;
 
+    /// The entry up to which the log must be dropped, because a new member may be unable to apply it. Such a member then
+    /// gets a snapshot.
+    fn replay_floor(&self) -> Index {
+        Index(0)
+    }
+
     /// Where the members are.
     ///
     /// # Errors
@@ -113,6 +119,7 @@ impl Done {
 pub(super) struct Now {
     pub(super) time: ClusterTime,
     pub(super) durable: Index,
+    pub(super) replay_floor: Index,
     /// Where the members are, if that may have changed.
     pub(super) peers: Option<BTreeMap<NodeId, Address>>,
 }
@@ -273,7 +280,12 @@ impl<M: StateMachine> ApplyOwner<M> {
 
     fn now(machine: &M, moved: bool) -> Result<Now, Fault> {
         let peers = if moved { Some(machine.peers()?) } else { None };
-        Ok(Now { time: machine.cluster_time(), durable: machine.durable(), peers })
+        Ok(Now {
+            time: machine.cluster_time(),
+            durable: machine.durable(),
+            replay_floor: machine.replay_floor(),
+            peers,
+        })
     }
 }
 

@@ -14,6 +14,7 @@
 //! | `listing` | the queries about namespaces, their contents, tokens and the audit log |
 //! | `actors` | the queries about the directory of actors and about tuples |
 //! | `objects` | the queries about deployments, durable objects and invocations |
+//! | `executors` | queries of executors, and enabling their versions |
 //! | `startup` | what holds calls back until a member that has just started has caught up |
 //! | [`desired`] | what the state wants of this member's own worker |
 //!
@@ -24,6 +25,7 @@ mod actors;
 pub(crate) mod budget;
 pub mod caller;
 pub mod desired;
+mod executors;
 pub mod forward;
 mod listing;
 mod objects;
@@ -131,6 +133,7 @@ pub struct Server {
     /// Notified when this member has added a deployment.
     pub(crate) deployed: tokio::sync::Notify,
     logins: prepare::Logins,
+    executor_survey: executors::Survey,
     recorded: access::Recorded,
     /// Hashes passwords.
     hashers: Pool,
@@ -178,6 +181,7 @@ impl Server {
             budget: Budget::new(bounds.answer_budget),
             deployed: Default::default(),
             logins: Mutex::default(),
+            executor_survey: Mutex::default(),
             recorded: Mutex::default(),
             hashers,
         })

@@ -85,6 +85,9 @@ impl Server {
         let mut first = false;
         loop {
             let leader = self.await_leader(deadline).await?;
+            if let Kind::RunExecutor(request) = command.kind() {
+                self.check_executor(request)?;
+            }
             if leader != self.identity.id {
                 if source != Source::Client {
                     return Err(not_leader(self.address_of(leader)?.as_ref()));

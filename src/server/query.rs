@@ -128,6 +128,9 @@ impl Server {
                 told(Box::pin(self.await_invocation(options, caller, get)).await?, Answer::GetInvocation)
             }
             Kind::GetObject(get) => told(self.read(options, caller, get).await?, Answer::GetObject),
+            Kind::AskExecutor(request) => {
+                told(Box::pin(self.ask_executor(options, caller, request)).await?, Answer::AskExecutor)
+            }
             Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
         })
     }

@@ -125,6 +125,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         }
         Kind::LeaseGrant(_) | Kind::LeaseRevoke(_) | Kind::LeaseKeepAlive(_) => return Ok(None),
         Kind::ChangeRun(_) | Kind::ConfigureWorkflow(_) | Kind::KeepHost(_) | Kind::RecordRuns(_) => return Ok(None),
+        Kind::EnableExecutor(_) | Kind::RunExecutor(_) => return Ok(None),
         Kind::ChangeActors(_) | Kind::ChangeTuples(_) | Kind::ExpireTuples(_) => return Ok(None),
         Kind::OpenSession(_) | Kind::KeepSession(_) | Kind::CloseSession(_) => return Ok(None),
         // What the cluster and its workers do by themselves.

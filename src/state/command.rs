@@ -7,8 +7,8 @@ use super::kind::{Batching, traits};
 use super::kv::NoAnswer;
 use super::machine::Apply;
 use super::{
-    access, actor, alarm, assign, audit, auth, calendar, credential, format, job, kv, lease, network, service, session,
-    task, tuple, volume, worker, workflow,
+    access, actor, alarm, assign, audit, auth, calendar, credential, executor, format, job, kv, lease, network,
+    service, session, task, tuple, volume, worker, workflow,
 };
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
@@ -108,6 +108,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::StartJobRun(_)
         | command::Kind::ChangeInstances(_)
         | command::Kind::ExpireTuples(_)
+        | command::Kind::EnableExecutor(_)
         | command::Kind::TurnRuns(_) => {
             let why = "only the leader proposes this, by itself";
             Err(Reject::Invalid { field: "kind".into(), why: why.into() })
@@ -130,6 +131,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::SignalInvocation(signal) => workflow::object::check_signal(signal),
         command::Kind::ChangeActors(change) => actor::check(change),
         command::Kind::ChangeTuples(change) => tuple::check(change),
+        command::Kind::RunExecutor(request) => executor::check(request),
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
@@ -288,6 +290,10 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
             NoAnswer::in_apply(tuple::change(apply, change, user))?.map(reply::Kind::ChangeTuples)
         }
         command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),
+        command::Kind::EnableExecutor(enable) => executor::enable(apply, enable)?.map(reply::Kind::EnableExecutor),
+        command::Kind::RunExecutor(request) => {
+            NoAnswer::in_apply(executor::run(apply, request, user))?.map(reply::Kind::RunExecutor)
+        }
         command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
         command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => volume::decide(apply, decide)?.map(reply::Kind::DecideCopy),

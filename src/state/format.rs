@@ -13,14 +13,13 @@
 //! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
-//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed |
+//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors |
 //!
 //! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
 //! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
 //! newest that all have in common, and nobody goes back. A member that does not take part stops at the entry that begins a format, and
 //! does not start on a state that has it. Members do not change between what the leader sees and that entry.
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::machine::Apply;
@@ -57,6 +56,8 @@ pub(crate) const ACCESS: u32 = 7;
 pub(crate) const ACTORS: u32 = 7;
 /// The first with placement rules, priorities and claims.
 pub(crate) const SCHEDULING: u32 = 7;
+/// The first with executors.
+pub(crate) const EXECUTORS: u32 = 7;
 /// All of them.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 
@@ -81,9 +82,7 @@ pub(super) fn check(found: u32, newest: u32) -> Result<(), String> {
 /// version before this one does not know the command.
 pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1::RaiseFormatReply, Fault> {
     check(raise.to, apply.newest).map_err(|why| Fault::because("switch to the cluster's format", why))?;
-    let members = member::all(&apply.rows)?;
-    let keep: BTreeSet<u64> = members.iter().filter(|row| member::is_server(row)).map(|row| row.id).collect();
-    if keep == raise.members.iter().copied().collect() && raise.to > apply.head.format {
+    if member::are_the_servers(&apply.rows, &raise.members)? && raise.to > apply.head.format {
         sometimes!("a format was begun");
         let had_volumes = apply.has(VOLUMES);
         let had_durable_runs = apply.has(DURABLE_RUNS);

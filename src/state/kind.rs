@@ -178,6 +178,8 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ChangeDeployment(_) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, 7),
         Kind::Invoke(_)          => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 7),
         Kind::SignalInvocation(_) => row(User,                                     Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::EnableExecutor(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
+        Kind::RunExecutor(_)     => row(User,                                      Growth::Tasks, Refused, Single,  SHORT,           Visible, 7),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);

@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::auth::Auth;
 use super::budget::Budget;
 use super::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
+use super::executor::{self, Registry};
 use super::feed::{Change, Feed};
 use super::kv::KeyIndex;
 use super::shared_view::SharedView;
@@ -126,6 +127,7 @@ pub(super) struct Apply<'txn> {
     pub(super) auth: Arc<Auth>,
     /// The newest format that this member takes part in.
     pub(super) newest: u32,
+    pub(super) executors: &'txn Registry,
     /// What the commands of this entry have read.
     pub(super) budget: Budget,
     /// What the batch has changed, for the [`Feed`].
@@ -163,6 +165,7 @@ pub struct State {
     newest: u32,
     /// What the commands of one entry read at most, in bytes.
     entry_reads: u64,
+    executors: Arc<Registry>,
 }
 
 /// A database, the index of its keys, and what its users may do.
@@ -260,6 +263,7 @@ impl State {
             notes,
             newest,
             entry_reads,
+            executors: Arc::default(),
         })
     }
 
@@ -269,6 +273,18 @@ impl State {
     pub fn entry_reads(mut self, bytes: u64) -> Self {
         self.entry_reads = bytes;
         self
+    }
+
+    /// Sets the executors, which must include those that the state has enabled.
+    pub(crate) fn with_executors(mut self, executors: Registry) -> Result<Self, Fault> {
+        executors.check_state(&self.head)?;
+        self.executors = Arc::new(executors);
+        Ok(self)
+    }
+
+    /// See [`executor::last_upgrade`].
+    pub(crate) fn last_upgrade(&self) -> Index {
+        executor::last_upgrade(&self.head)
     }
 
     /// A state that was installed must be there: an empty one in its place would be made up.
@@ -306,6 +322,7 @@ impl State {
         if head.applied_index != index.0 {
             return Err(Fault::new(format!("{name} holds the state at {}", head.applied_index)));
         }
+        self.executors.check_state(&head)?;
         let installed = Store::new(db, &head)?;
         self.feed.reset(index, &installed.members()?);
         self.go_over_to(installed);
@@ -405,7 +422,12 @@ impl State {
 
     /// A way to read that any number of threads may use, also while entries are applied.
     pub fn reader(&self) -> StateReader {
-        StateReader { shared: self.shared.clone(), current: self.current.clone(), feed: self.feed.clone() }
+        StateReader {
+            shared: self.shared.clone(),
+            current: self.current.clone(),
+            feed: self.feed.clone(),
+            executors: self.executors.clone(),
+        }
     }
 
     /// Applies entries, which must follow the last applied one without a gap, up to one after which the answers have more than
@@ -443,7 +465,8 @@ impl State {
             let (head, newest) = (self.head.clone(), self.newest);
             let budget = Budget::of(self.entry_reads);
             let (changes, jobs_with_new_events) = Default::default();
-            let mut apply = Apply { rows, head, index, auth, newest, budget, changes, jobs_with_new_events };
+            let executors = &*self.executors;
+            let mut apply = Apply { rows, head, index, auth, newest, executors, budget, changes, jobs_with_new_events };
             let mut outcomes = Vec::with_capacity(entries.len());
             let mut answered = 0;
             for entry in entries {
@@ -548,9 +571,14 @@ pub struct StateReader {
     shared: SharedView,
     current: Current,
     feed: Arc<Feed>,
+    executors: Arc<Registry>,
 }
 
 impl StateReader {
+    pub(crate) fn executors(&self) -> &Arc<Registry> {
+        &self.executors
+    }
+
     pub(crate) fn feed(&self) -> &Arc<Feed> {
         &self.feed
     }

@@ -96,6 +96,12 @@ pub(crate) fn servers(rows: &View) -> Result<Vec<v1::Member>, Fault> {
     Ok(among(rows, Roster::servers)?.into_iter().filter(is_server).collect())
 }
 
+/// Whether exactly these members keep the state.
+pub(super) fn are_the_servers(rows: &impl Read, ids: &[u64]) -> Result<bool, Fault> {
+    let servers: BTreeSet<u64> = all(rows)?.into_iter().filter(is_server).map(|row| row.id).collect();
+    Ok(servers == ids.iter().copied().collect())
+}
+
 /// The members that keep the state or are expected to, and those with this uuid or address. Others may be among them.
 pub(crate) fn relevant_to(rows: &View, uuid: &[u8], address: &str) -> Result<Vec<v1::Member>, Fault> {
     among(rows, |roster| roster.servers().into_iter().chain(roster.known_as(uuid, address)).collect())

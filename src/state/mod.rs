@@ -18,6 +18,7 @@ pub(crate) mod credential;
 pub mod defragment;
 pub mod etcd;
 pub mod event;
+pub(crate) mod executor;
 pub(crate) mod feed;
 pub mod format;
 pub mod job;

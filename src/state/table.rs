@@ -124,10 +124,12 @@ pub enum Table {
     Packaged,
     /// Name to [`crate::proto::v1::Network`].
     Networks,
+    /// Executor, a zero byte and key to the value that the executor stored.
+    ExecutorRows,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 51] = [
+pub const TABLES: [Table; 52] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -179,6 +181,7 @@ pub const TABLES: [Table; 51] = [
     Table::TaskUsage,
     Table::Packaged,
     Table::Networks,
+    Table::ExecutorRows,
 ];
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -237,6 +240,7 @@ impl Table {
             Self::TaskUsage => "task usage",
             Self::Packaged => "packaged",
             Self::Networks => "networks",
+            Self::ExecutorRows => "executor rows",
         }
     }
 

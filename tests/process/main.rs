@@ -5,6 +5,7 @@
 
 mod actors;
 mod artifacts;
+mod bank;
 mod containers;
 mod embedded;
 mod embedded_actors;

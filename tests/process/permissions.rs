@@ -186,7 +186,7 @@ fn principals(cluster: &Secured, server: &Target, join: &str) -> Vec<(&'static s
         root.does(line);
     }
     root.does("auth role grant keys readwrite k --prefix");
-    for part in ["workflows", "actors", "tuples"] {
+    for part in ["workflows", "actors", "tuples", "executors"] {
         root.does(&format!("auth role grant keys readwrite /cairn/{part}/ --prefix"));
     }
     for (user, role) in [("root", "root"), ("user", "keys")] {

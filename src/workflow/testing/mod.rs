@@ -24,7 +24,6 @@
 
 #[cfg(test)]
 mod deployments;
-mod memory;
 mod objects;
 #[cfg(test)]
 mod tests;
@@ -41,7 +40,6 @@ use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::memory::Memory;
 pub(super) use self::world::World;
 use self::world::{BEGINS_MS, Effect, Hold, TestClock, Time};
 use super::execution::Execution;
@@ -52,6 +50,7 @@ use super::turns::text;
 use super::untyped;
 use crate::entry::{Body, Entry};
 use crate::ids::{Index, Term};
+use crate::io::MemoryDisk;
 use crate::io::{Rng, RngStream};
 use crate::limits::{HOST_LEASE, RUN_RECORDS_MAX};
 use crate::proto::etcdserverpb::RangeRequest;
@@ -115,7 +114,7 @@ impl TestCluster {
         seeded[..8].copy_from_slice(&seed.to_le_bytes());
         let rng = Rng::from_seed(seeded);
         let mut cluster = Self {
-            state: State::open(Arc::new(Memory::default()), Index(0)).expect("a state in memory opens"),
+            state: State::open(Arc::new(MemoryDisk::default()), Index(0)).expect("a state in memory opens"),
             index: 0,
             time: Arc::default(),
             // The label decides what each seed does, so it stays as released.

@@ -1,4 +1,4 @@
-//! The test kit: a program's actors on several simulated nodes, beside a simulated cluster of three members.
+//! The test kit: a simulated cluster of three members with a program's executors, and its actors on further nodes.
 //!
 //! ```
 //! # use cairn::actor::*;
@@ -23,19 +23,23 @@
 //! long as actors take time from their [`Context`](crate::actor::Context) or [`System`], and use no thread, socket or
 //! tokio timer of their own.
 
+mod members;
+
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use madsim::runtime::NodeHandle;
 use madsim::time::TimeHandle;
 
+use self::members::{Agreement, Configure};
 use crate::actor::{System, SystemBuilder};
 use crate::client::Client;
 use crate::io::RngStream;
 use crate::limits::REQUEST_TIMEOUT;
-use crate::node::{NodeBuilder, Origin};
+use crate::node::NodeBuilder;
 use crate::sim::host::network::{HostId, Weather};
 use crate::sim::host::timer::{sleep, timeout};
 use crate::sim::host::world::{self, Down, Host, Seed, World};
@@ -45,6 +49,8 @@ use crate::sim::record::trace::Trace;
 const SEED_VARIABLE: &str = "CAIRN_SEED";
 /// Virtual time after which a test counts as hung.
 const TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
+/// The interval at which a run checks for members that have stopped or diverged.
+const CHECK_PERIOD: Duration = Duration::from_millis(500);
 
 /// Runs a test once for each seed, in virtual time. `CAIRN_SEED=N` runs that seed alone.
 ///
@@ -54,16 +60,42 @@ pub fn simulate<F: Future<Output = ()>>(
     seeds: impl IntoIterator<Item = u64>,
     test: impl Fn(Simulation) -> F + Send + Sync + 'static,
 ) {
+    simulate_with(seeds, |member| member, test);
+}
+
+/// Like [`simulate`], with the members' settings from `configure`, such as their executors.
+///
+/// # Panics
+/// Also if two members compute different replies or rows from one entry of the log.
+pub fn simulate_with<F: Future<Output = ()>>(
+    seeds: impl IntoIterator<Item = u64>,
+    configure: impl Fn(NodeBuilder) -> NodeBuilder + Send + Sync + 'static,
+    test: impl Fn(Simulation) -> F + Send + Sync + 'static,
+) {
+    let configure: Configure = Arc::new(configure);
     let only = std::env::var(SEED_VARIABLE).ok().filter(|text| !text.is_empty());
     let only =
         only.map(|text| text.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE}={text:?} is not a whole number")));
     let test = Arc::new(test);
     for seed in only.map_or_else(|| seeds.into_iter().collect(), |seed| vec![seed]) {
         let test = test.clone();
+        let configure = configure.clone();
         let outcome = world::run(Seed(seed), Trace::default(), move |world| async move {
-            let simulation = Simulation::start(world.clone()).await;
-            timeout(TIME_MAX, test(simulation.clone())).await.expect("the test hangs");
-            assert_eq!(world.fail_stops(), [], "a node has stopped itself");
+            let simulation = Simulation::new(world, configure);
+            let run = async {
+                simulation.form().await;
+                test(simulation.clone()).await;
+                // Followers apply the last commands a little after the leader.
+                sleep(CHECK_PERIOD).await;
+            };
+            let checks = async {
+                loop {
+                    sleep(CHECK_PERIOD).await;
+                    simulation.check();
+                }
+            };
+            timeout(TIME_MAX, select(pin!(run), pin!(checks))).await.expect("the test hangs");
+            simulation.check();
             // Tasks and their wakers refer to each other, so only a kill frees them.
             for host in std::mem::take(&mut *simulation.0.hosts.lock().unwrap()) {
                 host.resume();
@@ -84,6 +116,8 @@ pub struct Simulation(Arc<Shared>);
 struct Shared {
     world: Arc<World>,
     members: Vec<Arc<Host>>,
+    settings: Mutex<Vec<Configure>>,
+    agreement: Arc<Agreement>,
     hosts: Mutex<Vec<Arc<Host>>>,
     rng: Mutex<RngStream>,
 }
@@ -101,25 +135,11 @@ pub struct SimNode {
 }
 
 impl Simulation {
-    async fn start(world: Arc<World>) -> Self {
+    fn new(world: Arc<World>, configure: Configure) -> Self {
         let members: Vec<_> = (0..3).map(|_| world.host()).collect();
         let (hosts, rng) = (Mutex::new(members.clone()), world.rng.stream("test").into());
-        let simulation = Self(Arc::new(Shared { world, members, hosts, rng }));
-        simulation.restart_members();
-        let is_voter = |row: &crate::proto::v1::MemberStatus| {
-            row.member.as_ref().is_some_and(|member| member.role() == crate::proto::v1::MemberRole::Voter)
-        };
-        let host = simulation.0.world.host();
-        let (io, node) = host.boot();
-        let client = simulation.client(io);
-        let formed = node.spawn(async move {
-            while !client.status().await.is_ok_and(|it| it.members.iter().filter(|row| is_voter(row)).count() == 3) {
-                sleep(Duration::from_millis(100)).await;
-            }
-        });
-        formed.await.expect("the cluster forms");
-        host.down(Down::Kill);
-        simulation
+        let settings = Mutex::new(vec![configure; members.len()]);
+        Self(Arc::new(Shared { world, members, settings, agreement: Arc::default(), hosts, rng }))
     }
 
     fn client(&self, io: crate::io::Io) -> Client {
@@ -191,31 +211,6 @@ impl Simulation {
     pub fn heal(&self) {
         self.0.world.network.mend();
         self.0.world.network.set_weather(Weather::CALM);
-    }
-
-    /// Kills member 0, 1 or 2 of the cluster. With two down, it has no leader.
-    ///
-    /// # Panics
-    /// For another number.
-    pub fn kill_member(&self, member: usize) {
-        self.0.members[member].down(Down::Kill);
-    }
-
-    /// Starts the members that are down.
-    pub fn restart_members(&self) {
-        let first = self.0.members[0].address(0);
-        for host in self.0.members.iter().filter(|host| !host.is_up()) {
-            let (io, _) = host.boot();
-            let origin = if host.address(0) == first { Origin::Bootstrap } else { Origin::Join(vec![first.clone()]) };
-            let (builder, spawn) = (NodeBuilder::new(io.clone(), host.address(0)), io.spawn.clone());
-            let life = async move {
-                match builder.origin(origin).role(crate::node::Role::Server).start().await {
-                    Ok(_node) => std::future::pending().await,
-                    Err(fault) => io.spawn.fail_stop(fault),
-                }
-            };
-            spawn.spawn("member", Box::pin(life)).detach();
-        }
     }
 
     /// Lets virtual time pass.

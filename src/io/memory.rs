@@ -10,15 +10,24 @@ use crate::io::{Backend, Disk};
 
 /// An in-memory disk.
 #[derive(Default)]
-pub(super) struct Memory(Mutex<BTreeMap<String, Arc<Mutex<Vec<u8>>>>>);
+pub(crate) struct MemoryDisk(Mutex<BTreeMap<String, Arc<Mutex<Vec<u8>>>>>);
 
-impl Memory {
+impl MemoryDisk {
+    /// Copies all files at one instant. The threads of a stopped node may go on writing to the original.
+    pub(crate) fn copy(&self) -> Self {
+        let files = self.files();
+        let locked: Vec<_> =
+            files.values().map(|file| file.lock().expect("no code panics while it holds the bytes")).collect();
+        let copies = locked.iter().map(|bytes| Arc::new(Mutex::new(bytes.to_vec())));
+        Self(Mutex::new(files.keys().cloned().zip(copies).collect()))
+    }
+
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Mutex<Vec<u8>>>>> {
         self.0.lock().expect("no code panics while it holds the files")
     }
 }
 
-impl Disk for Memory {
+impl Disk for MemoryDisk {
     fn open(&self, name: &str) -> io::Result<Backend> {
         let file = self.files().entry(name.into()).or_default().clone();
         Ok(Backend(Box::new(File(file)), Arc::new(())))
@@ -29,7 +38,7 @@ impl Disk for Memory {
     }
 
     fn size(&self, name: &str) -> io::Result<u64> {
-        self.open(name)?.len()
+        File(self.files().get(name).ok_or(io::ErrorKind::NotFound)?.clone()).len()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -48,8 +57,9 @@ impl Disk for Memory {
         Ok(())
     }
 
-    fn reserve(&self, name: &str, bytes: u64) -> io::Result<()> {
-        self.open(name)?.set_len(bytes)
+    /// This disk never fills, so the file takes no memory.
+    fn reserve(&self, name: &str, _: u64) -> io::Result<()> {
+        self.open(name).map(drop)
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -93,7 +103,12 @@ impl StorageBackend for File {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let offset = offset as usize;
-        self.bytes()[offset..offset + data.len()].copy_from_slice(data);
+        let end = offset + data.len();
+        let mut bytes = self.bytes();
+        if bytes.len() < end {
+            bytes.resize(end, 0);
+        }
+        bytes[offset..end].copy_from_slice(data);
         Ok(())
     }
 }

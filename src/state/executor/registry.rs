@@ -1,0 +1,151 @@
+//! The executors of one member, behind an interface of bytes.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Abort, CommandExecutor, Rows, find, refusal, to_json};
+use crate::error::{Fault, Reject};
+use crate::limits::{EXECUTOR_ANSWER_BYTES_MAX, EXECUTOR_REPLY_BYTES_MAX, EXECUTORS_MAX};
+use crate::proto::v1::{ExecutorReply, ExecutorRequest, ExecutorRow, ExecutorVersion, Head};
+use crate::state::actor::check_name;
+use crate::state::kv::NoAnswer;
+
+/// What the embedding program has registered.
+#[derive(Default)]
+pub(crate) struct Registry(Vec<Registered>);
+
+struct Registered {
+    name: &'static str,
+    version: u32,
+    oldest_caller: u32,
+    code: Box<dyn Untyped>,
+}
+
+impl Registry {
+    pub(crate) fn add<E: CommandExecutor>(&mut self, executor: E) {
+        let code = Box::new(executor);
+        self.0.push(Registered { name: E::NAME, version: E::VERSION, oldest_caller: E::OLDEST_CALLER, code });
+    }
+
+    /// Checks names, versions and their number.
+    pub(crate) fn check(&self) -> Result<(), Fault> {
+        let mut seen = BTreeSet::new();
+        for Registered { name, version, oldest_caller, .. } in &self.0 {
+            check_name("executor name", name).map_err(Fault::new)?;
+            let why = match () {
+                () if *version == 0 => "VERSION is 0; at least 1".into(),
+                () if oldest_caller > version => {
+                    format!("OLDEST_CALLER is {oldest_caller}; at most VERSION, {version}")
+                }
+                () if !seen.insert((name, version)) => format!("version {version} is registered twice"),
+                () => continue,
+            };
+            return Err(Fault::new(refusal(name, why).to_string()));
+        }
+        match seen.iter().map(|(name, _)| name).collect::<BTreeSet<_>>().len() {
+            0..=EXECUTORS_MAX => Ok(()),
+            count => Err(Fault::new(format!("{count} executors are registered; at most {EXECUTORS_MAX}"))),
+        }
+    }
+
+    /// Checks that this member can apply commands to a state.
+    pub(in crate::state) fn check_state(&self, head: &Head) -> Result<(), Fault> {
+        check_registered(head, &self.versions()).map_err(Fault::new)
+    }
+
+    pub(crate) fn versions(&self) -> Vec<ExecutorVersion> {
+        self.0.iter().map(|it| ExecutorVersion { name: it.name.into(), version: it.version }).collect()
+    }
+
+    /// Whether a registered version would serve this caller.
+    pub(crate) fn serves(&self, request: &ExecutorRequest) -> bool {
+        self.0.iter().any(|it| it.name == request.name && it.serves(request.version))
+    }
+
+    /// The enabled version of the executor that a request names.
+    pub(super) fn resolve(
+        &self,
+        head: &Head,
+        request: &ExecutorRequest,
+    ) -> Result<(&dyn Untyped, ExecutorRow), NoAnswer> {
+        let ExecutorRequest { name, version, .. } = request;
+        let row = find(head, name).ok_or_else(|| refusal(name, "not enabled; register it on every member"))?;
+        let found = self.0.iter().find(|it| it.name == name && it.version == row.version);
+        let found = found.ok_or_else(|| Fault::new(missing(row, &self.versions())))?;
+        if !found.serves(*version) {
+            let why =
+                format!("the cluster runs version {}, which does not serve callers of version {version}", row.version);
+            return Err(refusal(name, why).into());
+        }
+        Ok((&*found.code, row.clone()))
+    }
+}
+
+impl Registered {
+    fn serves(&self, caller: u32) -> bool {
+        (self.oldest_caller..=self.version).contains(&caller)
+    }
+}
+
+/// Checks that a node has every enabled executor, in its version.
+pub(crate) fn check_registered(head: &Head, registered: &[ExecutorVersion]) -> Result<(), String> {
+    let has = |row: &ExecutorRow| registered.iter().any(|it| it.name == row.name && it.version == row.version);
+    head.executors.iter().find(|row| !has(row)).map_or(Ok(()), |row| Err(missing(row, registered)))
+}
+
+fn missing(ExecutorRow { name, version, .. }: &ExecutorRow, registered: &[ExecutorVersion]) -> String {
+    let own: Vec<String> = registered.iter().filter(|it| it.name == *name).map(|it| it.version.to_string()).collect();
+    let own = if own.is_empty() { "no such executor".into() } else { format!("version {}", own.join(" and ")) };
+    format!(
+        "the state needs executor {name} in version {version}, and this node has {own}: start a program that registers \
+         version {version} with NodeBuilder::executor"
+    )
+}
+
+/// A [`CommandExecutor`] whose requests and results are JSON.
+pub(super) trait Untyped: Send + Sync {
+    fn apply(&self, rows: &mut Rows<'_>, command: &[u8]) -> Result<ExecutorReply, Reject>;
+    fn query(&self, rows: &Rows<'_>, query: &[u8]) -> Result<ExecutorReply, Reject>;
+}
+
+impl<E: CommandExecutor> Untyped for E {
+    fn apply(&self, rows: &mut Rows<'_>, command: &[u8]) -> Result<ExecutorReply, Reject> {
+        call::<E, _, _>(command, EXECUTOR_REPLY_BYTES_MAX, |command| CommandExecutor::apply(self, rows, command))
+    }
+
+    fn query(&self, rows: &Rows<'_>, query: &[u8]) -> Result<ExecutorReply, Reject> {
+        call::<E, _, _>(query, EXECUTOR_ANSWER_BYTES_MAX, |query| CommandExecutor::query(self, rows, query))
+    }
+}
+
+/// Runs the program's code, which includes its serde implementations. A panic is a reject: as a fault it would stop
+/// every member at the same entry, again at each start.
+fn call<E: CommandExecutor, Request: DeserializeOwned, Response: Serialize>(
+    request: &[u8],
+    bytes_max: usize,
+    handle: impl FnOnce(Request) -> Result<Response, Abort<E::Error>>,
+) -> Result<ExecutorReply, Reject> {
+    let logged = |what: &str, error: serde_json::Error| {
+        tracing::warn!(executor = E::NAME, %error, "{what}");
+        format!("{what}; the members log the cause")
+    };
+    let run = || {
+        let request = serde_json::from_slice(request);
+        let request =
+            request.map_err(|error| logged(&format!("version {} cannot decode the request", E::VERSION), error))?;
+        let (body, is_error) = match handle(request) {
+            Ok(response) => (to_json(&response), false),
+            Err(Abort::Reject(error)) => (to_json(&error), true),
+            Err(Abort::Rows(error)) => return Err(error.to_string()),
+        };
+        match body.map_err(|error| logged("the result cannot be encoded as JSON", error))? {
+            body if body.len() <= bytes_max => Ok(ExecutorReply { body: body.into(), is_error }),
+            body => Err(format!("the result has {} bytes as JSON; at most {bytes_max}", body.len())),
+        }
+    };
+    let panicked = |_| Err("it panicked, and nothing has changed; the members print the message".into());
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(panicked).map_err(|why| refusal(E::NAME, why))
+}

@@ -1,0 +1,13 @@
+//! Clusters through the library's public interface: in memory, and on the test kit's simulated members.
+
+#![allow(clippy::unwrap_used)]
+#![cfg(feature = "sim")]
+
+mod executors;
+mod rows;
+
+use std::time::Duration;
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
