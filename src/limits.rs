@@ -193,6 +193,10 @@ pub const LEASES_MAX: u64 = 1_000_000;
 /// How much is left of every lease on keys, if it lasts that long at all, when a term begins: who keeps it alive has to find the
 /// new leader first.
 pub const LEASE_GRACE: Duration = Duration::from_secs(10);
+/// The longest reserve that a renewal commits beyond a lease's TTL.
+pub(crate) const LEASE_RESERVE_MAX: Duration = Duration::from_secs(60);
+/// Leases whose renewals a leader keeps in memory. The renewals of further ones are written.
+pub(crate) const RENEWALS_KEPT: usize = 100_000;
 /// Leases on keys ended by one expiry command.
 pub const EXPIRE_LEASES_MAX: usize = 1_000;
 /// Messages of a stream that keeps leases alive which are carried out at once; the next one waits.

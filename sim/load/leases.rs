@@ -1,6 +1,7 @@
 //! Load: clients that put a key of their own under leases, keep the leases alive for a while, and take a common lock.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -64,6 +65,7 @@ pub struct Note {
 #[derive(Default)]
 pub struct LeaseHolders {
     notes: Mutex<Vec<Vec<Note>>>,
+    has_long_leases: AtomicBool,
 }
 
 /// One of them at work.
@@ -79,6 +81,7 @@ struct Holder<'a> {
 impl Load for LeaseHolders {
     fn start(self: Arc<Self>, run: &Run) {
         *self.notes.lock().unwrap() = vec![Vec::new(); run.cluster.plan.lease_holders];
+        self.has_long_leases.store(run.cluster.plan.has_long_leases, Ordering::Relaxed);
         for number in 0..run.cluster.plan.lease_holders {
             let host = run.cluster.world.host();
             let (io, node) = host.boot();
@@ -132,6 +135,10 @@ impl LeaseHolders {
         let holder = Holder { protocol, number, elapsed, tell, holders: self };
         let mut value = 0;
         while goes_on() {
+            if self.has_long_leases.load(Ordering::Relaxed) {
+                holder.abandon_long(&mut rng).await;
+                continue;
+            }
             let ttl = rng.range(2, 13);
             if let Protocol::Cairn(client) = protocol
                 && rng.chance(500)
@@ -160,7 +167,11 @@ impl LeaseHolders {
                 holder.look().await;
             }
             match rng.range(0, 5) {
-                0 => holder.revoke(lease).await,
+                0 => {
+                    holder.revoke(lease).await;
+                    holder.ask(lease, false).await;
+                    holder.keep_alive(lease).await;
+                }
                 // It ends, and the key with it, and no sooner than its holder is told, who asks again and again.
                 1 | 3 => {
                     let pause = Duration::from_millis(rng.range(200, 4_000));
@@ -242,6 +253,21 @@ impl Holder<'_> {
             Ok(ttl) => self.note(from, What::Lasts(lease, Duration::from_secs(ttl))),
             Err(_) => {}
         }
+    }
+
+    /// Renews a lease that outlasts the grace of a new term, and follows it to its end.
+    async fn abandon_long(&self, rng: &mut RngStream) {
+        let lease = self.grant(rng.range(14, 19)).await;
+        self.protocol.pause(Duration::from_millis(100)).await;
+        let Some(lease) = lease else { return };
+        for _ in 0..rng.range(2, 12) {
+            self.keep_alive(lease).await;
+            self.protocol.pause(Duration::from_secs(2)).await;
+        }
+        while self.ask(lease, false).await {
+            self.protocol.pause(Duration::from_millis(500)).await;
+        }
+        self.revoke(lease).await;
     }
 
     /// Takes the lock, and keeps it for a while. Whoever waits in vain keeps the lease until it ends, or not.

@@ -235,7 +235,9 @@ impl KeyLeases {
     fn check_over(&self, lease: i64, violations: &Violations) {
         let Some((ttl, asked)) = self.leases.get(&lease) else { return };
         let (age, term_age) = (self.now.since(*asked), self.now.since(self.term_began));
-        if age < *ttl || term_age < LEASE_GRACE.min(*ttl) {
+        // A new term gives a lease its grace, and all terms together give it once.
+        let grace = LEASE_GRACE.min(*ttl);
+        if age < *ttl || term_age < grace && age < *ttl + grace {
             let what = format!("lease {lease} of {ttl:?} was over after {age:?}, {term_age:?} into the term");
             violations.add("a lease on keys lasts its time in the time of the cluster", what);
         }

@@ -616,6 +616,12 @@ const AIMS: &[(&str, Aim)] = &[
         let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
         add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
     }),
+    ("long-leases-whose-leader-changes", |rng, plan| {
+        (plan.has_long_leases, plan.lease_holders) = (true, 6);
+        for to in [1, 0] {
+            add(rng, plan, 35_000, Fault::Transfer { to });
+        }
+    }),
     ("an-executor-in-a-rolling-upgrade", |rng, plan| {
         plan.has_executor = true;
         super::draw::users(rng, plan);

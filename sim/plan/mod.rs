@@ -131,6 +131,9 @@ pub struct Plan {
     /// Whether clients use a tuple space.
     #[serde(default)]
     pub has_tuples: bool,
+    /// Whether the holders' leases outlast the grace of a new term.
+    #[serde(default)]
+    pub has_long_leases: bool,
     /// Whether members run an executor, which clients call.
     #[serde(default)]
     pub has_executor: bool,
@@ -327,6 +330,7 @@ impl Plan {
             has_placement: false,
             has_actors: false,
             has_tuples: false,
+            has_long_leases: false,
             has_executor: false,
             has_objects: false,
             has_packages: false,
@@ -417,6 +421,7 @@ impl Plan {
             has_placement: false,
             has_actors: false,
             has_tuples: false,
+            has_long_leases: false,
             has_executor: false,
             has_objects: false,
             has_packages: false,

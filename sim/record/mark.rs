@@ -55,6 +55,7 @@ pub const MARKS: &[&str] = &[
     "a leader's messages waited for its vote",
     "a lease on keys outlived its end because the term is young",
     "a lease on keys was kept alive, or revoked, before its expiry was applied",
+    "a lease on keys was renewed without a write",
     "a lease was over when something was read",
     "a longer end of a log was replaced by a shorter one",
     "a loss was spared: it would have been one too many",

@@ -6,7 +6,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::controller;
-use crate::ids::{Address, Index, NodeId};
+use crate::ids::{Address, Index, LeaseId, NodeId};
 use crate::io::CREDENTIAL_INVALID;
 use crate::io::Channel;
 use crate::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, WORKERS_MAX};
@@ -407,9 +407,9 @@ impl v1::cluster_server::Cluster for ClusterService {
     }
 
     async fn time(&self, request: Request<TimeRequest>) -> Result<Response<TimeReply>, Status> {
-        self.take(request)?;
+        let (_, request) = self.take(request)?;
         if self.0.leads() {
-            return Ok(Response::new(TimeReply { now_ms: self.0.raft.cluster_time().0 }));
+            return Ok(Response::new(self.0.own_time(LeaseId(request.lease))));
         }
         Err(self.not_leader()?)
     }

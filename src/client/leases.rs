@@ -136,7 +136,7 @@ impl Client {
         }
     }
 
-    /// Lists all leases in order of expiry, linearizably.
+    /// Lists all leases linearizably, in order of expiry by their last written renewal.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -3,11 +3,13 @@
 
 pub(crate) mod clocks;
 mod history;
+mod renewals;
 mod schedules;
 mod services;
 mod workers;
 
 pub use history::{Historian, History};
+pub(crate) use renewals::Renewals;
 pub use schedules::Schedules;
 pub use services::Services;
 pub(crate) use services::{Discovery, plan};
@@ -40,19 +42,20 @@ pub fn expire(
     soon: ClusterTime,
     keep_time: bool,
 ) -> Result<Vec<v1::Command>, Fault> {
-    expire_among(head, rows, &worker::all(rows)?, soon, keep_time)
+    let leases = lease::ended(head, rows, soon)?.into_iter().map(|lease| lease.0).collect();
+    expire_among(head, rows, &worker::all(rows)?, v1::ExpireLeases { leases, ..Default::default() }, soon, keep_time)
 }
 
-/// Like [`expire`], for a caller that has the workers' rows.
+/// Like [`expire`], for a caller that has the workers' rows, and has chosen the leases.
 pub(crate) fn expire_among<'a>(
     head: &v1::Head,
     rows: &impl Read,
     workers: impl IntoIterator<Item = &'a v1::Worker>,
+    leases: v1::ExpireLeases,
     soon: ClusterTime,
     keep_time: bool,
 ) -> Result<Vec<v1::Command>, Fault> {
     let now = ClusterTime(head.cluster_time_ms);
-    let leases: Vec<i64> = lease::ended(head, rows, soon)?.into_iter().map(|lease| lease.0).collect();
     let sessions: Vec<u64> = session::idle(rows, now)?.into_iter().map(|session| session.0).collect();
     let expired = workers.into_iter().filter(|worker| worker::is_expired(worker, now));
     let workers: Vec<u64> = expired.map(|worker| worker.id).take(EXPIRE_WORKERS_MAX).collect();
@@ -60,8 +63,8 @@ pub(crate) fn expire_among<'a>(
     if !sessions.is_empty() {
         kinds.push(Kind::ExpireSessions(v1::ExpireSessions { sessions }));
     }
-    if !leases.is_empty() {
-        kinds.push(Kind::ExpireLeases(v1::ExpireLeases { leases }));
+    if !leases.leases.is_empty() {
+        kinds.push(Kind::ExpireLeases(leases));
     }
     if tuple::is_due(head, rows, soon)? {
         kinds.push(Kind::ExpireTuples(v1::ExpireTuples {}));

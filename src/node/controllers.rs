@@ -55,7 +55,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
             Ok((head, _)) => historian.look(server.io.clock.now(), &head),
             Err(fault) => return server.io.spawn.fail_stop(fault),
         };
-        if !server.leads() || !server.raft.is_time_anchored() {
+        if server.raft.leader_time().is_none() {
             jobs.leads_since = None;
             (jobs.services.is_behind, jobs.services.is_overloaded) = (false, false);
             continue;
@@ -112,7 +112,9 @@ fn decide(server: &Server, jobs: &mut Jobs, keep_time: bool) -> Result<Decided, 
     let calendar = wall.and_then(|wall| controller::set_calendar(&head, soon, wall, is_new));
     let sets_back = calendar.is_some() && calendar::at(&head, soon) > wall;
     let changes = jobs.services.due(&head, &rows, soon)?;
-    let mut commands = controller::expire_among(&head, &rows, jobs.services.workers.all(), soon, keep_time)?;
+    let leases = server.raft.leader_time().map(|(term, now)| server.renewals.expiry(&head, &rows, term, now));
+    let leases = leases.transpose()?.unwrap_or_default();
+    let mut commands = controller::expire_among(&head, &rows, jobs.services.workers.all(), leases, soon, keep_time)?;
     commands.extend(calendar);
     // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait
     // until that time has really come.

@@ -1,7 +1,7 @@
 //! How others reach a running manager: proposals, reads, and what it knows, from any task.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use raft::eraftpb::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::core::Status;
+use super::core::{Role, Status};
 use super::snapshot::{self, Chunk, Copied, Served, SnapshotJob};
 use super::transport::Hello;
 use crate::entry::Step;
@@ -105,8 +105,8 @@ pub(super) struct Shared {
     removed: AtomicBool,
     /// What cluster time was, and when: as of the latest stamp, or of the beginning of the term in which this member leads.
     time: Mutex<(ClusterTime, Monotonic)>,
-    /// The last term in which this member has led and applied an entry of its own.
-    anchored_term: AtomicU64,
+    /// The last term in which this member has led and applied an entry of its own, with the cluster time then.
+    anchor: Mutex<Option<(Term, ClusterTime, Monotonic)>>,
     /// What has come from each member.
     heard: Mutex<BTreeMap<NodeId, Heard>>,
     /// What was given of the snapshot that there is.
@@ -155,7 +155,7 @@ impl Shared {
             leader_changed: Notify::new(),
             removed: AtomicBool::default(),
             time: Mutex::new((time, now)),
-            anchored_term: AtomicU64::new(0),
+            anchor: Mutex::default(),
             heard: Mutex::default(),
             served: Mutex::default(),
         }
@@ -176,8 +176,9 @@ impl Shared {
         *self.time.lock().expect("no code panics while it holds the time") = (time, now);
     }
 
-    pub(super) fn note_anchored(&self, term: Term) {
-        self.anchored_term.store(term.0, Ordering::Release);
+    pub(super) fn note_anchored(&self, term: Term, time: ClusterTime, now: Monotonic) {
+        self.note_time(time, now);
+        *self.anchor.lock().expect("no code panics while it holds the anchor") = Some((term, time, now));
     }
 
     pub(super) fn served(&self) -> MutexGuard<'_, Served> {
@@ -421,10 +422,12 @@ impl RaftHandle {
         time + self.clock.now().since(at)
     }
 
-    /// Whether [`Self::cluster_time`] is what this member stamps entries with. Until a new leader has applied an entry of
-    /// its term, that still includes the time without a leader, in which cluster time stood still.
-    pub(crate) fn is_time_anchored(&self) -> bool {
-        self.shared.anchored_term.load(Ordering::Acquire) == self.status().term.0
+    /// The term in which this member leads, and the time that it stamps entries with. `None` until it has applied an
+    /// entry of that term: [`Self::cluster_time`] then still includes the time without a leader.
+    pub(crate) fn leader_time(&self) -> Option<(Term, ClusterTime)> {
+        let (term, time, at) = (*self.shared.anchor.lock().expect("no code panics while it holds the anchor"))?;
+        let status = self.lock();
+        (status.role == Role::Leader && status.term == term).then(|| (term, time + self.clock.now().since(at)))
     }
 
     /// What the member last knew of itself and the group.

@@ -566,8 +566,7 @@ impl Manager {
         if self.core.leads() && applied == term && self.anchor.is_none_or(|(anchored, ..)| anchored != term) {
             let now = self.io.clock.now();
             self.anchor = Some((term, self.cluster_time, now));
-            self.shared.note_time(self.cluster_time, now);
-            self.shared.note_anchored(term);
+            self.shared.note_anchored(term, self.cluster_time, now);
         }
     }
 

@@ -15,6 +15,7 @@
 //! | `actors` | the queries about the directory of actors and about tuples |
 //! | `objects` | the queries about deployments, durable objects and invocations |
 //! | `executors` | queries of executors, and enabling their versions |
+//! | `leases` | renewals that need no write, and the time that a lease has left |
 //! | `startup` | what holds calls back until a member that has just started has caught up |
 //! | [`desired`] | what the state wants of this member's own worker |
 //!
@@ -27,6 +28,7 @@ pub mod caller;
 pub mod desired;
 mod executors;
 pub mod forward;
+mod leases;
 mod listing;
 mod objects;
 mod prepare;
@@ -47,6 +49,7 @@ use tonic::{Code, Request, Status};
 use self::budget::Budget;
 use self::forward::{Forwarder, not_done};
 use self::startup::Startup;
+use crate::controller::Renewals;
 use crate::ids::{Address, NodeId};
 pub use crate::io::FORWARDED;
 use crate::io::{Channel, Io, RngStream};
@@ -130,6 +133,7 @@ pub struct Server {
     /// Runs long reads.
     pub(crate) readers: Pool,
     pub(crate) budget: Budget,
+    pub(crate) renewals: Renewals,
     /// Notified when this member has added a deployment.
     pub(crate) deployed: tokio::sync::Notify,
     logins: prepare::Logins,
@@ -179,6 +183,7 @@ impl Server {
             secrets,
             readers,
             budget: Budget::new(bounds.answer_budget),
+            renewals: Renewals::default(),
             deployed: Default::default(),
             logins: Mutex::default(),
             executor_survey: Mutex::default(),

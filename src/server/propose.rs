@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
 use super::{SHORT_OF_SPACE, Server, code_of, internal, records};
 use crate::controller;
-use crate::ids::{Index, NodeId};
+use crate::ids::{Index, LeaseId, NodeId};
 use crate::limits::{CONTROL_PERIOD, TICK};
 use crate::proto::v1::{self, command::Kind, reply};
 use crate::raft::handle::ProposeError;
@@ -107,6 +107,11 @@ impl Server {
                     None => {}
                 }
                 continue;
+            }
+            if let Kind::LeaseKeepAlive(keep) = command.kind()
+                && let Some(done) = Box::pin(self.renew_from_reserve(command, LeaseId(keep.id), deadline)).await?
+            {
+                return Ok(done);
             }
             match self.check_format(traits.format) {
                 // Waiting would delay the other commands of a follower's call.

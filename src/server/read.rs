@@ -7,21 +7,19 @@
 
 use std::sync::Arc;
 
-use tonic::{Code, Request, Status};
+use tonic::Status;
 
 use super::budget::Room;
-use super::forward;
-use super::query::{Query, TimeToLive};
+use super::query::Query;
 use super::{Caller, Server, code_of};
 use crate::error::{Fault, Reject};
 use crate::ids::Index;
 use crate::io::Wanted;
-use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
-use crate::proto::v1::{self, TimeRequest, cluster_client::ClusterClient};
+use crate::proto::v1;
 use crate::state::auth::Rights;
 use crate::state::kv::{self, NoAnswer};
 use crate::state::table::View;
-use crate::time::{ClusterTime, Monotonic};
+use crate::time::Monotonic;
 
 /// How fresh a read must be, and by when it must be answered.
 #[derive(Clone, Copy, Debug)]
@@ -175,45 +173,6 @@ impl Server {
                 Ok(answered) => return Ok(answered),
                 Err(overtaken) => self.applied_beyond(overtaken, deadline).await?,
             }
-        }
-    }
-
-    /// Answers how much time a lease has left, by the leader's clock, which decides when it expires. A member whose state is behind
-    /// would take it for earlier, and answer more than is left.
-    ///
-    /// # Errors
-    /// Those of [`Self::read`]; `UNAVAILABLE`, too, if the leader does not tell its time.
-    pub async fn time_to_live(
-        &self,
-        options: ReadOptions,
-        caller: &Caller,
-        asked: LeaseTimeToLiveRequest,
-    ) -> Result<Answered<LeaseTimeToLiveResponse>, Status> {
-        let now = match options.serializable {
-            true => self.raft.cluster_time(),
-            false => self.time_of_leader(options.deadline).await?,
-        };
-        self.read(options, caller, TimeToLive { asked, now }).await
-    }
-
-    async fn time_of_leader(&self, deadline: Monotonic) -> Result<ClusterTime, Status> {
-        let leader = self.await_leader(deadline).await?;
-        if leader == self.identity.id {
-            return Ok(self.raft.cluster_time());
-        }
-        let address = self.address_of(leader)?.ok_or_else(|| Status::unavailable("the leader's address is unknown"))?;
-        let mut request = Request::new(TimeRequest {});
-        forward::name(self.identity.cluster, Some(leader), request.metadata_mut());
-        let mut client = ClusterClient::new(self.channel(&address));
-        match self.io.clock.deadline(deadline, client.time(request)).await {
-            Ok(Ok(reply)) => Ok(ClusterTime(reply.into_inner().now_ms)),
-            // The leader is of an older version: this member's own time has to do.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(self.raft.cluster_time()),
-            Ok(Err(status)) => Err(Status::unavailable(format!(
-                "could not get the cluster time from the leader: {}",
-                status.message()
-            ))),
-            Err(_) => Err(Status::unavailable(format!("no answer from the leader at {address}"))),
         }
     }
 

@@ -238,7 +238,7 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::LeaseRevoke(revoke) => lease::revoke(apply, revoke)?.map(reply::Kind::LeaseRevoke),
         command::Kind::LeaseKeepAlive(keep) => Ok(reply::Kind::LeaseKeepAlive(lease::keep_alive(apply, keep)?)),
         command::Kind::ExpireLeases(expire) => {
-            let expired = lease::expire(apply, &expire.leases)?;
+            let expired = lease::expire(apply, expire)?;
             Ok(reply::Kind::ExpireLeases(v1::ExpireLeasesReply { expired }))
         }
         command::Kind::Alarm(request) => alarm::change(apply, request)?.map(reply::Kind::Alarm),

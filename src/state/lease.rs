@@ -10,6 +10,10 @@
 //!
 //! A lease ends by cluster time, which stands still while nobody leads, and not before the term is [`LEASE_GRACE`] old, so that
 //! who keeps it alive can find the new leader. What is left of it is in the state: no change of leaders begins it anew.
+//!
+//! A renewal in the log also commits a *reserve*: a later end, up to which the leader acknowledges further renewals from
+//! memory (`controller/renewals.rs`). That leader ends the lease on time. Any other leader must assume that all of the
+//! reserve was used.
 
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
@@ -17,12 +21,13 @@ use std::time::Duration;
 use prost::Message;
 
 use super::auth::Rights;
+use super::format;
 use super::kv::{drop_leased, header};
 use super::machine::Apply;
 use super::table::{ALL, Read, Table, View, find as find_row, key_number, number_key};
 use crate::error::{AuthReject, Fault, KvReject, Reject};
-use crate::ids::LeaseId;
-use crate::limits::{EXPIRE_LEASES_MAX, LEASE_GRACE, LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_MAX};
+use crate::ids::{LeaseId, Term};
+use crate::limits::{EXPIRE_LEASES_MAX, LEASE_GRACE, LEASE_RESERVE_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_MAX};
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -55,10 +60,14 @@ pub fn find(rows: &impl Read, lease: LeaseId) -> Result<Option<LeaseRow>, Fault>
     find_row(rows, Table::Leases, &key(lease))
 }
 
-/// When a lease is over.
+/// When a lease is over, unless the current leader has renewed it from its reserve.
 fn over(row: &LeaseRow, head: &v1::Head) -> ClusterTime {
     let grace = LEASE_GRACE.min(Duration::from_secs(row.ttl_s));
-    ClusterTime(row.end_ms).max(ClusterTime(head.term_began_ms) + grace)
+    let end = if row.reserved_term == head.applied_term { row.end_ms } else { row.end_ms.max(row.reserved_ms) };
+    // Repeated elections must not keep an abandoned lease for ever.
+    let grace_from =
+        if head.format >= format::LEASE_RESERVES { head.term_began_ms.min(end) } else { head.term_began_ms };
+    ClusterTime(end).max(ClusterTime(grace_from) + grace)
 }
 
 /// Has a lease last its whole time from now on.
@@ -68,7 +77,11 @@ fn extend(apply: &mut Apply<'_>, lease: LeaseId, before: Option<&LeaseRow>, ttl_
         apply.rows.remove(Table::LeaseEnds, &end_key(before.end_ms, lease))?;
     }
     apply.rows.put(Table::LeaseEnds, &end_key(end.0, lease), &[])?;
-    apply.rows.put(Table::Leases, &key(lease), &LeaseRow { ttl_s, end_ms: end.0 }.encode_to_vec())
+    apply.rows.put(
+        Table::Leases,
+        &key(lease),
+        &LeaseRow { ttl_s, end_ms: end.0, ..before.copied().unwrap_or_default() }.encode_to_vec(),
+    )
 }
 
 /// Checks a grant without the state.
@@ -117,10 +130,21 @@ pub(super) fn revoke(
     Ok(Ok(LeaseRevokeResponse { header: header(apply.head.revision) }))
 }
 
+/// Renews a lease without a new reserve, for holders whose renewals all go through the log.
+pub(super) fn renew(apply: &mut Apply<'_>, lease: LeaseId) -> Result<(), Fault> {
+    find(&apply.rows, lease)?.map_or(Ok(()), |row| extend(apply, lease, Some(&row), row.ttl_s))
+}
+
 /// A lease that is not there is answered as one with no time left, as etcd does.
 pub(super) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Fault> {
     let lease = LeaseId(keep.id);
-    let row = find(&apply.rows, lease)?;
+    let mut row = find(&apply.rows, lease)?;
+    if let Some(row) = row.as_mut().filter(|_| apply.has(format::LEASE_RESERVES)) {
+        let ttl = Duration::from_secs(row.ttl_s);
+        // Clients renew after a third of the TTL, so two of three renewals fit.
+        row.reserved_ms = (ClusterTime(apply.head.cluster_time_ms) + ttl + (ttl * 3 / 4).min(LEASE_RESERVE_MAX)).0;
+        row.reserved_term = apply.head.applied_term;
+    }
     if let Some(row) = &row {
         extend(apply, lease, Some(row), row.ttl_s)?;
     }
@@ -129,12 +153,15 @@ pub(super) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) ->
 }
 
 /// Ends those of these leases that are over, each at a revision of its own. Says which.
-pub(super) fn expire(apply: &mut Apply<'_>, leases: &[i64]) -> Result<Vec<i64>, Fault> {
+pub(super) fn expire(apply: &mut Apply<'_>, request: &v1::ExpireLeases) -> Result<Vec<i64>, Fault> {
     let mut expired = Vec::new();
-    for lease in leases.iter().copied().map(LeaseId) {
+    let now = apply.head.cluster_time_ms;
+    for (position, lease) in request.leases.iter().copied().map(LeaseId).enumerate() {
+        let is_given_up =
+            |row: &LeaseRow| request.term == row.reserved_term && request.ends_ms.get(position) == Some(&row.end_ms);
         // The leader decided on what it saw; the lease may have been kept alive since.
         match find(&apply.rows, lease)? {
-            Some(row) if over(&row, &apply.head).0 <= apply.head.cluster_time_ms => {
+            Some(row) if over(&row, &apply.head).0 <= now && (row.reserved_ms <= now || is_given_up(&row)) => {
                 end(apply, lease, &row)?;
                 expired.push(lease.0);
             }
@@ -152,23 +179,36 @@ fn end(apply: &mut Apply<'_>, lease: LeaseId, row: &LeaseRow) -> Result<(), Faul
     Ok(())
 }
 
-/// Leases that are over at `now`, at most [`EXPIRE_LEASES_MAX`].
+/// Leases that are over at `now`, with their reserves, at most [`EXPIRE_LEASES_MAX`].
 ///
 /// # Errors
 /// The database failed.
 pub fn ended(head: &v1::Head, rows: &impl Read, now: ClusterTime) -> Result<Vec<LeaseId>, Fault> {
+    let expiry = expiry(head, rows, Term(0), now, |_, row| row.reserved_ms > now.0)?;
+    Ok(expiry.leases.into_iter().map(LeaseId).collect())
+}
+
+/// The command with which the leader of `term` ends the leases that are over at `now`, unless it `has_renewed` them.
+pub(crate) fn expiry(
+    head: &v1::Head,
+    rows: &impl Read,
+    term: Term,
+    now: ClusterTime,
+    has_renewed: impl Fn(LeaseId, &LeaseRow) -> bool,
+) -> Result<v1::ExpireLeases, Fault> {
     let until = (Bound::Unbounded, Bound::Excluded(number_key(now.0.saturating_add(1)).to_vec()));
-    let mut ended = Vec::new();
+    let mut ended = v1::ExpireLeases { term: term.0, ..Default::default() };
     rows.scan(Table::LeaseEnds, until, &mut |end, _| {
         let lease = of_end_key(end)?;
         let row = find(rows, lease)?;
         let row = row.ok_or_else(|| Fault::new(format!("lease {lease} has an end and is not there")))?;
-        if over(&row, head) <= now {
-            ended.push(lease);
-        } else {
+        if over(&row, head) > now {
             sometimes!("a lease on keys outlived its end because the term is young");
+        } else if !has_renewed(lease, &row) {
+            ended.leases.push(lease.0);
+            ended.ends_ms.push(row.end_ms);
         }
-        Ok(if ended.len() < EXPIRE_LEASES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if ended.leases.len() < EXPIRE_LEASES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     Ok(ended)
 }
@@ -187,7 +227,7 @@ pub fn time_to_live(
     let Some(row) = find(rows, LeaseId(asked.id))? else {
         return Ok(LeaseTimeToLiveResponse { header, id: asked.id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
     };
-    let left = over(&row, head).since(now).as_secs();
+    let left = over(&row, head).since(now).as_secs().min(row.ttl_s);
     let keys = || {
         let index = rows.index().read().expect("no code panics while it holds the index");
         index.leased(LeaseId(asked.id)).cloned().collect()
@@ -221,7 +261,7 @@ pub fn check_list(rows: &View, rights: Rights<'_>) -> Result<(), AuthReject> {
     }
 }
 
-/// All leases, in the order in which they end.
+/// All leases, in the order in which they end by the log.
 ///
 /// # Errors
 /// The database failed.

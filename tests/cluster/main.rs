@@ -4,6 +4,7 @@
 #![cfg(feature = "sim")]
 
 mod executors;
+mod leases;
 mod rows;
 
 use std::time::Duration;

@@ -599,7 +599,7 @@ proptest! {
                     let leases: Vec<i64> = one.map_or(ended.clone(), |one| vec![one]);
                     let expected: Vec<i64> = leases.iter().copied().filter(|lease| ended.contains(lease)).collect();
                     let reply::Kind::ExpireLeases(reply) =
-                        real.run(Kind::ExpireLeases(v1::ExpireLeases { leases })).unwrap() else { panic!() };
+                        real.run(Kind::ExpireLeases(v1::ExpireLeases { leases, ..Default::default() })).unwrap() else { panic!() };
                     prop_assert_eq!(&reply.expired, &expected);
                     expected.iter().for_each(|lease| assert!(model.revoke(*lease).is_ok()));
                 }

@@ -10,9 +10,7 @@ use crate::error::{Fault, KvReject, Reject};
 use crate::ids::{Address, LeaseId};
 use crate::limits::{ACTOR_CLAIMS_AT_ONCE, ACTOR_CLAIMS_MAX, ACTOR_KINDS_MAX, ACTOR_NODES_MAX};
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, TxnRequest,
-};
+use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, TxnRequest};
 use crate::proto::v1::actor_claim::Kind as ClaimKind;
 use crate::proto::v1::actor_failure::Kind as FailureKind;
 use crate::proto::v1::change_actors::Change;
@@ -88,7 +86,7 @@ pub(in crate::state) fn change(
     let node = own_node(&kv::current(apply), &request.node, &request.secret)?;
     let mut reply = ChangeActorsReply { incarnation: node.incarnation, ..Default::default() };
     match change {
-        Change::Renew(_) => drop(lease::keep_alive(apply, &LeaseKeepAliveRequest { id: node.lease.0 })?),
+        Change::Renew(_) => lease::renew(apply, node.lease)?,
         Change::Remove(_) => drop(lease::revoke(apply, &LeaseRevokeRequest { id: node.lease.0 })??),
         Change::Claims(all) => {
             reply.claims = all.claims.iter().map(|it| claim(apply, &node, it, rights)).collect::<Result<_, _>>()?;
@@ -126,7 +124,7 @@ fn put_node(
                 ..Default::default()
             });
         }
-        Some(own) => lease::keep_alive(apply, &LeaseKeepAliveRequest { id: own.lease.0 })?.id,
+        Some(own) => lease::renew(apply, own.lease).map(|()| own.lease.0)?,
         None if nodes(&kv::current(apply))?.len() >= ACTOR_NODES_MAX => {
             return Err(Reject::LimitReached { what: "actor nodes".into(), limit: ACTOR_NODES_MAX as u64 }.into());
         }

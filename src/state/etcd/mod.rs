@@ -255,7 +255,7 @@ fn leases(db: &mut Bolt<impl Read + Seek>, sink: Sink<'_>) -> Result<u64, Import
         let ttl_s = (found.ttl.max(0) as u64).clamp(LEASE_TTL_MIN.as_secs(), LEASE_TTL_MAX.as_secs());
         let end_ms = 1_000 * if found.remaining_ttl > 0 { ttl_s.min(found.remaining_ttl as u64) } else { ttl_s };
         ends.push(lease::end_key(end_ms, LeaseId(found.id)));
-        sink(Table::Leases, key, LeaseRow { ttl_s, end_ms }.encode_to_vec())
+        sink(Table::Leases, key, LeaseRow { ttl_s, end_ms, ..LeaseRow::default() }.encode_to_vec())
     })?;
     ends.sort_unstable();
     ends.iter().try_for_each(|end| sink(Table::LeaseEnds, end.to_vec().into(), Vec::new()))?;

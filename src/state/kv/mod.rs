@@ -61,6 +61,6 @@ pub fn signed(number: u64) -> i64 {
 }
 
 /// The header of an answer: the member that gives it to a client adds who it is.
-pub(super) fn header(revision: u64) -> Option<crate::proto::etcdserverpb::ResponseHeader> {
+pub(crate) fn header(revision: u64) -> Option<crate::proto::etcdserverpb::ResponseHeader> {
     Some(crate::proto::etcdserverpb::ResponseHeader { revision: signed(revision), ..Default::default() })
 }

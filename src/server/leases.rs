@@ -1,0 +1,103 @@
+//! What only the leader knows of leases on keys: its time, and the renewals that it has not written.
+
+use prost::Message;
+use tonic::{Code, Request, Status};
+
+use super::forward::{self, Done, not_done};
+use super::query::TimeToLive;
+use super::{Answered, Caller, ReadOptions, Server, internal};
+use crate::controller::Renewals;
+use crate::error::Fault;
+use crate::ids::{Index, LeaseId};
+use crate::proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use crate::proto::v1::{self, TimeReply, TimeRequest, cluster_client::ClusterClient, reply};
+use crate::state::command::Checked;
+use crate::state::{auth, credential, kv, lease};
+use crate::time::{ClusterTime, Monotonic};
+
+impl Server {
+    /// As leader, acknowledges a renewal that the lease's reserve covers. `None` if it must go through the log.
+    pub(super) async fn renew_from_reserve(
+        &self,
+        command: &Checked,
+        id: LeaseId,
+        deadline: Monotonic,
+    ) -> Result<Option<Done>, Status> {
+        let Some((term, now)) = self.raft.leader_time().filter(|_| command.command().session.is_none()) else {
+            return Ok(None);
+        };
+        let row = self.reader.shared_view().and_then(|view| lease::find(&view.1, id)).map_err(internal)?;
+        if !row.is_some_and(|row| Renewals::is_covered(&row, term, now)) {
+            return Ok(None);
+        }
+        // Another leader may have revoked the lease.
+        let unconfirmed = |status: Status| not_done(status.code(), "not done: no majority confirmed the leader".into());
+        self.read_barrier(deadline).await.map_err(unconfirmed)?;
+        let renew = || {
+            let (head, rows) = &*self.reader.shared_view()?;
+            let is_allowed = auth::check_command(rows.auth(), command.command(), command.kind()).is_ok()
+                && credential::is_valid(head, rows, &command.command().user)?;
+            let row = lease::find(rows, id)?.filter(|_| is_allowed && head.applied_term == term.0);
+            Ok::<_, Fault>(row.filter(|row| self.renewals.renew(id, row, term, now)).map(|row| {
+                sometimes!("a lease on keys was renewed without a write");
+                let renewed = LeaseKeepAliveResponse {
+                    header: kv::header(head.revision),
+                    id: id.0,
+                    ttl: row.ttl_s.cast_signed(),
+                };
+                let reply = v1::Reply { kind: Some(reply::Kind::LeaseKeepAlive(renewed)) };
+                (reply.encode_to_vec().into(), Index(head.applied_index))
+            }))
+        };
+        renew().map_err(internal)
+    }
+
+    /// This member's cluster time, and its last unwritten renewal of a lease.
+    pub(crate) fn own_time(&self, lease: LeaseId) -> TimeReply {
+        let renewed = self.raft.leader_time().and_then(|(term, _)| self.renewals.last(lease, term));
+        TimeReply { now_ms: self.raft.cluster_time().0, renewed_ms: renewed.unwrap_or_default().0 }
+    }
+
+    /// Answers how much time a lease has left, by the leader's clock, which decides when it expires. A member whose state is behind
+    /// would take it for earlier, and answer more than is left.
+    ///
+    /// # Errors
+    /// Those of [`Self::read`]; `UNAVAILABLE`, too, if the leader does not tell its time.
+    pub async fn time_to_live(
+        &self,
+        options: ReadOptions,
+        caller: &Caller,
+        asked: LeaseTimeToLiveRequest,
+    ) -> Result<Answered<LeaseTimeToLiveResponse>, Status> {
+        let TimeReply { now_ms, renewed_ms } = match options.serializable {
+            true => self.own_time(LeaseId(asked.id)),
+            false => self.time_of_leader(LeaseId(asked.id), options.deadline).await?,
+        };
+        let mut answered = self.read(options, caller, TimeToLive { asked, now: ClusterTime(now_ms) }).await?;
+        if let Some(left) = answered.1.as_mut().ok().filter(|left| left.ttl >= 0 && renewed_ms > 0) {
+            left.ttl = left.ttl.max(left.granted_ttl - now_ms.saturating_sub(renewed_ms).div_ceil(1_000).cast_signed());
+        }
+        Ok(answered)
+    }
+
+    async fn time_of_leader(&self, lease: LeaseId, deadline: Monotonic) -> Result<TimeReply, Status> {
+        let leader = self.await_leader(deadline).await?;
+        if leader == self.identity.id {
+            return Ok(self.own_time(lease));
+        }
+        let address = self.address_of(leader)?.ok_or_else(|| Status::unavailable("the leader's address is unknown"))?;
+        let mut request = Request::new(TimeRequest { lease: lease.0 });
+        forward::name(self.identity.cluster, Some(leader), request.metadata_mut());
+        let mut client = ClusterClient::new(self.channel(&address));
+        match self.io.clock.deadline(deadline, client.time(request)).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            // The leader is of an older version: this member's own time has to do.
+            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(self.own_time(lease)),
+            Ok(Err(status)) => Err(Status::unavailable(format!(
+                "could not get the cluster time from the leader: {}",
+                status.message()
+            ))),
+            Err(_) => Err(Status::unavailable(format!("no answer from the leader at {address}"))),
+        }
+    }
+}
