@@ -21,6 +21,7 @@ pub const MARKS: &[&str] = &[
     "a candidate was cut off",
     "a change of members was refused: there was one since it was decided",
     "a change of members was superseded",
+    "a chunk of a snapshot was compressed",
     "a claim was given up",
     "a client gave up a lock under a lease that it could not keep",
     "a client was told that an answer was not kept",

@@ -104,11 +104,12 @@ impl v1::peer_server::Peer for PeerService {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let Hello { from, incarnation, .. } = self.greet(request.metadata())?;
         let raft = self.0.raft.clone();
-        let SnapshotRequest { index, term, first_chunk } = request.into_inner();
+        let SnapshotRequest { index, term, first_chunk, accepts_zstd } = request.into_inner();
         let chunks = stream::try_unfold(first_chunk, move |number| {
             let raft = raft.clone();
             async move {
                 match raft.snapshot_chunk((from, incarnation), (Index(index), Term(term)), number).await {
+                    Chunk::Data(chunk) if accepts_zstd => Ok(Some((codec::compress_chunk(chunk), number + 1))),
                     Chunk::Data(chunk) => Ok(Some((chunk, number + 1))),
                     Chunk::End => Ok(None),
                     Chunk::Gone => Err(Status::not_found(format!("the snapshot at {index} is not kept here any more"))),

@@ -11,6 +11,7 @@ use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, Message, MessageT
 
 use crate::ids::Index;
 use crate::limits::ENTRY_BYTES_MAX;
+use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1;
 
 /// Input that is not what it claims to be.
@@ -149,14 +150,29 @@ pub fn snapshot_body(snapshot: &Snapshot) -> Result<v1::SnapshotBody, CodecError
 
 /// A chunk of a snapshot's body, with its checksum.
 pub fn chunk_to_wire(number: u64, data: Bytes) -> v1::SnapshotChunk {
-    v1::SnapshotChunk { checksum: checksum(Index(number), &data), data }
+    v1::SnapshotChunk { checksum: checksum(Index(number), &data), data, uncompressed_bytes: 0 }
+}
+
+/// Compresses a chunk, if that makes it smaller.
+pub(crate) fn compress_chunk(chunk: v1::SnapshotChunk) -> v1::SnapshotChunk {
+    match (zstd::bulk::compress(&chunk.data, 1), u32::try_from(chunk.data.len())) {
+        (Ok(data), Ok(uncompressed_bytes)) if data.len() < chunk.data.len() => {
+            sometimes!("a chunk of a snapshot was compressed");
+            v1::SnapshotChunk { data: data.into(), uncompressed_bytes, ..chunk }
+        }
+        _ => chunk,
+    }
 }
 
 /// The reverse of [`chunk_to_wire`].
 ///
 /// # Errors
-/// The checksum does not match.
-pub fn chunk_from_wire(number: u64, chunk: v1::SnapshotChunk) -> Result<Bytes, CodecError> {
+/// It cannot be decompressed, or the checksum does not match.
+pub fn chunk_from_wire(number: u64, mut chunk: v1::SnapshotChunk) -> Result<Bytes, CodecError> {
+    if chunk.uncompressed_bytes > 0 {
+        let data = zstd::bulk::decompress(&chunk.data, MESSAGE_BYTES_MAX.min(chunk.uncompressed_bytes as usize));
+        chunk.data = data.map_err(|error| bad("snapshot", format!("chunk {number} is corrupt: {error}")))?.into();
+    }
     let computed = checksum(Index(number), &chunk.data);
     if computed != chunk.checksum {
         return Err(bad("snapshot", format!("chunk {number} is corrupt: {computed:08x}, not {:08x}", chunk.checksum)));
@@ -392,5 +408,14 @@ mod tests {
         assert!(entry_from_wire(entry(0, ENTRY_BYTES_MAX + 1)).is_err());
         assert!(entry_from_wire(entry(1, 0)).is_err());
         assert!(entry_from_wire(entry(9, 0)).is_err());
+    }
+
+    #[test]
+    fn a_compressed_chunk_is_checked_and_bounded() {
+        let compressed = |bytes| compress_chunk(chunk_to_wire(3, vec![7; bytes].into()));
+        assert!(compressed(10_000).data.len() < 100 && compressed(1).uncompressed_bytes == 0);
+        assert_eq!(chunk_from_wire(3, compressed(10_000)).unwrap(), vec![7; 10_000]);
+        assert!(chunk_from_wire(4, compressed(10_000)).is_err());
+        assert!(chunk_from_wire(3, compressed(MESSAGE_BYTES_MAX + 1)).is_err());
     }
 }

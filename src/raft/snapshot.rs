@@ -484,7 +484,8 @@ async fn fetch_from(
     };
     let stalled = |_| Broken::ForNow(format!("nothing came within {SNAPSHOT_PATIENCE:?}"));
     let (index, term) = announced.position;
-    let mut request = Request::new(SnapshotRequest { index: index.0, term: term.0, first_chunk: *next });
+    let mut request =
+        Request::new(SnapshotRequest { index: index.0, term: term.0, first_chunk: *next, accepts_zstd: true });
     hello.write(request.metadata_mut());
     // A connection of its own: a long body must not stand in the way of heartbeats.
     let mut client = PeerClient::new(io.network.connect(address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
