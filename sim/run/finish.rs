@@ -136,13 +136,9 @@ impl Run {
         self.check()
     }
 
-    /// Members that were away get what they have missed while a client goes on writing. The client stops before it has written more than the log
-    /// keeps: from there on a member may be sent one snapshot after another (docs/limits.md).
+    /// Members that were away get what they have missed while a client goes on writing.
     async fn catch_up_under_load(&self) -> Result<(), Verdict> {
-        const ENTRY_BYTES: u64 = 256;
-        let last = || self.cluster.watch.state().oracles.get::<Canonical>().last().0;
-        let (missed, retention) = (last(), self.cluster.plan.retention);
-        let kept = retention.entries.min(retention.bytes / ENTRY_BYTES);
+        let (missed, _) = self.cluster.watch.state().oracles.get::<Canonical>().last();
         let is_behind = |member: &&Arc<Member>| {
             let stays = |id: &NodeId| member.host.is_up() && self.cluster.condemned().iter().all(|gone| gone.id != *id);
             let applied =
@@ -150,9 +146,7 @@ impl Run {
             applied.is_some_and(|applied| applied < missed)
         };
         let began = self.time.now_instant();
-        while let Some(host) = self.cluster.staying().find(is_behind).map(|member| member.host.id)
-            && last().0 - missed.0 < kept
-        {
+        while let Some(host) = self.cluster.staying().find(is_behind).map(|member| member.host.id) {
             if self.time.now_instant() - began > RECOVERY_MAX {
                 return Err(Verdict::Liveness(format!(
                     "host {host} did not catch up under load within {RECOVERY_MAX:?}"

@@ -164,10 +164,19 @@ impl Tail {
 
     /// Like [`Self::excess`], but the bound on entries is at least `entries_min`.
     pub(super) fn excess_beyond(&self, applied: Index, times: u64, entries_min: u64) -> Option<Index> {
-        let Retention { entries: entries_kept, bytes: bytes_kept, .. } = self.retention;
+        let Retention { entries, bytes, .. } = self.retention;
+        self.older_than(applied, entries.saturating_mul(times).max(entries_min), bytes.saturating_mul(times))
+    }
+
+    /// Like [`Self::excess`], but without a bound on entries, and the bound on bytes is at least `bytes_min`.
+    pub(super) fn excess_of_bytes(&self, applied: Index, times: u64, bytes_min: u64) -> Option<Index> {
+        self.older_than(applied, u64::MAX, self.retention.bytes.saturating_mul(times).max(bytes_min))
+    }
+
+    fn older_than(&self, applied: Index, entries_kept: u64, bytes_kept: u64) -> Option<Index> {
         let (mut entries, mut bytes) = (0, 0);
         let kept = self.stretches.iter().rev().skip_while(|(end, ..)| *end > applied).find(|(_, count, sum)| {
-            let full = entries >= (entries_kept * times).max(entries_min) || bytes >= bytes_kept * times;
+            let full = entries >= entries_kept || bytes >= bytes_kept;
             (entries, bytes) = (entries + count, bytes + sum);
             full
         });
