@@ -164,8 +164,8 @@ pub const KEY_WATCHES_MAX: usize = 10_000;
 pub const KEY_STREAMS_MAX: usize = 20_000;
 /// Changes of keys in one answer, after which the next revision waits for the next answer.
 pub const EVENTS_MAX: usize = 1_000;
-/// The same, in bytes.
-pub const EVENTS_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of changes that are read at once for watches, unless one revision has more.
+pub const EVENTS_BYTES_MAX: usize = SMALL_BYTES_MAX;
 /// Size of the pieces in which a large answer is sent to who takes it in pieces.
 pub const FRAGMENT_BYTES_MAX: usize = 1536 * 1024;
 /// Time between progress notifications of an idle watch that asked for them (etcd's default, too).

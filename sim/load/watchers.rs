@@ -11,7 +11,7 @@ use super::keys::{number, number_of_value};
 use super::{Load, json};
 use crate::client::{Client, ClientError};
 use crate::error::{KvReject, Reject};
-use crate::io::Channel;
+use crate::io::{Channel, RngStream};
 use crate::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion,
 };
@@ -92,7 +92,8 @@ impl Load for Watchers {
             let client = Client::new(json::every_other(number as u64, io), &run.cluster.endpoints, CLIENT_TIMEOUT);
             let from = *run.rng(&format!("watcher {number}")).pick(&[0, 1, 1]);
             let (watchers, keys) = (self.clone(), run.cluster.plan.keys);
-            node.spawn(async move { watchers.watch(&client, keys, from).await });
+            let stalls = run.rng(&format!("stalls of watcher {number}"));
+            node.spawn(async move { watchers.watch_stalling(&client, keys, from, Some(stalls)).await });
         }
         if run.cluster.plan.watchers > 0 {
             let ((io, node), keys) = (run.caller(), run.cluster.plan.keys);
@@ -150,10 +151,18 @@ impl Watchers {
 
     /// Watches the first `keys` keys from a revision on, or from now on if that is 0, for as long as it is polled.
     pub async fn watch(&self, client: &Client, keys: u64, from: u64) {
+        self.watch_stalling(client, keys, from, None).await;
+    }
+
+    /// With `stalls`, the client may stop reading once, for longer than a member's patience or for less.
+    async fn watch_stalling(&self, client: &Client, keys: u64, from: u64, mut stalls: Option<RngStream>) {
         let create = |from| all_keys(keys, from);
         let mut watch = client.watch(create(from));
         let mut place = None;
         loop {
+            if let Some(mut rng) = stalls.take_if(|rng| place.is_some() && rng.chance(50)) {
+                sleep(Duration::from_secs(*rng.pick(&[2, 10, 35]))).await;
+            }
             let next = watch.next().await;
             let mut logs = self.logs.lock().unwrap();
             match next {

@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::io::{Clock, TaskHandle};
-use crate::limits::{ANSWER_BYTES_MAX, ANSWER_PATIENCE};
+use crate::limits::{ANSWER_BYTES_MAX, ANSWER_PATIENCE, CONTROL_PERIOD};
 use crate::server::Server;
 use crate::server::budget::Room;
 use crate::time::Monotonic;
@@ -29,16 +29,24 @@ pub(super) struct Answer {
 impl Answer {
     /// A message of gRPC, encoded here.
     pub(super) fn of(message: &impl Message) -> Result<Self, Status> {
-        let len = message.encoded_len();
-        if len > ANSWER_BYTES_MAX {
-            return Err(Status::resource_exhausted(format!(
-                "the response is too large: {len} bytes (limit {ANSWER_BYTES_MAX}); set a limit"
-            )));
+        Self::of_all(std::slice::from_ref(message))
+    }
+
+    /// Messages of a stream of gRPC, one after the other.
+    pub(super) fn of_all(messages: &[impl Message]) -> Result<Self, Status> {
+        let mut bytes = Vec::new();
+        for message in messages {
+            let len = message.encoded_len();
+            if len > ANSWER_BYTES_MAX {
+                return Err(Status::resource_exhausted(format!(
+                    "the response is too large: {len} bytes (limit {ANSWER_BYTES_MAX}); set a limit"
+                )));
+            }
+            bytes.reserve(PREFIX_BYTES + len);
+            bytes.push(0);
+            bytes.extend_from_slice(&(len as u32).to_be_bytes());
+            message.encode(&mut bytes).expect("a vector has room");
         }
-        let mut bytes = Vec::with_capacity(PREFIX_BYTES + len);
-        bytes.push(0);
-        bytes.extend_from_slice(&(len as u32).to_be_bytes());
-        message.encode(&mut bytes).expect("a vector has room");
         Ok(Self { bytes, room: Room::default() })
     }
 
@@ -60,26 +68,41 @@ impl Answer {
         self.into_response(server, const { HeaderValue::from_static("application/json") }, false)
     }
 
+    /// A part of a watch's stream, which has its room already. A watcher may pause for as long as no other needs that.
+    pub(super) fn into_events(self, server: &Server) -> Body {
+        Body::new(self.into_sending(server, false, Room::is_contended))
+    }
+
     fn into_response(
         mut self,
         server: &Server,
         kind: HeaderValue,
         has_status: bool,
     ) -> Result<http::Response<Body>, Status> {
+        if self.bytes.len() > server.budget.small_bytes() {
+            server.budget.settle(&mut self.room, self.bytes.len())?;
+        }
+        let sending = self.into_sending(server, has_status, |_| true);
         let mut response = http::Response::new(());
         response.headers_mut().insert(CONTENT_TYPE, kind);
+        if let Source::Pieces { held, .. } = &sending.source {
+            response.extensions_mut().insert(Large(Arc::downgrade(held)));
+        }
+        Ok(response.map(|()| Body::new(sending)))
+    }
+
+    fn into_sending(self, server: &Server, has_status: bool, is_needed: fn(&Room) -> bool) -> Sending {
         let left = self.bytes.len();
         let source = if left <= server.budget.small_bytes() {
             Source::Whole(self.bytes.into())
         } else {
-            server.budget.settle(&mut self.room, left)?;
             let clock = server.io.clock.clone();
             let held = Arc::new(Mutex::new(Held { answer: Some(self), taken_at: clock.now() }));
-            response.extensions_mut().insert(Large(Arc::downgrade(&held)));
-            let watchdog = server.io.spawn.spawn("answer", Box::pin(give_up(clock.clone(), Arc::downgrade(&held))));
+            let watchdog = give_up(clock.clone(), Arc::downgrade(&held), is_needed);
+            let watchdog = server.io.spawn.spawn("answer", Box::pin(watchdog));
             Source::Pieces { held, clock, piece_bytes: server.budget.piece_bytes(), _watchdog: watchdog }
         };
-        Ok(response.map(|()| Body::new(Sending { source, left, has_status })))
+        Sending { source, left, has_status }
     }
 }
 
@@ -104,13 +127,16 @@ fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
     held.lock().expect("no code panics while it holds the answer")
 }
 
-/// Frees an answer that stalls. The body cannot: a transport without room does not poll it.
-async fn give_up(clock: Arc<dyn Clock>, held: Weak<Mutex<Held>>) {
-    while let Some(due) = held.upgrade().map(|held| lock(&held).taken_at + ANSWER_PATIENCE) {
-        if clock.now() >= due {
-            return drop(Large(held).take());
-        }
-        clock.sleep_until(due).await;
+/// Frees an answer that stalls, once its room `is_needed`. The body cannot: a transport without room does not poll it.
+async fn give_up(clock: Arc<dyn Clock>, held: Weak<Mutex<Held>>, is_needed: fn(&Room) -> bool) {
+    let next_check = |held: Arc<Mutex<Held>>| {
+        let mut held = lock(&held);
+        let due = held.taken_at + ANSWER_PATIENCE;
+        held.answer.take_if(|answer| clock.now() >= due && is_needed(&answer.room));
+        held.answer.is_some().then(|| due.max(clock.now() + CONTROL_PERIOD))
+    };
+    while let Some(at) = held.upgrade().and_then(next_check) {
+        clock.sleep_until(at).await;
     }
 }
 
@@ -145,6 +171,10 @@ impl Sending {
             }
         };
         self.left -= piece.len();
+        if self.left == 0 {
+            // A stalled transport may not poll again, so the room is returned here.
+            self.source = Source::Whole(Bytes::new());
+        }
         Ok(piece)
     }
 }

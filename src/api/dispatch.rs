@@ -16,8 +16,8 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
 use super::answer::{Answer, PREFIX_BYTES};
-use super::etcd::kv;
 use super::etcd::range_stream::range_stream;
+use super::etcd::{WatchService, kv};
 use super::observe::Observed;
 use super::{admission, store};
 use crate::io::{Handler, refused};
@@ -39,7 +39,7 @@ pub(super) struct Call {
 }
 
 /// The handler of all calls; `routed` answers those that are not named here.
-pub(super) fn handler(server: Arc<Server>, routed: Handler) -> Handler {
+pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -> Handler {
     Arc::new(move |request| {
         let server = server.clone();
         match request.uri().path() {
@@ -52,6 +52,11 @@ pub(super) fn handler(server: Arc<Server>, routed: Handler) -> Handler {
             "/etcdserverpb.KV/Compact" => unary(server, request, kv::compact),
             RANGE_STREAM => admitted(server, request, |server, caller, parts, body| async {
                 range_stream(Call::new(server, caller, parts, body)).await.unwrap_or_else(Status::into_http)
+            }),
+            "/etcdserverpb.Watch/Watch" => admitted(server, request, move |server, caller, mut parts, body| {
+                parts.extensions.insert(caller);
+                let answer = WatchService::new(server, events_max).call(Request::from_parts(parts, body));
+                std::future::ready(answer.unwrap_or_else(Status::into_http))
             }),
             "/cairn.v1.Store/Execute" => unary(server, request, store::execute),
             "/cairn.v1.Store/PassOn" => unary(server, request, store::pass_on),

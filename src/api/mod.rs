@@ -62,7 +62,6 @@ use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer as MembersServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::health::health_server::HealthServer;
 use crate::proto::v1::actors_server::ActorsServer;
 use crate::proto::v1::applications_server::ApplicationsServer;
@@ -131,7 +130,6 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
             server: node.clone(),
             diagnostics: program.diagnostics,
         }))
-        .add_service(WatchServer::new(etcd::WatchService::new(node.clone(), events_max)))
         .add_service(LeaseServer::new(etcd::LeaseService::new(node.clone())))
         .add_service(LockServer::new(lock.clone()))
         .add_service(ElectionServer::new(lock))
@@ -161,7 +159,7 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
     let plain =
         metrics::route(node.clone()).merge(probe::routes(node.clone())).merge(workflow::http::routes(node.clone()));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
-    let calls = dispatch::handler(node.clone(), handler_of(routes.into()));
+    let calls = dispatch::handler(node.clone(), events_max, handler_of(routes.into()));
     let services = routes_of(calls.clone()).into_axum_router();
     let web =
         handler_of(gateway::routes(node, &services).merge(dashboard::routes(program.pages)).merge(services).into());

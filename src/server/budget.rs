@@ -7,7 +7,8 @@ use tonic::Status;
 
 use crate::io::Clock;
 use crate::limits::{
-    ANSWER_BUDGET_BYTES, ANSWER_PIECE_BYTES, QUERIES_WAITING_MAX, RANGE_STREAM_PAGE_BYTES, SMALL_BYTES_MAX,
+    ANSWER_BUDGET_BYTES, ANSWER_PIECE_BYTES, EVENTS_BYTES_MAX, QUERIES_WAITING_MAX, RANGE_STREAM_PAGE_BYTES,
+    SMALL_BYTES_MAX,
 };
 use crate::time::Monotonic;
 
@@ -20,6 +21,8 @@ pub(crate) struct Budget {
     large: Part,
     /// As much again, for answers that could not be weighed before they existed: those to writes.
     unweighed: Part,
+    /// As much again, for the events of watches: stalled watchers must not keep readers waiting.
+    events: Part,
     waiting: Semaphore,
 }
 
@@ -38,6 +41,10 @@ impl Part {
         bytes.min(self.bytes.into()) as u32
     }
 
+    fn try_grow(&self, room: &mut Room, bytes: u64) -> bool {
+        room.bytes() >= self.share(bytes) as usize || self.try_take(bytes).map(|taken| *room = taken).is_some()
+    }
+
     fn try_take(&self, bytes: u64) -> Option<Room> {
         self.free.clone().try_acquire_many_owned(self.share(bytes)).ok().map(|held| Room(Some(held)))
     }
@@ -51,13 +58,18 @@ impl Room {
     pub(crate) fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
+
+    /// Whether its part of the budget has nothing left, as when another answer waits.
+    pub(crate) fn is_contended(&self) -> bool {
+        self.0.as_ref().is_some_and(|held| held.semaphore().available_permits() == 0)
+    }
 }
 
 impl Budget {
     pub(super) fn new(bytes: u64) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let [modest, large, unweighed] = [bytes / 8, bytes - bytes / 8, bytes].map(Part::new);
-        Self { bytes, modest, large, unweighed, waiting: Semaphore::new(QUERIES_WAITING_MAX) }
+        let [modest, large, unweighed, events] = [bytes / 8, bytes - bytes / 8, bytes, bytes].map(Part::new);
+        Self { bytes, modest, large, unweighed, events, waiting: Semaphore::new(QUERIES_WAITING_MAX) }
     }
 
     /// Answers up to so many bytes need no room.
@@ -75,6 +87,11 @@ impl Budget {
         self.scaled(RANGE_STREAM_PAGE_BYTES)
     }
 
+    /// The size of the batches in which watches read changes.
+    pub(crate) fn changes_bytes(&self) -> usize {
+        self.scaled(EVENTS_BYTES_MAX)
+    }
+
     /// Sizes shrink with the budget: that way the simulator's short values make large answers.
     fn scaled(&self, size: usize) -> usize {
         (size as u64 * u64::from(self.bytes) / ANSWER_BUDGET_BYTES) as usize
@@ -82,7 +99,7 @@ impl Budget {
 
     /// Bytes that answers hold.
     pub(crate) fn used(&self) -> usize {
-        [&self.modest, &self.large, &self.unweighed]
+        [&self.modest, &self.large, &self.unweighed, &self.events]
             .iter()
             .map(|part| part.bytes as usize - part.free.available_permits())
             .sum()
@@ -99,8 +116,17 @@ impl Budget {
 
     /// Sees that a room has `bytes`, if that needs no waiting.
     pub(super) fn try_grow(&self, room: &mut Room, bytes: u64) -> bool {
-        let part = self.part(bytes);
-        room.bytes() >= part.share(bytes) as usize || part.try_take(bytes).map(|taken| *room = taken).is_some()
+        self.part(bytes).try_grow(room, bytes)
+    }
+
+    /// Like [`Self::try_grow`], for the events of a watch. Small ones need no room.
+    pub(crate) fn try_grow_events(&self, room: &mut Room, bytes: usize) -> bool {
+        bytes <= self.small_bytes() || self.events.try_grow(room, bytes as u64)
+    }
+
+    /// Waits for room for events. A stream that stalls loses its room to this wait after `ANSWER_PATIENCE`.
+    pub(crate) async fn wait_for_events(&self, bytes: usize) -> Room {
+        Room(self.events.free.clone().acquire_many_owned(self.events.share(bytes as u64)).await.ok())
     }
 
     /// Waits for room.

@@ -6,6 +6,7 @@
 mod executors;
 mod leases;
 mod rows;
+mod watches;
 
 use std::time::Duration;
 

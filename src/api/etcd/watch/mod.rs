@@ -8,28 +8,31 @@
 //! ```
 //!
 //! A stream keeps no events: what a watch has not been told is where it always was, in the state. So a slow client costs the
-//! memory of one batch, misses nothing, and any member can go on where another stopped.
+//! memory of one batch, misses nothing, and any member can go on where another stopped. A batch is a small answer,
+//! unless one revision is larger: that takes room in the member's budget.
 
-use std::collections::{BTreeMap, VecDeque};
+mod events;
+mod service;
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
 use prost::Message;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
+use self::events::{Batch, Watch};
+pub use self::service::WatchService;
 use crate::api::{Entered, etcd};
 use crate::error::KvReject;
 use crate::ids::Index;
 use crate::io::CREDENTIAL_INVALID;
-use crate::limits::{EVENTS_BYTES_MAX, FRAGMENT_BYTES_MAX, KEY_STREAMS_MAX, KEY_WATCHES_MAX, WATCH_PATIENCE};
+use crate::limits::{KEY_STREAMS_MAX, KEY_WATCHES_MAX, WATCH_PATIENCE};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::watch_server::Watch as WatchRpc;
 use crate::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::proto::mvccpb::event::EventType;
-use crate::proto::mvccpb::{Event, KeyValue};
+use crate::server::budget::Room;
 use crate::server::{Caller, REQUIRES_LEADER, Server, internal};
 use crate::state::auth::Auth;
 use crate::state::credential;
@@ -39,69 +42,6 @@ use crate::time::Monotonic;
 
 /// The number of what concerns all watches of a stream, or none.
 const NO_WATCH: i64 = -1;
-
-/// The service.
-pub struct WatchService {
-    server: Arc<Server>,
-    streams: Arc<AtomicUsize>,
-    events_max: usize,
-}
-
-impl WatchService {
-    /// The service of a member that reads so many changes at once.
-    pub fn new(server: Arc<Server>, events_max: usize) -> Self {
-        Self { streams: server.metrics.streams.watch.clone(), server, events_max }
-    }
-}
-
-#[tonic::async_trait]
-impl WatchRpc for WatchService {
-    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
-
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        let entered = etcd::enter(&self.streams, KEY_STREAMS_MAX)?;
-        let requires_leader = request.metadata().get(REQUIRES_LEADER).is_some_and(|value| value == "true");
-        let watching = Watching {
-            server: self.server.clone(),
-            caller: Caller::of(&request),
-            auth_revision: self.server.reader.auth().revision(),
-            events_max: self.events_max,
-            asks: request.into_inner(),
-            asked_all: false,
-            requires_leader,
-            alone_since: None,
-            watches: BTreeMap::new(),
-            next_id: 0,
-            seen: Index(0),
-            is_behind: false,
-            progress_asked: false,
-            answers: VecDeque::new(),
-            _entered: entered,
-        };
-        let answers = stream::try_unfold(watching, |mut watching| async move {
-            while watching.answers.is_empty() {
-                watching.go_on().await?;
-            }
-            Ok(watching.answers.pop_front().map(|answer| (answer, watching)))
-        });
-        Ok(Response::new(Box::pin(answers)))
-    }
-}
-
-/// One watch.
-struct Watch {
-    key: Bytes,
-    range_end: Bytes,
-    /// The first revision that it has not been told of.
-    next: u64,
-    puts: bool,
-    deletes: bool,
-    prev_kv: bool,
-    fragment: bool,
-    /// When it is to be told that there was nothing, if it wants to hear so.
-    progress_at: Option<Monotonic>,
-    _counted: Option<Entered>,
-}
 
 /// A stream.
 struct Watching {
@@ -125,11 +65,53 @@ struct Watching {
     is_behind: bool,
     /// Whether the client waits to hear how far it has been told.
     progress_asked: bool,
-    answers: VecDeque<WatchResponse>,
+    /// The watch that was served last.
+    turn: i64,
+    answers: Vec<WatchResponse>,
+    /// The room of those answers, and the bytes of events for which there was none.
+    room: Room,
+    room_wanted: Option<usize>,
     _entered: Entered,
 }
 
 impl Watching {
+    fn open(server: Arc<Server>, events_max: usize, request: Request<Streaming<WatchRequest>>) -> Result<Self, Status> {
+        Ok(Self {
+            _entered: etcd::enter(&server.metrics.streams.watch, KEY_STREAMS_MAX)?,
+            caller: Caller::of(&request),
+            auth_revision: server.reader.auth().revision(),
+            server,
+            events_max,
+            requires_leader: request.metadata().get(REQUIRES_LEADER).is_some_and(|value| value == "true"),
+            asks: request.into_inner(),
+            asked_all: false,
+            alone_since: None,
+            watches: BTreeMap::new(),
+            next_id: 0,
+            seen: Index(0),
+            is_behind: false,
+            progress_asked: false,
+            turn: NO_WATCH,
+            answers: Vec::new(),
+            room: Room::default(),
+            room_wanted: None,
+        })
+    }
+
+    /// Waits for the next answers, which come with their room.
+    async fn next(&mut self) -> Result<(Vec<WatchResponse>, Room), Status> {
+        while self.answers.is_empty() {
+            self.room = Room::default();
+            let Some(bytes) = self.room_wanted.take() else {
+                self.go_on().await?;
+                continue;
+            };
+            self.room = self.server.budget.wait_for_events(bytes).await;
+            self.tell()?;
+        }
+        Ok((std::mem::take(&mut self.answers), std::mem::take(&mut self.room)))
+    }
+
     /// Takes a request, or tells of changes, whichever comes first.
     async fn go_on(&mut self) -> Result<(), Status> {
         let clock = self.server.io.clock.clone();
@@ -235,7 +217,7 @@ impl Watching {
             self.may(rows.auth(), &key, &range_end).err()
         };
         if let Some(cancel_reason) = refusal {
-            self.answers.push_back(WatchResponse {
+            self.answers.push(WatchResponse {
                 header: self.header(newest),
                 watch_id: NO_WATCH,
                 created: true,
@@ -273,14 +255,14 @@ impl Watching {
         self.is_behind |= watch.next <= newest;
         self.watches.insert(id, watch);
         let header = self.header(newest);
-        self.answers.push_back(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
+        self.answers.push(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
         Ok(())
     }
 
     fn cancel(&mut self, id: i64) -> Result<(), Status> {
         if self.watches.remove(&id).is_some() {
             let header = self.header(self.newest()?);
-            self.answers.push_back(WatchResponse { header, watch_id: id, canceled: true, ..WatchResponse::default() });
+            self.answers.push(WatchResponse { header, watch_id: id, canceled: true, ..WatchResponse::default() });
         }
         Ok(())
     }
@@ -298,13 +280,12 @@ impl Watching {
         self.cancel_compacted(&store);
         self.cancel_forbidden(rows.auth(), store.revision());
         let first = self.watches.values().map(|watch| watch.next).min().unwrap_or(u64::MAX);
-        let mut upto = store.revision();
-        if first <= upto {
-            let (changes, last) = store.changes(first, self.events_max, EVENTS_BYTES_MAX).map_err(internal)?;
-            upto = last;
+        if first <= store.revision() {
+            let (changes, upto) =
+                store.changes(first, self.events_max, self.server.budget.changes_bytes()).map_err(internal)?;
             self.deliver(&store, &changes, upto)?;
         }
-        self.is_behind = upto < store.revision();
+        self.is_behind = self.watches.values().any(|watch| watch.next <= store.revision());
         self.report_progress(store.revision());
         Ok(())
     }
@@ -315,7 +296,7 @@ impl Watching {
         for id in ids {
             sometimes!("a watch came too late for a compacted revision");
             self.watches.remove(&id);
-            self.answers.push_back(WatchResponse {
+            self.answers.push(WatchResponse {
                 // As etcd says it.
                 header: self.header(0),
                 watch_id: id,
@@ -339,55 +320,41 @@ impl Watching {
             self.watches.remove(&watch_id);
             let header = self.header(newest);
             let answer = WatchResponse { header, watch_id, canceled: true, cancel_reason, ..WatchResponse::default() };
-            self.answers.push_back(answer);
+            self.answers.push(answer);
         }
     }
 
+    /// Queues the events of one watch after the other, until a small answer is full. The next batch starts with the
+    /// watch after the last, so that none starves.
     fn deliver(&mut self, store: &Store<'_, View>, changes: &[Change], upto: u64) -> Result<(), Status> {
         let next_progress = self.server.io.clock.now() + self.server.bounds.progress_interval;
-        let mut told = Vec::new();
-        // However many watches tell what was before, it is there once.
-        let mut before = vec![None; changes.len()];
-        for (id, watch) in &mut self.watches {
-            let mut events = Vec::new();
-            for (change, before) in changes.iter().zip(&mut before).filter(|(change, _)| watch.wants(change)) {
-                let prev_kv = match before {
-                    _ if !watch.prev_kv => None,
-                    Some(before) => Option::clone(before),
-                    None => before.insert(store.before(change).map_err(internal)?).clone(),
-                };
-                events.push(event(change, prev_kv));
-            }
-            watch.next = watch.next.max(upto + 1);
-            if !events.is_empty() {
-                watch.progress_at = watch.progress_at.map(|_| next_progress);
-                told.push((*id, watch.fragment, events));
-            }
-        }
-        for (watch_id, fragment, events) in told {
-            let answer = WatchResponse { header: self.header(upto), watch_id, ..WatchResponse::default() };
-            if fragment {
-                self.send_in_pieces(&answer, events)
-            } else {
-                self.answers.push_back(WatchResponse { events, ..answer })
+        let bytes_max = self.server.budget.small_bytes() / 2;
+        let mut batch = Batch::new(store, changes, upto);
+        let mut queued = 0;
+        let turn = self.turn;
+        for ids in [(Excluded(turn), Unbounded), (Unbounded, Included(turn))] {
+            for (id, watch) in self.watches.range_mut(ids) {
+                let (events, upto) = batch.events(watch, bytes_max).map_err(internal)?;
+                if !events.is_empty() {
+                    let header = etcd::header(&self.server, kv::signed(upto));
+                    let answers =
+                        watch.answers(WatchResponse { header, watch_id: *id, events, ..WatchResponse::default() });
+                    queued += answers.iter().map(Message::encoded_len).sum::<usize>();
+                    if !self.server.budget.try_grow_events(&mut self.room, queued) {
+                        self.room_wanted = Some(queued);
+                        return Ok(());
+                    }
+                    self.answers.extend(answers);
+                    watch.progress_at = watch.progress_at.map(|_| next_progress);
+                }
+                watch.next = watch.next.max(upto + 1);
+                self.turn = *id;
+                if queued >= bytes_max {
+                    return Ok(());
+                }
             }
         }
         Ok(())
-    }
-
-    fn send_in_pieces(&mut self, answer: &WatchResponse, events: Vec<Event>) {
-        let (mut piece, mut bytes) = (Vec::new(), 0);
-        for event in events {
-            let length = event.encoded_len();
-            if bytes + length > FRAGMENT_BYTES_MAX && !piece.is_empty() {
-                let events = std::mem::take(&mut piece);
-                self.answers.push_back(WatchResponse { events, fragment: true, ..answer.clone() });
-                bytes = 0;
-            }
-            bytes += length;
-            piece.push(event);
-        }
-        self.answers.push_back(WatchResponse { events: piece, ..answer.clone() });
     }
 
     /// Says how far watches have been told: to who asked, when all have been told everything, and to who was silent for long.
@@ -398,7 +365,7 @@ impl Watching {
         }
         if std::mem::take(&mut self.progress_asked) {
             let header = self.header(newest);
-            self.answers.push_back(WatchResponse { header, watch_id: NO_WATCH, ..WatchResponse::default() });
+            self.answers.push(WatchResponse { header, watch_id: NO_WATCH, ..WatchResponse::default() });
         }
         let mut silent = Vec::new();
         for (id, watch) in &mut self.watches {
@@ -410,27 +377,7 @@ impl Watching {
         }
         for watch_id in silent {
             let header = self.header(newest);
-            self.answers.push_back(WatchResponse { header, watch_id, ..WatchResponse::default() });
+            self.answers.push(WatchResponse { header, watch_id, ..WatchResponse::default() });
         }
     }
-}
-
-impl Watch {
-    fn wants(&self, change: &Change) -> bool {
-        let now = &change.now;
-        let kind = if now.version == 0 { self.deletes } else { self.puts };
-        kind && now.mod_revision.cast_unsigned() >= self.next && kv::is_within(&now.key, &self.key, &self.range_end)
-    }
-}
-
-fn event(change: &Change, prev_kv: Option<KeyValue>) -> Event {
-    let now = &change.now;
-    let (kind, kv) = match now.version {
-        0 => {
-            let KeyValue { key, mod_revision, .. } = now.clone();
-            (EventType::Delete, KeyValue { key, mod_revision, ..KeyValue::default() })
-        }
-        _ => (EventType::Put, now.clone()),
-    };
-    Event { r#type: kind.into(), kv: Some(kv), prev_kv }
 }
