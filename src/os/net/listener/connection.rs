@@ -1,14 +1,9 @@
 //! One connection: the TLS handshake, then HTTP/1.1 or HTTP/2.
-//!
-//! A connection that opens a stream of Raft messages moves to Raft's thread. Heartbeats then wait behind no client, and no message
-//! crosses threads.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,8 +19,8 @@ use tonic::body::Body;
 
 use super::authority::Repaired;
 use super::gather::Gathered;
-use super::open::{Call, Entry, Order, State};
-use super::threads::Thread;
+use super::open::{Call, Entry, Order};
+use super::placement::{LongCall, Placement};
 use crate::error::Repeats;
 use crate::io::{ClientName, Clock as _, Handler, LIVEZ, READYZ, is_grpc};
 use crate::os::SystemClock;
@@ -49,8 +44,7 @@ const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
 /// Where a connection runs.
 pub(super) struct Place {
     pub(super) entry: Entry,
-    pub(super) thread: Arc<Thread>,
-    pub(super) home: Arc<Thread>,
+    pub(super) placement: Arc<Placement>,
 }
 
 /// Serves a connection until it ends.
@@ -61,7 +55,7 @@ pub(super) async fn run(
     handler: Handler,
     place: Place,
 ) {
-    let (state, home) = (place.entry.state.clone(), place.home.runtime.clone());
+    let state = place.entry.state.clone();
     let from = stream.peer_addr().map(|address| address.ip().to_string()).unwrap_or_default();
     let Ok(stream) = TcpStream::from_std(stream) else { return };
     let mut first = [TLS_HANDSHAKE];
@@ -72,8 +66,8 @@ pub(super) async fn run(
             () = state.told(Order::Finish) => return,
         }
     }
-    let socket = Movable { stream: Some(stream), state: state.clone(), has_moved: false };
-    let mut serving = match tls {
+    let socket = Movable { stream: Some(stream), placement: place.placement.clone(), is_home: false };
+    let serving = match tls {
         None => serve(socket, None, handler, place).boxed(),
         Some(_) if first != [TLS_HANDSHAKE] => serve(socket, None, probes_only(handler), place).boxed(),
         Some(tls) => tokio::select! {
@@ -88,14 +82,7 @@ pub(super) async fn run(
             () = state.told(Order::Finish) => return,
         },
     };
-    let moves = poll_fn(|context| match serving.poll_unpin(context) {
-        Poll::Pending if state.is_peer.load(SeqCst) => Poll::Ready(true),
-        polled => polled.map(|()| false),
-    });
-    if moves.await {
-        state.has_moved.store(true, SeqCst);
-        home.spawn(serving);
-    }
+    serving.await;
 }
 
 fn probes_only(handler: Handler) -> Handler {
@@ -127,6 +114,7 @@ where
 {
     let state = place.entry.state.clone();
     let counted = state.clone();
+    let placement = place.placement.clone();
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
         if let Some(name) = &name {
             request.extensions_mut().insert(name.clone());
@@ -134,11 +122,12 @@ where
         let is_raft = request.uri().path() == RAFT_STREAM && is_grpc(request.headers());
         let timeout = request.headers().get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
         let call = counted.call();
+        let long = placement.note_call(&request);
         let mut answer = handler(request.map(Body::new));
         // A caller that is no member is refused at once. A member's stream is answered when it ends.
         match is_raft.then(|| (&mut answer).now_or_never()) {
             Some(Some(refusal)) => answer = std::future::ready(refusal).boxed(),
-            Some(None) => counted.is_peer.store(true, SeqCst),
+            Some(None) => placement.note_peer(),
             None => {}
         }
         async move {
@@ -147,7 +136,7 @@ where
                 Some(timeout) => tokio::time::timeout(timeout, answer).await.unwrap_or_else(expired),
                 None => answer.await,
             };
-            Ok::<_, Infallible>(response.map(|body| Counted { body, _call: call }))
+            Ok::<_, Infallible>(response.map(|body| Counted { body, _call: call, _long: long }))
         }
     });
     let mut builder = Builder::new(Executor(Arc::new(place)));
@@ -191,8 +180,7 @@ struct Executor(Arc<Place>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, call: F) {
-        let Place { entry, thread, home } = &*self.0;
-        if entry.state.is_peer.load(SeqCst) { home } else { thread }.run(call);
+        self.0.placement.thread_of_call().run(call);
     }
 }
 
@@ -200,6 +188,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 struct Counted {
     body: Body,
     _call: Call,
+    _long: Option<LongCall>,
 }
 
 impl http_body::Body for Counted {
@@ -226,14 +215,15 @@ impl http_body::Body for Counted {
 struct Movable {
     /// `None` if that failed.
     stream: Option<TcpStream>,
-    state: Arc<State>,
-    has_moved: bool,
+    placement: Arc<Placement>,
+    /// Where the socket is registered.
+    is_home: bool,
 }
 
 impl Movable {
     fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        if !self.has_moved && self.state.has_moved.load(SeqCst) {
-            self.has_moved = true;
+        if self.is_home != self.placement.is_home() {
+            self.is_home = !self.is_home;
             self.stream = self.stream.take().map(|stream| TcpStream::from_std(stream.into_std()?)).transpose()?;
         }
         self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())

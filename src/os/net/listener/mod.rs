@@ -3,7 +3,8 @@
 //! | file | owns |
 //! |---|---|
 //! | `threads` | the threads, and the one task on each that runs its calls |
-//! | `connection` | one connection: TLS, HTTP, and the move of a member's stream to Raft's thread |
+//! | `connection` | one connection: TLS and HTTP |
+//! | `placement` | the moves of a connection between its thread and Raft's |
 //! | `gather` | one write for all answers of a round |
 //! | `open` | the table of open connections, and which is closed when descriptors get scarce |
 
@@ -11,6 +12,7 @@ mod authority;
 mod connection;
 mod gather;
 mod open;
+mod placement;
 mod threads;
 
 use std::io;
@@ -26,6 +28,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::service::Routes;
 
 use self::open::Table;
+use self::placement::{Load, Placement};
 use self::threads::Threads;
 pub(super) use self::threads::at_home;
 use super::KEEPALIVE;
@@ -82,6 +85,7 @@ impl Socket {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
         let most = usize::try_from(descriptors - DESCRIPTORS_KEPT.min(descriptors / 2)).unwrap_or(usize::MAX);
         let warnings = Repeats::new();
+        let load = Arc::new(Load::new());
         loop {
             let stream = match self.socket.accept().await.and_then(|(stream, _)| prepared(stream)) {
                 Ok(stream) => stream,
@@ -104,10 +108,16 @@ impl Socket {
                 table.close_idlest();
                 let _ = tokio::time::timeout(ACCEPT_PAUSE, table.fewer_than(most)).await;
             }
-            let place = connection::Place { entry: table.enter(), thread: threads.least_used(), home: threads.home() };
-            let runtime = place.thread.runtime.clone();
+            let placement = Placement::new(threads.least_used(), threads.home(), load.clone());
+            let place = connection::Place { entry: table.enter(), placement: placement.clone() };
             let shown = self.tls.as_ref().and_then(|tls| tls.settings().shown.clone());
-            runtime.spawn(connection::run(stream, shown, self.has_plain_probes, Arc::clone(handler), place));
+            placement.spawn(Box::pin(connection::run(
+                stream,
+                shown,
+                self.has_plain_probes,
+                Arc::clone(handler),
+                place,
+            )));
         }
     }
 }

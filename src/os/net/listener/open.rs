@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -32,10 +32,6 @@ pub(super) struct State {
     idle_from: AtomicU64,
     order: AtomicU8,
     task: AtomicWaker,
-    /// Whether the connection carries a member's Raft messages.
-    pub(super) is_peer: AtomicBool,
-    /// Whether the connection has moved to Raft's thread.
-    pub(super) has_moved: AtomicBool,
 }
 
 impl State {
@@ -105,8 +101,8 @@ pub(super) struct Entry {
 
 impl Table {
     pub(super) fn enter(&self) -> Entry {
-        let (calls, idle_from, order, task, is_peer, has_moved) = Default::default();
-        let state = Arc::new(State { calls, opened: Instant::now(), idle_from, order, task, is_peer, has_moved });
+        let (calls, idle_from, order, task) = Default::default();
+        let state = Arc::new(State { calls, opened: Instant::now(), idle_from, order, task });
         let number = self.0.accepted.fetch_add(1, SeqCst);
         self.0.open().insert(number, state.clone());
         Entry { table: self.0.clone(), number, state }
