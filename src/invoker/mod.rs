@@ -36,8 +36,8 @@ use crate::error::Fault;
 use crate::ids::Index;
 use crate::io::TaskHandle;
 use crate::limits::{
-    CONTROL_PERIOD, DEPLOYMENT_ATTEMPTS_MAX, HOST_LEASE, HOST_RENEWAL, RUN_NEWS_MAX, RUN_PAGE_BYTES, TICK,
-    WORKER_ATTEMPT,
+    CONTROL_PERIOD, DEPLOYMENT_ATTEMPTS_MAX, HOST_LEASE, HOST_RENEWAL, RUN_NEWS_MAX, RUN_PAGE_BYTES, SCHEDULE_PAUSE,
+    TICK, WORKER_ATTEMPT,
 };
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{AttemptProgress, KeepHost, RecordRuns, Run, RunName, RunRecord, RunState, reply, run_record};
@@ -248,7 +248,12 @@ impl Runs {
             if !is_stopping {
                 self.start_due(&view.1)?;
             }
+            let is_unused = view.0.objects.is_none();
             drop(view);
+            if is_unused {
+                // Without a deployment, a view for each entry would only add to the cost of every write.
+                server.io.clock.sleep(SCHEDULE_PAUSE).await;
+            }
             tokio::select! {
                 biased;
                 Some(first) = self.finished.recv() => {
