@@ -138,6 +138,8 @@ pub struct Core {
     /// Where the state was when a snapshot of it was asked for that is not there yet.
     taking: Option<Index>,
     kept: compaction::Kept,
+    /// The last index that this member has acknowledged, and in which term.
+    acknowledged: Option<(Index, Term)>,
     stage: Option<Announced>,
     /// Where the last proposed leave of a joint configuration stands.
     leaving: Index,
@@ -237,6 +239,7 @@ impl Core {
             install: None,
             staging: None,
             taking: None,
+            acknowledged: None,
             kept: compaction::Kept::default(),
             stage: None,
             leaving: Index(0),
@@ -328,8 +331,12 @@ impl Core {
             self.timeout_now = Some(message);
             return Ok(());
         }
+        let committed = self.committed();
         // What remains are messages of members that left: nothing to do about them.
         let _ = self.raw.step(message);
+        if kind == MessageType::MsgAppend {
+            self.drop_repeated_acknowledgement(self.committed() > committed);
+        }
         if is_of_leader(kind) && (self.raw.raft.leader_id, self.raw.raft.term) == (from, term) {
             self.loyal = self.config.election_ticks;
             self.postponed.clear();
@@ -339,6 +346,17 @@ impl Core {
         }
         self.after_call();
         Ok(())
+    }
+
+    /// raft-rs also acknowledges an append that only brings a commit index, which is a quarter of the messages of a single
+    /// write. If the first acknowledgement was lost, the leader asks again after its next heartbeat, and that is answered.
+    fn drop_repeated_acknowledgement(&mut self, has_committed: bool) {
+        let messages = &mut self.raw.raft.msgs;
+        let last = messages.last().filter(|it| it.get_msg_type() == MessageType::MsgAppendResponse && !it.reject);
+        let Some(position) = last.map(|it| (Index(it.index), Term(it.term))) else { return };
+        if self.acknowledged.replace(position) == Some(position) && has_committed {
+            messages.pop();
+        }
     }
 
     fn check(&self, message: &Message) -> Result<(), InvalidMessage> {
