@@ -51,8 +51,8 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
                 let _ = server.io.clock.timeout(limits::CONTROL_PERIOD, server.reader.feed().services.notified()).await;
             }
         }
-        let oldest = match server.reader.view() {
-            Ok((head, _)) => historian.look(server.io.clock.now(), &head),
+        let (oldest, has_leases) = match server.reader.view() {
+            Ok((head, _)) => (historian.look(server.io.clock.now(), &head), head.leases_live > 0),
             Err(fault) => return server.io.spawn.fail_stop(fault),
         };
         if server.raft.leader_time().is_none() {
@@ -61,7 +61,9 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
             continue;
         }
         // Entries carry cluster time: while anything may expire, it must advance without clients, too.
-        let keep_time = server.io.clock.now().since(last_stamp) >= limits::TIME_PERIOD;
+        // A leader change loses the time since the last entry, so short terms would let no lease expire.
+        let is_young = jobs.leads_since.is_none_or(|since| server.io.clock.now().since(since) < limits::TIME_PERIOD);
+        let keep_time = is_young && has_leases || server.io.clock.now().since(last_stamp) >= limits::TIME_PERIOD;
         if keep_time {
             last_stamp = server.io.clock.now();
         }

@@ -24,7 +24,7 @@ fn after_renewals<F: Future<Output = ()> + Send + 'static>(test: fn(Simulation, 
                     assert_eq!(client.keep_lease_alive(lease).await, Ok(TTL));
                 }
                 let written = client.status().await.unwrap().commit_index - before;
-                assert!(written < 10, "{written} entries");
+                assert!(written < 25, "{written} entries");
                 test(sim, client, lease).await;
             })
         },
@@ -38,8 +38,6 @@ async fn lasts(sim: &Simulation, client: &Client, lease: LeaseId, transfers: fn(
         if transfers(second) {
             client.transfer_leader(None).await.unwrap();
         }
-        // Entries carry the time.
-        client.put("key", "", None).await.unwrap();
         if client.leases().await.unwrap() != [lease] {
             break;
         }
@@ -61,7 +59,7 @@ fn an_abandoned_lease_ends_on_time() {
 fn a_new_leader_keeps_it_until_the_end_of_its_reserve() {
     after_renewals(|sim, client, lease| async move {
         let lasted = lasts(&sim, &client, lease, |second| second == 1).await;
-        assert!((40..=48).contains(&lasted), "{lasted}");
+        assert!((40..=53).contains(&lasted), "{lasted}");
     });
 }
 
@@ -69,7 +67,7 @@ fn a_new_leader_keeps_it_until_the_end_of_its_reserve() {
 fn it_ends_under_repeated_elections() {
     after_renewals(|sim, client, lease| async move {
         let lasted = lasts(&sim, &client, lease, |second| second % 4 == 1).await;
-        assert!((40..100).contains(&lasted), "{lasted}");
+        assert!((40..75).contains(&lasted), "{lasted}");
     });
 }
 
