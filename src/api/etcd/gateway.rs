@@ -21,7 +21,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap};
 use axum::http::uri::PathAndQuery;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
@@ -34,6 +34,7 @@ use tonic::{Code, Status, Streaming};
 
 pub use super::json::{Objects, of_json, to_json};
 use super::json::{write_encoded, write_json};
+use super::watch::{Batches, Unsent};
 use crate::api::answer::{Answer, Large, PREFIX_BYTES};
 use crate::api::{admission, origin};
 use crate::io::{
@@ -43,6 +44,8 @@ use crate::io::{
 use crate::limits::REQUEST_TIMEOUT;
 use crate::metrics::spans;
 use crate::proto::descriptors;
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::server::budget::Room;
 use crate::server::{REQUIRES_LEADER, Server, asked_timeout};
 
 /// What is called, and as what.
@@ -272,6 +275,9 @@ impl Gateway {
         if let Some(answer) = extensions.get().and_then(Large::take) {
             return self.translate(method.gives.clone(), answer).await;
         }
+        if let Some(batches) = extensions.get().and_then(Unsent::take) {
+            return self.translate_watch(method.gives.clone(), batches).await;
+        }
         if !method.gives_many {
             let given = given.message().await?.ok_or_else(|| Status::internal("the call gave no answer"))?;
             return Ok(json_of(StatusCode::OK, to_json(&given)));
@@ -279,6 +285,20 @@ impl Gateway {
         // Whether all is well shows when there is something to be told.
         let first = given.message().await?.map(|first| Ok(line_of(&first)));
         Ok(json_of(StatusCode::OK, Body::from_stream(stream::iter(first).chain(lines(given, bad)))))
+    }
+
+    async fn translate_watch(&self, kind: MessageDescriptor, batches: Batches) -> Result<Response, Status> {
+        let server = self.server.clone();
+        let mut bodies = batches.and_then(move |batch| event_lines(server.clone(), kind.clone(), batch)).boxed();
+        let first = bodies.try_next().await?;
+        let rest = stream::unfold(Some(bodies), |bodies| async {
+            let mut bodies = bodies?;
+            Some(match bodies.next().await? {
+                Ok(body) => (body, Some(bodies)),
+                Err(status) => (error_line(&status).into(), None),
+            })
+        });
+        Ok(json_of(StatusCode::OK, Body::from_stream(stream::iter(first).chain(rest).flat_map(Body::into_data_stream))))
     }
 
     /// Turns a large answer into JSON on the pool. It keeps its room in the budget.
@@ -333,9 +353,15 @@ fn lines(
             Ok(None) => bad.try_recv().ok()?,
             Err(status) => status,
         };
-        sometimes!("answers as JSON ended early");
-        let http = http_code(status.code());
-        let error = json!({ "error": {
+        Some((Ok(error_line(&status)), None))
+    })
+}
+
+/// The last line of answers that end early.
+fn error_line(status: &Status) -> Vec<u8> {
+    sometimes!("answers as JSON ended early");
+    let http = http_code(status.code());
+    let error = json!({ "error": {
             "code": status.code() as i32,
             "details": [],
             "grpc_code": status.code() as i32,
@@ -343,15 +369,41 @@ fn lines(
             "message": status.message(),
             "http_status": http.canonical_reason(),
         } });
-        Some((Ok(format!("{error}\n").into_bytes()), None))
-    })
+    format!("{error}\n").into_bytes()
 }
+
+/// The lines of a batch of a watch, which keep its room. Large ones are written on the pool.
+async fn event_lines(
+    server: Arc<Server>,
+    kind: MessageDescriptor,
+    (answers, room): (Vec<WatchResponse>, Room),
+) -> Result<Body, Status> {
+    let whole_max = server.budget.small_bytes();
+    let is_large = !server.budget.is_modest(room.bytes() as u64);
+    let translate = move || {
+        let mut bytes = Vec::new();
+        for answer in answers {
+            bytes.extend_from_slice(LINE_START);
+            write_encoded(&kind, &answer.encode_to_vec(), whole_max, &mut bytes)
+                .map_err(|error| Status::internal(error.to_string()))?;
+            bytes.extend_from_slice(LINE_END);
+        }
+        Ok::<_, Status>(Answer { bytes, room })
+    };
+    let answer =
+        if is_large { server.readers.run(|_| translate()).await.map_err(|_| super::too_late())? } else { translate() };
+    Ok(Body::new(answer?.into_events(&server)))
+}
+
+/// What surrounds each of many answers.
+const LINE_START: &[u8] = br#"{"result":"#;
+const LINE_END: &[u8] = b"}\n";
 
 /// One of many answers.
 fn line_of(message: &DynamicMessage) -> Vec<u8> {
-    let mut line = br#"{"result":"#.to_vec();
+    let mut line = LINE_START.to_vec();
     write_json(message, &mut line);
-    line.extend_from_slice(b"}\n");
+    line.extend_from_slice(LINE_END);
     line
 }
 

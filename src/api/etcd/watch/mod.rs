@@ -19,10 +19,12 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
 use prost::Message;
 use tonic::{Request, Status, Streaming};
 
 use self::events::{Batch, Watch};
+pub(super) use self::service::Unsent;
 pub use self::service::WatchService;
 use crate::api::{Entered, etcd};
 use crate::error::KvReject;
@@ -42,6 +44,9 @@ use crate::time::Monotonic;
 
 /// The number of what concerns all watches of a stream, or none.
 const NO_WATCH: i64 = -1;
+
+/// The answers of a stream, in batches that come with their room.
+pub(super) type Batches = BoxStream<'static, Result<(Vec<WatchResponse>, Room), Status>>;
 
 /// A stream.
 struct Watching {
@@ -98,7 +103,10 @@ impl Watching {
         })
     }
 
-    /// Waits for the next answers, which come with their room.
+    fn batches(self) -> Batches {
+        Box::pin(stream::try_unfold(self, |mut watching| async move { Ok(Some((watching.next().await?, watching))) }))
+    }
+
     async fn next(&mut self) -> Result<(Vec<WatchResponse>, Room), Status> {
         while self.answers.is_empty() {
             self.room = Room::default();

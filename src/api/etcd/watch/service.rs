@@ -1,9 +1,10 @@
 //! A stream of watches as a call of gRPC.
 
-use std::sync::Arc;
+use std::future::ready;
+use std::sync::{Arc, Mutex};
 
-use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
@@ -12,7 +13,7 @@ use tonic::codec::Codec as _;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::Watching;
+use super::{Batches, Watching};
 use crate::api::answer::Answer;
 use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
@@ -34,13 +35,16 @@ impl WatchService {
     pub(in crate::api) fn call(self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let decoder = ProstCodec::<WatchResponse, WatchRequest>::default().decoder();
         let request = Request::from_http(request.map(|body| Streaming::new_request(decoder, body, None, None)));
-        let next = async |mut watching: Watching| {
-            let (answers, room) = watching.next().await?;
-            let body = Answer { room, ..Answer::of_all(&answers)? }.into_events(&watching.server);
-            Ok::<_, Status>(Some((BodyStream::new(body), watching)))
+        let batches = Watching::open(self.server.clone(), self.events_max, request)?.batches();
+        let unsent = Unsent(Arc::new(Mutex::new(Some(batches))));
+        let encode = move |(answers, room): (Vec<_>, _)| {
+            ready(
+                Answer::of_all(&answers)
+                    .map(|answer| BodyStream::new(Answer { room, ..answer }.into_events(&self.server))),
+            )
         };
-        let frames =
-            Box::pin(stream::try_unfold(Watching::open(self.server, self.events_max, request)?, next).try_flatten());
+        let batches = stream::iter([unsent.clone()]).filter_map(|unsent| ready(unsent.take())).flatten();
+        let frames = batches.and_then(encode).try_flatten().boxed();
         // Only an error ends the stream. It becomes the call's status.
         let frames = stream::unfold(Some(frames), |frames| async {
             let mut frames = frames?;
@@ -52,9 +56,20 @@ impl WatchService {
                 }
             })
         });
-        let mut response = http::Response::new(Body::new(StreamBody::new(futures_util::StreamExt::fuse(frames))));
+        let mut response = http::Response::new(Body::new(StreamBody::new(frames.fuse())));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response.extensions_mut().insert(unsent);
         Ok(response)
+    }
+}
+
+/// The extension of a watch's response. The JSON gateway takes the answers from it, with their room, and drops the body.
+#[derive(Clone)]
+pub(in crate::api) struct Unsent(Arc<Mutex<Option<Batches>>>);
+
+impl Unsent {
+    pub(in crate::api) fn take(&self) -> Option<Batches> {
+        self.0.lock().expect("no code panics while it holds the stream").take()
     }
 }
 
@@ -65,10 +80,7 @@ impl Watch for WatchService {
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let watching = Watching::open(self.server.clone(), self.events_max, request)?;
-        let batches = stream::try_unfold(watching, |mut watching| async move {
-            let (answers, _) = watching.next().await?;
-            Ok::<_, Status>(Some((stream::iter(answers.into_iter().map(Ok)), watching)))
-        });
+        let batches = watching.batches().map_ok(|(answers, _)| stream::iter(answers).map(Ok));
         Ok(Response::new(Box::pin(batches.try_flatten())))
     }
 }
