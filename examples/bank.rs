@@ -88,6 +88,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         [dir, listen, member] => (dir, listen, Origin::Join(vec![member.parse()?])),
         _ => return Err("usage: bank DIRECTORY ADDRESS [ADDRESS-OF-A-MEMBER]".into()),
     };
+    cairn::os::start_logging();
     let io = cairn::os::io(dir.as_ref(), None)?;
     let node = NodeBuilder::new(io, listen.parse()?).origin(origin).executor(Bank).start().await?;
     println!("listening on {}", node.address());

@@ -186,7 +186,7 @@ pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles:
     if output == Output::Table {
         print_cluster(status);
         for it in &status.executors {
-            say!("executor {}: version {}, {} rows, {}\n", it.name, it.version, it.rows, bytes_text(it.bytes));
+            say!("executor {}: version {}, {} rows, {} bytes\n", it.name, it.version, it.rows, it.bytes);
         }
         for trouble in troubles {
             say!("{trouble}\n");

@@ -6,6 +6,7 @@ use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
 use crate::proto::v1::{MemberRole, StatusReply};
+use crate::state::member::is_server;
 
 /// Whether `answer` comes from member `id` of the cluster in `status`. Another node may have taken its address.
 pub(crate) fn is_from(id: NodeId, status: &StatusReply, answer: &StatusReply) -> bool {
@@ -82,7 +83,7 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
     let own = answers.iter().filter_map(|(id, answer)| answer.ok().filter(|own| is_from(*id, status, own)));
     let servers: Vec<&StatusReply> = own.filter(|own| own.applied_index > 0).collect();
     troubles.extend(divergence(&servers));
-    troubles.extend(waiting_executors(&servers));
+    troubles.extend(waiting_executors(status, &servers));
     if status.alarms_no_space > 0 {
         troubles.push(
             "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
@@ -96,30 +97,34 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
     troubles
 }
 
-/// Finds two members whose digests differ at the same index. A caller who may not see digests gets 0.
+/// Finds members whose digests differ at the same index. A caller who may not see digests gets 0.
 fn divergence(servers: &[&StatusReply]) -> Option<String> {
     let shown = || servers.iter().filter(|own| own.digest != 0);
     shown().find_map(|one| {
-        let other = shown().find(|other| other.applied_index == one.applied_index && other.digest != one.digest)?;
+        let peers = || shown().filter(|other| other.applied_index == one.applied_index);
+        peers().find(|other| other.digest != one.digest)?;
+        let digests: Vec<_> = peers().map(|own| format!("member {} has {:016x}", own.id, own.digest)).collect();
         Some(format!(
-            "Members {} and {} have different states at index {}. An executor may be nondeterministic, or may have changed \
-             without a new version. Fix it, then remove the wrong members, and let them join with empty data directories.",
-            one.id, other.id, one.applied_index
+            "The members' states differ at index {}: {}. An executor may be nondeterministic, or may have changed without a \
+             new version. Fix it, save a backup of the member whose answers are right, and restore that.",
+            one.applied_index,
+            digests.join(", ")
         ))
     })
 }
 
 /// Lists the versions of executors that some members have and others lack.
-fn waiting_executors(servers: &[&StatusReply]) -> BTreeSet<String> {
+fn waiting_executors(status: &StatusReply, servers: &[&StatusReply]) -> BTreeSet<String> {
     let enabled = || servers.iter().flat_map(|own| &own.executors);
     let registered = servers.iter().flat_map(|own| &own.registered_executors);
     registered
         .filter(|wanted| !enabled().any(|row| row.name == wanted.name && row.version >= wanted.version))
         .filter_map(|wanted| {
-            let lacking = servers.iter().filter(|own| !own.registered_executors.contains(wanted));
+            let has = |id| servers.iter().any(|own| own.id == id && own.registered_executors.contains(wanted));
+            let lacking = status.members.iter().flat_map(|row| &row.member).filter(|it| is_server(it) && !has(it.id));
             let ids = lacking.map(|own| own.id.to_string()).reduce(|ids, id| format!("{ids}, {id}"))?;
             Some(format!(
-                "Version {} of executor {} is not enabled until it is registered on member {ids}.",
+                "Version {} of executor {} is not enabled until member {ids} answers and has registered it.",
                 wanted.version, wanted.name
             ))
         })

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
@@ -20,7 +21,12 @@ use crate::state::auth::{ROOT, Rights};
 use crate::state::executor::{Registry, enabled_version};
 use crate::state::kv::NoAnswer;
 use crate::state::table::View;
-use crate::state::{command, format, member};
+use crate::state::{calendar, command, format, member};
+use crate::time::ClusterTime;
+
+/// How far the calendar may be behind for a command, and for how long into a term commands wait for that.
+const CALENDAR_LAG_MAX: Duration = Duration::from_secs(1);
+const CALENDAR_PATIENCE: Duration = Duration::from_secs(5);
 
 /// What each member had registered when it was last asked; `None` if it did not answer.
 pub(super) type Survey = Mutex<BTreeMap<NodeId, Option<Vec<ExecutorVersion>>>>;
@@ -89,6 +95,21 @@ impl Server {
         ))
     }
 
+    /// As a new leader, makes the caller retry until the calendar has caught up with the time without a leader: a command
+    /// may compute a deadline from it.
+    pub(super) fn check_calendar(&self) -> Result<(), Status> {
+        let head = &self.reader.shared_view().map_err(internal)?.0;
+        let is_right = |(_, now): (_, ClusterTime)| {
+            // If the members' clocks disagree, the controllers leave the calendar as it is.
+            now.since(ClusterTime(head.term_began_ms)) > CALENDAR_PATIENCE
+                || calendar::at(head, now + CALENDAR_LAG_MAX) >= Some(self.raft.wall())
+        };
+        match self.raft.leader_time().is_some_and(is_right) {
+            true => Ok(()),
+            false => Err(not_done(Code::Unavailable, "not done: the new leader has not set the time yet".into())),
+        }
+    }
+
     pub(super) async fn ask_executor(
         &self,
         options: ReadOptions,
@@ -96,7 +117,12 @@ impl Server {
         request: ExecutorRequest,
     ) -> Result<Answered<ExecutorReply>, Status> {
         self.check_executor(&request)?;
-        let ask = Ask { executors: self.reader.executors().clone(), user: caller.user.to_string(), request };
+        let ask = Ask {
+            executors: self.reader.executors().clone(),
+            user: caller.user.to_string(),
+            now: self.raft.cluster_time(),
+            request,
+        };
         self.read(options, caller, ask).await
     }
 }
@@ -104,6 +130,7 @@ impl Server {
 struct Ask {
     executors: Arc<Registry>,
     user: String,
+    now: ClusterTime,
     request: ExecutorRequest,
 }
 
@@ -111,6 +138,6 @@ impl Query for Ask {
     type Answer = ExecutorReply;
 
     fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<ExecutorReply, NoAnswer> {
-        self.executors.ask(head, rows, &self.request, &self.user, rights)
+        self.executors.ask(head, rows, &self.request, &self.user, rights, self.now)
     }
 }

@@ -121,6 +121,9 @@ impl Server {
                 checked => checked?,
             }
             self.check_space(traits.growth)?;
+            if matches!(command.kind(), Kind::RunExecutor(_)) {
+                self.check_calendar()?;
+            }
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
             self.check_quota(command, deadline).await?;

@@ -161,6 +161,11 @@ impl<R: Read> Reader<R> {
         &self.head
     }
 
+    /// The executors that its state needs, once the first chunk is read.
+    pub(crate) fn executors(&self) -> &[v1::ExecutorRow] {
+        self.digest.head.as_ref().map_or(&[], |head| &head.executors)
+    }
+
     /// Rows and bytes read so far.
     pub fn read(&self) -> (u64, u64) {
         (self.digest.count, self.bytes)

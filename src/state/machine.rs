@@ -492,7 +492,11 @@ impl State {
             (apply.head, apply.auth, apply.rows.changed(), apply.changes, outcomes)
         };
         let since = head.applied_index - self.durable.0;
-        let checkpoint = since >= CHECKPOINT_ENTRIES_MAX || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
+        // A start with the wrong executors is refused only by what the durable state says.
+        let has_enabled =
+            head.executors.iter().map(|it| it.version).ne(self.head.executors.iter().map(|it| it.version));
+        let checkpoint =
+            has_enabled || since >= CHECKPOINT_ENTRIES_MAX || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
         if !checkpoint {
             txn.set_durability(Durability::None).context(what)?;
         }

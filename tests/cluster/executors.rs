@@ -114,6 +114,50 @@ fn commands_take_effect_once_under_faults() {
     );
 }
 
+/// Replies with the time.
+struct Clock;
+
+impl CommandExecutor for Clock {
+    const NAME: &'static str = "clock";
+    const VERSION: u32 = 1;
+    type Command = ();
+    type Reply = u64;
+    type Query = ();
+    type Answer = u64;
+    type Error = ();
+
+    fn apply(&self, rows: &mut Rows, (): ()) -> Result<u64, Abort<()>> {
+        self.query(rows, ())
+    }
+
+    fn query(&self, rows: &Rows, (): ()) -> Result<u64, Abort<()>> {
+        Ok(rows.now_ms())
+    }
+}
+
+#[test]
+fn the_time_includes_an_outage_and_an_idle_spell() {
+    simulate_with(
+        0..3,
+        |node| node.executor(Clock),
+        |sim| {
+            sim.clone().run(|client| async move {
+                let clock = client.executor::<Clock>();
+                sim.sleep(seconds(5)).await;
+                let before = clock.propose(()).await.unwrap();
+                (0..3).for_each(|member| sim.kill_member(member));
+                // The outage is much longer than the simulated wall clocks are apart.
+                sim.sleep(seconds(10_000)).await;
+                sim.restart_members();
+                let after = clock.propose(()).await.unwrap();
+                sim.sleep(seconds(200)).await;
+                let idle = clock.query(()).await.unwrap();
+                assert!(after - before > 9_000_000 && idle - after > 180_000, "{before}, {after}, {idle}");
+            })
+        },
+    );
+}
+
 #[test]
 #[should_panic(expected = "an executor is not deterministic")]
 fn the_kit_finds_members_that_diverge() {

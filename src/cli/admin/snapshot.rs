@@ -138,6 +138,15 @@ struct Checked {
     rows: u64,
     bytes: u64,
     version: String,
+    executors: Vec<crate::proto::v1::ExecutorRow>,
+}
+
+impl Checked {
+    /// The executors that a node needs for this backup, in words.
+    fn needs(&self) -> Option<String> {
+        let each = self.executors.iter().map(|it| format!("executor {} in version {}", it.name, it.version));
+        each.reduce(|all, next| format!("{all}, {next}"))
+    }
 }
 
 fn unusable(file: &Path, error: ImportError) -> Fault {
@@ -160,21 +169,24 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         rows,
         bytes,
         version: head.version.clone(),
+        executors: reader.executors().into(),
     })
 }
 
 fn print(file: &Path, checked: &Checked, output: Output) {
-    let Checked { cluster, revision, index, rows, bytes, version } = checked;
+    let Checked { cluster, revision, index, rows, bytes, version, executors } = checked;
+    let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
+    let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
     let (file, cluster) = (file.display().to_string(), cluster.hex());
     let document = json!({
         "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
-        "version": version,
+        "version": version, "executors": executors,
     });
     let numbers = [revision, index, rows, bytes].map(u64::to_string);
     let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();
     let words = format_args!(
         "{file}: whole, {bytes} bytes\n\
-         cluster {cluster}, revision {revision}, entry {index}, {rows} rows, written by version {version}"
+         cluster {cluster}, revision {revision}, entry {index}, {rows} rows, written by version {version}{needs}"
     );
     output::told(output, &document, &row, words);
 }
@@ -255,11 +267,11 @@ impl Snapshot {
             Self::Restore { source, data_dir, advertise, bump_revision, mark_compacted: _ } => {
                 let (identities, skipped) = (source.identities()?, bump_revision.unwrap_or(0));
                 // Nothing is written before the whole file is verified.
-                let (identity, revision) = match source.verify(&identities)? {
-                    Verified::Backup(_) => {
+                let (identity, revision, needs) = match source.verify(&identities)? {
+                    Verified::Backup(checked) => {
                         let from = source.open(&identities)?;
                         let (identity, head) = node::restore(&os::io(data_dir, None)?, from, advertise, skipped)?;
-                        (identity, head.revision)
+                        (identity, head.revision, checked.needs())
                     }
                     Verified::Etcd(snapshot) => {
                         let Contents { revision, keys_bytes, .. } = snapshot.contents();
@@ -272,6 +284,7 @@ impl Snapshot {
                         (
                             node::restore_etcd(&os::io(data_dir, None)?, snapshot, advertise, skipped)?,
                             revision + skipped,
+                            None,
                         )
                     }
                 };
@@ -282,9 +295,13 @@ impl Snapshot {
                     true => "",
                     false => " (and with what lets it be reached from other machines; see cairn credentials)",
                 };
+                let start = match needs {
+                    Some(needs) => format!("a program that registers {needs}"),
+                    None => format!("cairn start --data-dir {dir} --listen {advertise}{more}"),
+                };
                 let words = format_args!(
                     "{dir} holds member {id} of the new cluster {cluster}, at revision {revision}\n\
-                     start it with: cairn start --data-dir {dir} --listen {advertise}{more}"
+                     start it with: {start}"
                 );
                 let row = [cluster.clone(), id.to_string(), revision.to_string()];
                 output::told(connection.output, &document, &row, words);

@@ -30,6 +30,7 @@ use crate::limits::{
     EXECUTOR_BYTES_MAX, EXECUTOR_VALUE_BYTES_MAX, EXECUTOR_WORK_BYTES_MAX, EXECUTORS_MAX, READ_BYTES_MAX,
 };
 use crate::proto::v1::{EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorRow, Head};
+use crate::time::ClusterTime;
 
 /// The key whose permissions an executor has.
 fn path(name: &str) -> Vec<u8> {
@@ -128,11 +129,12 @@ impl Registry {
         request: &ExecutorRequest,
         user: &str,
         rights: Rights<'_>,
+        now: ClusterTime,
     ) -> Result<ExecutorReply, NoAnswer> {
         check(request)?;
         rights.read(&path(&request.name), b"")?;
         let (executor, row) = self.resolve(head, request)?;
-        let now = calendar::now(head).unwrap_or_default();
+        let now = calendar::at(head, now.max(ClusterTime(head.cluster_time_ms))).unwrap_or_default();
         let rows = Rows::new(view, row, Context { now, user, work_max: READ_BYTES_MAX });
         let answer = executor.query(&rows, &request.body);
         rows.finish()?;

@@ -6,6 +6,7 @@ use std::ops::{Bound, ControlFlow};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::refusal;
 use crate::error::Fault;
@@ -14,6 +15,9 @@ use crate::proto::v1::ExecutorRow;
 use crate::state::kv::NoAnswer;
 use crate::state::table::{Read, Table, prefix_range};
 use crate::time::WallTime;
+
+/// The nesting of arrays and objects that serde_json reads back.
+const DEPTH_MAX: usize = 127;
 
 /// An executor's rows: an ordered map from strings to values. A command reads its own writes.
 pub struct Rows<'a> {
@@ -48,8 +52,19 @@ pub struct RowError(String);
 /// Encodes a value with the keys of its maps in order, so that a `HashMap` has the same bytes on every member.
 pub(super) fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<Vec<u8>> {
     let mut value = serde_json::to_value(value)?;
+    if is_deeper(&value, DEPTH_MAX) {
+        return Err(serde::ser::Error::custom(format!("it is nested more than {DEPTH_MAX} deep")));
+    }
     value.sort_all_objects();
     serde_json::to_vec(&value)
+}
+
+fn is_deeper(value: &Value, depth: usize) -> bool {
+    match value {
+        Value::Array(items) => depth == 0 || items.iter().any(|item| is_deeper(item, depth - 1)),
+        Value::Object(fields) => depth == 0 || fields.values().any(|field| is_deeper(field, depth - 1)),
+        _ => false,
+    }
 }
 
 impl<'a> Rows<'a> {
@@ -58,8 +73,8 @@ impl<'a> Rows<'a> {
         Self { stored, changes, context, work: Cell::new(0), failure: OnceCell::new() }
     }
 
-    /// The cluster's calendar time in milliseconds since the Unix epoch, equal on all members. A query gets that of the
-    /// last applied entry.
+    /// The cluster's calendar time in milliseconds since the Unix epoch, equal on all members. A query gets its member's
+    /// estimate, which may be behind for a moment after an outage.
     pub fn now_ms(&self) -> u64 {
         self.context.now.0
     }
@@ -242,5 +257,17 @@ impl<'a> Rows<'a> {
         let error = RowError(fault.to_string());
         let _ = self.failure.set(fault.into());
         error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_encoded_can_be_decoded() {
+        let nested = |depth| (0..depth).fold(Value::Null, |inner, _| Value::Array(vec![inner]));
+        assert!(serde_json::from_slice::<Value>(&to_json(&nested(DEPTH_MAX)).unwrap()).is_ok());
+        assert!(to_json(&nested(DEPTH_MAX + 1)).is_err());
     }
 }
