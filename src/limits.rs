@@ -108,7 +108,7 @@ pub(crate) const CAUGHT_UP_WITHIN: u64 = 100;
 /// Applied entries between two durable checkpoints of the state.
 pub const CHECKPOINT_ENTRIES_MAX: u64 = 10_000;
 /// Applied bytes between two durable checkpoints of the state.
-pub const CHECKPOINT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+pub const CHECKPOINT_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// Applied log entries kept for members that are behind; one further behind is sent a snapshot.
 pub const LOG_ENTRIES_KEPT: u64 = 20_000;
 /// Bytes of applied log entries kept for members that are behind.
