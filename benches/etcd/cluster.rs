@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use cairn::proto::etcdserverpb::RangeRequest;
 use cairn::proto::etcdserverpb::cluster_client::ClusterClient;
 use cairn::proto::etcdserverpb::kv_client::KvClient;
-use cairn::proto::etcdserverpb::{Member, MemberListRequest};
+use cairn::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use cairn::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest};
 use tonic::transport::{Channel, Endpoint};
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -88,8 +89,17 @@ impl Cluster {
         };
         let processes = members.iter().map(start).collect();
         let endpoints = members.into_iter().map(|[_, client, _]| client).collect();
-        let cluster = Self { name: "etcd", endpoints, processes };
+        let mut cluster = Self { name: "etcd", endpoints, processes };
         cluster.ready().await;
+        // A single client calls the first member, which in Cairn's cluster is the leader.
+        for number in 1..3 {
+            let status =
+                MaintenanceClient::new(cluster.channel(number)).status(StatusRequest {}).await.unwrap().into_inner();
+            if status.header.is_some_and(|header| header.member_id == status.leader) {
+                cluster.endpoints.swap(0, number);
+                cluster.processes.swap(0, number);
+            }
+        }
         cluster
     }
 
