@@ -115,7 +115,8 @@ pub(super) async fn pass_on(mut call: Call) -> Result<Answer, Status> {
         let patience = Duration::from_millis(timeout_ms).min(REQUEST_TIMEOUT_MAX);
         forward::outcome(server.execute_forwarded(command, now + patience, alone).await)
     };
-    let outcomes = join_all(passed.into_iter().map(carry_out)).await;
+    // These futures are large, and `join_all` moves each several times.
+    let outcomes = join_all(passed.into_iter().map(|one| Box::pin(carry_out(one)))).await;
     Answer::of(&PassOnReply { outcomes })
 }
 
