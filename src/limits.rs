@@ -653,6 +653,8 @@ pub const COUNTED_MAX: usize = 10_000;
 pub const EVENTS_KEPT: u64 = 10_000;
 /// Of those, events about one job.
 pub const JOB_EVENTS_KEPT: usize = 100;
+/// Failed runs of one workflow that get an event in a minute. A burst would evict all other events.
+pub(crate) const FAILURE_EVENTS_MAX: u64 = 10;
 /// Events, jobs or runs in one page of an answer.
 pub const JOBS_PAGE_MAX: usize = 100;
 /// The format of the state that every cluster begins with, and of who says nothing of formats.

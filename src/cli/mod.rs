@@ -238,7 +238,7 @@ enum Command {
         #[command(subcommand)]
         command: store::tuple::TupleCommand,
     },
-    /// Show events of jobs: what was decided, and why
+    /// Show events: decisions about jobs, leader changes, lost workers and failed runs
     #[command(after_help = "Examples:\n  cairn events\n  cairn events -f --job backup")]
     Events {
         #[command(flatten)]

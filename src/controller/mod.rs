@@ -122,6 +122,11 @@ pub fn raise_format(head: &v1::Head, members: &[Member], of: impl Fn(NodeId) -> 
     (to > head.format).then(|| command::plain(ROOT, Kind::RaiseFormat(v1::RaiseFormat { to, members })))
 }
 
+/// The command that gives a leader change its event.
+pub(crate) fn note_leader(v1::LeaderChange { leader, term, reason, .. }: v1::LeaderChange) -> v1::Command {
+    command::plain(ROOT, Kind::NoteLeader(v1::NoteLeader { leader, term, reason }))
+}
+
 /// How far calendar time may be from the members' clocks.
 const CALENDAR_DRIFT: Duration = Duration::from_millis(500);
 

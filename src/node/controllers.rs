@@ -118,6 +118,10 @@ fn decide(server: &Server, jobs: &mut Jobs, keep_time: bool) -> Result<Decided, 
     let leases = leases.transpose()?.unwrap_or_default();
     let mut commands = controller::expire_among(&head, &rows, jobs.services.workers.all(), leases, soon, keep_time)?;
     commands.extend(calendar);
+    // The event's time is right only after the calendar was set.
+    if head.format >= format::CLUSTER_EVENTS && head.noted_term != head.applied_term && (wall.is_some() || !is_new) {
+        commands.extend(server.metrics.history.leader_changes().pop().map(controller::note_leader));
+    }
     // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait
     // until that time has really come.
     if !sets_back {

@@ -6,7 +6,7 @@ use crate::proto::v1::{self, Head, NamespacePermission as Permission};
 use crate::state::auth::Rights;
 use crate::state::kv::NoAnswer;
 use crate::state::table::View;
-use crate::state::{audit, calendar, credential, event, format, job, namespace, network, task, volume};
+use crate::state::{audit, calendar, credential, event, format, job, namespace, network, task, volume, workflow};
 use crate::time::ClusterTime;
 
 /// A list of what is in namespaces.
@@ -14,11 +14,6 @@ pub(super) trait Listing: Send + 'static {
     type Page: Send + 'static;
 
     fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault>;
-
-    /// The one namespace that the request itself names.
-    fn namespace(&self) -> Option<&str> {
-        None
-    }
 }
 
 /// A list of one namespace, or for an empty name of all that the caller may view.
@@ -28,22 +23,23 @@ impl<L: Listing> Query for Within<L> {
     type Answer = L::Page;
 
     fn answer(&self, _: &Head, rows: &View, rights: Rights<'_>) -> Result<L::Page, NoAnswer> {
-        let Self(named, listing) = self;
-        list(listing, Some(&**named).filter(|name| !name.is_empty()), rows, rights)
+        Ok(self.1.page(rows, &visibility(&self.0, rows, rights)?)?)
     }
 }
 
-fn list<L: Listing>(listing: &L, named: Option<&str>, rows: &View, rights: Rights<'_>) -> Result<L::Page, NoAnswer> {
-    let only = listing.namespace().or(named);
+/// Checks that the caller may list a namespace, or any if `named` is empty, and returns which ones the list shows.
+fn visibility(named: &str, rows: &View, rights: Rights<'_>) -> Result<impl Fn(&str) -> bool, NoAnswer> {
+    let only = Some(named).filter(|name| !name.is_empty());
     rights.in_namespace(only, Permission::View)?;
-    if let Some(name) = named
-        && namespace::find(rows, name)?.is_none()
-    {
-        return Err(namespace::not_found(name).into());
+    check_exists(named, rows)?;
+    Ok(move |it: &str| only.map_or_else(|| rights.in_namespace(Some(it), Permission::View).is_ok(), |only| only == it))
+}
+
+fn check_exists(named: &str, rows: &View) -> Result<(), NoAnswer> {
+    match named.is_empty() || namespace::find(rows, named)?.is_some() {
+        true => Ok(()),
+        false => Err(namespace::not_found(named).into()),
     }
-    let is_visible =
-        |it: &str| only.map_or_else(|| rights.in_namespace(Some(it), Permission::View).is_ok(), |only| only == it);
-    Ok(listing.page(rows, &is_visible)?)
 }
 
 /// Makes a request a [`Listing`], and by itself a query of all namespaces that the caller may view.
@@ -58,7 +54,7 @@ macro_rules! listing {
             type Answer = $page;
 
             fn answer(&self, _: &Head, rows: &View, rights: Rights<'_>) -> Result<$page, NoAnswer> {
-                list(self, None, rows, rights)
+                Ok(self.page(rows, &visibility("", rows, rights)?)?)
             }
         }
     };
@@ -90,16 +86,35 @@ listing!(v1::ListNetworks => v1::ListNetworksReply {
     }
 });
 
-listing!(v1::ListEvents => v1::ListEventsReply {
-    fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault> {
-        // A job's events have an index.
-        if self.job.is_empty() { event::list_in(rows, self, is_visible) } else { event::list(rows, self) }
-    }
+impl Query for v1::ListEvents {
+    type Answer = v1::ListEventsReply;
 
-    fn namespace(&self) -> Option<&str> {
-        (!self.job.is_empty()).then(|| namespace::of(&self.job))
+    fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
+        Within(String::new(), self.clone()).answer(head, rows, rights)
     }
-});
+}
+
+impl Query for Within<v1::ListEvents> {
+    type Answer = v1::ListEventsReply;
+
+    fn answer(&self, _: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
+        let Self(named, asked) = self;
+        if !asked.job.is_empty() {
+            rights.in_namespace(Some(namespace::of(&asked.job)), Permission::View)?;
+            check_exists(named, rows)?;
+            // A job's events have an index.
+            return Ok(event::list(rows, asked)?);
+        }
+        let shows = visibility(named, rows, rights)?;
+        // Nodes and runs are in no namespace.
+        let is_visible = |event: &v1::Event| match event.job.is_empty() && event.task == 0 {
+            true if event.workflow.is_empty() => named.is_empty(),
+            true => named.is_empty() && workflow::may_view(rights, &event.workflow, &event.run),
+            false => shows(namespace::of(&event.job)),
+        };
+        Ok(event::list_in(rows, asked, &is_visible)?)
+    }
+}
 
 impl Query for v1::ListNamespaces {
     type Answer = v1::ListNamespacesReply;

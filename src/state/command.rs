@@ -7,7 +7,7 @@ use super::kind::{Batching, traits};
 use super::kv::NoAnswer;
 use super::machine::Apply;
 use super::{
-    access, actor, alarm, assign, audit, auth, calendar, credential, executor, format, job, kv, lease, network,
+    access, actor, alarm, assign, audit, auth, calendar, credential, event, executor, format, job, kv, lease, network,
     service, session, task, tuple, volume, worker, workflow,
 };
 use crate::error::{AuthReject, Context, Fault, KvReject, Reject};
@@ -108,6 +108,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::StartJobRun(_)
         | command::Kind::ChangeInstances(_)
         | command::Kind::ExpireTuples(_)
+        | command::Kind::NoteLeader(_)
         | command::Kind::EnableExecutor(_)
         | command::Kind::TurnRuns(_) => {
             let why = "only the leader proposes this, by itself";
@@ -289,6 +290,7 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ChangeTuples(change) => {
             NoAnswer::in_apply(tuple::change(apply, change, user))?.map(reply::Kind::ChangeTuples)
         }
+        command::Kind::NoteLeader(it) => Ok(reply::Kind::NoteLeader(event::note_leader(apply, it)?)),
         command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),
         command::Kind::EnableExecutor(enable) => executor::enable(apply, enable)?.map(reply::Kind::EnableExecutor),
         command::Kind::RunExecutor(request) => {

@@ -6,7 +6,7 @@ use prost::Message as _;
 
 use super::machine::Apply;
 use super::table::{self, Read, Table, key_number, number_key, prefix_range};
-use super::{calendar, namespace};
+use super::{calendar, format};
 use crate::error::Fault;
 use crate::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT, JOBS_PAGE_MAX};
 use crate::proto::v1::{self, Event};
@@ -44,6 +44,22 @@ pub(super) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
         apply.jobs_with_new_events.insert(event.job);
     }
     if number > EVENTS_KEPT { forget(apply, number - EVENTS_KEPT) } else { Ok(()) }
+}
+
+/// Notes a term's leader, once. A proposal that was delayed into a later term has no effect.
+pub(super) fn note_leader(apply: &mut Apply<'_>, noted: &v1::NoteLeader) -> Result<v1::NoteLeaderReply, Fault> {
+    let v1::NoteLeader { leader, term, reason } = noted;
+    if *term == apply.head.applied_term && *term != apply.head.noted_term {
+        apply.head.noted_term = *term;
+        note_node(apply, *leader, "leader", format!("member {leader} leads in term {term} ({reason})"))?;
+    }
+    Ok(v1::NoteLeaderReply {})
+}
+
+/// Notes an event about a member or a worker, if the format has those.
+pub(super) fn note_node(apply: &mut Apply<'_>, worker: u64, kind: &str, text: String) -> Result<(), Fault> {
+    let event = Event { kind: kind.into(), worker, text, ..Event::default() };
+    if apply.has(format::CLUSTER_EVENTS) { note(apply, event) } else { Ok(()) }
 }
 
 /// Forgets all but the newest events of the jobs that an entry has added to. Call it at the end of each entry.
@@ -99,12 +115,12 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
     Ok(v1::ListEventsReply { events })
 }
 
-/// The newest page of the events of the visible namespaces that pass all filters; the oldest if no more than a
+/// The newest page of the visible events that pass all filters; the oldest if no more than a
 /// position is given. The table is bounded, so it is read whole.
 pub(crate) fn list_in(
     rows: &impl Read,
     asked: &v1::ListEvents,
-    is_visible: &dyn Fn(&str) -> bool,
+    is_visible: &dyn Fn(&Event) -> bool,
 ) -> Result<v1::ListEventsReply, Fault> {
     let wants_oldest = *asked == v1::ListEvents { after: asked.after, ..v1::ListEvents::default() };
     let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { JOBS_PAGE_MAX.min(asked.limit as usize) };
@@ -117,7 +133,7 @@ pub(crate) fn list_in(
         let is = |asked: &str, found: &str| asked.is_empty() || asked == found;
         let passes =
             is(&asked.job, &event.job) && is(&asked.kind, &event.kind) && [0, event.worker].contains(&asked.worker);
-        if passes && is_visible(namespace::of(&event.job)) {
+        if passes && is_visible(&event) {
             events.push_back(event);
             events.drain(..events.len().saturating_sub(limit));
         }

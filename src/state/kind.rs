@@ -174,6 +174,7 @@ pub fn traits(kind: &Kind) -> Traits<'_> {
         Kind::ReportVolumes(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ChangeActors(it)   => row(User,                                      of_actors(it), Applied, Single,  LONG,            Visible, 7),
         Kind::ChangeTuples(it)   => row(User,                                      of_tuples(it), Applied, Single,  SHORT,           Visible, 7),
+        Kind::NoteLeader(_)      => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ExpireTuples(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ChangeDeployment(_) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, 7),
         Kind::Invoke(_)          => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 7),

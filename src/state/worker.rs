@@ -25,7 +25,7 @@ use crate::time::ClusterTime;
 use super::feed::Change;
 use super::machine::Apply;
 use super::table::{self, Read, Table, number_key};
-use super::{format, member, room, scheduling, service, task, vm, volume};
+use super::{event, format, member, room, scheduling, service, task, vm, volume};
 
 /// Whether a worker may go from one status to another. `None` is before it registered.
 pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
@@ -191,6 +191,9 @@ pub(super) fn register(
     let mut lease = lease(apply, &mut worker, 0);
     let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
     go(apply, &mut worker, from, to)?;
+    if from == Some(WorkerStatus::Offline) {
+        event::note_node(apply, worker.id, "worker back", format!("worker {} has registered again", worker.id))?;
+    }
     volume::on_heard(apply, &worker, &mut lease)?;
     if was_silent {
         service::on_heard(apply, NodeId(worker.id))?;
@@ -267,6 +270,7 @@ pub(super) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
             }
         }
         worker.away_ms = request.away_ms.min(WORKER_AWAY.as_millis() as u64);
+        event::note_node(apply, id.0, "worker stopped", format!("worker {id} has shut down"))?;
     }
     if request.is_watched && apply.has(format::ROLLOUTS) {
         worker.watched_ms = apply.head.cluster_time_ms.max(1);
@@ -287,6 +291,8 @@ pub(super) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Faul
             sometimes!("a worker renewed its lease before its expiry was applied");
             continue;
         };
+        let text = format!("worker {id} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
+        event::note_node(apply, id.0, "worker lost", text)?;
         task::lose_worker(apply, id)?;
         let from = worker.status();
         let mut worker = find(&apply.rows, id)?.unwrap_or(worker);

@@ -56,6 +56,8 @@ fn print_events(output: Output, events: &[Event], with_head: bool) {
             "job": event.job,
             "task": event.task,
             "worker": event.worker,
+            "workflow": event.workflow,
+            "run": event.run,
             "text": event.text,
         })
     };

@@ -194,6 +194,16 @@ pub fn find(rows: &impl Read, workflow: &str, id: &str) -> Result<Option<Run>, F
     table::find(rows, Table::Runs, &key(workflow, id))
 }
 
+/// Whether a run has failed, and operators are told. A call's error is an answer to its caller, as "not found" is.
+fn is_reported_failure(run: &Run) -> bool {
+    run.state() == RunState::Failed && !object::is_call(run)
+}
+
+/// Whether the caller may see a run.
+pub(crate) fn may_view(rights: super::auth::Rights<'_>, workflow: &str, id: &str) -> bool {
+    rights.holds(super::auth::DASHBOARD_ROLE) || rights.read(&path(workflow, id), b"").is_ok()
+}
+
 /// Loads a run and removes it from its indexes; [`put`] adds it again. Nothing else may load the run meanwhile.
 fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
     let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, key)? else { return Ok(None) };

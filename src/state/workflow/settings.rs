@@ -7,10 +7,14 @@ use std::ops::{Bound, ControlFlow};
 use prost::Message;
 
 use super::index::{self, Tag};
-use super::{check_workflow, first_key, first_rows, host, invalid, is_durable, is_ended, key_of, object, put, take};
+use super::{
+    check_workflow, first_key, first_rows, host, invalid, is_durable, is_ended, is_reported_failure, key_of, object,
+    put, take,
+};
 use crate::error::{Fault, Reject};
-use crate::limits::{RUN_KEPT_MAX, RUN_KEPT_MIN, RUNS_LIVE_MAX};
-use crate::proto::v1::{ConfigureWorkflow, Run, RunState, WorkflowRow};
+use crate::limits::{FAILURE_EVENTS_MAX, RUN_KEPT_MAX, RUN_KEPT_MIN, RUNS_LIVE_MAX};
+use crate::proto::v1::{ConfigureWorkflow, Event, Run, RunState, WorkflowRow};
+use crate::state::event;
 use crate::state::machine::Apply;
 use crate::state::table::{self, ALL, Read, Table};
 
@@ -88,7 +92,25 @@ pub(super) fn on_ended(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
     let is_counted = u64::from(object::is_admitted(run));
     *(if std::mem::take(&mut run.is_queued) { &mut row.queued } else { &mut row.admitted }) -= is_counted;
     row.failed += u64::from(run.state() == RunState::Failed);
+    if is_reported_failure(run) {
+        note_failure(apply, &mut row, run)?;
+    }
     write(apply, &row)
+}
+
+/// The event has no error text: that may hold users' data, and bug reports include events.
+fn note_failure(apply: &mut Apply<'_>, row: &mut WorkflowRow, run: &Run) -> Result<(), Fault> {
+    let minute = run.ended_at_ms / 60_000;
+    row.failures_in_minute = if row.failure_minute == minute { row.failures_in_minute + 1 } else { 1 };
+    row.failure_minute = minute;
+    let rest = match row.failures_in_minute {
+        ..FAILURE_EVENTS_MAX => "",
+        FAILURE_EVENTS_MAX => "; further failures in this minute get no event",
+        _ => return Ok(()),
+    };
+    let text = format!("run {}/{} has failed{rest}", run.workflow, run.id);
+    let (workflow, run) = (run.workflow.clone(), run.id.clone());
+    event::note(apply, Event { kind: "run failed".into(), workflow, run, text, ..Event::default() })
 }
 
 /// The workflows that have both queued runs and room.
