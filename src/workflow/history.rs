@@ -35,6 +35,9 @@ pub fn to_json(entry: &RunEntry) -> Value {
         // `value` has lost the order of keys, or digits of a number, which a handler may depend on.
         document["text"] = json!(String::from_utf8_lossy(&entry.value));
     }
+    if entry.took_ms > 0 {
+        document["took_ms"] = json!(entry.took_ms);
+    }
     if entry.is_cancelled {
         document["cancelled"] = json!(true);
     }
@@ -97,6 +100,7 @@ fn read_entry(entry: &Value) -> Result<RunEntry, String> {
         value: value.into(),
         error,
         at_ms: number(entry, "at_ms"),
+        took_ms: number(entry, "took_ms"),
         attempts: small(entry, "attempts"),
         is_cancelled: entry["cancelled"] == true,
         origin: entry.get("run").map(read_origin).transpose()?,

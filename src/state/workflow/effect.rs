@@ -114,7 +114,9 @@ pub(super) fn conclude(
     record: &RunRecord,
     outcome: Outcome,
 ) -> Result<(), Fault> {
+    let began_ms = super::began_ms(apply);
     let pending = |kind: Kind| PendingCall {
+        began_ms,
         call: record.call,
         kind: kind.into(),
         name: record.name.clone(),
@@ -157,7 +159,14 @@ pub(super) fn await_task(
     let waiter = Tag::TaskWaiter.key(&[&number_key(id.0), &number_key(run.number), &number_key(call)]);
     set_pending(
         run,
-        PendingCall { call, kind: Kind::Task.into(), name: name.into(), task: id.0, ..PendingCall::default() },
+        PendingCall {
+            call,
+            kind: Kind::Task.into(),
+            name: name.into(),
+            task: id.0,
+            began_ms: super::began_ms(apply),
+            ..PendingCall::default()
+        },
     );
     apply.rows.put(Table::RunIndexes, &waiter, &key_of(run))
 }

@@ -229,8 +229,19 @@ fn append(apply: &mut Apply<'_>, run: &mut Run, entry: RunEntry) -> Result<(), F
     let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     // The entry makes the handler run. A suspect says by itself when it does.
     run.idle &= !is_durable(apply) || run.losses > 0;
-    run.pending.retain(|pending| pending.call != entry.call);
-    store(apply, run, &RunEntry { at_ms, ..entry })
+    let pending = run.pending.extract_if(.., |pending| pending.call == entry.call).last();
+    let took_ms = entry.took_ms.max(since(apply, pending.map_or(0, |pending| pending.began_ms)));
+    store(apply, run, &RunEntry { at_ms, took_ms: if is_durable(apply) { took_ms } else { 0 }, ..entry })
+}
+
+/// The start of a call that begins now; 0 in the formats that do not store it.
+fn began_ms(apply: &Apply<'_>) -> u64 {
+    calendar::now(&apply.head).filter(|_| is_durable(apply)).unwrap_or_default().0
+}
+
+/// Milliseconds since the start of a call; 0 if that is not known.
+fn since(apply: &Apply<'_>, start_ms: u64) -> u64 {
+    if start_ms == 0 { 0 } else { began_ms(apply).saturating_sub(start_ms) }
 }
 
 fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> Result<(), Fault> {
@@ -258,7 +269,7 @@ fn tail(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> 
 /// Stores a pending call, in place of an earlier state of it.
 fn set_pending(run: &mut Run, pending: PendingCall) {
     match run.pending.binary_search_by_key(&pending.call, |other| other.call) {
-        Ok(at) => run.pending[at] = pending,
+        Ok(at) => run.pending[at] = PendingCall { began_ms: run.pending[at].began_ms, ..pending },
         Err(at) => run.pending.insert(at, pending),
     }
 }
@@ -332,7 +343,9 @@ pub(crate) fn add_origin(run: &Run, entries: &mut [RunEntry]) {
         generation: run.generation,
         protocol: run.protocol,
         started_at_ms: run.started_at_ms,
-        pending: pending_calls(run).map(|it| PendingCall { attempts: 0, retry_at_ms: 0, task: 0, ..it }).collect(),
+        pending: pending_calls(run)
+            .map(|it| PendingCall { attempts: 0, retry_at_ms: 0, task: 0, began_ms: 0, ..it })
+            .collect(),
         entries: run.entries,
     });
 }
@@ -369,7 +382,7 @@ fn set_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> R
         return Ok(());
     }
     let due_ms = steady(apply).0.saturating_add(span_ms);
-    run.timers.push(v1::RunTimer { call, due_ms });
+    run.timers.push(v1::RunTimer { call, due_ms, began_ms: began_ms(apply) });
     apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key_of(run))
 }
 

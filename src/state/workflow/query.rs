@@ -56,7 +56,9 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
     let mut entries = entries(rows, &run, asked.from)?;
     // A deployment's command is stored without words.
     for entry in entries.iter_mut().filter(|entry| entry.kind() == v1::run_entry::Kind::Command) {
-        entry.name = super::operation_text(&prost::Message::decode(entry.value.clone()).unwrap_or_default());
+        let operation = v1::Operation::decode(entry.value.clone()).unwrap_or_default();
+        entry.name = super::operation_text(&operation);
+        entry.answer = operation.answer;
     }
     Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)) })
 }

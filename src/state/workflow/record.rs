@@ -143,10 +143,14 @@ fn apply_record(
             append(
                 apply,
                 run,
-                RunEntry { attempts: step.attempts, ..entry(record, Kind::Step, &step.value, &step.error) },
+                RunEntry {
+                    attempts: step.attempts,
+                    took_ms: step.took_ms,
+                    ..entry(record, Kind::Step, &step.value, &step.error)
+                },
             )?;
         }
-        Said::StepFailed(failed) => note_failure(run, record, failed),
+        Said::StepFailed(failed) => note_failure(apply, run, record, failed),
         Said::Change(_) | Said::Child(_) | Said::Task(_) | Said::Operation(_) => {
             effect::conclude(apply, run, record, outcome)?
         }
@@ -204,7 +208,7 @@ pub(super) fn be_stuck(run: &mut Run, why: &str) {
 }
 
 /// Stores a step's failed attempt, so that the next host goes on counting.
-fn note_failure(run: &mut Run, record: &RunRecord, failed: &v1::StepFailed) {
+fn note_failure(apply: &Apply<'_>, run: &mut Run, record: &RunRecord, failed: &v1::StepFailed) {
     run.trouble = short(&failed.error);
     let is_known = run.pending.iter().any(|pending| pending.call == record.call);
     if is_known || count_pending(run, Kind::Step) < RUN_CHILDREN_MAX {
@@ -217,6 +221,7 @@ fn note_failure(run: &mut Run, record: &RunRecord, failed: &v1::StepFailed) {
                 name,
                 attempts: failed.attempts,
                 retry_at_ms: failed.retry_at_ms,
+                began_ms: super::began_ms(apply).saturating_sub(failed.took_ms),
                 ..PendingCall::default()
             },
         );

@@ -113,12 +113,15 @@ fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
         }
         let Some(mut run) = take(apply, key)? else { continue };
         apply.rows.remove(Table::RunTimers, place)?;
-        run.timers.retain(|timer| timer.call != call);
+        let timer = run.timers.extract_if(.., |timer| timer.call == call).last();
+        let took_ms = super::since(apply, timer.map_or(0, |timer| timer.began_ms));
         match call {
             object::OWN_TIMER if run.invocation.is_some() => object::on_timer(apply, &mut run)?,
-            _ => {
-                append(apply, &mut run, RunEntry { kind: run_entry::Kind::Sleep.into(), call, ..RunEntry::default() })?
-            }
+            _ => append(
+                apply,
+                &mut run,
+                RunEntry { kind: run_entry::Kind::Sleep.into(), call, took_ms, ..RunEntry::default() },
+            )?,
         }
         put(apply, &mut run)?;
     }
