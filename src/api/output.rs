@@ -177,8 +177,9 @@ where
     }
 
     async fn piece(&self, token: Token, offset: u64, holds: bool) -> Option<OutputPiece> {
-        let piece = self.outputs.as_ref()?.read_as(token, offset, holds).await?;
-        let records = piece.records.into_iter().map(|(stderr, data)| OutputRecord { stderr, data }).collect();
+        let (times, piece) = self.outputs.as_ref()?.read_timed(token, offset, holds).await?;
+        let timed = piece.records.into_iter().zip(times.into_iter().chain(std::iter::repeat(0)));
+        let records = timed.map(|((stderr, data), at_s)| OutputRecord { stderr, data, at_s }).collect();
         Some(OutputPiece { records, next: piece.next, ended: piece.ended, begin: piece.begin })
     }
 }

@@ -437,6 +437,11 @@ pub trait Launcher: Send + Sync + 'static {
     /// # Errors
     /// Not found: there is no such attempt here. Otherwise an I/O error.
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece>;
+
+    /// When each record of a piece was written, in seconds since the Unix epoch. Empty if that is not known.
+    fn log_times(&self, _token: Token, _piece: &LogPiece) -> Vec<u32> {
+        Vec::new()
+    }
 }
 
 #[cfg(test)]

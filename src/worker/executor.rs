@@ -71,7 +71,7 @@ pub(super) enum Job {
     /// Has everything that runs dead at a time, unless it is to be dead sooner; the reply is whether that is so.
     Hasten { deadline: Monotonic, reply: oneshot::Sender<bool> },
     /// A piece of output; `None` if there is no such attempt here. The program waits for one that `holds` it.
-    Read { token: Token, offset: u64, holds: bool, reply: oneshot::Sender<Option<LogPiece>> },
+    Read { token: Token, offset: u64, holds: bool, reply: oneshot::Sender<Option<TimedPiece>> },
     /// Types something at a console; the reply is whether there is one.
     Type { token: Token, keys: Bytes, reply: oneshot::Sender<bool> },
     /// Wants something of a virtual machine; the reply is the number of the answer, if it runs here.
@@ -81,6 +81,9 @@ pub(super) enum Job {
     /// Somebody who held the program reads no more.
     Release { token: Token },
 }
+
+/// A piece of output, after the [times](Launcher::log_times) of its records.
+pub(crate) type TimedPiece = (Vec<u32>, LogPiece);
 
 /// Owns the processes.
 pub(super) struct Executor {
@@ -277,13 +280,15 @@ impl Executor {
         self.not_started.insert(token, Found::new(token, Some(exit)));
     }
 
-    fn read(&self, token: Token, offset: u64, holds: bool) -> io::Result<Option<LogPiece>> {
+    fn read(&self, token: Token, offset: u64, holds: bool) -> io::Result<Option<TimedPiece>> {
         if holds {
             self.launcher.note_reader(token, Some(offset))?;
         }
         match self.launcher.read_log(token, offset, OUTPUT_PIECE_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            piece => piece.map(Some),
+            Err(error) => Err(error),
+            Ok(piece) if piece.records.is_empty() => Ok(Some((Vec::new(), piece))),
+            Ok(piece) => Ok(Some((self.launcher.log_times(token, &piece), piece))),
         }
     }
 }

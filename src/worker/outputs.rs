@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use super::executor::{Executor, Job};
+use super::executor::{Executor, Job, TimedPiece};
 use crate::ids::Token;
 use crate::io::{Clock, Io, LogPiece, SnapshotOrder, own};
 use crate::limits::{WORKER_JOBS_MAX, WORKER_PERIOD};
@@ -22,6 +22,10 @@ impl Outputs {
     /// Like [`Self::read`]. With `holds`, the reader acknowledges everything before the offset, and the program blocks instead of
     /// dropping unread output until it is [released](Self::release).
     pub async fn read_as(&self, token: Token, offset: u64, holds: bool) -> Option<LogPiece> {
+        self.read_timed(token, offset, holds).await.map(|(_, piece)| piece)
+    }
+
+    pub(crate) async fn read_timed(&self, token: Token, offset: u64, holds: bool) -> Option<TimedPiece> {
         let (reply, answer) = oneshot::channel();
         self.0.send(Job::Read { token, offset, holds, reply }).await.ok()?;
         answer.await.ok()?

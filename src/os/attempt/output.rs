@@ -1,6 +1,9 @@
 //! An attempt's output, in segments named `log-<offset>`. The shim appends and drops the oldest; the node reads.
 //!
 //! A record is the stream (1 byte), the length (4 bytes, little-endian) and the data.
+//!
+//! `time-<offset>` has an entry for the first record of each second: its position in the segment and the Unix time, in 4
+//! bytes each, little-endian. The shims of 0.2 write none.
 
 use std::fs::{self, File};
 use std::io;
@@ -21,6 +24,7 @@ pub(in crate::os) const STDOUT: u8 = 1;
 pub(in crate::os) const STDERR: u8 = 2;
 
 const LOG_PREFIX: &str = "log-";
+const TIME_PREFIX: &str = "time-";
 /// The position of the client whose pace the program keeps to. Without this file, old output is dropped unread.
 const READER: &str = "reader";
 /// How long a program waits for its reader to connect or reconnect.
@@ -37,6 +41,9 @@ pub(in crate::os) struct Writer {
     /// The offset of the current segment.
     start: u64,
     len: u64,
+    /// The entries in the segment's time file, and the second of the last.
+    times: u64,
+    second: u32,
     /// The first write error.
     pub(in crate::os) lost: Option<String>,
     /// The tail of standard error.
@@ -46,7 +53,7 @@ pub(in crate::os) struct Writer {
 impl Writer {
     pub(in crate::os) fn open(dir: &Path) -> io::Result<Self> {
         let file = File::create(dir.join(format!("{LOG_PREFIX}0")))?;
-        Ok(Self { dir: dir.to_owned(), file, start: 0, len: 0, lost: None, errors: Vec::new() })
+        Ok(Self { dir: dir.to_owned(), file, start: 0, len: 0, times: 0, second: 0, lost: None, errors: Vec::new() })
     }
 
     /// Appends a record. A failure does not stop the program; the exit reports it.
@@ -60,7 +67,11 @@ impl Writer {
         record.push(stream);
         record.extend_from_slice(&(data.len() as u32).to_le_bytes());
         record.extend_from_slice(data);
-        let written = self.rotate().and_then(|()| self.file.write_all_at(&record, self.len));
+        let written = self.rotate().and_then(|()| {
+            // The output matters more than its time.
+            let _ = self.note_time((SystemClock.wall().0 / 1_000) as u32);
+            self.file.write_all_at(&record, self.len)
+        });
         match written {
             Ok(()) => self.len += record.len() as u64,
             Err(error) => {
@@ -78,18 +89,35 @@ impl Writer {
         Some(line.chars().filter(|char| !char.is_control()).collect())
     }
 
+    /// Dates the next record.
+    fn note_time(&mut self, second: u32) -> io::Result<()> {
+        if self.times == 0 || second != self.second {
+            let path = self.dir.join(format!("{TIME_PREFIX}{}", self.start));
+            let entry = [self.len as u32, second].map(u32::to_le_bytes).concat();
+            File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(path)?
+                .write_all_at(&entry, self.times * 8)?;
+            (self.times, self.second) = (self.times + 1, second);
+        }
+        Ok(())
+    }
+
     fn rotate(&mut self) -> io::Result<()> {
         if self.len < SEGMENT_BYTES {
             return Ok(());
         }
         let start = self.start + self.len;
         self.file = File::create(self.dir.join(format!("{LOG_PREFIX}{start}")))?;
-        (self.start, self.len) = (start, 0);
+        (self.start, self.len, self.times) = (start, 0, 0);
         let starts = segments(&self.dir)?;
         for old in starts.iter().filter(|old| **old + OUTPUT_BYTES_KEPT <= start) {
             let end = starts.iter().find(|next| *next > old).copied().unwrap_or(start);
             self.await_reader(end);
             fs::remove_file(self.dir.join(format!("{LOG_PREFIX}{old}")))?;
+            let _ = fs::remove_file(self.dir.join(format!("{TIME_PREFIX}{old}")));
         }
         Ok(())
     }
@@ -158,6 +186,20 @@ pub(in crate::os) fn read(dir: &Path, offset: u64, bytes: usize) -> io::Result<L
     Ok(piece)
 }
 
+/// The Unix time of each record of a piece, in seconds.
+pub(in crate::os) fn times(dir: &Path, piece: &LogPiece) -> io::Result<Vec<u32>> {
+    let segment = segments(dir)?.into_iter().rfind(|start| *start <= piece.begin).ok_or(io::ErrorKind::NotFound)?;
+    let bytes = fs::read(dir.join(format!("{TIME_PREFIX}{segment}")))?;
+    let entries = bytes.as_chunks::<4>().0.as_chunks::<2>().0;
+    let mut at = piece.begin - segment;
+    let time = |(_, data): &(bool, Bytes)| {
+        let after = entries.partition_point(|[position, _]| u64::from(u32::from_le_bytes(*position)) <= at);
+        at += 5 + data.len() as u64;
+        entries[..after].last().map_or(0, |[_, second]| u32::from_le_bytes(*second))
+    };
+    Ok(piece.records.iter().map(time).collect())
+}
+
 /// The offsets of the segments, in order.
 fn segments(dir: &Path) -> io::Result<Vec<u64>> {
     let mut starts = Vec::new();
@@ -204,6 +246,19 @@ mod tests {
     use super::*;
     use crate::os::attempt::write_exit;
     use crate::proto::v1::Exit;
+
+    #[test]
+    fn a_record_has_the_time_of_the_last_entry_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(dir.path()).unwrap();
+        for second in [7, 7, 9] {
+            writer.note_time(second).unwrap();
+            writer.file.write_all_at(&[STDOUT, 1, 0, 0, 0, b'x'], writer.len).unwrap();
+            writer.len += 6;
+        }
+        let from = |offset| times(dir.path(), &read(dir.path(), offset, 100).unwrap()).unwrap();
+        assert_eq!((from(0), from(6), writer.times), (vec![7, 7, 9], vec![7, 9], 2));
+    }
 
     #[test]
     fn a_damaged_segment_hides_no_later_one() {

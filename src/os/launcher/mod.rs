@@ -575,6 +575,10 @@ impl Launcher for Shims {
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece> {
         output::read(&self.dir_of(token), offset, bytes)
     }
+
+    fn log_times(&self, token: Token, piece: &LogPiece) -> Vec<u32> {
+        output::times(&self.dir_of(token), piece).unwrap_or_default()
+    }
 }
 
 /// Removes a directory on another thread: it may be large, and deadlines must be extended meanwhile.

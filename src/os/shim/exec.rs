@@ -150,7 +150,7 @@ fn relay(
         Builder::new().spawn(move || {
             let mut buffer = vec![0; EXEC_PIECE_BYTES];
             while let Ok(len @ 1..) = output.read(&mut buffer) {
-                let record = Some(OutputRecord { stderr, data: buffer[..len].to_vec().into() });
+                let record = Some(OutputRecord { stderr, data: buffer[..len].to_vec().into(), at_s: 0 });
                 if send(&caller, &ExecOutput { record, exit: None }).is_err() {
                     break;
                 }
