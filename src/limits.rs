@@ -693,6 +693,10 @@ pub const LEADER_CHANGES_KEPT: usize = 50;
 pub const SPANS_WAITING_MAX: usize = 8_192;
 /// Bytes of its latest log lines that a node keeps for bug reports.
 pub const LOG_LINES_BYTES_KEPT: usize = 256 * 1024;
+/// Workers whose meters one call reads.
+pub(crate) const METERED_WORKERS_MAX: usize = 100;
+/// Attempts in the answer to that call. Each worker gets an equal share, for those with the most memory.
+pub(crate) const METERED_ATTEMPTS_MAX: usize = 20_000;
 /// Attempts whose output one stream carries.
 pub const LOGS_AT_ONCE_MAX: usize = 50;
 /// The status warns so long before a certificate expires.

@@ -25,7 +25,8 @@ use crate::io::{
 };
 use crate::limits::WORKER_LEASE;
 use crate::proto::v1::{
-    ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeOrder, exit::Reason,
+    AttemptReading, ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeOrder,
+    WorkerReading, exit::Reason,
 };
 use crate::scheduler::VM;
 use crate::sim::host::clock::SimClock;
@@ -349,6 +350,13 @@ impl Launcher for SimLauncher {
             Found { token: *token, exit: attempt.exit.clone(), ports: attempt.launch.ports.clone(), health }
         };
         Ok(attempts.iter().filter(|(_, attempt)| attempt.orders.is_listed).map(found).collect())
+    }
+
+    /// Each running attempt takes as many bytes as its token, so that an oracle can tell the readings apart.
+    fn read_meters(&self) -> io::Result<WorkerReading> {
+        let running = self.list()?.into_iter().filter(|found| found.exit.is_none()).map(|found| found.token.0);
+        let attempts = running.map(|token| AttemptReading { token, memory_bytes: token, ..AttemptReading::default() });
+        Ok(WorkerReading { attempts: attempts.collect(), ..WorkerReading::default() })
     }
 
     fn first_rendering(&self, token: Token) -> io::Result<FirstRendering> {

@@ -106,6 +106,7 @@ fn need(path: &str) -> Need {
         ("etcdserverpb.Maintenance", "Alarm") => Need::User,
         ("cairn.v1.Cluster", "Status") | ("cairn.v1.Operator", "Overview") => Need::User,
         ("cairn.v1.Tasks", "Output" | "Snapshots") | ("cairn.v1.Operator", "Logs") => Need::Namespace(Permission::View),
+        ("cairn.v1.Meters", "Read") => Need::Namespace(Permission::View),
         ("cairn.v1.Tasks", "Type") | ("cairn.v1.Exec", "Run") => Need::Namespace(Permission::Exec),
         ("cairn.v1.Files", "Find" | "Send") | ("cairn.v1.Volumes", "Describe" | "Read") => {
             Need::Namespace(Permission::Deploy)

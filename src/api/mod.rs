@@ -9,6 +9,7 @@
 //! | `cluster` | status, and changes of members |
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
 //! | `output` | what tasks have written, from whichever worker has it |
+//! | `meters` | the CPU time and memory of workers and attempts |
 //! | `reach` | permission, audit record and route of a call that reaches into an attempt or a volume |
 //! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
 //! | `worker_only` | all that a node without state answers |
@@ -34,6 +35,7 @@ mod etcd;
 mod exec;
 mod health;
 pub(crate) mod ingress;
+mod meters;
 mod metrics;
 mod observe;
 pub(crate) mod operator;
@@ -69,6 +71,7 @@ use crate::proto::v1::cluster_server::ClusterServer;
 use crate::proto::v1::deployments_server::DeploymentsServer;
 use crate::proto::v1::exec_server::ExecServer;
 use crate::proto::v1::files_server::FilesServer;
+use crate::proto::v1::meters_server::MetersServer;
 use crate::proto::v1::operator_server::OperatorServer;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::runs_server::RunsServer;
@@ -148,6 +151,11 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
             launcher: node.io.launcher.clone(),
             server: Some(node.clone()),
         }))
+        .add_service(MetersServer::new(meters::MetersService::new(
+            node.identity.id,
+            Some(node.io.clone()),
+            Some(node.clone()),
+        )))
         .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
         .add_service(DeploymentsServer::new(deployments::DeploymentsService(node.clone())))
         .add_service(ActorsServer::new(actors.clone()))
@@ -186,6 +194,7 @@ pub(crate) fn worker_routes_on(
         .add_service(store)
         .add_service(ClusterServer::new(worker.clone()))
         .add_service(TasksServer::new(worker.clone()))
+        .add_service(MetersServer::new(meters::MetersService::new(worker.remote.identity.id, io.clone(), None)))
         .add_service(ExecServer::new(exec::ExecService {
             launcher: io.as_ref().and_then(|io| io.launcher.clone()),
             server: None,

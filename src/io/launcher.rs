@@ -12,7 +12,7 @@ use crate::ids::{TaskId, Token};
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{
     ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Interface, Limits, OrderResult, Placement, Resources,
-    Snapshot, TaskOptions, TemplateInputs, VmStatus, VolumeOrder, exit::Reason,
+    Snapshot, TaskOptions, TemplateInputs, VmStatus, VolumeOrder, WorkerReading, exit::Reason,
 };
 use crate::time::Monotonic;
 
@@ -243,6 +243,14 @@ pub struct LogPiece {
 pub trait Launcher: Send + Sync + 'static {
     /// The machine's detected resources.
     fn resources(&self) -> Resources;
+
+    /// Measures the CPU time and memory of the machine and of each running attempt.
+    ///
+    /// # Errors
+    /// An I/O error, or this launcher does not measure.
+    fn read_meters(&self) -> io::Result<WorkerReading> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// The machine's detected features.
     fn features(&self) -> Vec<String> {

@@ -22,7 +22,7 @@ mod lease;
 pub(crate) mod mask;
 mod networks;
 mod offer;
-mod offload;
+pub(crate) mod offload;
 mod outputs;
 pub(crate) mod resolve;
 mod rounds;

@@ -2,6 +2,7 @@
 //! report.
 
 mod exits;
+mod meters;
 mod orphans;
 mod package;
 mod ports;
@@ -43,7 +44,7 @@ use crate::io::{
     Rendered, SnapshotOrder, Volumes, vm_readiness,
 };
 use crate::proto::v1::{
-    ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, exit::Reason,
+    ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, WorkerReading, exit::Reason,
 };
 use crate::scheduler::LIMITS;
 use crate::state::{network, template};
@@ -380,6 +381,10 @@ impl Shims {
 impl Launcher for Shims {
     fn resources(&self) -> Resources {
         resources::measure(&self.dir)
+    }
+
+    fn read_meters(&self) -> io::Result<WorkerReading> {
+        meters::read(&self.dir)
     }
 
     fn features(&self) -> Vec<String> {
