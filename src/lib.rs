@@ -102,6 +102,7 @@ pub mod entry;
 pub mod error;
 pub mod ids;
 pub mod limits;
+mod natural;
 pub mod time;
 
 pub mod io;

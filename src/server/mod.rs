@@ -23,6 +23,7 @@
 
 pub(crate) mod access;
 mod actors;
+mod browse;
 pub(crate) mod budget;
 pub mod caller;
 pub mod desired;

@@ -131,6 +131,7 @@ impl Server {
             Kind::AskExecutor(request) => {
                 told(Box::pin(self.ask_executor(options, caller, request)).await?, Answer::AskExecutor)
             }
+            Kind::Browse(browse) => told(self.read(options, caller, browse).await?, Answer::Browse),
             Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
         })
     }

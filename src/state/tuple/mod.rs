@@ -221,6 +221,27 @@ fn follow(head: &Head, rows: &impl Read, asked: &FindTuples) -> Result<FindTuple
     Ok(reply)
 }
 
+/// Visits the tuples of a space that are held or available. `held_until_ms` is 0 for the latter.
+pub(crate) fn each(
+    head: &Head,
+    rows: &impl Read,
+    space: &str,
+    rights: Rights<'_>,
+    mut visit: impl FnMut(Tuple),
+) -> Result<(), NoAnswer> {
+    check_name("name", space).map_err(invalid)?;
+    rights.read(&path(space), b"")?;
+    let now = head.cluster_time_ms;
+    Ok(rows::each_row(rows, space, 0, |tuple| {
+        if is_held(&tuple, now) {
+            visit(tuple);
+        } else if is_available(&tuple, now) && !tuple.is_removed {
+            visit(Tuple { held_until_ms: 0, ..tuple });
+        }
+        ControlFlow::Continue(())
+    })?)
+}
+
 pub(crate) fn spaces(rows: &impl Read, rights: Rights<'_>) -> Result<ListTupleSpacesReply, Fault> {
     let mut spaces = rows::spaces(rows)?;
     spaces.retain(|space| space.count > 0 && rights.read(&path(&space.name), b"").is_ok());

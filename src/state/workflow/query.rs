@@ -63,6 +63,11 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
     Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)) })
 }
 
+/// The keys of a workflow's runs, or for an empty name of all.
+pub(crate) fn range_of(workflow: &str) -> table::KeyRange {
+    if workflow.is_empty() { table::ALL } else { table::prefix_range(&key(workflow, "")) }
+}
+
 /// Limit on the runs scanned for one page.
 const SCANNED_MAX: usize = 10_000;
 
@@ -71,10 +76,7 @@ const SCANNED_MAX: usize = 10_000;
 /// # Errors
 /// The database failed.
 pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v1::ListRunsReply, Fault> {
-    let (start, end) = match &*asked.workflow {
-        "" => table::ALL,
-        workflow => table::prefix_range(&key(workflow, "")),
-    };
+    let (start, end) = range_of(&asked.workflow);
     let start = asked.after.as_ref().map_or(start, |after| Bound::Excluded(key(&after.workflow, &after.id)));
     let (mut runs, mut scanned, mut next) = (Vec::new(), 0, None);
     let mut bytes = 0;

@@ -65,7 +65,7 @@ pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
 pub(crate) use self::operate::{check_operation, check_signal};
 pub(crate) use self::results::{find_invocation, id_of, parse_id};
 pub(super) use self::results::{forget_results, has_old_results};
-pub(crate) use self::store::{get_object, state_page};
+pub(crate) use self::store::{each_object, get_object, state_page};
 use crate::error::{AuthReject, Fault, KvReject, Reject};
 use crate::proto::v1::{self, CallOutcome, Head, Invocation, ObjectCounters, Run, RunEntry, run_entry};
 use crate::state::machine::Apply;

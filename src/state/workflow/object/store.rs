@@ -140,3 +140,25 @@ pub(crate) fn get_object(
     let queue = queued.iter().take(RUNS_PAGE_MAX).map(id).collect();
     Ok(GetObjectReply { state, next, queue, queued: queued.len() as u64, promises })
 }
+
+/// Visits service, key and size of each object with state, promises or a queue; of all services if `service` is empty.
+pub(crate) fn each_object(
+    rows: &impl Read,
+    service: &str,
+    mut visit: impl FnMut(&str, &str, ObjectSize),
+) -> Result<(), Fault> {
+    let range = if service.is_empty() { table::ALL } else { prefix_range(&[service.as_bytes(), &[0]].concat()) };
+    let mut last = Vec::new();
+    rows.scan(Table::Objects, range, &mut |key, value| {
+        if let [service, key, part] = key.splitn(3, |byte| *byte == 0).collect::<Vec<_>>()[..]
+            && last != [service, key].join(&0)
+        {
+            last = [service, key].join(&0);
+            // An object's size is its first row, if it has one.
+            let value = if part == [Part::Size as u8] { value } else { &[] };
+            let size = ObjectSize::decode(value).map_err(|error| Fault::because("decode an object's size", error))?;
+            visit(&String::from_utf8_lossy(service), &String::from_utf8_lossy(key), size);
+        }
+        Ok(ControlFlow::Continue(()))
+    })
+}
