@@ -4,6 +4,7 @@
 pub(crate) mod calls;
 pub(crate) mod history;
 pub(crate) mod spans;
+pub(crate) mod tracer;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
@@ -119,7 +120,7 @@ pub struct Metrics {
     pub(crate) spans_dropped: Count,
     pub(crate) history: history::History,
     /// Set at the start of a node that sends traces.
-    pub(crate) tracer: OnceLock<Arc<spans::Tracer>>,
+    pub(crate) tracer: OnceLock<Arc<tracer::Tracer>>,
 }
 
 impl Metrics {

@@ -93,6 +93,7 @@ pub struct NodeBuilder {
     pub(super) answer_budget: u64,
     pub(super) threads: usize,
     pub(super) collector: Option<Channel>,
+    pub(super) sample_ratio: f64,
     pub(super) ingress: Option<Address>,
     pub(super) program: api::Program,
     pub(super) observer: Arc<dyn Observer>,
@@ -133,6 +134,7 @@ impl NodeBuilder {
             answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
             collector: None,
+            sample_ratio: 1.0,
             ingress: None,
             program: api::Program::default(),
             observer: Arc::new(()),
@@ -316,6 +318,13 @@ impl NodeBuilder {
     /// Exports a span for each call and each attempt to an OpenTelemetry collector, by OTLP over gRPC.
     pub fn otlp(mut self, collector: Channel) -> Self {
         self.collector = Some(collector);
+        self
+    }
+
+    /// Records this share of the traces that begin at this node, from 0 to 1. A span with a parent follows the
+    /// parent's decision. The default is 1.
+    pub fn otlp_sample_ratio(mut self, ratio: f64) -> Self {
+        self.sample_ratio = ratio;
         self
     }
 

@@ -60,7 +60,7 @@ use crate::ids::{Address, Incarnation, NodeId};
 use crate::invoker::Invoker;
 use crate::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
 use crate::limits;
-use crate::metrics::spans::Tracer;
+use crate::metrics::tracer::Tracer;
 use crate::server::Server;
 use crate::worker::Worker;
 

@@ -10,7 +10,7 @@ use crate::ids::{ClusterId, NodeId};
 use crate::io::{Channel, ChannelError, Io, TaskHandle};
 use crate::limits::{CERTIFICATE_WARNING, NO_LEADER_PATIENCE, SAMPLE_PERIOD};
 use crate::metrics::Metrics;
-use crate::metrics::spans::Tracer;
+use crate::metrics::tracer::Tracer;
 use crate::proto::v1::cluster_client::ClusterClient;
 use crate::proto::v1::{HeardRequest, StatusRequest};
 use crate::raft::log::Identity;
@@ -63,10 +63,11 @@ async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
 pub(super) fn trace(
     io: &Io,
     collector: Option<Channel>,
+    ratio: f64,
     identity: Identity,
     metrics: &Metrics,
 ) -> Option<(Arc<Tracer>, TaskHandle)> {
-    let tracer = Tracer::new(io, collector?, identity.cluster, identity.id, metrics.spans_dropped.clone());
+    let tracer = Tracer::new(io, collector?, ratio, identity.cluster, identity.id, metrics.spans_dropped.clone());
     let _ = metrics.tracer.set(tracer.clone());
     Some((tracer.clone(), io.spawn.spawn("spans", Box::pin(tracer.run()))))
 }

@@ -87,7 +87,7 @@ impl NodeBuilder {
         }
         let reader = machine.reader();
         let metrics = Metrics::new();
-        let (tracer, sending) = observe::trace(&io, self.collector, identity, &metrics).unzip();
+        let (tracer, sending) = observe::trace(&io, self.collector, self.sample_ratio, identity, &metrics).unzip();
         let setup = Setup {
             io: io.clone(),
             identity,

@@ -49,7 +49,8 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     let handler = io::handler_of(api::worker_routes_on(Some(io.clone()), &service, &health, &metrics));
     let (serving, server) = Serving::start(&io, listener, handler.clone(), 0);
     let keeper = own(&*io.spawn, "log", Keeper { log, spawn: io.spawn.clone() }, 1);
-    let (tracer, sending) = super::observe::trace(&io, builder.collector, identity, &metrics).unzip();
+    let (tracer, sending) =
+        super::observe::trace(&io, builder.collector, builder.sample_ratio, identity, &metrics).unzip();
     let mut tasks = vec![
         server,
         io.spawn.spawn("watch", Box::pin(remote.clone().run())),

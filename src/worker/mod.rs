@@ -53,7 +53,7 @@ use crate::error::{Fault, Reject};
 use crate::ids::{Address, Index, NodeId, Token};
 use crate::io::{Channel, Io, Overlay, TaskHandle};
 use crate::limits::{REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_PAUSE};
-use crate::metrics::spans::Tracer;
+use crate::metrics::tracer::Tracer;
 use crate::proto::v1::{NetworkPeers, Reply, SetWorkerStatus, Task, VolumeWork, WorkerStatus, command::Kind, reply};
 use crate::state::{command, service, task};
 use crate::time::Monotonic;

@@ -105,7 +105,7 @@ impl Shared {
         self.networks.follow(&tasks);
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
-            let span = self.tracer.as_ref().and_then(|_| trace::context(task));
+            let span = self.tracer.as_ref().and_then(|tracer| Some(tracer.sample(trace::context(task)?)));
             launch.env.extend(span.map(|span| (spans::VARIABLE.into(), span.to_string())));
             let has_role = !credential::role_of(task).is_empty();
             let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len()) + usize::from(has_role);

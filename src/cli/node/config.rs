@@ -28,6 +28,10 @@ pub struct Config {
     pub log_level: Option<String>,
     /// Endpoint of the trace collector.
     pub otlp: Option<String>,
+    /// File with the headers for the collector.
+    pub otlp_headers_file: Option<PathBuf>,
+    /// Share of new traces to record.
+    pub otlp_sample_ratio: Option<f64>,
     /// Members of the cluster to join.
     pub join: Option<Vec<String>>,
     /// Found a new cluster if the data directory is empty.

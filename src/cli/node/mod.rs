@@ -7,3 +7,4 @@ mod remembered;
 mod serve;
 pub(super) mod start;
 pub(super) mod stopped;
+mod traces;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::reload::Reloader;
 use super::remembered::Remembered;
 use super::stopped::{check_no_tasks, leave_watchdog};
+use super::traces::Traces;
 use crate::api::Program;
 use crate::api::dashboard::Pages;
 use crate::cli::Failure;
@@ -15,9 +16,9 @@ use crate::cli::access::{Access, ServerTls};
 use crate::controller::History;
 use crate::error::{Context, Fault};
 use crate::ids::Address;
-use crate::io::{Channel, Io, Network as _};
+use crate::io::Io;
 use crate::node::{self, Node, NodeBuilder, Origin};
-use crate::os::{self, Shims, Sockets, Tls};
+use crate::os::{self, Shims};
 use crate::proto::v1::DebugFile;
 use crate::raft::tail::Retention;
 use crate::worker::{Offer, WorkerConfig};
@@ -55,7 +56,7 @@ pub struct Options {
     pub standby: bool,
     pub lease_reads: bool,
     pub format_max: u32,
-    pub otlp: Option<String>,
+    pub traces: Traces,
     pub ingress: Option<Address>,
     pub log_level: Option<String>,
     pub config: Option<PathBuf>,
@@ -86,8 +87,7 @@ pub(in crate::cli) async fn serve(
     if let Some(config) = &options.config {
         reloader.log_level(config.clone());
     }
-    let collector =
-        options.otlp.as_ref().map(|endpoint| collector(endpoint, tls.as_ref())).transpose().map_err(Failure::usage)?;
+    let collector = options.traces.collector(tls.as_ref())?;
     let program = program(data_dir, &options).map_err(Failure::usage)?;
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
@@ -129,7 +129,7 @@ pub(in crate::cli) async fn serve(
         .offer(options.offer)
         .keep_tasks(options.keep_tasks);
     if let Some(collector) = collector {
-        builder = builder.otlp(collector);
+        builder = builder.otlp(collector).otlp_sample_ratio(options.traces.otlp_sample_ratio.unwrap_or(1.0));
     }
     builder = options.ingress.into_iter().fold(builder, NodeBuilder::ingress);
     let advertises = options.advertise.is_some();
@@ -194,22 +194,6 @@ pub(in crate::cli) async fn serve(
     }
     tell!("stopped");
     Ok(())
-}
-
-/// A channel to the collector of traces. It does not carry the cluster's token.
-fn collector(endpoint: &str, tls: Option<&Tls>) -> Result<Channel, String> {
-    let bad =
-        || format!("otlp {endpoint:?}: write the address of a collector's gRPC port, such as http://127.0.0.1:4317");
-    let (scheme, address) = endpoint.split_once("://").unwrap_or(("http", endpoint));
-    let address: Address = address.trim_end_matches('/').parse().map_err(|_| bad())?;
-    let tls = match scheme {
-        "http" => None,
-        "https" => Some(
-            tls.cloned().ok_or_else(|| format!("otlp {endpoint:?}: the collector's authority must be in --tls-ca"))?,
-        ),
-        _ => return Err(bad()),
-    };
-    Ok(Sockets { tls }.connect(&address))
 }
 
 fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use super::config::Config;
 use super::remembered::Remembered;
 use super::serve::{Options, serve};
+use super::traces::Traces;
 use crate::cli::Failure;
 use crate::cli::access::{Access, ServerTls};
 use crate::cli::task::placement::{counted, counted_in_file};
@@ -79,6 +80,8 @@ pub struct Dev {
     /// Send traces to the gRPC port of an OpenTelemetry collector, such as http://127.0.0.1:4317
     #[arg(long, value_name = "ENDPOINT")]
     otlp: Option<String>,
+    #[command(flatten)]
+    traces: Traces,
     /// Range from which services get their dynamic ports [default: 20000-29999]
     #[arg(long, value_parser = port_range, value_name = "FIRST-LAST")]
     service_ports: Option<RangeInclusive<u16>>,
@@ -154,6 +157,8 @@ pub struct Start {
     /// Send traces to the gRPC port of an OpenTelemetry collector, such as http://127.0.0.1:4317
     #[arg(long, env = "CAIRN_OTLP", value_name = "ENDPOINT")]
     otlp: Option<String>,
+    #[command(flatten)]
+    traces: Traces,
     /// Found a new cluster if the data directory is empty
     #[arg(long, conflicts_with = "join", help_heading = CLUSTER)]
     bootstrap: bool,
@@ -291,7 +296,7 @@ impl Dev {
             listen: self.listen,
             advertise: None,
             threads: 1,
-            otlp: self.otlp,
+            traces: Traces { endpoint: self.otlp, ..self.traces },
             ingress: self.ingress,
             log_level: None,
             config: None,
@@ -533,7 +538,11 @@ impl Start {
             listen,
             advertise,
             ingress,
-            otlp: self.otlp.or(config.otlp),
+            traces: Traces {
+                endpoint: self.otlp.or(config.otlp),
+                otlp_headers_file: self.traces.otlp_headers_file.or(config.otlp_headers_file),
+                otlp_sample_ratio: self.traces.otlp_sample_ratio.or(config.otlp_sample_ratio),
+            },
             log_level: config.log_level,
             config: self.config,
             reloads: true,
