@@ -18,11 +18,10 @@ use tonic::metadata::MetadataMap;
 use super::answer::{Answer, PREFIX_BYTES};
 use super::etcd::range_stream::range_stream;
 use super::etcd::{WatchService, kv};
-use super::observe::Observed;
+use super::observe::{CallSpan, Observed};
 use super::{admission, store};
 use crate::io::{Handler, refused};
 use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
-use crate::metrics::spans::Context;
 use crate::proto::etcdserverpb::RANGE_STREAM;
 use crate::server::{Caller, Server, asked_timeout};
 use crate::time::Monotonic;
@@ -34,7 +33,7 @@ pub(super) struct Call {
     pub(super) deadline: Monotonic,
     pub(super) metadata: MetadataMap,
     /// Its span, if this member sends traces.
-    pub(super) span: Option<Context>,
+    pub(super) span: Option<Arc<CallSpan>>,
     body: Body,
 }
 
@@ -109,7 +108,7 @@ impl Call {
     fn new(server: Arc<Server>, caller: Caller, parts: Parts, body: Body) -> Self {
         let metadata = MetadataMap::from_headers(parts.headers);
         let deadline = server.deadline_in(asked_timeout(&metadata));
-        Self { server, caller, deadline, metadata, span: parts.extensions.get().copied(), body }
+        Self { server, caller, deadline, metadata, span: parts.extensions.get().cloned(), body }
     }
 
     /// The message of a call of etcd's protocol.

@@ -35,6 +35,7 @@ fn check_token(caller: &Caller, rejection: &v1::Rejection) -> Result<(), Status>
 pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let mut command: Command = call.message().await?;
     let Call { server, caller, deadline, metadata, span, .. } = call;
+    span.iter().zip(&command.kind).for_each(|(span, kind)| span.name_command(kind));
     forward::check_name(server.identity, &metadata)?;
     command.kind.as_ref().map_or(Ok(()), |kind| check_sender(&server, &caller, kind))?;
     if let Err(reject) = caller.may_propose() {
@@ -52,10 +53,10 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
         })?;
     }
     server.fill_in(&mut command).await?;
-    if let (Some(span), Some(kind)) = (span, &mut command.kind)
+    if let (Some(span), Some(kind)) = (&span, &mut command.kind)
         && server.reader.shared_view().is_ok_and(|view| view.0.format >= format::TRACED)
     {
-        note_span(kind, &span.to_string());
+        note_span(kind, &span.context.to_string());
     }
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
@@ -84,6 +85,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
         workflow::spans::record(&server, command.kind(), reply);
     }
     if let Some(reply::Kind::Rejection(rejection)) = &reply.kind {
+        span.iter().for_each(|span| span.reject());
         check_token(&caller, rejection)?;
     }
     Answer::of(&reply)
@@ -121,10 +123,12 @@ pub(super) async fn pass_on(mut call: Call) -> Result<Answer, Status> {
 }
 
 pub(super) async fn query(mut call: Call) -> Result<Answer, Status> {
-    let query = call.message().await?;
+    let query: v1::QueryRequest = call.message().await?;
+    call.span.iter().zip(&query.kind).for_each(|(span, kind)| span.name_query(kind));
     let mut room = Room::default();
     let reply = call.server.query_within(&mut room, query, &call.caller, call.deadline).await?;
     if let Some(query_reply::Kind::Rejection(rejection)) = &reply.kind {
+        call.span.iter().for_each(|span| span.reject());
         check_token(&call.caller, rejection)?;
     }
     Answer::of_read(&call.server, reply, room).await

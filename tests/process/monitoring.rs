@@ -129,7 +129,7 @@ fn a_trace_leads_from_the_client_through_its_call_to_the_task() {
     let task = collector.span(given.split('-').nth(2).unwrap());
     let call = collector.span(&hex(&task.parent_span_id));
     assert_eq!((&*task.name, &*task.status.unwrap().message), ("task traced", "exit status 3"));
-    assert_eq!((&*call.name, hex(&call.parent_span_id)), ("cairn.v1.Store/Execute", client.clone()));
+    assert_eq!((&*call.name, hex(&call.parent_span_id)), ("SubmitTask", client.clone()));
     assert_eq!([hex(&task.trace_id), hex(&call.trace_id)], [&*trace; 2]);
     for _ in 0..2 {
         let submitted = traced(&["task", "submit", "--name", "same", "--memory", "100000Gi", "--", "true"]);
