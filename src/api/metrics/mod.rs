@@ -2,7 +2,7 @@
 
 mod census;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
@@ -50,16 +50,17 @@ fn answer(text: String, request: &HeaderMap) -> Response {
 /// classic text format knows.
 fn classic(text: &str) -> String {
     let mut classic = String::with_capacity(text.len());
-    let mut counters = BTreeSet::new();
-    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    counters.extend(types.filter_map(|(name, kind)| (kind == "counter").then_some(name)));
+    let types: BTreeMap<_, _> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
     for line in text.lines() {
         let described = ["# HELP ", "# TYPE "].iter().find_map(|start| Some((*start, line.strip_prefix(start)?)));
         match described.and_then(|(start, rest)| Some((start, rest.split_once(' ')?))) {
-            Some((start, (name, rest))) if counters.contains(name) => {
+            Some((start, (name, rest))) if types.get(name) == Some(&"counter") => {
                 classic.extend([start, name, "_total ", rest, "\n"]);
             }
             Some((start, (name, "info"))) => classic.extend([start, name, "_info gauge\n"]),
+            Some((start, (name, help))) if types.get(name) == Some(&"info") => {
+                classic.extend([start, name, "_info ", help, "\n"]);
+            }
             Some(_) => classic.extend([line, "\n"]),
             None if line.starts_with('#') => {}
             None => classic.extend([line, "\n"]),
