@@ -117,6 +117,7 @@ pub mod state;
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod controller;
+mod problems;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod scheduler;
 mod supervisor;

@@ -693,6 +693,10 @@ pub const LEADER_CHANGES_KEPT: usize = 50;
 pub const SPANS_WAITING_MAX: usize = 8_192;
 /// Bytes of its latest log lines that a node keeps for bug reports.
 pub const LOG_LINES_BYTES_KEPT: usize = 256 * 1024;
+/// Problems in one answer, and series of each kind in `cairn_problem`.
+pub(crate) const PROBLEMS_MAX: usize = 1_000;
+/// The text of one.
+pub(crate) const PROBLEM_BYTES_MAX: usize = 1_000;
 /// Workers whose meters one call reads.
 pub(crate) const METERED_WORKERS_MAX: usize = 100;
 /// Attempts in the answer to that call. Each worker gets an equal share, for those with the most memory.

@@ -9,7 +9,7 @@ const FLOORS: &[(usize, &[&str])] = &[
     (0, &["ids", "time", "limits", "error", "entry", "mark", "natural"]),
     (1, &["io", "proto", "metrics"]),
     (2, &["state", "raft"]),
-    (3, &["scheduler", "controller", "supervisor"]),
+    (3, &["scheduler", "controller", "supervisor", "problems"]),
     (4, &["worker"]),
     (5, &["server", "client", "batcher", "pool"]),
     (6, &["api", "workflow", "invoker", "actor", "executor"]),

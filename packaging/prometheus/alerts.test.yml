@@ -13,18 +13,6 @@ tests:
             exp_annotations: { summary: "n1 does not answer. Start it, or see its log." }
   - interval: 1m
     input_series:
-      - { series: 'cairn_raft_has_leader{job="cairn-good",instance="n1"}', values: 1x30 }
-      - { series: 'cairn_raft_has_leader{job="cairn-bad",instance="n1"}', values: 0x30 }
-      - { series: 'cairn_raft_voters{job="cairn-good",instance="n1"}', values: 3x30 }
-      - { series: 'cairn_raft_voters{job="cairn-bad",instance="n1"}', values: 3x30 }
-    alert_rule_test:
-      - alertname: CairnNoLeader
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: critical, job: cairn-bad, instance: n1 }
-            exp_annotations: { summary: "n1 knows no leader. See cairn cluster status." }
-  - interval: 1m
-    input_series:
       - { series: 'cairn_raft_leader_changes_total{job="cairn-good",instance="n1"}', values: 9x30 }
       - { series: 'cairn_raft_leader_changes_total{job="cairn-bad",instance="n1"}', values: 0+1x30 }
     alert_rule_test:
@@ -45,16 +33,6 @@ tests:
             exp_annotations: { summary: "n1 reaches member 2 slowly or not at all." }
   - interval: 1m
     input_series:
-      - { series: 'cairn_peer_lag_entries{job="cairn-good",instance="n1",peer="2"}', values: 10x30 }
-      - { series: 'cairn_peer_lag_entries{job="cairn-bad",instance="n1",peer="2"}', values: 6000x30 }
-    alert_rule_test:
-      - alertname: CairnPeerBehind
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, instance: n1, peer: "2" }
-            exp_annotations: { summary: "Member 2 lacks more than 5000 entries. Check its disk and network." }
-  - interval: 1m
-    input_series:
       - { series: 'cairn_disk_free_bytes{job="cairn-good",instance="n1"}', values: 400x30 }
       - { series: 'cairn_disk_free_bytes{job="cairn-bad",instance="n1"}', values: 250x30 }
       - { series: 'cairn_disk_floor_bytes{job="cairn-good",instance="n1"}', values: 100x30 }
@@ -67,18 +45,6 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: cairn-bad, instance: n1 }
             exp_annotations: { summary: "n1 will soon have no room for a copy of its state. Make room there." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_disk_free_bytes{job="cairn-good",instance="n1"}', values: 101x30 }
-      - { series: 'cairn_disk_free_bytes{job="cairn-bad",instance="n1"}', values: 99x30 }
-      - { series: 'cairn_disk_floor_bytes{job="cairn-good",instance="n1"}', values: 100x30 }
-      - { series: 'cairn_disk_floor_bytes{job="cairn-bad",instance="n1"}', values: 100x30 }
-    alert_rule_test:
-      - alertname: CairnDiskShort
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: critical, job: cairn-bad, instance: n1 }
-            exp_annotations: { summary: "n1 is below its floor of free space. Make room there." }
   - interval: 1m
     input_series:
       - { series: 'cairn_log_write_seconds_bucket{job="cairn-good",instance="n1",le="0.1024"}', values: 0+100x30 }
@@ -109,38 +75,6 @@ tests:
             exp_annotations: { summary: "n1 runs its ticks more than 0.2 s late. It lacks processor time." }
   - interval: 1m
     input_series:
-      - { series: 'cairn_keys_bytes{job="cairn-good",instance="n1"}', values: 79x30 }
-      - { series: 'cairn_keys_bytes{job="cairn-bad",instance="n1"}', values: 81x30 }
-      - { series: 'cairn_keys_quota_bytes{job="cairn-good",instance="n1"}', values: 100x30 }
-      - { series: 'cairn_keys_quota_bytes{job="cairn-bad",instance="n1"}', values: 100x30 }
-    alert_rule_test:
-      - alertname: CairnQuotaNear
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, instance: n1 }
-            exp_annotations: { summary: "Keys take more than 80% of their quota. Compact, or set --history." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_alarms{job="cairn-good",instance="n1"}', values: 0x30 }
-      - { series: 'cairn_alarms{job="cairn-bad",instance="n1"}', values: 1x30 }
-    alert_rule_test:
-      - alertname: CairnAlarmRaised
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: critical, job: cairn-bad }
-            exp_annotations: { summary: "An alarm is raised, and puts are refused. See cairn alarm list." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_certificate_expiry_days{job="cairn-good",instance="n1"}', values: 15x30 }
-      - { series: 'cairn_certificate_expiry_days{job="cairn-bad",instance="n1"}', values: 13x30 }
-    alert_rule_test:
-      - alertname: CairnCertificateExpires
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, instance: n1 }
-            exp_annotations: { summary: "The certificate of n1 expires within 14 days. Replace its files." }
-  - interval: 1m
-    input_series:
       - { series: 'process_open_fds{job="cairn-good",instance="n1"}', values: 79x30 }
       - { series: 'process_open_fds{job="cairn-bad",instance="n1"}', values: 81x30 }
       - { series: 'process_max_fds{job="cairn-good",instance="n1"}', values: 100x30 }
@@ -167,91 +101,153 @@ tests:
             exp_annotations: { summary: "More than 5% of the calls to n1 fail." }
   - interval: 1m
     input_series:
-      - { series: 'cairn_job_failed{job="cairn-good",instance="n1",name="web"}', values: 1 stale }
-      - { series: 'cairn_job_failed{job="cairn-bad",instance="n1",name="web"}', values: 1x30 }
+      - { series: 'cairn_certificate_expiry_days{job="cairn-good",instance="n1"}', values: 15x30 }
+      - { series: 'cairn_certificate_expiry_days{job="cairn-bad",instance="n1"}', values: 13x30 }
     alert_rule_test:
+      - alertname: CairnWorkerCertificateExpires
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, instance: n1 }
+            exp_annotations: { summary: "The certificate of n1 expires within 14 days. Replace its files." }
+  # The list of problems: one cluster for each kind.
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_problem{job="no_leader",instance="n1",kind="no_leader",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="alarm",instance="n1",kind="alarm",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="states_differ",instance="n1",kind="states_differ",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="disk_short",instance="n1",kind="disk_short",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="quota_near",instance="n1",kind="quota_near",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="executor_waits",instance="n1",kind="executor_waits",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="member_unreachable",instance="n1",kind="member_unreachable",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="member_behind",instance="n1",kind="member_behind",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="certificate_expires",instance="n1",kind="certificate_expires",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="worker_offline",instance="n1",kind="worker_offline",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="job_failed",instance="n1",kind="job_failed",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="service_degraded",instance="n1",kind="service_degraded",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="service_failing",instance="n1",kind="service_failing",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="service_blocked",instance="n1",kind="service_blocked",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="service_impaired",instance="n1",kind="service_impaired",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="update_rolled_back",instance="n1",kind="update_rolled_back",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="tasks_wait",instance="n1",kind="tasks_wait",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="runs_stuck",instance="n1",kind="runs_stuck",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="runs_without_host",instance="n1",kind="runs_without_host",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="runs_blocked",instance="n1",kind="runs_blocked",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="runs_failed",instance="n1",kind="runs_failed",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="application_failed",instance="n1",kind="application_failed",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="actor_node_unreachable",instance="n1",kind="actor_node_unreachable",name="x"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: CairnNoLeader
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: no_leader, instance: n1 }
+            exp_annotations: { summary: "n1 knows no leader." }
+      - alertname: CairnAlarmRaised
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: alarm }
+            exp_annotations: { summary: "An alarm is raised, and puts are refused." }
+      - alertname: CairnStatesDiffer
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: states_differ }
+            exp_annotations: { summary: "The members' states differ." }
+      - alertname: CairnDiskShort
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: disk_short, name: x }
+            exp_annotations: { summary: "Member x is below its floor of free space." }
+      - alertname: CairnQuotaNear
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quota_near }
+            exp_annotations: { summary: "Keys take more than 80% of their quota." }
+      - alertname: CairnExecutorWaits
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: executor_waits }
+            exp_annotations: { summary: "Only some members have a version of an executor." }
+      - alertname: CairnMemberUnreachable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: member_unreachable, name: x }
+            exp_annotations: { summary: "Member x does not answer another member." }
+      - alertname: CairnPeerBehind
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: member_behind, name: x }
+            exp_annotations: { summary: "Member x is behind." }
+      - alertname: CairnCertificateExpires
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: certificate_expires, name: x }
+            exp_annotations: { summary: "The certificate of member x expires within 14 days." }
+      - alertname: CairnWorkerOffline
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: worker_offline, name: x }
+            exp_annotations: { summary: "Worker x is offline." }
       - alertname: CairnJobFailed
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, name: web }
-            exp_annotations: { summary: "A run of web has failed, and none has succeeded since. See cairn job status." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_job_instances_missing{job="cairn-good",instance="n1",name="web"}', values: _x15 1x10 }
-      - { series: 'cairn_job_instances_missing{job="cairn-bad",instance="n1",name="web"}', values: 1x30 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: job_failed, name: x }
+            exp_annotations: { summary: "A run of x has failed, and none has succeeded since." }
       - alertname: CairnServiceDegraded
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, name: web }
-            exp_annotations: { summary: "The service web lacks healthy instances. See cairn job status." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_tasks_pending{job="cairn-good",instance="n1"}', values: 0x15 1x10 }
-      - { series: 'cairn_tasks_pending{job="cairn-bad",instance="n1"}', values: 1x30 }
-    alert_rule_test:
-      - alertname: CairnTasksWait
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad }
-            exp_annotations: { summary: "Tasks have waited for a worker for 15 minutes. See cairn task why." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_job_instances_failing{job="cairn-good",instance="n1",name="web"}', values: 1 stale }
-      - { series: 'cairn_job_instances_failing{job="cairn-bad",instance="n1",name="web"}', values: 1x30 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: service_degraded, name: x }
+            exp_annotations: { summary: "x lacks healthy instances." }
       - alertname: CairnServiceFailing
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, name: web }
-            exp_annotations: { summary: "Instances of web keep failing. See cairn job status." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_job_blocked{job="cairn-good",instance="n1",name="web"}', values: _x15 1x10 }
-      - { series: 'cairn_job_blocked{job="cairn-bad",instance="n1",name="web"}', values: 1x30 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: service_failing, name: x }
+            exp_annotations: { summary: "Instances of x keep failing." }
       - alertname: CairnServiceBlocked
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, name: web }
-            exp_annotations: { summary: "An instance of web cannot be replaced or moved. See cairn job status." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_workflow_runs_stuck{job="cairn-good",instance="n1",workflow="orders"}', values: 0x30 }
-      - { series: 'cairn_workflow_runs_stuck{job="cairn-bad",instance="n1",workflow="orders"}', values: 1x30 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: service_blocked, name: x }
+            exp_annotations: { summary: "An instance of x cannot be replaced or moved." }
+      - alertname: CairnServiceImpaired
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: service_impaired, name: x }
+            exp_annotations: { summary: "x has a problem with its VM, volume or templates." }
+      - alertname: CairnUpdateRolledBack
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: update_rolled_back, name: x }
+            exp_annotations: { summary: "An update of x was rolled back." }
+      - alertname: CairnTasksWait
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: tasks_wait, name: x }
+            exp_annotations: { summary: "Tasks of x have waited for a worker for 15 minutes." }
       - alertname: CairnRunsStuck
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
-            exp_annotations: { summary: "Runs of orders are stuck. See cairn workflow list --stuck." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_workflow_runs_hostless{job="cairn-good",instance="n1",workflow="orders"}', values: _x15 1x10 }
-      - { series: 'cairn_workflow_runs_hostless{job="cairn-bad",instance="n1",workflow="orders"}', values: 1x30 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: runs_stuck, name: x }
+            exp_annotations: { summary: "Runs of x are stuck." }
       - alertname: CairnRunsWithoutHost
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
-            exp_annotations: { summary: "No host serves the version of some runs of orders. See cairn workflow list." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_workflow_runs_blocked{job="cairn-good",instance="n1",workflow="orders"}', values: _x15 1x10 }
-      - { series: 'cairn_workflow_runs_blocked{job="cairn-bad",instance="n1",workflow="orders"}', values: 1x30 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: runs_without_host, name: x }
+            exp_annotations: { summary: "No host serves some runs of x." }
       - alertname: CairnRunsBlocked
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
-            exp_annotations: { summary: "Runs of orders wait for a quota, a limit or a permission. See cairn workflow list." }
-  - interval: 1m
-    input_series:
-      - { series: 'cairn_workflow_runs_failed_total{job="cairn-good",instance="n1",workflow="orders"}', values: 3x30 }
-      - { series: 'cairn_workflow_runs_failed_total{job="cairn-bad",instance="n1",workflow="orders"}', values: 0x10 1x20 }
-    alert_rule_test:
+          - exp_labels: { severity: warning, job: runs_blocked, name: x }
+            exp_annotations: { summary: "Runs of x wait for a quota, a limit or a permission." }
       - alertname: CairnRunsFailed
         eval_time: 20m
         exp_alerts:
-          - exp_labels: { severity: warning, job: cairn-bad, workflow: orders }
-            exp_annotations: { summary: "Runs of orders have failed in the last 15 minutes. See cairn workflow list --state failed." }
+          - exp_labels: { severity: warning, job: runs_failed, name: x }
+            exp_annotations: { summary: "Runs of x have failed in the last hour." }
+      - alertname: CairnApplicationFailed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: application_failed, name: x }
+            exp_annotations: { summary: "The application x has failed, or fails a check." }
+      - alertname: CairnActorNodeUnreachable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: actor_node_unreachable, name: x }
+            exp_annotations: { summary: "The actor node x does not answer." }

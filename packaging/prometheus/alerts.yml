@@ -2,16 +2,122 @@
 groups:
   - name: cairn
     rules:
+      # These follow the list of problems, which `cairn cluster status --check` prints with their causes.
+      - alert: CairnNoLeader
+        expr: max by (job, instance) (cairn_problem{kind="no_leader"})
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "{{ $labels.instance }} knows no leader." }
+      - alert: CairnAlarmRaised
+        expr: max by (job) (cairn_problem{kind="alarm"})
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "An alarm is raised, and puts are refused." }
+      - alert: CairnStatesDiffer
+        expr: max by (job) (max_over_time(cairn_problem{kind="states_differ"}[15m]))
+        labels: { severity: critical }
+        annotations: { summary: "The members' states differ." }
+      - alert: CairnDiskShort
+        expr: max by (job, name) (cairn_problem{kind="disk_short"})
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "Member {{ $labels.name }} is below its floor of free space." }
+      - alert: CairnQuotaNear
+        expr: max by (job) (cairn_problem{kind="quota_near"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "Keys take more than 80% of their quota." }
+      - alert: CairnExecutorWaits
+        expr: max by (job) (cairn_problem{kind="executor_waits"})
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "Only some members have a version of an executor." }
+      - alert: CairnMemberUnreachable
+        expr: max by (job, name) (cairn_problem{kind="member_unreachable"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "Member {{ $labels.name }} does not answer another member." }
+      - alert: CairnPeerBehind
+        expr: max by (job, name) (cairn_problem{kind="member_behind"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "Member {{ $labels.name }} is behind." }
+      - alert: CairnCertificateExpires
+        expr: max by (job, name) (cairn_problem{kind="certificate_expires"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The certificate of member {{ $labels.name }} expires within 14 days." }
+      - alert: CairnWorkerOffline
+        expr: max by (job, name) (cairn_problem{kind="worker_offline"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "Worker {{ $labels.name }} is offline." }
+      - alert: CairnJobFailed
+        expr: max by (job, name) (cairn_problem{kind="job_failed"})
+        labels: { severity: warning }
+        annotations: { summary: "A run of {{ $labels.name }} has failed, and none has succeeded since." }
+      - alert: CairnServiceDegraded
+        expr: max by (job, name) (cairn_problem{kind="service_degraded"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.name }} lacks healthy instances." }
+      - alert: CairnServiceFailing
+        expr: max by (job, name) (cairn_problem{kind="service_failing"})
+        labels: { severity: warning }
+        annotations: { summary: "Instances of {{ $labels.name }} keep failing." }
+      - alert: CairnServiceBlocked
+        expr: max by (job, name) (cairn_problem{kind="service_blocked"})
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "An instance of {{ $labels.name }} cannot be replaced or moved." }
+      - alert: CairnServiceImpaired
+        expr: max by (job, name) (cairn_problem{kind="service_impaired"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.name }} has a problem with its VM, volume or templates." }
+      - alert: CairnUpdateRolledBack
+        expr: max by (job, name) (cairn_problem{kind="update_rolled_back"})
+        labels: { severity: warning }
+        annotations: { summary: "An update of {{ $labels.name }} was rolled back." }
+      - alert: CairnTasksWait
+        expr: max by (job, name) (cairn_problem{kind="tasks_wait"})
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "Tasks of {{ $labels.name }} have waited for a worker for 15 minutes." }
+      - alert: CairnRunsStuck
+        expr: max by (job, name) (cairn_problem{kind="runs_stuck"})
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.name }} are stuck." }
+      - alert: CairnRunsWithoutHost
+        expr: max by (job, name) (cairn_problem{kind="runs_without_host"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "No host serves some runs of {{ $labels.name }}." }
+      - alert: CairnRunsBlocked
+        expr: max by (job, name) (cairn_problem{kind="runs_blocked"})
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.name }} wait for a quota, a limit or a permission." }
+      - alert: CairnRunsFailed
+        expr: max by (job, name) (cairn_problem{kind="runs_failed"})
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.name }} have failed in the last hour." }
+      - alert: CairnApplicationFailed
+        expr: max by (job, name) (cairn_problem{kind="application_failed"})
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "The application {{ $labels.name }} has failed, or fails a check." }
+      - alert: CairnActorNodeUnreachable
+        expr: max by (job, name) (cairn_problem{kind="actor_node_unreachable"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "The actor node {{ $labels.name }} does not answer." }
+      # These need a history, or the scrape of each node.
       - alert: CairnMemberDown
         expr: up{job=~".*cairn.*"} == 0
         for: 2m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} does not answer. Start it, or see its log." }
-      - alert: CairnNoLeader
-        expr: cairn_raft_has_leader == 0 and cairn_raft_voters > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations: { summary: "{{ $labels.instance }} knows no leader. See cairn cluster status." }
       - alert: CairnLeaderChangesOften
         expr: increase(cairn_raft_leader_changes_total[15m]) > 4
         for: 5m
@@ -22,21 +128,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} reaches member {{ $labels.peer }} slowly or not at all." }
-      - alert: CairnPeerBehind
-        expr: cairn_peer_lag_entries > 5000
-        for: 5m
-        labels: { severity: warning }
-        annotations: { summary: "Member {{ $labels.peer }} lacks more than 5000 entries. Check its disk and network." }
       - alert: CairnDiskLow
         expr: cairn_disk_free_bytes < 2 * cairn_disk_floor_bytes + cairn_state_file_bytes
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} will soon have no room for a copy of its state. Make room there." }
-      - alert: CairnDiskShort
-        expr: cairn_disk_free_bytes < cairn_disk_floor_bytes
-        for: 1m
-        labels: { severity: critical }
-        annotations: { summary: "{{ $labels.instance }} is below its floor of free space. Make room there." }
       - alert: CairnDiskSlow
         expr: histogram_quantile(0.99, rate(cairn_log_write_seconds_bucket[5m])) > 0.5
         for: 10m
@@ -47,21 +143,6 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} runs its ticks more than 0.2 s late. It lacks processor time." }
-      - alert: CairnQuotaNear
-        expr: cairn_keys_bytes > 0.8 * cairn_keys_quota_bytes
-        for: 5m
-        labels: { severity: warning }
-        annotations: { summary: "Keys take more than 80% of their quota. Compact, or set --history." }
-      - alert: CairnAlarmRaised
-        expr: max by (job) (cairn_alarms) > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations: { summary: "An alarm is raised, and puts are refused. See cairn alarm list." }
-      - alert: CairnCertificateExpires
-        expr: cairn_certificate_expiry_days < 14
-        for: 5m
-        labels: { severity: warning }
-        annotations: { summary: "The certificate of {{ $labels.instance }} expires within 14 days. Replace its files." }
       - alert: CairnDescriptorsScarce
         expr: process_open_fds > 0.8 * process_max_fds and cairn_raft_term
         for: 5m
@@ -74,44 +155,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "More than 5% of the calls to {{ $labels.instance }} fail." }
-      - alert: CairnJobFailed
-        expr: max by (job, name) (cairn_job_failed) > 0
+      - alert: CairnWorkerCertificateExpires
+        expr: cairn_certificate_expiry_days < 14 unless cairn_raft_voters
+        for: 5m
         labels: { severity: warning }
-        annotations: { summary: "A run of {{ $labels.name }} has failed, and none has succeeded since. See cairn job status." }
-      - alert: CairnServiceDegraded
-        expr: max by (job, name) (cairn_job_instances_missing) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations: { summary: "The service {{ $labels.name }} lacks healthy instances. See cairn job status." }
-      - alert: CairnServiceFailing
-        expr: max by (job, name) (cairn_job_instances_failing) > 0
-        labels: { severity: warning }
-        annotations: { summary: "Instances of {{ $labels.name }} keep failing. See cairn job status." }
-      - alert: CairnServiceBlocked
-        expr: max by (job, name) (cairn_job_blocked) > 0
-        for: 15m
-        labels: { severity: warning }
-        annotations: { summary: "An instance of {{ $labels.name }} cannot be replaced or moved. See cairn job status." }
-      - alert: CairnTasksWait
-        expr: max by (job) (cairn_tasks_pending) > 0
-        for: 15m
-        labels: { severity: warning }
-        annotations: { summary: "Tasks have waited for a worker for 15 minutes. See cairn task why." }
-      - alert: CairnRunsStuck
-        expr: max by (job, workflow) (cairn_workflow_runs_stuck) > 0
-        labels: { severity: warning }
-        annotations: { summary: "Runs of {{ $labels.workflow }} are stuck. See cairn workflow list --stuck." }
-      - alert: CairnRunsWithoutHost
-        expr: max by (job, workflow) (cairn_workflow_runs_hostless) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations: { summary: "No host serves the version of some runs of {{ $labels.workflow }}. See cairn workflow list." }
-      - alert: CairnRunsBlocked
-        expr: max by (job, workflow) (cairn_workflow_runs_blocked) > 0
-        for: 15m
-        labels: { severity: warning }
-        annotations: { summary: "Runs of {{ $labels.workflow }} wait for a quota, a limit or a permission. See cairn workflow list." }
-      - alert: CairnRunsFailed
-        expr: max by (job, workflow) (increase(cairn_workflow_runs_failed_total[15m])) > 0
-        labels: { severity: warning }
-        annotations: { summary: "Runs of {{ $labels.workflow }} have failed in the last 15 minutes. See cairn workflow list --state failed." }
+        annotations: { summary: "The certificate of {{ $labels.instance }} expires within 14 days. Replace its files." }

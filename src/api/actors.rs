@@ -22,7 +22,7 @@ use crate::proto::v1::{
     ListActorsReply, NodeControl, NodeControlReply, NodeReport, NodeReports, SelectNodes,
 };
 use crate::server::forward::not_done;
-use crate::server::{Caller, Server};
+use crate::server::{Caller, Server, internal};
 use crate::state::actor::{self, APPLICATIONS, ActorAddress, DIRECTORY, INBOXES, NODES, NodeEntry, check_name};
 use crate::state::auth::{DASHBOARD_ROLE, Rights};
 use crate::state::kv::{Store, prefix_end};
@@ -185,6 +185,21 @@ impl ActorsService {
                 all.await?
             }
         };
+        Ok(Response::new(NodeReports { nodes: self.ask_nodes(targets, deadline).await }))
+    }
+
+    /// The reports of all nodes that this member's own state lists.
+    pub(super) async fn all_reports(&self) -> Result<Vec<NodeReport>, Status> {
+        let targets = {
+            let (head, rows) = self.server.reader.view().map_err(internal)?;
+            let nodes = actor::nodes(&Store::of(&head, &rows));
+            let nodes = nodes.map_err(|_| Status::unavailable("the directory of actors cannot be read; ask again"))?;
+            nodes.iter().map(|node| (node.clone(), actor::member_ticket(&head, node))).collect()
+        };
+        Ok(self.ask_nodes(targets, self.server.io.clock.now() + REPORT_TIMEOUT).await)
+    }
+
+    async fn ask_nodes(&self, targets: Vec<Target>, deadline: Monotonic) -> Vec<NodeReport> {
         let report = |target: Target| async move {
             let NodeEntry { name, incarnation, record, .. } = target.0.clone();
             let until = deadline.min(self.server.io.clock.now() + REPORT_TIMEOUT);
@@ -193,8 +208,10 @@ impl ActorsService {
             let own = own.unwrap_or_else(|unreachable| NodeReport { unreachable, ..NodeReport::default() });
             NodeReport { name, incarnation, address: record.address, kinds: record.kinds, ..own }
         };
-        let nodes = stream::iter(targets).map(report).buffered(REPORTS_AT_ONCE).collect().await;
-        Ok(Response::new(NodeReports { nodes }))
+        // In order, one silent node would hold up those behind it.
+        let mut nodes: Vec<_> = stream::iter(targets).map(report).buffer_unordered(REPORTS_AT_ONCE).collect().await;
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        nodes
     }
 
     async fn change(

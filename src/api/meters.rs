@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tonic::{Code, Request, Response, Status};
 
-use crate::client::troubles::explained;
 use crate::ids::NodeId;
 use crate::io::{Io, Launcher, as_member};
 use crate::limits::{METERED_ATTEMPTS_MAX, METERED_WORKERS_MAX};
+use crate::problems::members::explained;
 use crate::proto::v1::meters_client::MetersClient;
 use crate::proto::v1::meters_server::Meters;
 use crate::proto::v1::{AttemptReading, Head, MeterReadings, NamespacePermission, ReadMeters, WorkerReading};

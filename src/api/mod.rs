@@ -20,6 +20,7 @@
 //! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
 //! | `observe` | metrics and spans of all calls |
 //! | `dashboard`, `operator` | the files of the dashboard; what it and `cairn debug` ask |
+//! | `survey` | the list of problems, for those and for `metrics` |
 //! | `etcd` | etcd's clients |
 
 mod actors;
@@ -45,6 +46,7 @@ mod peer;
 mod probe;
 mod reach;
 mod store;
+mod survey;
 mod tuples;
 mod volumes;
 mod worker_only;
@@ -126,11 +128,13 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
     let peer =
         PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let actors = actors::ActorsService::new(node.clone());
+    let surveyor = survey::Surveyor::new(node.clone(), actors.clone());
     let lock = etcd::LockService::new(node.clone());
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(peer)
         .add_service(OperatorServer::new(operator::OperatorService {
             server: node.clone(),
+            surveyor: surveyor.clone(),
             diagnostics: program.diagnostics,
         }))
         .add_service(LeaseServer::new(etcd::LeaseService::new(node.clone())))
@@ -164,8 +168,9 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         .add_service(TuplesServer::new(tuples::TuplesService(node.clone())))
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
-    let plain =
-        metrics::route(node.clone()).merge(probe::routes(node.clone())).merge(workflow::http::routes(node.clone()));
+    let plain = metrics::route(node.clone(), surveyor)
+        .merge(probe::routes(node.clone()))
+        .merge(workflow::http::routes(node.clone()));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
     let calls = dispatch::handler(node.clone(), events_max, handler_of(routes.into()));
     let services = routes_of(calls.clone()).into_axum_router();

@@ -376,7 +376,7 @@ enum Command {
     },
     /// Show the cluster's status and manage its members
     #[command(
-        after_help = "Examples:\n  cairn cluster status -o json\n  cairn cluster transfer-leader 2\n  cairn cluster remove 3"
+        after_help = "Examples:\n  cairn cluster status -o json\n  cairn cluster status --check\n  cairn cluster transfer-leader 2\n  cairn cluster remove 3"
     )]
     Cluster {
         #[command(flatten)]
@@ -496,7 +496,7 @@ pub fn main() -> i32 {
             Command::Elect { connection, elect } => elect.run(&connection).await,
             Command::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Bench { connection, load } => load.run(&connection).await.map(|()| 0),
-            Command::Cluster { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Cluster { connection, command } => command.run(&connection).await,
             Command::Beside { .. } => {
                 unreachable!("handled before the runtime was made")
             }

@@ -18,8 +18,8 @@ mod lock;
 mod maintenance;
 mod networks;
 mod objects;
+mod overview;
 mod tasks;
-pub(crate) mod troubles;
 mod tuples;
 mod volumes;
 pub(crate) mod wasm;
@@ -336,7 +336,7 @@ impl Client {
         };
         let answers = members.iter().map(|member| {
             let answer = self.io.clock.timeout(ASK_TIMEOUT, ask(member));
-            async move { (NodeId(member.id), troubles::explained(answer.await)) }
+            async move { (NodeId(member.id), crate::problems::members::explained(answer.await)) }
         });
         // Each question takes a socket, and a cluster may have thousands of workers.
         futures_util::stream::iter(answers.collect::<Vec<_>>()).buffer_unordered(ASKED_AT_ONCE).collect().await

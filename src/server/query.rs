@@ -356,7 +356,8 @@ impl Query for v1::GetRun {
         if !rights.holds(DASHBOARD_ROLE) {
             rights.read(&workflow::path(&self.workflow, &self.id), b"").or_else(|_| rights.write(&start, &end))?;
         }
-        Ok(workflow::get(head, rows, self)?)
+        let may_change = rights.write(&workflow::path(&self.workflow, &self.id), b"").is_ok();
+        Ok(v1::GetRunReply { may_change, ..workflow::get(head, rows, self)? })
     }
 }
 

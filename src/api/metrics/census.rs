@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use crate::error::Fault;
 use crate::io::Io;
-use crate::limits::{FAILURES_APART, UPDATE_FAILURES};
+use crate::limits::PROBLEMS_MAX;
 use crate::metrics::{Labelled, Streams};
+use crate::problems::{Kind, Problem, keeps_failing};
 use crate::proto::v1::{Head, JobSummary, ListJobs, RunPhase, Task, TaskPhase};
 use crate::server::Server;
 use crate::state::table::{self, Table, View};
@@ -77,6 +78,19 @@ impl Census {
         census.count_runs(&rows)?;
         census.count_addresses(&rows)?;
         Ok(census)
+    }
+
+    pub(super) fn with_problems(mut self, problems: &[Problem]) -> Self {
+        let family = Family::<[(&str, String); 3], Gauge>::default();
+        for kind in Kind::ALL {
+            // Each subject's names are checked, and need no escaping.
+            for Problem { subject, name, .. } in problems.iter().filter(|it| it.kind == *kind).take(PROBLEMS_MAX) {
+                let labels = [("kind", kind.name()), ("subject", subject.name()), ("name", name)];
+                family.get_or_create(&labels.map(|(label, value)| (label, value.into()))).set(1);
+            }
+        }
+        self.0.register("problem", "1 for each problem that `cairn cluster status` lists", family);
+        self
     }
 
     /// The text in the OpenMetrics format, without its end mark.
@@ -209,15 +223,4 @@ impl Census {
         self.add("job_instances_missing", "Healthy instances that each degraded service lacks", "name", missing);
         Ok(())
     }
-}
-
-/// Whether an instance has failed again and again, and has not stayed healthy since.
-fn keeps_failing(task: &Task, now: ClusterTime) -> bool {
-    let Some(instance) = task.instance.as_ref().filter(|it| it.retired_ms == 0 && !task::is_ended(task)) else {
-        return false;
-    };
-    let started = task::current(task).map_or(0, |attempt| attempt.started_ms);
-    let has_recovered =
-        instance.healthy && now.since(ClusterTime(instance.health_since_ms.max(started))) >= FAILURES_APART;
-    task.failures >= UPDATE_FAILURES && !has_recovered
 }

@@ -13,17 +13,19 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 
 use self::census::Census;
+use super::survey::Surveyor;
 use crate::error::Fault;
 use crate::io::Io;
 use crate::metrics::Metrics;
+use crate::problems::Problem;
 use crate::server::Server;
 
 /// The path.
 pub const METRICS: &str = "/metrics";
 
 /// The route of a member.
-pub fn route(node: Arc<Server>) -> Router {
-    Router::new().route(METRICS, get(show)).with_state(node)
+pub(super) fn route(node: Arc<Server>, surveyor: Arc<Surveyor>) -> Router {
+    Router::new().route(METRICS, get(show)).with_state((node, surveyor))
 }
 
 /// The route of a worker without state: what concerns log and state stays at zero.
@@ -69,9 +71,10 @@ fn classic(text: &str) -> String {
     classic
 }
 
-async fn show(State(node): State<Arc<Server>>, request: HeaderMap) -> Response {
+async fn show(State((node, surveyor)): State<(Arc<Server>, Arc<Surveyor>)>, request: HeaderMap) -> Response {
     let member = node.clone();
-    match node.readers.run(move |_| text(&member)).await {
+    let survey = surveyor.for_scrape().await;
+    match node.readers.run(move |_| text(&member, survey.as_ref().map_or(&[], |it| &it.findings.problems))).await {
         Ok(Ok(text)) => answer(text, &request),
         Ok(Err(fault)) => (StatusCode::INTERNAL_SERVER_ERROR, fault.to_string()).into_response(),
         Err(status) => (StatusCode::SERVICE_UNAVAILABLE, status.message().to_owned()).into_response(),
@@ -79,7 +82,7 @@ async fn show(State(node): State<Arc<Server>>, request: HeaderMap) -> Response {
 }
 
 /// All metrics of a member, in the OpenMetrics format. For the pool.
-pub(super) fn text(node: &Server) -> Result<String, Fault> {
+pub(super) fn text(node: &Server, problems: &[Problem]) -> Result<String, Fault> {
     let (head, _) = node.reader.view()?;
     let metrics = &node.metrics;
     for (level, value) in [
@@ -95,7 +98,7 @@ pub(super) fn text(node: &Server) -> Result<String, Fault> {
     ] {
         level.set(i64::try_from(value).unwrap_or(i64::MAX));
     }
-    Ok(Census::of_member(node)?.text() + &metrics.text_with(node.io.spawn.process()))
+    Ok(Census::of_member(node)?.with_problems(problems).text() + &metrics.text_with(node.io.spawn.process()))
 }
 
 #[cfg(test)]

@@ -7,15 +7,18 @@ use crate::cli::output;
 use crate::cli::units::{self, bytes_text};
 use crate::cli::{Connection, Failure, Output};
 use crate::client::Client;
-use crate::client::troubles::{is_from, troubles};
 use crate::ids::{Address, NodeId};
-use crate::proto::v1::{Member, MemberRole, StatusReply};
+use crate::proto::v1::{Member, StatusReply};
 use crate::state::member::is_server;
 
 #[derive(Subcommand)]
 pub enum Cluster {
-    /// Show the leader, the term, and each member's role, health, log position and version
-    Status,
+    /// Show what is wrong, the leader, and each member's role, health, log position and version
+    Status {
+        /// Print only the problems, and exit with 1 if there is one
+        #[arg(long)]
+        check: bool,
+    },
     /// Reserve a member id for a node that will join from an address
     ///
     /// This is optional, as `etcdctl member add` is here: a node can join without it.
@@ -59,16 +62,10 @@ pub enum Cluster {
 }
 
 impl Cluster {
-    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
         match (self, connection.output) {
-            (Self::Status, output) => {
-                let (status, each, troubles) = survey(&client).await?;
-                match output {
-                    Output::Json => output::json(&output::status_json(&status, &each, &troubles)),
-                    _ => output::status_table(output, &status, &each, &troubles),
-                }
-            }
+            (Self::Status { check }, output) => return super::status::run(&client, *check, output).await,
             (Self::Add { address, standby }, output) => {
                 let id = client.expect_member(address, *standby).await?;
                 let document = json!({ "id": id.0, "address": address.as_str() });
@@ -116,23 +113,8 @@ impl Cluster {
             }
             (Self::Defragment { ids }, output) => defragment(&client, ids, output).await?,
         }
-        Ok(())
+        Ok(0)
     }
-}
-
-/// Fetches the cluster's status and each member's own, and derives the problems that they show.
-pub(in crate::cli) async fn survey(client: &Client) -> Result<(StatusReply, output::Each, Vec<String>), Failure> {
-    let status = client.status().await?;
-    let rows = status.members.iter().filter_map(|row| row.member.clone());
-    let live: Vec<_> = rows.filter(|member| member.role() != MemberRole::Removed).collect();
-    let answers = client.ask_addresses(&live).await;
-    let troubles =
-        troubles(&status, &answers.iter().map(|(id, answer)| (*id, answer.as_ref().map(|(_, own)| own))).collect());
-    let each = answers
-        .into_iter()
-        .map(|(id, answer)| (id, answer.ok().filter(|(_, own)| is_from(id, &status, own))))
-        .collect();
-    Ok((status, each, troubles))
 }
 
 /// Defragments the members' databases, one member at a time.

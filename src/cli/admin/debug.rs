@@ -8,7 +8,6 @@ use flate2::{Compression, write::GzEncoder};
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::cluster;
 use crate::cli::{Connection, Failure, output};
 use crate::error::Context;
 use crate::os;
@@ -33,7 +32,9 @@ impl Debug {
     pub(in crate::cli) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let Self::Bundle { file } = self;
         let client = connection.client()?;
-        let (status, each, troubles) = cluster::survey(&client).await?;
+        let status = client.status().await?;
+        let (each, troubles) = super::status::probe(&client, &status).await;
+        let troubles = super::status::texts(&troubles);
         let mut files = vec![
             ("client-version.txt".to_owned(), format!("cairn {}\n", env!("CARGO_PKG_VERSION"))),
             ("status.json".to_owned(), format!("{:#}\n", output::status_json(&status, &each, &troubles))),

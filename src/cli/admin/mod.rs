@@ -7,6 +7,7 @@ pub(super) mod cluster;
 pub(super) mod debug;
 pub(super) mod namespace;
 pub(super) mod snapshot;
+mod status;
 pub(super) mod token;
 pub(super) mod volume;
 pub(super) mod worker;

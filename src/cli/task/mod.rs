@@ -22,8 +22,9 @@ use super::{Connection, Failure, Output};
 use crate::client::Client;
 use crate::ids::TaskId;
 use crate::os;
+pub(super) use crate::problems::exit_text;
 use crate::proto::v1::{
-    Attempt, Exit, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec, exit::Reason, get_task::By,
+    Attempt, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec, exit::Reason, get_task::By,
 };
 use crate::scheduler::LIMITS;
 use crate::state::task::{OUT_OF_MEMORY, current, is_ended};
@@ -342,26 +343,6 @@ pub(super) fn phase_name(phase: TaskPhase) -> &'static str {
 fn phase_text(task: &Task) -> String {
     let stopping = if (task.stop_wanted || task.preempted_by > 0) && !is_ended(task) { ", stopping" } else { "" };
     format!("{}{stopping}", phase_name(task.phase()))
-}
-
-pub(super) fn exit_text(exit: &Exit) -> String {
-    let how = match exit.reason() {
-        Reason::Exited => "exited",
-        Reason::TimedOut => "ran into its time limit",
-        Reason::Stopped => "stopped",
-        Reason::Drained => "ended because its worker went down in order",
-        Reason::Suspended => "suspended",
-        Reason::LeaseEnded => "ended because its worker lost touch with the cluster",
-        Reason::NotStarted => "could not be started",
-        Reason::Unhealthy => "stopped because it stayed unhealthy",
-        Reason::Preempted => "preempted, and ended",
-        Reason::Lost => "lost",
-        Reason::Unspecified => "ended",
-    };
-    let code = exit.code.map(|code| format!(" with status {code}")).unwrap_or_default();
-    let signal = exit.signal.map(|signal| format!(" by signal {signal}")).unwrap_or_default();
-    let message = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
-    format!("{how}{code}{signal}{message}")
 }
 
 fn task_row(task: &Task) -> Vec<String> {

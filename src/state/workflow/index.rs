@@ -4,6 +4,7 @@
 //! | tag in `RunIndexes` | key | value |
 //! |---|---|---|
 //! | `Stuck`, `Blocked`, `Queued` | workflow, a zero byte, run | the run's key |
+//! | `Failed` | calendar time of the end, run | the run's key |
 //! | `Suspect` | host, whether the run is on trial, the change at which it started, run | the run's key |
 //! | `Cancelling` | the run's key | whether by force |
 //! | `TaskWaiter` | task, run, call | the run's key |
@@ -25,6 +26,7 @@ pub(super) enum Tag {
     TaskWaiter = 6,
     SignalKey = 7,
     SignalOrder = 8,
+    Failed = 9,
 }
 
 impl Tag {
@@ -55,6 +57,9 @@ pub(super) fn of(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
     }
     keys.extend((run.state() == RunState::Stuck).then(|| named(Tag::Stuck)));
     keys.extend((is_running && !run.blocked.is_empty()).then(|| named(Tag::Blocked)));
+    if super::is_reported_failure(run) {
+        keys.push((Table::RunIndexes, Tag::Failed.key(&[&number_key(run.ended_at_ms), &number])));
+    }
     if is_running && run.host > 0 && run.losses > 0 && !run.idle {
         let is_on_trial = [u8::from(quarantine::is_on_trial(run))];
         let key = Tag::Suspect.key(&[&number_key(run.host), &is_on_trial, &number_key(run.marked), &number]);

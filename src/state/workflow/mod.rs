@@ -53,7 +53,7 @@ pub(super) use effect::on_task_ended;
 pub use host::check_host;
 pub(super) use host::keep_host;
 pub(crate) use quarantine::is_on_trial;
-pub(crate) use query::{Counts, counts, entry, matches, range_of};
+pub(crate) use query::{Counts, Indexed, counts, entry, indexed, matches, range_of};
 pub use query::{changed, entries, get, has_host, list};
 pub use record::check_records;
 pub(crate) use record::needs_protocol;

@@ -60,7 +60,7 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
         entry.name = super::operation_text(&operation);
         entry.answer = operation.answer;
     }
-    Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)) })
+    Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)), may_change: false })
 }
 
 /// The keys of a workflow's runs, or for an empty name of all.
@@ -170,4 +170,35 @@ pub(crate) fn counts(rows: &impl Read) -> Result<BTreeMap<String, Counts>, Fault
     count(Table::RunIndexes, &Tag::Stuck.key(&[]), |counts| &mut counts.stuck)?;
     count(Table::RunIndexes, &Tag::Blocked.key(&[]), |counts| &mut counts.blocked)?;
     Ok(all)
+}
+
+/// Runs that an index lists.
+#[derive(Clone, Copy)]
+pub(crate) enum Indexed {
+    Stuck,
+    Hostless,
+    Blocked,
+    /// From this calendar time on.
+    FailedSince(u64),
+}
+
+/// For each workflow with such runs: their number, and the last of them.
+pub(crate) fn indexed(rows: &impl Read, which: Indexed) -> Result<Vec<(u64, Run)>, Fault> {
+    let (table, range) = match which {
+        Indexed::Stuck => (Table::RunIndexes, Tag::Stuck.range(&[])),
+        Indexed::Hostless => (Table::RunsWaiting, table::ALL),
+        Indexed::Blocked => (Table::RunIndexes, Tag::Blocked.range(&[])),
+        Indexed::FailedSince(ms) => {
+            (Table::RunIndexes, (Bound::Included(Tag::Failed.key(&[&number_key(ms)])), Tag::Failed.range(&[]).1))
+        }
+    };
+    let mut found = BTreeMap::<Vec<u8>, (u64, Vec<u8>)>::new();
+    rows.scan(table, range, &mut |_, key| {
+        let (count, last) = found.entry(key.split(|byte| *byte == 0).next().unwrap_or_default().into()).or_default();
+        *count += 1;
+        key.clone_into(last);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let load = |(count, key): (u64, Vec<u8>)| Ok((count, table::find(rows, Table::Runs, &key)?.unwrap_or_default()));
+    found.into_values().map(load).collect()
 }

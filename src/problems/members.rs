@@ -1,7 +1,8 @@
-//! Diagnoses cluster problems and suggests remedies, for `cairn cluster status` and the dashboard.
+//! The problems that the members' statuses show.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::{Kind, Problem, Subject};
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
@@ -20,10 +21,11 @@ pub(crate) fn explained<T>(answer: Result<Result<T, tonic::Status>, Elapsed>) ->
 
 /// The most unreachable members to list; a cluster may have a thousand workers.
 const SILENT_MAX: usize = 5;
+const BEHIND_ENTRIES: u64 = 5_000;
 
 /// Lists the problems shown by one member's `status` and by `answers`, the result of probing each member's address.
-pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusReply, &String>>) -> Vec<String> {
-    let mut troubles = Vec::new();
+pub(crate) fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusReply, &String>>) -> Vec<Problem> {
+    let mut problems = Vec::new();
     let members = status.members.iter().filter_map(|row| row.member.as_ref());
     let voters: Vec<_> =
         members.clone().filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
@@ -35,66 +37,96 @@ pub(crate) fn troubles(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&
         voters.iter().filter(is_up).count()
     );
     if status.leader == 0 && !voters.is_empty() {
-        troubles.push(format!(
+        let text = format!(
             "No leader: {count}. Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
              --serializable), stop all members, and begin a new cluster from it: cairn snapshot restore"
-        ));
+        );
+        problems.push(Problem::new(Kind::NoLeader, Subject::Member, "", text));
     }
     let joined = members.filter(|member| member.role() != MemberRole::Expected);
     for (member, why) in
         joined.filter_map(|member| Some((member, answers.get(&NodeId(member.id))?.err()?))).take(SILENT_MAX)
     {
         let (id, address) = (member.id, &member.address);
-        troubles.push(format!(
+        let (kind, subject) = match is_server(member) {
+            true => (Kind::MemberUnreachable, Subject::Member),
+            false => (Kind::WorkerOffline, Subject::Worker),
+        };
+        let text = format!(
             "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token."
-        ));
+        );
+        problems.push(Problem::new(kind, subject, id, text));
     }
     let revoked = status.members.iter().filter(|row| row.is_revoked).filter_map(|row| row.member.as_ref());
     for id in revoked.filter(|member| member.role() == MemberRole::Worker).map(|member| member.id).take(SILENT_MAX) {
-        troubles.push(format!(
+        let text = format!(
             "The credential of worker {id} is revoked, so it gets no tasks. Restart it with a new join token (cairn token \
              create --worker), or remove it: cairn cluster remove {id}"
-        ));
+        );
+        problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
     }
     for (id, own) in answers.iter().filter_map(|(id, answer)| Some((id, answer.ok()?))) {
         if own.cluster_id != status.cluster_id {
-            troubles.push(format!(
+            let text = format!(
                 "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
                  --bootstrap. Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and start it with --join.",
                 ClusterId(own.cluster_id).hex()
-            ));
+            );
+            problems.push(Problem::new(Kind::MemberUnreachable, Subject::Member, id, text));
         }
         if !is_from(*id, status, own) {
             continue;
         }
         if let Some(free) = own.short_of_space {
             let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };
-            troubles
-                .push(format!("Member {id} is short of space, with {} MiB free: {what}. Make room there, or delete keys, compact and defragment.", free >> 20));
+            let text = format!(
+                "Member {id} is short of space, with {} MiB free: {what}. Free space there, or delete keys, compact and defragment.",
+                free >> 20
+            );
+            problems.push(Problem::new(Kind::DiskShort, Subject::Member, id, text));
         }
         if let Some(seconds) =
             own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())
         {
             let when = if seconds < 0 { "has expired".into() } else { format!("expires in {} hours", seconds / 3_600) };
-            troubles
-                .push(format!("The certificate of member {id} {when}. Replace its files: the member reloads them."));
+            let text = format!("The certificate of member {id} {when}. Replace its files: the member reloads them.");
+            problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, text));
         }
     }
     let own = answers.iter().filter_map(|(id, answer)| answer.ok().filter(|own| is_from(*id, status, own)));
     let servers: Vec<&StatusReply> = own.filter(|own| own.applied_index > 0).collect();
-    troubles.extend(divergence(&servers));
-    troubles.extend(waiting_executors(status, &servers));
+    problems.extend(divergence(&servers).map(|text| Problem::new(Kind::StatesDiffer, Subject::Member, "", text)));
+    let waiting = waiting_executors(status, &servers).into_iter();
+    problems.extend(waiting.map(|text| Problem::new(Kind::ExecutorWaits, Subject::Member, "", text)));
     if status.alarms_no_space > 0 {
-        troubles.push(
-            "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
-             disarm"
-                .into(),
-        );
+        let text = "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
+             disarm";
+        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", text));
     }
     if status.alarms_corrupt > 0 {
-        troubles.push("The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list".into());
+        let text = "The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list";
+        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", text));
     }
-    troubles
+    problems
+}
+
+/// Warns of a member that lags, and of keys near their quota. `servers` are the members that have answered.
+pub(crate) fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
+    let Some(leader) = servers.iter().find(|own| own.id == own.leader) else { return Vec::new() };
+    let mut problems = Vec::new();
+    for StatusReply { id, applied_index, leader: known, .. } in servers {
+        let text = match leader.commit_index.saturating_sub(*applied_index) {
+            lag @ BEHIND_ENTRIES.. => format!("Member {id} is {lag} entries behind. Check its disk and network."),
+            _ if *known == 0 => format!("Member {id} does not hear the leader. Check its network."),
+            _ => continue,
+        };
+        problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
+    }
+    if leader.keys_bytes > leader.keys_quota / 5 * 4 && leader.alarms_no_space == 0 {
+        let text = "Keys take more than 80% of their quota. Compact, or set --history.";
+        problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", text));
+    }
+    problems
 }
 
 /// Finds members whose digests differ at the same index. A caller who may not see digests gets 0.
@@ -103,7 +135,9 @@ fn divergence(servers: &[&StatusReply]) -> Option<String> {
     shown().find_map(|one| {
         let peers = || shown().filter(|other| other.applied_index == one.applied_index);
         peers().find(|other| other.digest != one.digest)?;
-        let digests: Vec<_> = peers().map(|own| format!("member {} has {:016x}", own.id, own.digest)).collect();
+        // Every user sees this text, and only root may see digests.
+        let state = |own: &StatusReply| 1 + peers().take_while(|other| other.digest != own.digest).count();
+        let digests: Vec<_> = peers().map(|own| format!("member {} has state {}", own.id, state(own))).collect();
         Some(format!(
             "The members' states differ at index {}: {}. An executor may be nondeterministic, or may have changed without a \
              new version. Fix it, save a backup of the member whose answers are right, and restore that.",

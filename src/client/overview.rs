@@ -1,0 +1,42 @@
+//! Client calls for the list of problems, and for the workers' meters.
+
+use std::time::Duration;
+
+use super::{Client, ClientError};
+use crate::proto::v1::meters_client::MetersClient;
+use crate::proto::v1::operator_client::OperatorClient;
+use crate::proto::v1::{OverviewReply, OverviewRequest, ReadMeters, WorkerReading};
+
+/// A member may finish one survey and make another, and each may wait for silent nodes.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(8);
+/// The report of each member lists up to 10,000 workers.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+impl Client {
+    /// With `is_poll`, the answer may be a few seconds old.
+    pub(crate) async fn overview(&self, is_poll: bool) -> Result<OverviewReply, ClientError> {
+        let patient = Self { attempt_timeout: SURVEY_TIMEOUT, ..self.clone() };
+        let reply = patient.attempts(|channel, _| {
+            let mut client = OperatorClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            Box::pin(async move {
+                // Another endpoint may have the list.
+                let lacking = || tonic::Status::unavailable("it is a worker-only node, or is older than 0.3");
+                match client.overview(OverviewRequest { is_poll }).await {
+                    Err(status) if status.code() == tonic::Code::Unimplemented => Err(lacking()),
+                    Ok(reply) if reply.get_ref().tallies.is_empty() => Err(lacking()),
+                    reply => reply,
+                }
+            })
+        });
+        reply.await.map_err(ClientError::of_read)
+    }
+
+    pub(crate) async fn read_meters(&self, workers: Vec<u64>) -> Result<Vec<WorkerReading>, ClientError> {
+        let reply = self.attempts(|channel, _| {
+            let mut client = MetersClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let asked = ReadMeters { workers: workers.clone() };
+            Box::pin(async move { client.read(asked).await })
+        });
+        Ok(reply.await.map_err(ClientError::of_read)?.workers)
+    }
+}
