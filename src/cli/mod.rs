@@ -48,7 +48,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use self::admin::{alarm, audit, auth, cluster, debug, namespace, snapshot, token, volume, worker};
+use self::admin::{alarm, audit, auth, cluster, debug, namespace, snapshot, token, top, volume, worker};
 use self::connection::Connection;
 use self::failure::Failure;
 use self::job::events;
@@ -237,6 +237,16 @@ enum Command {
         connection: Connection,
         #[command(subcommand)]
         command: store::tuple::TupleCommand,
+    },
+    /// Show the problems, the members, the workers and the busiest tasks, and keep that current
+    #[command(
+        after_help = "Keys: c and m sort tasks by CPU and by memory; q quits.\n\nExamples:\n  cairn top\n  cairn top --once -o json"
+    )]
+    Top {
+        #[command(flatten)]
+        top: top::TopCommand,
+        #[command(flatten)]
+        connection: Connection,
     },
     /// Show events: decisions about jobs, leader changes, lost workers and failed runs
     #[command(after_help = "Examples:\n  cairn events\n  cairn events -f --job backup")]
@@ -483,6 +493,7 @@ pub fn main() -> i32 {
             Command::Object { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Deployment { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Tuple { connection, command } => command.run(&connection).await.map(|()| 0),
+            Command::Top { connection, top } => top.run(&connection).await.map(|()| 0),
             Command::Events { connection, events } => events.run(&connection).await.map(|()| 0),
             Command::Worker { connection, command } => command.run(&connection).await.map(|()| 0),
             Command::Kv { connection, command } => command.run(&connection).await.map(|()| 0),

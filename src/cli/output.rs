@@ -75,6 +75,11 @@ pub fn table(output: Output, head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) {
     if output == Output::Simple {
         return rows.iter().for_each(|row| simple(row));
     }
+    columns(head, rows).iter().for_each(|line| say!("{line}"));
+}
+
+/// The lines of a table.
+pub(super) fn columns(head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) -> Vec<String> {
     // A row stays one line, and a column a column.
     let text = |cell: &dyn AsRef<[u8]>| printable(cell.as_ref()).replace('\n', r"\n").replace('\t', r"\t");
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| text(cell)).collect()).collect();
@@ -87,12 +92,10 @@ pub fn table(output: Output, head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) {
         // A width of the formatter's is a `u16`, and a value may be longer.
         let pad = |(cell, width): (&str, &usize)| cell.to_string() + &" ".repeat(width - cell.chars().count());
         let padded: Vec<String> = cells.zip(&widths).map(pad).collect();
-        say!("{}", padded.join("  ").trim_end());
+        padded.join("  ").trim_end().to_owned()
     };
-    line(&mut head.iter().copied());
-    for row in &rows {
-        line(&mut row.iter().map(String::as_str));
-    }
+    let body = rows.iter().map(|row| line(&mut row.iter().map(String::as_str)));
+    [line(&mut head.iter().copied())].into_iter().chain(body).collect()
 }
 
 /// Prints a row with a tab between one column and the next. What stands for another byte has a backslash before it, and so has a backslash.

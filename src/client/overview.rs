@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::{Client, ClientError};
 use crate::proto::v1::meters_client::MetersClient;
 use crate::proto::v1::operator_client::OperatorClient;
-use crate::proto::v1::{OverviewReply, OverviewRequest, ReadMeters, WorkerReading};
+use crate::proto::v1::{
+    ListWorkers, OverviewReply, OverviewRequest, ReadMeters, Worker, WorkerReading, query_reply, query_request,
+};
 
 /// A member may finish one survey and make another, and each may wait for silent nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -29,6 +31,14 @@ impl Client {
             })
         });
         reply.await.map_err(ClientError::of_read)
+    }
+
+    /// Lists the workers from the member's own state, which needs no quorum.
+    pub(crate) async fn known_workers(&self) -> Result<Vec<Worker>, ClientError> {
+        match self.query_any(query_request::Kind::ListWorkers(ListWorkers {}), true).await? {
+            query_reply::Kind::ListWorkers(reply) => Ok(reply.workers),
+            other => Err(super::unexpected(&other)),
+        }
     }
 
     pub(crate) async fn read_meters(&self, workers: Vec<u64>) -> Result<Vec<WorkerReading>, ClientError> {

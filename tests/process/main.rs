@@ -25,6 +25,7 @@ mod permissions;
 mod pipelines;
 mod printing;
 mod privilege;
+mod problems;
 mod running;
 mod scheduling;
 mod secured;

@@ -9,5 +9,6 @@ pub(super) mod namespace;
 pub(super) mod snapshot;
 mod status;
 pub(super) mod token;
+pub(super) mod top;
 pub(super) mod volume;
 pub(super) mod worker;

@@ -48,7 +48,7 @@ pub enum WorkerCommand {
     },
 }
 
-fn status_name(status: WorkerStatus) -> &'static str {
+pub(super) fn status_name(status: WorkerStatus) -> &'static str {
     match status {
         WorkerStatus::Online => "online",
         WorkerStatus::Draining => "draining",
