@@ -25,6 +25,7 @@ pub(super) fn routes(pages: Option<Pages>) -> Router {
     let embedded = |name: &str| FILES.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned());
     Router::new()
         .route(DASHBOARD, get(async || Redirect::temporary("/ui/")))
+        .route("/", get(async || Redirect::temporary("/ui/")))
         .route("/ui/", get(file))
         .route("/ui/{name}", get(file))
         .with_state(pages.unwrap_or_else(|| Arc::new(embedded)))

@@ -59,7 +59,7 @@ use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 
 use crate::error::Repeats;
-use crate::io::{AS_JSON, AS_JSON_OLDER, DASHBOARD, Handler, Io, handler_of, routes_of};
+use crate::io::{AS_JSON, AS_JSON_OLDER, DASHBOARD, Handler, Io, handler_of, is_browser_at_root, routes_of};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
@@ -178,7 +178,7 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         handler_of(gateway::routes(node, &services).merge(dashboard::routes(program.pages)).merge(services).into());
     Arc::new(move |request| {
         let is_web = [AS_JSON, AS_JSON_OLDER, DASHBOARD].iter().any(|start| request.uri().path().starts_with(start));
-        if is_web { web(request) } else { calls(request) }
+        if is_web || is_browser_at_root(&request) { web(request) } else { calls(request) }
     })
 }
 

@@ -362,6 +362,7 @@ impl Guard {
             _ if path.starts_with(OPEN_TO_ALL)
                 || [HEALTH, LIVEZ, READYZ, VERSION, "/restate/health"].contains(&path)
                 || path.starts_with(DASHBOARD) && request.method().is_safe()
+                || is_browser_at_root(&request)
                 || request.method() == http::Method::OPTIONS =>
             {
                 (None, Shown::Nothing)
@@ -390,6 +391,12 @@ impl Guard {
         let status = Status::unauthenticated(refusal);
         Box::pin(async move { refused(&*clock, &parts.headers, body, status).await })
     }
+}
+
+/// Whether a browser opens `/`. Other clients get no redirect, so that a probe of `/` keeps its meaning.
+pub(crate) fn is_browser_at_root<B>(request: &http::Request<B>) -> bool {
+    let accepts = || request.headers().get(http::header::ACCEPT)?.to_str().ok();
+    request.uri().path() == "/" && request.method().is_safe() && accepts().is_some_and(|it| it.contains("text/html"))
 }
 
 /// Drains the body of a rejected request, if it has at most 64 KiB, for up to one second. HTTP/2 clients may lose a

@@ -25,7 +25,7 @@ pub use access::{
 };
 pub(crate) use access::{
     CREDENTIAL_INVALID, CREDENTIAL_PREFIX, JOIN_TOKEN_PREFIX, STATUS, TOKEN_WRONG, as_member, bearer, credential,
-    presenting, user_token,
+    is_browser_at_root, presenting, user_token,
 };
 pub use blobs::Blobs;
 pub use clock::{Clock, Elapsed};

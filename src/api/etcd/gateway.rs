@@ -104,11 +104,15 @@ const METHODS: [(&str, &str); 51] = [
 ];
 
 /// What the dashboard calls besides. These paths belong to its files, and change with them.
-const DASHBOARD_METHODS: [(&str, &str); 4] = [
+const DASHBOARD_METHODS: [(&str, &str); 8] = [
     ("/ui/api/query", "/cairn.v1.Store/Query"),
     ("/ui/api/execute", "/cairn.v1.Store/Execute"),
     ("/ui/api/overview", "/cairn.v1.Operator/Overview"),
     ("/ui/api/logs", "/cairn.v1.Operator/Logs"),
+    ("/ui/api/meters", "/cairn.v1.Meters/Read"),
+    ("/ui/api/actor-nodes", "/cairn.v1.Systems/Statistics"),
+    ("/ui/api/actors", "/cairn.v1.Actors/List"),
+    ("/ui/api/find-file", "/cairn.v1.Files/Find"),
 ];
 
 /// What is left of the time that a client gives, for the answer that there was too little.
