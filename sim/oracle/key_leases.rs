@@ -189,6 +189,7 @@ pub struct KeyLeases {
     term: Term,
     term_began: ClusterTime,
     last: Index,
+    format: u32,
 }
 
 impl Oracle for KeyLeases {
@@ -222,6 +223,7 @@ impl Oracle for KeyLeases {
                 {
                     self.leases.entry(keep.id).and_modify(|(_, asked)| *asked = self.now);
                 }
+                (_, Some(reply::Kind::RaiseFormat(raised))) => self.format = raised.format,
                 (Some(command::Kind::ExpireLeases(_)), Some(reply::Kind::ExpireLeases(expired))) => {
                     expired.expired.iter().for_each(|lease| self.check_over(*lease, violations));
                 }
@@ -235,9 +237,9 @@ impl KeyLeases {
     fn check_over(&self, lease: i64, violations: &Violations) {
         let Some((ttl, asked)) = self.leases.get(&lease) else { return };
         let (age, term_age) = (self.now.since(*asked), self.now.since(self.term_began));
-        // A new term gives a lease its grace, and all terms together give it once.
+        // A new term gives a lease its grace. From format 7 on, all terms together give it once.
         let grace = LEASE_GRACE.min(*ttl);
-        if age < *ttl || term_age < grace && age < *ttl + grace {
+        if age < *ttl || term_age < grace && (self.format < 7 || age < *ttl + grace) {
             let what = format!("lease {lease} of {ttl:?} was over after {age:?}, {term_age:?} into the term");
             violations.add("a lease on keys lasts its time in the time of the cluster", what);
         }
