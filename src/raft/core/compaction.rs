@@ -49,7 +49,7 @@ impl Core {
             sometimes!("forgetting the log waited for a checkpoint");
             return Compaction::NeedsCheckpoint;
         }
-        // Whoever gets a snapshot goes on from there by the log; but one that takes for ever does not hold it up.
+        // A follower needs the log after its snapshot. A transfer that never ends must not block compaction.
         let in_flight = self.snapshots_in_flight().into_iter().map(|(_, index)| index);
         let awaited = in_flight.chain(self.taking).chain(self.snapshot_ready()).min().unwrap_or(excess);
         let patience = store.excess_beyond(self.applied, SNAPSHOT_RETENTIONS, SNAPSHOT_ENTRIES_MIN).unwrap_or_default();
