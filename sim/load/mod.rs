@@ -12,6 +12,7 @@ pub mod keys;
 pub mod leases;
 mod networks;
 pub mod objects;
+mod operator;
 pub mod output;
 mod placement;
 pub mod protocol;
@@ -94,6 +95,7 @@ impl Loads {
             Arc::<watchers::Watchers>::default(),
             Arc::<users::Users>::default(),
             Arc::<user_leases::UserLeases>::default(),
+            Arc::new(operator::Operator),
         ])
     }
 

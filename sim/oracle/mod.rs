@@ -5,7 +5,7 @@
 //!
 //! Some properties are checked where only one place can see them, and have no line in the list: [`attempts`] is told by the simulated
 //! processes, [`answered`] by a client, [`fail_stops`] and [`budget`] by the cluster, [`outcomes`],
-//! [`jobs`], [`objects`], `placement`, [`services`], `teams` and [`workflows`] by their loads.
+//! [`jobs`], [`objects`], `placement`, `problems`, [`services`], `teams` and [`workflows`] by their loads.
 
 pub mod actors;
 pub mod answered;
@@ -36,6 +36,7 @@ pub(crate) mod networks;
 pub mod objects;
 pub mod outcomes;
 pub(crate) mod placement;
+pub(crate) mod problems;
 pub mod promise;
 pub mod quota;
 pub mod recovery;

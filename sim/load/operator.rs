@@ -1,0 +1,48 @@
+//! Load: in some runs, an operator who keeps asking what is wrong, also during faults. `oracle/problems` checks the
+//! answers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::Load;
+use crate::sim::cluster::CLIENT_TIMEOUT;
+use crate::sim::oracle::problems;
+use crate::sim::run::{Run, Verdict};
+
+pub(crate) struct Operator;
+
+fn is_present(run: &Run) -> bool {
+    run.rng("operator of problems").chance(300)
+}
+
+#[async_trait(?Send)]
+impl Load for Operator {
+    fn start(self: Arc<Self>, run: &Run) {
+        if !is_present(run) {
+            return;
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (mut rng, watch) = (run.rng("what the operator asks"), run.cluster.watch.clone());
+        run.background.start(&node, |goes_on| async move {
+            while goes_on() {
+                // Faults make any of these fail. A poll leaves a survey that the next check must not get.
+                let _ = match rng.range(0, 5) {
+                    0 => client.overview(true).await.map(drop),
+                    1 => problems::check_meters(&client, &watch.violations).await,
+                    _ => problems::check_list(&client, &watch.violations).await,
+                };
+                client.pause(Duration::from_millis(rng.range(1, 6_000))).await;
+            }
+        });
+    }
+
+    async fn healed(&self, run: &Run) -> Result<(), Verdict> {
+        if !is_present(run) {
+            return Ok(());
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        run.ask(node.spawn(async move { problems::await_leader_event(&client).await })).await
+    }
+}
