@@ -53,6 +53,12 @@ fn alerts_fire_for_a_short_disk_a_failed_job_and_no_leader() {
     assert_eq!(run(&["job", "run", job.to_str().unwrap(), "--endpoints", &nodes[0].address]).status.code(), Some(1));
     until("a job has failed", || fires("CairnJobFailed"));
 
+    let metrics = http_get(&nodes[0].address, "/metrics", "");
+    fs::write(dir.path().join("metrics"), metrics.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let metrics = fs::File::open(dir.path().join("metrics")).unwrap();
+    let linted = Command::new("promtool").args(["check", "metrics"]).stdin(metrics).output().unwrap();
+    assert!(linted.status.success(), "{linted:?}");
+
     let grafana: Value = serde_json::from_str(include_str!("../../packaging/prometheus/grafana.json")).unwrap();
     for panel in grafana["panels"].as_array().unwrap() {
         let query =
@@ -65,7 +71,15 @@ fn alerts_fire_for_a_short_disk_a_failed_job_and_no_leader() {
 }
 
 #[derive(Clone, Default)]
-pub struct Collector(Arc<Mutex<Vec<Span>>>);
+pub struct Collector(Arc<Mutex<Received>>);
+
+#[derive(Default)]
+struct Received {
+    spans: Vec<Span>,
+    headers: tonic::metadata::MetadataMap,
+    /// The answers to the next calls, the first last.
+    refusals: Vec<tonic::Status>,
+}
 
 #[tonic::async_trait]
 impl TraceService for Collector {
@@ -74,8 +88,11 @@ impl TraceService for Collector {
         request: tonic::Request<ExportTraceServiceRequest>,
     ) -> tonic::Result<tonic::Response<ExportTraceServiceResponse>> {
         assert!(!request.metadata().contains_key("authorization"), "the collector got the cluster's token");
+        let mut received = self.0.lock().unwrap();
+        received.refusals.pop().map_or(Ok(()), Err)?;
+        received.headers = request.metadata().clone();
         let scopes = request.into_inner().resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
-        self.0.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans));
+        received.spans.extend(scopes.flat_map(|scope| scope.spans));
         Ok(tonic::Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -83,8 +100,14 @@ impl TraceService for Collector {
 impl Collector {
     /// Serves until the tests end, and returns its URL.
     pub fn start(&self) -> String {
+        self.serve(std::net::TcpListener::bind("127.0.0.1:0").unwrap())
+    }
+
+    fn serve(&self, listener: std::net::TcpListener) -> String {
+        listener.set_nonblocking(true).unwrap();
         let runtime = cairn::os::runtime().unwrap();
-        let incoming = runtime.block_on(async { TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap() });
+        let incoming =
+            runtime.block_on(async { TcpIncoming::from(tokio::net::TcpListener::from_std(listener).unwrap()) });
         let url = format!("http://{}", incoming.local_addr().unwrap());
         let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(self.clone()));
         std::thread::spawn(move || runtime.block_on(server.serve_with_incoming(incoming)));
@@ -96,7 +119,7 @@ impl Collector {
     }
 
     pub fn find(&self, is_it: impl Fn(&Span) -> bool) -> Span {
-        let find = || self.0.lock().unwrap().iter().find(|span| is_it(span)).cloned();
+        let find = || self.0.lock().unwrap().spans.iter().find(|span| is_it(span)).cloned();
         until("the span arrives", || find().is_some());
         find().unwrap()
     }
@@ -135,4 +158,38 @@ fn a_trace_leads_from_the_client_through_its_call_to_the_task() {
         let submitted = traced(&["task", "submit", "--name", "same", "--memory", "100000Gi", "--", "true"]);
         assert!(submitted.status.success(), "a span made it another specification: {submitted:?}");
     }
+}
+
+#[test]
+fn sampled_spans_wait_for_their_collector() {
+    let (dir, collector) = (tempfile::tempdir().unwrap(), Collector::default());
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, headers) = (listener.local_addr().unwrap().to_string(), dir.path().join("headers"));
+    fs::write(&headers, "\u{feff}X-Api-Key: a key\r\n").unwrap();
+    let options = ["--otlp", &address, "--otlp-headers-file", headers.to_str().unwrap(), "--otlp-sample-ratio", "0"];
+    let member = Running::member(dir.path(), "n", "127.0.0.1:0", &[&["--bootstrap"], &options[..]].concat());
+    let list = |what: &str| {
+        let parent = format!("00-{:032x}-{:016x}-01", 1, 1);
+        let listed = node().env("TRACEPARENT", parent).args([what, "list", "--endpoints", &member.address]).output();
+        assert!(listed.unwrap().status.success());
+    };
+    assert!(member.kv(&["put", "not", "sampled"]).status.success());
+    list("job");
+    // The first connection breaks, and the next call is refused.
+    listener.set_nonblocking(true).unwrap();
+    until("the member connects", || listener.accept().is_ok());
+    collector.0.lock().unwrap().refusals.push(tonic::Status::unavailable("starting"));
+    collector.serve(listener);
+    collector.find(|span| span.name == "ListJobs");
+    let has_dropped = || !http_get(&member.address, "/metrics", "").contains("cairn_spans_dropped_total 0");
+    assert!(!has_dropped());
+
+    collector.0.lock().unwrap().refusals.push(tonic::Status::unauthenticated("wrong key"));
+    list("job");
+    until("a refusal for good is not retried", has_dropped);
+    list("task");
+    collector.find(|span| span.name == "ListTasks");
+    let received = collector.0.lock().unwrap();
+    assert_eq!(received.headers.get("x-api-key").unwrap(), "a key");
+    assert!(received.spans.iter().all(|span| span.trace_id == 1_u128.to_be_bytes()));
 }
