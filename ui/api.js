@@ -1,9 +1,28 @@
-// Calls to the member that served the page. The token lives in this module's memory and nowhere else.
+// Calls to the member that served the page. The token is in the tab's session storage, so a reload keeps it.
+// Unlike a cookie, that is not sent to other ports of the host, where users' services listen.
 
 const TIMEOUT_MS = 15_000;
 
 /** @type {Record<string, string>} */
 let credentials = {};
+try {
+  credentials = JSON.parse(sessionStorage.getItem("login") ?? "{}");
+} catch {
+  // A browser that blocks storage asks again after a reload.
+}
+
+/** @param {Record<string, string>} headers */
+function remember(headers) {
+  credentials = headers;
+  try {
+    if (isLoggedIn()) sessionStorage.setItem("login", JSON.stringify(headers));
+    else sessionStorage.removeItem("login");
+  } catch {
+    // As above.
+  }
+}
+
+export const logOut = () => remember({});
 
 /** The member did not answer. */
 export class Unreachable extends Error {}
@@ -18,16 +37,41 @@ export const isLoggedIn = () => Object.keys(credentials).length > 0;
  * @param {string} secret
  */
 export async function logIn(name, secret) {
-  credentials = {};
+  logOut();
   if (!name && !/^[!-~]+$/.test(secret.trim())) throw new Error("Enter a user and a password, or a token alone.");
   credentials = name
     ? { "grpc-metadata-token": (await call("/v3/auth/authenticate", { name, password: secret })).token }
     : { authorization: `Bearer ${secret.trim()}` };
   await overview();
+  remember(credentials);
 }
 
 /** @returns {Promise<Overview>} */
-export const overview = () => call("api/overview", {});
+export const overview = () => call("api/overview", { is_poll: true });
+
+/**
+ * @param {string[]} workers
+ * @returns {Promise<{ workers?: WorkerReading[] }>}
+ */
+export const meters = (workers) => call("api/meters", { workers });
+
+/** @returns {Promise<{ nodes?: ActorNode[] }>} */
+export const actorNodes = (node = "") => call("api/actor-nodes", { node });
+
+/**
+ * @param {string} node
+ * @param {string} [after]
+ * @returns {Promise<{ actors?: Actor[], more?: boolean }>}
+ */
+export const actors = (node, after) => call("api/actors", { node, after });
+
+/**
+ * Whether a majority of the servers has a file, or can get it from one of them.
+ * @param {StoredFile} file
+ */
+export const hasFile = async (file) =>
+  (await call("api/find-file", { hash: file.hash })).found ||
+  (await call("api/find-file", { hash: file.hash, fetch: file }).catch(() => ({}))).found;
 
 /**
  * @param {object} request
@@ -45,7 +89,11 @@ export const range = (request) => call("/v3/kv/range", { serializable: true, ...
 export const query = async (kind, request) => (await call("api/query", { serializable: true, [kind]: request }))[kind];
 
 /** @param {object} command */
-export const execute = (command) => call("api/execute", command);
+export const execute = (command) =>
+  call("api/execute", command).catch((error) => {
+    const isUnknown = error instanceof Unreachable || [409, 504].includes(error.cause);
+    throw isUnknown ? new Error("No answer came, so this may or may not be done. Check before you repeat it.") : error;
+  });
 
 /**
  * The output of attempts, as it comes.
@@ -72,6 +120,7 @@ export async function* output(attempts, signal) {
  */
 async function call(path, request) {
   const answer = await (await post(path, request, AbortSignal.timeout(TIMEOUT_MS))).json();
+  if (answer.rejection?.not_found) throw new Error(`Not found: ${describe(answer.rejection)}`);
   if (answer.rejection) throw new Error(`Refused: ${describe(answer.rejection)}`);
   return answer;
 }
@@ -95,9 +144,10 @@ function describe(part) {
  * @param {AbortSignal} signal
  */
 async function post(path, request, signal) {
+  const headers = credentials;
   const response = await fetch(path, {
     method: "POST",
-    headers: credentials,
+    headers,
     body: JSON.stringify(request),
     signal,
   }).catch(() => {
@@ -106,8 +156,9 @@ async function post(path, request, signal) {
   if (response.ok) return response;
   const { message = `status ${response.status}` } = await response.json().catch(() => ({}));
   if (response.status === 401 || message.endsWith("user name is empty")) {
-    credentials = {};
+    // The answer to an earlier request must not end a newer login.
+    if (headers === credentials) logOut();
     throw new LoginNeeded("The token was not accepted.");
   }
-  throw new Error(`Refused: ${message.replace(/^etcdserver: (mvcc: )?/, "")}`);
+  throw new Error(`Refused: ${message.replace(/^etcdserver: (mvcc: )?/, "")}`, { cause: response.status });
 }

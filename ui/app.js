@@ -1,5 +1,6 @@
 // Shows the page that the address names, and asks for it again every two seconds.
 
+import { actors } from "./actors.js";
 import * as api from "./api.js";
 import { cluster, servers } from "./cluster.js";
 import { h, part, patch } from "./dom.js";
@@ -7,45 +8,62 @@ import { events } from "./events.js";
 import { jobs } from "./jobs.js";
 import { keys } from "./keys.js";
 import * as logs from "./logs.js";
+import { networks } from "./networks.js";
+import { objects } from "./objects.js";
+import { alarms, front, problemCount } from "./overview.js";
+import { tasks } from "./tasks.js";
+import { tuples } from "./tuples.js";
 import { vms } from "./vms.js";
-import { act, address, alarm, field, form } from "./widgets.js";
+import { volumes } from "./volumes.js";
+import { address, alarm, field, form, note, report } from "./widgets.js";
+import { workers } from "./workers.js";
 import { workflows } from "./workflows.js";
 
 const PERIOD_MS = 2_000;
+/** A page that is slow to answer waits four times as long before it asks again, up to this. */
+const PERIOD_MAX_MS = 20_000;
 
 /** @type {{ name: string, label: string, page: Page }[]} */
 const SECTIONS = [
+  { name: "overview", label: "Overview", page: front },
   { name: "cluster", label: "Cluster", page: cluster },
+  { name: "workers", label: "Workers", page: workers },
   { name: "jobs", label: "Jobs", page: jobs },
-  { name: "machines", label: "Virtual machines", page: vms },
+  { name: "tasks", label: "Tasks", page: tasks },
+  { name: "machines", label: "VMs", page: vms },
+  { name: "volumes", label: "Volumes", page: volumes },
+  { name: "networks", label: "Networks", page: networks },
   { name: "workflows", label: "Workflows", page: workflows },
+  { name: "objects", label: "Objects", page: objects },
+  { name: "actors", label: "Actors", page: actors },
+  { name: "tuples", label: "Tuples", page: tuples },
   { name: "keys", label: "Keys", page: keys },
   { name: "events", label: "Events", page: events },
 ];
 
+let section = SECTIONS[0];
 /** @type {Overview | undefined} */
 let overview;
 /** Counts refreshes: only the latest may draw. */
 let turn = 0;
 let timer = 0;
-/** Why the user's last action failed. */
-let failure = "";
+/** @type {Node | undefined} the outcome of the user's last action */
+let outcome;
 
 /** @param {boolean} isNewPage it is drawn with the overview that is known: a member that hangs delays the next by a second */
 async function refresh(isNewPage = false) {
   const own = ++turn;
   clearTimeout(timer);
   const [name, search] = location.hash.slice(2).split("?");
-  const section = SECTIONS.find((section) => section.name === name) ?? SECTIONS[0];
-  patch(
-    part("nav"),
-    SECTIONS.map(({ name, label }) =>
-      h("a", { href: address(name), "aria-current": name === section.name && "page" }, label),
-    ),
-  );
+  section = SECTIONS.find((section) => section.name === name) ?? SECTIONS[0];
+  const { page } = section;
+  let period = PERIOD_MS;
+  drawHeader();
   try {
     if (!isNewPage || !overview) overview = await api.overview();
-    const shown = await section.page(Object.fromEntries(new URLSearchParams(search)), overview);
+    const began = performance.now();
+    const shown = await page(Object.fromEntries(new URLSearchParams(search)), overview);
+    period = Math.min(Math.max(period, 4 * (performance.now() - began)), PERIOD_MAX_MS);
     if (own === turn) draw(shown);
   } catch (error) {
     if (own !== turn) return;
@@ -58,17 +76,33 @@ async function refresh(isNewPage = false) {
     if (error instanceof api.Unreachable) drawGone(error);
     else draw({ title: section.label, body: alarm(error instanceof Error ? error.message : String(error)) });
   }
-  if (own === turn && !document.hidden) timer = window.setTimeout(() => refresh(), PERIOD_MS);
+  if (own === turn && !document.hidden) timer = window.setTimeout(() => refresh(), period);
 }
 
 /** @param {Shown} shown */
 function draw(shown) {
   document.title = `${shown.title} · Cairn`;
-  part("#log-out").hidden = !api.isLoggedIn();
+  drawHeader();
   part("#view").classList.remove("stale");
-  patch(part("#notice"), [failure && alarm(failure), overview?.troubles?.map((text) => alarm(text))]);
+  const ofMembers = overview?.problems?.filter(({ subject }) => subject === "member" && section.page !== front);
+  patch(part("#notice"), [outcome?.cloneNode(true), alarms(ofMembers ?? [])]);
   patch(part("#view"), [h("h1", {}, shown.title), shown.body]);
   logs.follow(shown.logs);
+}
+
+function drawHeader() {
+  const count = overview ? problemCount(overview) : 0;
+  const links = SECTIONS.map(({ name, label, page }) =>
+    h(
+      "a",
+      { href: address(name), "aria-current": name === section.name && "page", "aria-label": label },
+      label,
+      page === front && count > 0 && h("span", { class: "badge" }, count),
+    ),
+  );
+  patch(part("nav"), links);
+  patch(part("#user"), api.isLoggedIn() && overview?.viewer.user);
+  part("#log-out").hidden = !api.isLoggedIn();
 }
 
 /** @param {Error} error */
@@ -80,6 +114,7 @@ function drawGone(error) {
     h("a", { href: `//${address}/ui/${location.hash}` }, `Open member ${id}.`),
   ]);
   patch(part("#notice"), alarm(error.message, " What you see may be out of date.", links));
+  document.title = "No answer · Cairn";
   part("#view").classList.add("stale");
 }
 
@@ -89,28 +124,35 @@ function login() {
     field("User", { name: "user", autocomplete: "username" }),
     field("Password", { name: "secret", type: "password", autocomplete: "current-password", required: "" }),
   ];
-  const hint = h(
-    "p",
-    { class: "muted" },
-    "Without a user, enter a token as the password: that needs no majority. Reloading the page logs you out.",
-  );
+  const hint = note("Without a user, enter a token as the password: that needs no majority. This tab keeps the login.");
   return {
     title: "Log in",
-    body: [form(fields, "Log in", ({ user = "", secret = "" }) => act(api.logIn(user, secret))), hint],
+    body: [
+      form(fields, "Log in", ({ user = "", secret = "" }) =>
+        api.logIn(user, secret).then(
+          () => report(),
+          (error) => report(alarm(error.message)),
+        ),
+      ),
+      hint,
+    ],
   };
 }
 
 window.addEventListener("hashchange", () => {
-  failure = "";
+  outcome = undefined;
   logs.clear();
   part("#view").replaceChildren();
   part("main").focus();
   refresh(true);
 });
 window.addEventListener("acted", (event) => {
-  failure = /** @type {CustomEvent<string>} */ (event).detail;
+  outcome = /** @type {CustomEvent<Node | undefined>} */ (event).detail;
   refresh();
 });
 document.addEventListener("visibilitychange", () => refresh());
-part("#log-out").onclick = () => location.reload();
+part("#log-out").onclick = () => {
+  api.logOut();
+  location.reload();
+};
 refresh();

@@ -39,7 +39,7 @@ export async function cluster(_, { reports }) {
       "Worker-only nodes": status.members?.filter(({ member }) => word(member.role) === "worker").length,
       "Served by": `member ${status.id}`,
     }),
-    h("div", { class: "charts" }, traffic(reports, "writes", "Write"), traffic(reports, "reads", "Read")),
+    trafficCharts(reports),
     heading("Members"),
     table(["Member", "Address", "Role", "Entries behind", "Disk free", "Version"], members),
     heading("Leadership"),
@@ -50,6 +50,10 @@ export async function cluster(_, { reports }) {
   ];
   return { title: "Cluster", body };
 }
+
+/** @param {MemberReport[]} reports */
+export const trafficCharts = (reports) =>
+  h("div", { class: "charts" }, traffic(reports, "writes", "Write"), traffic(reports, "reads", "Read"));
 
 /**
  * Rates are the sum over all members, latencies those of the slowest.

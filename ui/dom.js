@@ -9,7 +9,7 @@ import { visible } from "./format.js";
  * @param {Content[]} content
  */
 export function h(tag, attributes, ...content) {
-  const isDrawn = ["svg", "path", "text"].includes(tag);
+  const isDrawn = ["svg", "path", "rect", "text"].includes(tag);
   const element = isDrawn ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (value !== false && value !== undefined) element.setAttribute(name, String(value));

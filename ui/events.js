@@ -1,7 +1,7 @@
 // Events: what was decided, newest first.
 
 import { query } from "./api.js";
-import { field, filter, link, pager, table, time, workerLink } from "./widgets.js";
+import { field, filter, link, pager, runLink, table, taskLink, time, workerLink } from "./widgets.js";
 
 const PAGE = 100;
 const AFTER_ALL = String(2n ** 64n - 1n);
@@ -13,9 +13,11 @@ export async function events(params) {
   const rows = events.map((event) => [
     time(event.at_ms),
     link(event.kind, "events", { job, worker, kind: event.kind }),
-    event.job && link(event.job, "jobs", { name: event.job }),
-    event.task && link(event.task, "jobs", { task: event.task }),
-    workerLink(event.worker),
+    event.workflow
+      ? runLink({ workflow: event.workflow, id: event.run ?? "" })
+      : event.job && link(event.job, "jobs", { name: event.job }),
+    event.task && taskLink(event.task, event.task),
+    event.kind === "leader" ? link(`member ${event.worker}`, "cluster") : workerLink(event.worker),
     event.text,
   ]);
   const body = [
@@ -25,7 +27,7 @@ export async function events(params) {
       field("Worker", { name: "worker", value: worker, type: "number", min: "1" }),
       field("Kind", { name: "kind", value: kind }),
     ),
-    table(["Time", "Kind", "Job", "Task", "Worker", "What"], rows.reverse(), "No events."),
+    table(["Time", "Kind", "Job or run", "Task", "Node", "What"], rows.reverse(), "No events."),
     pager("events", params, events.length === PAGE && events[0].number),
   ];
   return { title: "Events", body };

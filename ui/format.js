@@ -41,6 +41,26 @@ export function size(bytes = 0) {
 /** The words of an enum's value: `TASK_PHASE_RUNNING` is "running". */
 export const word = (value = "") =>
   value
-    .replace(/^.*?(PHASE|STATE|ROLE|KIND|REASON)_/, "")
+    .replace(/^.*?(PHASE|STATE|STATUS|VERB|ROLE|KIND|REASON)_/, "")
     .replaceAll("_", " ")
     .toLowerCase();
+
+/** Compares in natural order, in which `web-2` comes before `web-10`. */
+export const natural = new Intl.Collator("en", { numeric: true }).compare;
+
+/** @param {string | number} milli thousandths of a CPU */
+export const cpus = (milli = 0) => `${(Number(milli) / 1000).toLocaleString("en", { maximumFractionDigits: 2 })} CPU`;
+
+/** @param {string | number} ms */
+export function duration(ms = 0) {
+  const units = Object.entries({ d: 86_400_000, h: 3_600_000, min: 60_000, s: 1_000 });
+  const [unit, length] = units.find(([, length]) => Number(ms) >= length) ?? ["ms", 1];
+  return `${rounded(Math.max(0, Number(ms)) / length)} ${unit}`;
+}
+
+/**
+ * @param {string | number} count
+ * @param {string} noun
+ */
+export const counted = (count, noun) =>
+  `${Number(count).toLocaleString("en")} ${noun}${Number(count) === 1 ? "" : "s"}`;

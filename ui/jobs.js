@@ -2,9 +2,14 @@
 
 import { query } from "./api.js";
 import { h } from "./dom.js";
-import { word } from "./format.js";
-import { health, isLive, ports, taskPage, why, workerOf } from "./tasks.js";
-import { alarm, facts, heading, link, pager, row, state, table, time, workerLink } from "./widgets.js";
+import { duration, word } from "./format.js";
+import { awaitsPromotion, jobActions } from "./job-actions.js";
+import { nothing, select } from "./lists.js";
+import { alarms, problemsOf } from "./overview.js";
+import { health, isLive, measureTasks, ports, taskPage, why, workerOf } from "./tasks.js";
+import { usageCells } from "./usage.js";
+import { versionsPage } from "./versions.js";
+import { facts, heading, link, row, runLink, state, table, taskLink, time, workerLink } from "./widgets.js";
 
 /** Instances on a page: as many as one stream of output carries. */
 const PAGE = 50;
@@ -25,6 +30,8 @@ const wantedOf = (job, spec) => (spec.service?.on_all_workers ? job.status?.want
 function stateOf({ job, spec, run, healthy = 0 }) {
   if (job.stopped) return "stopped";
   if (job.paused) return "paused";
+  const phases = run?.steps.map(({ phase }) => word(phase)) ?? [];
+  if (phases.includes("pending") && !phases.includes("running")) return "waiting";
   if (!spec.service) return run ? word(run.phase) : "scheduled";
   if (!spec.service.on_all_workers && !spec.service.count) return "stopped";
   if (job.good_version !== job.version) return job.good_version ? "updating" : "starting";
@@ -36,31 +43,44 @@ export async function getJob(name) {
   const { job, versions = [], runs = [], instances = [], volume } = await query("get_job", { name });
   const newest = versions.at(-1);
   if (!job || !newest) throw new Error(`There is no job ${name}.`);
-  return { job, spec: newest.spec, reverted: newest.why, runs, instances, volume };
+  return { job, spec: newest.spec, versions, runs, instances, volume };
+}
+
+export async function allJobs() {
+  /** @type {JobSummary[]} */
+  const all = [];
+  for (let more = true; more;) {
+    const page = await query("list_jobs", { after: all.at(-1)?.job.name });
+    all.push(...(page.jobs ?? []));
+    more = Boolean(page.more);
+  }
+  return all;
 }
 
 /** @type {Page} */
 export async function jobs(params, overview) {
+  // Links of 0.2 lead to a task this way.
   if (params.task) return taskPage(params.task);
+  if (params.name && params.version) return versionsPage(await getJob(params.name), params, overview);
   if (params.name) return jobPage(params.name, params, overview);
-  const { jobs = [], more } = await query("list_jobs", { after: params.from });
-  const rows = jobs.map((summary) => {
+  const all = (await allJobs()).filter(({ spec }) => !guestOf(spec));
+  const { shown, head, foot } = select({ page: "jobs", params, noun: "job" }, all, (it) => [it.job.name, stateOf(it)]);
+  const rows = shown.map((summary) => {
     const { job, spec, healthy = 0 } = summary;
-    const name = link(job.name, guestOf(spec) ? "machines" : "jobs", { name: job.name });
     return [
-      name,
+      link(job.name, "jobs", { name: job.name }),
       kindOf(spec),
       state(stateOf(summary)),
       spec.service && `${healthy} of ${wantedOf(job, spec)}`,
       job.version,
+      h("span", { class: "bad" }, problemsOf(overview, "job", job.name)[0]?.text.slice(`Job ${job.name} `.length)),
     ];
   });
-  const list = table(
-    ["Job", "Runs", "State", "Healthy", "Version"],
-    rows,
-    "No jobs. Start one with: cairn job run FILE",
-  );
-  return { title: "Jobs", body: [list, pager("jobs", params, more && jobs.at(-1)?.job.name)] };
+  const empty = nothing(params, "No jobs. Start one with: cairn job run FILE");
+  return {
+    title: "Jobs",
+    body: [head, table(["Job", "Runs", "State", "Healthy", "Version", "Problem"], rows, empty), foot],
+  };
 }
 
 /**
@@ -70,17 +90,23 @@ export async function jobs(params, overview) {
  * @returns {Promise<Shown>}
  */
 async function jobPage(name, params, overview) {
-  const { job, spec, reverted, runs, instances } = await getJob(name);
+  const { job, spec, runs, instances } = await getJob(name);
   const healthy = instances.filter((task) => health(task) === "healthy");
   const head = [
+    alarms(problemsOf(overview, guestOf(spec) ? "vm" : "job", name)),
     facts({
       State: state(stateOf({ job, spec, run: runs.at(-1), healthy: healthy.length })),
-      Runs: kindOf(spec),
+      Runs: guestOf(spec) ? link(kindOf(spec), "machines", { name }) : kindOf(spec),
       "Time zone": spec.schedule && (spec.timezone ?? "UTC"),
-      Version: job.version,
+      Version: [
+        job.version,
+        awaitsPromotion(job, spec) && ", waits for promotion",
+        job.gone_back_from && `, rolled back from ${job.gone_back_from}`,
+      ],
+      Specification: link("Versions", "jobs", { name, version: job.version }),
       History: link("Events", "events", { job: name }),
     }),
-    job.gone_back_from && alarm(`Version ${job.gone_back_from} was taken back: ${reverted}`),
+    !guestOf(spec) && jobActions(job, spec, overview),
   ];
   if (!spec.service) {
     const begun = runs.at(-1)?.steps.filter(({ task }) => task) ?? [];
@@ -88,16 +114,20 @@ async function jobPage(name, params, overview) {
     const tasks = found.flatMap(({ found }) => found ?? []);
     return { title: name, body: [head, await why(tasks), heading("Runs"), runsTable(runs)], logs: tasks };
   }
-  const live = instances.filter(isLive).sort((a, b) => Number(workerOf(a) ?? 0) - Number(workerOf(b) ?? 0));
-  const from = Number(params.from) || 0;
-  const shown = live.slice(from, from + PAGE);
+  const list = select({ page: "jobs", params, noun: "instance", size: PAGE }, instances.filter(isLive), (task) => [
+    `${task.spec.name} worker ${workerOf(task)}`,
+    health(task),
+  ]);
+  const { shown } = list;
+  await measureTasks(shown);
   const rows = shown.map((task) => [
+    taskLink(task.spec.name, task.id),
     workerLink(workerOf(task)),
-    link(task.spec.name, "jobs", { task: task.id }),
     [state(health(task)), " ", task.instance?.trouble],
     task.instance?.version,
     // Only the last attempts are kept, and failures are forgiven after ten healthy minutes.
     Math.max((task.attempts?.length ?? 1) - 1, (task.failures ?? 0) + (task.losses ?? 0)),
+    ...usageCells(task),
     ports(task, overview),
   ]);
   const count = wantedOf(job, spec);
@@ -112,8 +142,9 @@ async function jobPage(name, params, overview) {
       ),
     await why(shown),
     heading("Instances"),
-    table(["Worker", "Instance", "Health", "Version", "Restarts", "Address"], rows),
-    pager("jobs", params, from + PAGE < live.length && String(from + PAGE)),
+    list.head,
+    table(["Instance", "Worker", "Health", "Version", "Restarts", "CPU", "Memory", "Address"], rows),
+    list.foot,
   ];
   return { title: name, body, logs: shown };
 }
@@ -121,10 +152,12 @@ async function jobPage(name, params, overview) {
 /** @param {JobRun[]} runs */
 function runsTable(runs) {
   const rows = runs.map(({ run, phase, began_ms, ended_ms, steps }) => {
-    const each = steps.map(({ workflow_run, name = workflow_run ?? "task", task, phase, skipped }) =>
-      h("div", {}, task ? link(name, "jobs", { task }) : name, " ", skipped ? "skipped" : word(phase)),
-    );
-    return [run, state(word(phase)), time(began_ms), time(ended_ms), each];
+    const each = steps.map(({ workflow_run, name = "task", task, phase, skipped }) => {
+      const [workflow, ...id] = workflow_run?.split("/") ?? [];
+      const what = task ? taskLink(name, task) : workflow ? runLink({ workflow, id: id.join("/") }) : name;
+      return h("div", {}, what, " ", skipped ? "skipped" : word(phase));
+    });
+    return [run, state(word(phase)), time(began_ms), ended_ms && duration(Number(ended_ms) - Number(began_ms)), each];
   });
-  return table(["Run", "State", "Began", "Ended", "Steps"], rows.reverse());
+  return table(["Run", "State", "Began", "Took", "Steps"], rows.reverse());
 }

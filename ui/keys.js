@@ -20,8 +20,11 @@ export async function keys(params) {
     field("Revision", { name: "revision", value: params.revision, type: "number", min: "1", placeholder: "newest" }),
   );
   // The form stays when the list is refused: a user may have the right to one prefix only.
-  return { title: "Keys", body: [head, await list(params).catch((error) => alarm(error.message))] };
+  return { title: "Keys", body: [head, await list(params).catch((error) => alarm(error.message, hint(error)))] };
 }
+
+/** @param {Error} error */
+const hint = (error) => error.message.endsWith("denied") && ". Enter a prefix that you may read.";
 
 /** @param {Params} params */
 async function list(params) {

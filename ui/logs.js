@@ -1,8 +1,10 @@
 // The output of the tasks on a page, from one stream. It resumes where it was when the stream breaks or the tasks change.
 
 import { output } from "./api.js";
+import { UNFINISHED, coloured } from "./colours.js";
 import { h, part } from "./dom.js";
-import { bytesOf } from "./format.js";
+import { bytesOf, counted } from "./format.js";
+import { matches } from "./lists.js";
 
 const LINES_MAX = 2_000;
 /** A longer line is broken. */
@@ -12,13 +14,30 @@ const LINE_CHARS_MAX = 4_000;
  * @typedef {object} Source one attempt
  * @property {string} task
  * @property {string} name
- * @property {TextDecoder} decoder
+ * @property {Channel[]} channels standard output and standard error
  * @property {string} [offset]
+ * @property {number} [second] the time of its last line
  * @property {boolean} [ended]
  * @property {string} [error] the last that was shown
+ */
+
+/**
+ * @typedef {object} Channel
+ * @property {TextDecoder} decoder
+ * @property {import("./colours.js").Style} style
+ * @property {string} rest an escape sequence that is not complete
  * @property {Element} [line] its last line, until that ends
  */
 
+const pane = part("#logs pre");
+const search = /** @type {HTMLInputElement} */ (part("#logs input"));
+search.oninput = () => {
+  filter(lines.map(({ element }) => element));
+  pane.scrollTop = pane.scrollHeight;
+};
+
+/** @type {{ second: number, element: Element }[]} in the order of their times */
+let lines = [];
 /** @type {Map<string, Source>} by token */
 let sources = new Map();
 /** @type {AbortController | undefined} */
@@ -27,7 +46,10 @@ let isOutdated = false;
 
 export function clear() {
   follow(undefined);
-  part("#logs pre").replaceChildren();
+  pane.replaceChildren();
+  lines = [];
+  search.value = "";
+  filter([]);
 }
 
 /** @param {Task[] | undefined} tasks whose last attempts are followed; without any the pane is hidden */
@@ -37,7 +59,8 @@ export function follow(tasks) {
   sources = new Map();
   for (const { id, spec, attempts } of tasks ?? []) {
     const token = attempts?.at(-1)?.token;
-    if (token) sources.set(token, before.get(token) ?? { task: id, name: spec.name, decoder: new TextDecoder() });
+    const channels = [0, 1].map(() => ({ decoder: new TextDecoder(), style: {}, rest: "" }));
+    if (token) sources.set(token, before.get(token) ?? { task: id, name: spec.name, channels });
   }
   // A browser has six connections to a member, for all its tabs.
   if (isOutdated || document.hidden || [...before.keys()].join() !== [...sources.keys()].join()) {
@@ -70,22 +93,59 @@ async function read(signal) {
  * @param {LogsPiece} received
  */
 function show(source, { piece, error }) {
-  const pane = part("#logs pre");
   const isAtEnd = pane.scrollHeight - pane.scrollTop - pane.clientHeight < 20;
-  const newLine = () => pane.appendChild(h("div", {}, h("span", { class: "muted" }, source.name, "  ")));
-  if (error && !source.error) newLine().append(h("span", { class: "bad" }, error));
+  if (error && !source.error) newLine(source).append(h("span", { class: "bad" }, error));
   source.error = error;
   isOutdated ||= Boolean(error);
   source.offset = piece?.next ?? source.offset;
   source.ended = piece?.ended;
-  for (const { stderr, data } of piece?.records ?? []) {
-    const text = source.decoder.decode(bytesOf(data), { stream: true }).replaceAll("\r", "");
-    for (const line of text.match(/[^\n]{1,1000}\n?|\n/gu)?.slice(-LINES_MAX) ?? []) {
-      if (!source.line?.isConnected || (source.line.textContent ?? "").length > LINE_CHARS_MAX) source.line = newLine();
-      source.line.append(h("span", { class: stderr && "warn" }, line));
-      if (line.endsWith("\n")) source.line = undefined;
-    }
+  const parts = (piece?.records ?? []).flatMap(({ stderr, data, at_s }) => {
+    const channel = source.channels[stderr ? 1 : 0];
+    const text = channel.decoder.decode(bytesOf(data), { stream: true }).replaceAll("\r", "");
+    return text.match(/[^\n]{1,1000}\n?|\n/gu)?.map((text) => ({ text, channel, stderr, at_s })) ?? [];
+  });
+  /** @type {Element[]} */
+  const changed = [];
+  for (const { text, channel, stderr, at_s } of parts.slice(-LINES_MAX)) {
+    if (!channel.line?.isConnected || (channel.line.textContent ?? "").length > LINE_CHARS_MAX)
+      channel.line = newLine(source, at_s);
+    const whole = channel.rest + text;
+    channel.rest = whole.match(UNFINISHED)?.[0] ?? "";
+    channel.line.classList.toggle("stderr", Boolean(stderr));
+    channel.line.append(...coloured(whole.replace(UNFINISHED, ""), channel.style));
+    changed.push(channel.line);
+    if (text.endsWith("\n")) channel.line = undefined;
   }
-  for (let excess = pane.childElementCount - LINES_MAX; excess > 0; excess--) pane.firstChild?.remove();
+  lines.splice(0, lines.length - LINES_MAX).forEach(({ element }) => element.remove());
+  filter(changed);
   if (isAtEnd) pane.scrollTop = pane.scrollHeight;
+}
+
+/**
+ * Inserts a line by its time. A source's own lines keep their order, even if its worker's clock was set back.
+ * @param {Source} source
+ * @param {number} [at] in seconds since the Unix epoch
+ */
+function newLine(source, at) {
+  const date = at && new Date(at * 1000);
+  const isToday = date && date.toDateString() === new Date().toDateString();
+  const element = h(
+    "div",
+    {},
+    date && h("time", { class: "muted" }, isToday ? date.toLocaleTimeString() : date.toLocaleString(), " "),
+    h("span", { class: `colour-${[2, 4, 5, 6][Number(source.task) % 4]}` }, source.name, "  "),
+  );
+  const second = (source.second = Math.max(source.second ?? 0, at ?? lines.at(-1)?.second ?? 0));
+  let place = lines.length;
+  while (place > 0 && lines[place - 1].second > second) place--;
+  pane.insertBefore(element, lines[place]?.element ?? null);
+  lines.splice(place, 0, { second, element });
+  return element;
+}
+
+/** @param {Element[]} elements the lines that are new or have changed */
+function filter(elements) {
+  for (const element of elements) element.toggleAttribute("hidden", !matches(element.textContent ?? "", search.value));
+  const shown = search.value && `${lines.filter(({ element }) => !element.hasAttribute("hidden")).length} of `;
+  part("#line-count").textContent = shown + counted(lines.length, "line");
 }

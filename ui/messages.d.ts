@@ -16,6 +16,7 @@ interface Status {
   commit_index?: string;
   applied_index?: string;
   keys_bytes?: string;
+  cluster_time_ms?: string;
   keys_quota: string;
   members?: { member: Member }[];
 }
@@ -44,7 +45,58 @@ interface MemberReport {
 }
 interface Overview {
   reports: MemberReport[];
-  troubles?: string[];
+  problems?: Problem[];
+  tallies: { subject: string; count?: string; problems?: string }[];
+  viewer: { user?: string; is_root?: boolean; views_all?: boolean; deploys_in?: string[] };
+}
+interface Problem {
+  kind: string;
+  is_critical?: boolean;
+  subject: string;
+  name?: string;
+  instance?: string;
+  text: string;
+}
+
+interface Resources {
+  cpu_milli?: string;
+  memory_bytes?: string;
+  disk_bytes?: string;
+}
+interface WorkerRow {
+  id: string;
+  status: string;
+  capacity?: Resources;
+  used?: Resources;
+  features?: string[];
+  drain_wanted?: boolean;
+  counted?: { name: string; count: number }[];
+  taken?: { name: string; numbers?: number[] }[];
+}
+interface Reading {
+  cpu_ms?: string;
+  memory_bytes?: string;
+}
+interface WorkerReading extends Reading {
+  worker: string;
+  error?: string;
+  at_ms?: string;
+  cpus?: number;
+  memory_total_bytes?: string;
+  attempts?: (Reading & { token: string })[];
+}
+interface Network {
+  spec: { name: string; range: string; namespace?: string; reserved?: string[]; dns?: string[] };
+  allocations?: { address: number; job?: string; worker?: string; lost_on?: string }[];
+}
+interface StoredFile {
+  hash: string;
+  name?: string;
+}
+interface Package {
+  artifacts?: { file: StoredFile }[];
+  image?: { layers?: StoredFile[] };
+  wasm?: { file: StoredFile };
 }
 
 interface Guest {
@@ -52,14 +104,15 @@ interface Guest {
   memory_bytes: string;
   disk_bytes?: string;
   image?: { name?: string };
+  network?: string;
   kernel?: { name?: string };
 }
 interface JobSpec {
   name: string;
   schedule?: string;
   timezone?: string;
-  service?: { count?: number; on_all_workers?: boolean };
-  steps: { options?: { guest?: Guest } }[];
+  service?: { count?: number; on_all_workers?: boolean; update?: { canary?: number } };
+  steps: { options?: { guest?: Guest; package?: Package } }[];
 }
 interface Job {
   name: string;
@@ -70,13 +123,21 @@ interface Job {
   paused?: boolean;
   status?: { wanted?: number };
   suspended?: boolean;
+  rollout?: { is_promoted?: boolean; is_cold?: boolean };
   home?: string;
 }
 interface Volume {
+  name: string;
+  job: string;
+  place?: number;
+  home?: string;
+  generation?: string;
+  is_made?: boolean;
+  is_deleted?: boolean;
   attempt?: string;
   takes_orders?: boolean;
-  orders?: { verb: string }[];
-  manifest?: { suspended?: string; revert?: { disk_only?: boolean } };
+  orders?: { verb: string; progress?: { done_bytes?: string; total_bytes?: string; trouble?: string } }[];
+  manifest?: { used_bytes?: string; disk_bytes?: string; suspended?: string; revert?: { disk_only?: boolean } };
 }
 interface JobRun {
   run: string;
@@ -95,6 +156,8 @@ interface JobVersion {
   version: string;
   spec: JobSpec;
   why?: string;
+  put_ms?: string;
+  was_good?: boolean;
 }
 interface Instance {
   place?: number;
@@ -110,11 +173,13 @@ interface Attempt {
   token: string;
   worker: string;
   started_at_ms?: string;
-  exit?: { reason: string; code?: number; message?: string };
+  ended_at_ms?: string;
+  exit?: { reason: string; signal?: number; code?: number; message?: string };
 }
 interface Task {
   id: string;
-  spec: { name: string };
+  spec: { name: string; command?: string[]; resources?: Resources };
+  submitted_at_ms?: string;
   phase: string;
   job?: string;
   stop_wanted?: boolean;
@@ -124,6 +189,8 @@ interface Task {
   instance?: Instance;
 }
 interface Decision {
+  workflow?: string;
+  run?: string;
   number: string;
   at_ms?: string;
   kind: string;
@@ -135,7 +202,7 @@ interface Decision {
 interface LogsPiece {
   token: string;
   error?: string;
-  piece?: { next?: string; ended?: boolean; records?: { stderr?: boolean; data?: string }[] };
+  piece?: { next?: string; ended?: boolean; records?: { stderr?: boolean; data?: string; at_s?: number }[] };
 }
 
 interface RunName {
@@ -151,8 +218,12 @@ interface Run extends RunName {
   waits_since_ms?: string;
   trouble?: string;
   started_at_ms?: string;
-  timers?: { due_ms: string }[];
-  children?: RunName[];
+  ended_at_ms?: string;
+  cancelled?: boolean;
+  resets?: number;
+  timers?: { due_ms: string; began_ms?: string }[];
+  pending?: (RunEntry & { began_ms?: string; retry_at_ms?: string; task?: string })[];
+  invocation?: { key?: string; handler?: string; is_deployed?: boolean };
   parent?: { name: RunName };
 }
 interface RunEntry {
@@ -162,6 +233,54 @@ interface RunEntry {
   error?: string;
   at_ms?: string;
   attempts?: number;
+  call?: string;
+  answer?: string;
+  took_ms?: string;
+}
+interface ListedDeployment {
+  deployment: { id: number; url?: string; job?: string; sdk?: string };
+  current?: string[];
+  runs?: string;
+}
+interface Application {
+  name: string;
+  version?: string;
+  state: string;
+  reason?: string;
+  dependencies?: string[];
+  checks?: { name: string; failure?: string }[];
+}
+interface ActorNode {
+  name: string;
+  address: string;
+  unreachable?: string;
+  troubles?: string[];
+  uptime_ms?: string;
+  actors?: string;
+  activations?: string;
+  dead_letters?: string;
+  memory_bytes?: string;
+  applications?: Application[];
+}
+interface Actor {
+  name: string;
+  type?: string;
+  supervisor?: string;
+  order?: string;
+  is_running?: boolean;
+  queued?: string;
+  capacity?: string;
+  handled?: string;
+  restarts?: string;
+  last_exit?: string;
+  busy_ms?: string;
+}
+interface Tuple {
+  id: string;
+  fields?: Record<string, unknown>[];
+  expires_ms?: string;
+  held_until_ms?: string;
+  deliveries?: string;
 }
 interface KeyValue {
   key: string;
@@ -184,8 +303,30 @@ interface Answers {
   get_job: { job?: Job; versions?: JobVersion[]; runs?: JobRun[]; instances?: Task[]; volume?: Volume };
   get_task: { found?: Task; waiting_for?: string; workers?: { worker: string; lacks?: string; help?: string }[] };
   list_events: { events?: Decision[] };
-  list_runs: { runs?: Run[]; next?: RunName };
-  get_run: { run?: Run; entries?: RunEntry[]; host?: string };
+  list_workers: { workers?: WorkerRow[] };
+  list_volumes: {
+    volumes?: Volume[];
+    copies?: { worker: string; copy: { name: string; generation?: string; role?: string } }[];
+  };
+  list_networks: { networks?: Network[] };
+  list_deployments: { deployments?: ListedDeployment[]; has_more?: boolean };
+  list_tuple_spaces: { spaces?: { name: string; count: string; bytes?: string }[] };
+  get_object: {
+    state?: { name?: string; value?: string }[];
+    next?: string;
+    queue?: string[];
+    queued?: string;
+    promises?: string[];
+  };
+  browse: {
+    tasks?: Task[];
+    runs?: Run[];
+    objects?: { service: string; key?: string; entries: string; bytes: string }[];
+    tuples?: Tuple[];
+    states?: { state?: string; count: string }[];
+    next?: string;
+  };
+  get_run: { run?: Run; entries?: RunEntry[]; host?: string; may_change?: boolean };
 }
 
 /** What an element can contain. Text always stays text. */

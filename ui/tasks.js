@@ -1,9 +1,40 @@
-// Tasks, as jobs and virtual machines show them.
+// Tasks: the list, one with its attempts, and what the pages of jobs and VMs show of them.
 
 import { query } from "./api.js";
 import { h } from "./dom.js";
-import { word } from "./format.js";
-import { facts, heading, link, state, table, time, workerLink } from "./widgets.js";
+import { cpus, duration, size, word } from "./format.js";
+import { browse, nothing } from "./lists.js";
+import { measure, usageCells, usageCharts } from "./usage.js";
+import { facts, heading, link, state, table, taskLink, time, workerLink } from "./widgets.js";
+
+/** @type {Page} */
+export const tasks = async (params) =>
+  params.id ? taskPage(params.id) : { title: "Tasks", body: await taskList("tasks", params) };
+
+/**
+ * All tasks, or those of `params.worker`, whose page has measured them.
+ * @param {string} page
+ * @param {Params} params
+ */
+export async function taskList(page, params) {
+  const { tasks = [], head, foot } = await browse({ page, params, noun: "task" }, { tasks: params.worker ?? 0 });
+  if (!params.worker) await measureTasks(tasks);
+  const rows = tasks.map((task) => [
+    task.id,
+    taskLink(task.spec.name, task.id),
+    state(word(task.phase)),
+    workerLink(workerOf(task)),
+    time(task.submitted_at_ms),
+    ...usageCells(task),
+    h("code", {}, task.spec.command),
+  ]);
+  const columns = ["Id", "Task", "State", "Worker", "Submitted", "CPU", "Memory", "Command"];
+  return [head, table(columns, rows, nothing(params, "No tasks. Run one with: cairn run -- COMMAND")), foot];
+}
+
+/** @param {Task[]} tasks */
+export const measureTasks = (tasks) =>
+  measure(tasks.filter((task) => isLive(task) && !task.instance?.silent).map(workerOf));
 
 /** @param {Task} task */
 export const isLive = (task) => ["pending", "assigned", "running"].includes(word(task.phase));
@@ -61,23 +92,33 @@ export async function why(tasks) {
 export async function taskPage(id) {
   const { found: task } = await query("get_task", { id });
   if (!task) throw new Error(`There is no task ${id}, or it is forgotten.`);
-  const attempts = (task.attempts ?? []).map(({ token, worker, started_at_ms, exit }) => [
+  await measureTasks([task]);
+  const { command = [], resources = {} } = task.spec;
+  const attempts = (task.attempts ?? []).map(({ token, worker, started_at_ms, ended_at_ms, exit }) => [
     token,
     workerLink(worker),
     time(started_at_ms),
+    started_at_ms && ended_at_ms && duration(Number(ended_at_ms) - Number(started_at_ms)),
     word(exit?.reason),
-    exit?.code,
+    exit?.signal ? `signal ${exit.signal}` : exit?.code,
     exit?.message,
   ]);
   const body = [
     facts({
       State: state(health(task)),
       Job: task.job && link(task.job, "jobs", { name: task.job }),
+      Reserved: `${cpus(resources.cpu_milli)}, ${size(resources.memory_bytes)}`,
+      Command: h(
+        "code",
+        {},
+        command.map((part) => (/^[\w./=:-]+$/.test(part) ? part : JSON.stringify(part))).join(" "),
+      ),
       History: task.job && link("Events", "events", { job: task.job }),
     }),
     await why([task]),
+    usageCharts(task.attempts?.at(-1)?.token),
     heading("Attempts"),
-    table(["Token", "Worker", "Started", "End", "Exit status", "Message"], attempts),
+    table(["Token", "Worker", "Started", "Took", "End", "Exit status", "Message"], attempts),
   ];
   return { title: `Task ${task.spec.name}`, body, logs: [task] };
 }

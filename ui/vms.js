@@ -1,38 +1,43 @@
 // Virtual machines: the list, and one with its console's output.
 
-import { execute, query } from "./api.js";
-import { h } from "./dom.js";
+import { button, lacksDeploy } from "./actions.js";
+import { execute } from "./api.js";
 import { size, word } from "./format.js";
-import { getJob, guestOf } from "./jobs.js";
-import { health, isLive, ports, why } from "./tasks.js";
-import { act, facts, link, pager, row, state, table, workerLink } from "./widgets.js";
+import { allJobs, getJob, guestOf } from "./jobs.js";
+import { nothing, select } from "./lists.js";
+import { alarms, problemsOf } from "./overview.js";
+import { health, isLive, measureTasks, ports, why } from "./tasks.js";
+import { usageCells, usageCharts } from "./usage.js";
+import { facts, link, row, state, table, workerLink } from "./widgets.js";
 
 const PAGE = 20;
 
 /** @type {Page} */
 export async function vms(params, overview) {
   if (params.name) return vmPage(params.name, overview);
-  const names = [];
-  for (let after = params.from, goesOn = true; goesOn && names.length <= PAGE;) {
-    const { jobs = [], more = false } = await query("list_jobs", { after });
-    names.push(...jobs.filter(({ spec }) => guestOf(spec)).map(({ job }) => job.name));
-    after = jobs.at(-1)?.job.name;
-    goesOn = more;
-  }
-  const rows = (await Promise.all(names.slice(0, PAGE).map(getMachine))).map(({ job, guest, task, now }) => [
+  const all = (await allJobs()).filter(({ spec }) => guestOf(spec));
+  const { shown, head, foot } = select(
+    { page: "machines", params, noun: "VM", size: PAGE },
+    all,
+    ({ job, healthy }) => [job.name, healthy ? "running" : "not running"],
+  );
+  const machines = await Promise.all(shown.map(({ job }) => getMachine(job.name)));
+  await measureTasks(machines.flatMap(({ task }) => task ?? []));
+  const rows = machines.map(({ job, guest, task, now }) => [
     link(job.name, "machines", { name: job.name }),
     state(now),
     workerLink(job.home),
     task && ports(task, overview),
     guest.cpu,
     size(guest.memory_bytes),
+    ...(task ? usageCells(task) : ["", ""]),
   ]);
   const list = table(
-    ["Machine", "State", "Worker", "Address", "Processors", "Memory"],
+    ["VM", "State", "Worker", "Address", "CPUs", "Memory", "CPU used", "Memory used"],
     rows,
-    "No virtual machines. Start one with: cairn vm create",
+    nothing(params, "No virtual machines. Start one with: cairn vm create"),
   );
-  return { title: "Virtual machines", body: [list, pager("machines", params, names.length > PAGE && names[PAGE - 1])] };
+  return { title: "Virtual machines", body: [head, list, foot] };
 }
 
 /** @param {string} name */
@@ -57,9 +62,9 @@ async function getMachine(name) {
  * A failed order leaves the VM running. Older clusters and shims take none.
  * @param {string} name
  * @param {Volume | undefined} volume
+ * @param {string} id
  */
-function suspend(name, volume) {
-  const id = String(crypto.getRandomValues(new BigUint64Array(1))[0] | 1n);
+function suspend(name, volume, id) {
   return volume?.takes_orders
     ? { order_volume: { job: name, order: { id, verb: "VERB_SUSPEND" } } }
     : { stop_job: { name, suspend: true } };
@@ -73,35 +78,42 @@ function suspend(name, volume) {
 async function vmPage(name, overview) {
   const { job, spec, guest, task, now, volume } = await getMachine(name);
   const tasks = task ? [task] : [];
+  await measureTasks(tasks);
+  const denied = lacksDeploy(name, overview);
   const body = [
+    alarms(problemsOf(overview, "vm", name)),
     facts({
       State: state(now),
       Worker: workerLink(job.home),
       Address: task && ports(task, overview),
-      Processors: guest.cpu,
+      CPUs: guest.cpu,
       Memory: size(guest.memory_bytes),
       Disk: guest.disk_bytes && size(guest.disk_bytes),
       "Boots from": (guest.kernel ?? guest.image)?.name,
       "Paused because": task?.instance?.vm?.cause,
+      Network: guest.network && link(guest.network, "networks", { name: guest.network }),
+      Specification: link("Versions", "jobs", { name, version: job.version }),
       History: link("Events", "events", { job: name }),
     }),
     row(
-      button("Start", job.stopped && { put_job: { spec, replaces: job.version } }),
-      button("Stop", !job.stopped && { stop_job: { name } }, `Power ${name} off?`),
-      button("Suspend", !job.stopped && suspend(name, volume), `Suspend ${name}?`),
+      button("Start", {
+        obstacle: denied || (!job.stopped && "It is started"),
+        question: `Start ${name}?`,
+        run: () => execute({ put_job: { spec, replaces: job.version } }).then(() => `${name} is asked to start.`),
+      }),
+      button("Stop", {
+        obstacle: denied || (job.stopped && "It does not run"),
+        question: `Power ${name} off?`,
+        run: () => execute({ stop_job: { name } }).then(() => `${name} is asked to power off.`),
+      }),
+      button("Suspend", {
+        obstacle: denied || (job.stopped && "It does not run"),
+        question: `Suspend ${name}? Its memory is saved to its disk.`,
+        run: (_, id) => execute(suspend(name, volume, id)).then(() => `${name} is asked to suspend.`),
+      }),
     ),
     await why(tasks),
+    usageCharts(task?.attempts?.at(-1)?.token),
   ];
   return { title: name, body, logs: tasks };
-}
-
-/**
- * @param {string} label
- * @param {object | false | undefined} command without one the button is disabled
- * @param {string} [question] asked first
- */
-function button(label, command, question) {
-  const element = h("button", { disabled: !command }, label);
-  element.onclick = () => command && (!question || confirm(question)) && act(execute(command));
-  return element;
 }

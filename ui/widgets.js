@@ -3,8 +3,8 @@
 import { h } from "./dom.js";
 
 const TONES = {
-  good: ["healthy", "running", "succeeded", "leader", "follower"],
-  bad: ["failed", "lost", "stuck", "silent", "unhealthy", "no answer"],
+  good: ["healthy", "running", "succeeded", "leader", "follower", "online", "ready", "available"],
+  bad: ["failed", "lost", "stuck", "silent", "unhealthy", "no answer", "offline", "critical", "not ready"],
   warn: [
     "waiting",
     "pending",
@@ -17,6 +17,9 @@ const TONES = {
     "candidate",
     "paused",
     "moving",
+    "draining",
+    "warning",
+    "held",
   ],
 };
 
@@ -37,7 +40,28 @@ export function address(page, params = {}) {
 export const link = (text, page, params) => h("a", { href: address(page, params) }, text);
 
 /** @param {string} [worker] */
-export const workerLink = (worker) => worker && link(`worker ${worker}`, "events", { worker });
+export const workerLink = (worker) => worker && link(`worker ${worker}`, "workers", { worker });
+
+/**
+ * @param {Content} text
+ * @param {string} id
+ */
+export const taskLink = (text, id) => link(text, "tasks", { id });
+
+/** @param {RunName} run */
+export const runLink = ({ workflow, id }) => link(`${workflow}/${id}`, "workflows", { workflow, id });
+
+/**
+ * A bar that shows a part of a whole, above its text.
+ * @param {string | number | undefined} value
+ * @param {string | number | undefined} max
+ * @param {string} text
+ */
+export const gauge = (value, max, text) =>
+  h("div", { class: "gauge" }, text, h("progress", { value: value ?? 0, max: Number(max) || 1, "aria-hidden": true }));
+
+/** @param {Content[]} content */
+export const note = (...content) => h("p", { class: "muted" }, content);
 
 /** @param {Content} text */
 export const heading = (text) => h("h2", {}, text);
@@ -127,13 +151,7 @@ export function form(fields, verb, submit) {
 export const filter = (page, ...fields) => form(fields, "Show", (values) => (location.hash = address(page, values)));
 
 /**
- * Has the page refreshed when an action has ended, with its error if it failed.
- * @param {Promise<unknown>} action
+ * Refreshes the page, with the outcome of an action above it.
+ * @param {Node} [detail]
  */
-export async function act(action) {
-  const detail = await action.then(
-    () => "",
-    (error) => error.message,
-  );
-  window.dispatchEvent(new CustomEvent("acted", { detail }));
-}
+export const report = (detail) => window.dispatchEvent(new CustomEvent("acted", { detail }));

@@ -1,90 +1,144 @@
-// Workflows: runs by state, and one run as a time line.
+// Workflows: the list of runs, and one run with its actions.
 
-import { query } from "./api.js";
+import { button } from "./actions.js";
+import { execute, query } from "./api.js";
 import { h } from "./dom.js";
-import { textOf, word } from "./format.js";
-import { alarm, facts, field, filter, heading, link, pager, state, table, time } from "./widgets.js";
+import { base64Of, duration, word } from "./format.js";
+import { browse, nothing } from "./lists.js";
+import { timeline } from "./timeline.js";
+import { alarm, facts, field, heading, link, pager, row, runLink, state, table, time } from "./widgets.js";
 
-const STATES = ["", "running", "stuck", "succeeded", "failed", "cancelled"];
 /** Entries of a journal on a page. */
 const PAGE = 200;
 
-/** @param {RunName} run */
-const runLink = ({ workflow, id }) => link(`${workflow}/${id}`, "workflows", { workflow, id });
+/** @param {Run} run */
+const hasEnded = (run) => !["running", "stuck"].includes(word(run.state));
+
+/** @param {Run} run */
+const took = (run) => hasEnded(run) && duration(Number(run.ended_at_ms) - Number(run.started_at_ms));
 
 /** @type {Page} */
 export async function workflows(params, overview) {
   if (params.id) return runPage(params, overview);
-  const options = STATES.map((value) => h("option", { value, selected: value === params.state }, value || "any"));
-  const head = filter(
-    "workflows",
-    field("Workflow", { name: "workflow", value: params.workflow }),
-    h("label", {}, "State", h("select", { name: "state" }, options)),
-  );
-  // The form stays when the list is refused: a user may have the right to one workflow only.
-  return { title: "Workflows", body: [head, await list(params).catch((error) => alarm(error.message))] };
-}
-
-/** @param {Params} params */
-async function list(params) {
-  const { runs = [], next } = await query("list_runs", {
-    workflow: params.workflow,
-    state: params.state && `RUN_STATE_${params.state.toUpperCase()}`,
-    after: params.from && JSON.parse(params.from),
-  });
+  const {
+    runs = [],
+    head,
+    foot,
+  } = await browse({ page: "workflows", params, noun: "run" }, { runs: params.workflow ?? "" });
   const rows = runs.map((run) => [
     runLink(run),
     state(word(run.state)),
     time(run.started_at_ms),
+    took(run),
     run.trouble ?? run.blocked ?? run.waits_for,
   ]);
-  return [
-    table(["Run", "State", "Started", "Waits for"], rows, next ? "None on this page." : "No runs."),
-    pager("workflows", params, next && JSON.stringify(next)),
-  ];
+  const list = table(
+    ["Run", "State", "Started", "Took", "Waits for"],
+    rows,
+    nothing(params, "No runs that you may view."),
+  );
+  return { title: params.workflow ? `Runs of ${params.workflow}` : "Workflows", body: [head, list, foot] };
 }
 
 /** @type {Page} */
 async function runPage(params) {
   const { workflow, id } = params;
-  const from = Number(params.from) || 0;
-  const { run, host, entries = [] } = await query("get_run", { workflow, id, from });
+  const from = Math.max(0, Number(params.from) || 0);
+  const { run, host, entries: loaded = [], may_change } = await query("get_run", { workflow, id, from });
   if (!run) throw new Error(`There is no run ${workflow}/${id}, or it is forgotten.`);
-  const past = entries.slice(0, PAGE).map(({ kind, name, value, error, at_ms, attempts = 1 }) => {
-    const what = [
-      time(at_ms),
-      " ",
-      h("strong", {}, word(kind), " ", name),
-      attempts > 1 && ` after ${attempts} attempts`,
-    ];
-    // The values of a change and of a command are no JSON.
-    return h(
-      "li",
-      {},
-      what,
-      error && h("pre", { class: "bad" }, error),
-      value && !["change", "command"].includes(word(kind)) && h("pre", {}, textOf(value)),
-    );
-  });
-  const ahead = [
-    run.timers?.map(({ due_ms }) => h("li", { class: "muted" }, time(due_ms), " a sleep ends")),
-    run.children?.map((child) => h("li", { class: "muted" }, "waits for ", runLink(child))),
-  ];
-  const next = from + past.length < Number(run.entries) && String(from + past.length);
+  const entries = loaded.slice(0, PAGE);
+  const next = from + entries.length < Number(run.entries) && String(from + entries.length);
   const body = [
+    run.trouble && alarm(run.trouble),
+    run.blocked && alarm(`Blocked: ${run.blocked}`),
     facts({
-      State: state(word(run.state)),
+      State: [state(word(run.state)), run.cancelled && !hasEnded(run) && ", cancelling"],
+      Workflow: link(run.workflow, "workflows", { workflow }),
+      Object:
+        run.invocation?.key && link(run.invocation.key, "objects", { service: workflow, key: run.invocation.key }),
+      Handler: run.invocation?.handler,
+      Started: time(run.started_at_ms),
+      Took: took(run),
       "Waits for": run.waits_for,
-      Since: run.waits_for && time(run.waits_since_ms),
       Version: run.version,
+      Resets: run.resets,
       Host: host,
       Parent: run.parent && runLink(run.parent.name),
     }),
-    run.trouble && alarm(run.trouble),
-    run.blocked && alarm(`Blocked: ${run.blocked}`),
-    heading("Time line"),
-    h("ol", { class: "timeline" }, past, !next && ahead),
+    actions(run, entries, !may_change && "Needs the permission to write this run's key"),
+    heading("Timeline"),
+    timeline(entries, !next && !hasEnded(run) ? run : undefined),
     pager("workflows", params, next),
   ];
   return { title: `${workflow}/${id}`, body };
+}
+
+/**
+ * @param {Run} run
+ * @param {RunEntry[]} entries
+ * @param {string | false} denied
+ */
+function actions(run, entries, denied) {
+  const { workflow, id } = run;
+  const name = `${workflow}/${id}`;
+  const change = async (/** @type {object} */ how) =>
+    (await execute({ change_run: { workflow, id, ...how } })).change_run;
+  const over = denied || (hasEnded(run) && "It has ended");
+  const calls = [...entries, ...(run.pending ?? [])]
+    .filter(({ call }) => Number(call) > 1)
+    .sort((a, b) => Number(a.call) - Number(b.call));
+  return row(
+    button("Signal", {
+      obstacle: over,
+      question: `Send a signal to ${name}?`,
+      fields: () => [
+        field("Name", { name: "signal", required: "", value: run.waits_for?.match(/signal "([^"]*)"/)?.[1] }),
+        field("Value as JSON", { name: "json", required: "", value: "null" }),
+      ],
+      async run({ signal, json = "" }, idempotency_key) {
+        checkJson(json);
+        await change({ signal: { name: signal, value: base64Of(new TextEncoder().encode(json)), idempotency_key } });
+        return `${name} has the signal ${signal}.`;
+      },
+    }),
+    button("Cancel run", {
+      obstacle: over,
+      question: `Cancel ${name} and its children? Its code may clean up first, unless you force it.`,
+      fields: () => field("Force", { name: "force", type: "checkbox" }),
+      run: async ({ force }) =>
+        (await change({ cancel: { force: Boolean(force) } })).is_repeat
+          ? `${name} had ended or was cancelled before.`
+          : `${name} has the cancellation.`,
+    }),
+    button("Retry", {
+      obstacle: denied || (word(run.state) !== "stuck" && "It is not stuck; a failed run can be reset"),
+      question: `Replay ${name} with the code that is deployed now?`,
+      run: () => change({ retry: {} }).then(() => `${name} is being retried.`),
+    }),
+    button("Reset", {
+      obstacle: denied || (run.invocation && "A call of a handler cannot be reset"),
+      question: `Reset ${name}? The call and all later ones are executed again. Their earlier effects are not undone.`,
+      fields() {
+        const options = calls.map(({ call, kind, name = "" }, place) =>
+          h("option", { value: call, selected: place === calls.length - 1 }, `${call}: ${word(kind)} ${name}`),
+        );
+        return h(
+          "label",
+          {},
+          "From",
+          h("select", { name: "call" }, h("option", { value: 1 }, "1: the start"), options),
+        );
+      },
+      run: ({ call }) => change({ reset: { call } }).then(() => `${name} goes on from call ${call}.`),
+    }),
+  );
+}
+
+/** @param {string} text */
+function checkJson(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    throw new Error('The value is not JSON. Text needs quotes, as in "ann".');
+  }
 }

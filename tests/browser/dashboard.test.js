@@ -1,51 +1,21 @@
-// The dashboard in Chromium, against a real cluster. The tests run in order, on one page that is never reloaded while it watches.
-// They need the debug build with the example `orders`, and the guest that `cargo test --test guests` makes.
+// Logins, keys, VMs and outages in Chromium, against a real cluster. The tests run in order, on one page.
+// They need the debug build with its examples, and the guest that `cargo test --test guests` makes.
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
-import { after, before, test } from "node:test";
+import { test } from "node:test";
 
-import { Cluster, PASSWORD, TARGET, TOKEN, launch } from "./cluster.js";
-
-const MARKUP = "<script>alert(1)</script><img src=x>";
-
-const cluster = new Cluster();
-const browser = await launch();
-const page = await browser.newPage({ viewport: { width: 1200, height: 720 }, locale: "en-GB" });
-page.setDefaultTimeout(60_000);
-/** @type {string[]} */
-const faults = [];
-page.on("pageerror", (error) => faults.push(error.message));
-page.on("console", (message) => message.text().includes("Content Security Policy") && faults.push(message.text()));
-page.on("dialog", (dialog) => dialog.accept());
-page.on("request", (request) => {
-  const url = new URL(request.url());
-  if (url.search || !cluster.addresses.includes(url.host)) faults.push(`a request to ${url}`);
-});
-
-/** @param {string | RegExp} hasText */
-const see = (hasText, selector = "main") => page.locator(selector, { hasText }).first().waitFor();
-/** @param {string} name */
-const open = (name, within = "body") => page.locator(within).getByRole("link", { name, exact: true }).first().click();
-
-/** @param {Record<string, string>} values by the labels of their fields */
-async function enter(values) {
-  for (const [label, value] of Object.entries(values)) await page.getByLabel(label, { exact: true }).fill(value);
-  await page.keyboard.press("Enter");
-}
-
-before(() => cluster.start());
-after(async () => {
-  await browser.close();
-  await cluster.stop();
-});
+import { PASSWORD, TARGET, TOKEN } from "./cluster.js";
+import { MARKUP, act, button, cluster, enter, faults, open, page, picture, see } from "./user.js";
 
 test("a user sees what it has the right to, and nothing else", async () => {
   await cluster.cairn("kv", "put", "ann/note", "hers");
-  await page.goto(`http://${cluster.addresses[0]}/ui`);
+  await page.goto(`http://${cluster.addresses[0]}/`);
   await enter({ User: "ann", Password: "wrong" });
   await see("authentication failed");
   await enter({ Password: PASSWORD });
+  await see("only what you may view");
+  await open("Cluster");
   await see(/member 3.*follower/, "tr");
   await open("Jobs");
   await see(/Jobs.*permission denied/);
@@ -54,12 +24,13 @@ test("a user sees what it has the right to, and nothing else", async () => {
   await enter({ Prefix: "ann/" });
   await open("ann/note");
   await see("hers", "pre");
-  assert.deepEqual(await page.evaluate(() => [document.cookie, localStorage.length, sessionStorage.length]), [
-    "",
-    0,
-    0,
-  ]);
-  await page.getByRole("button", { name: "Log out" }).click();
+  await page.reload();
+  await see("hers", "pre");
+  await button("Log out", "header").click();
+  await see("Log in", "h1");
+  await picture("login");
+  const stored = await page.evaluate(() => [document.cookie, localStorage.length, sessionStorage.length]);
+  assert.deepEqual(stored, ["", 0, 0]);
   await enter({ User: "root", Password: PASSWORD });
   await see("hers", "pre");
 });
@@ -79,18 +50,27 @@ test("keys come in pages, with their past, as text", async () => {
   assert.equal(await page.locator("main script, main img").count(), 0);
   await open("revision 3");
   await see("Keys at revision 3: 2");
+  await picture("keys");
 });
 
-test("a run shows its steps and what it waits for", async () => {
-  cluster.spawn("examples/orders");
-  const start = () => cluster.cairn("workflow", "start", "orders", "1", '{"item":"tea"}').catch(() => undefined);
-  for (const end = Date.now() + 60_000; (await start()) === undefined;) assert(Date.now() < end, "no host serves");
-  await open("Workflows");
-  await open("orders/1");
-  await see('signal "approved"', "dd");
-  await see("step", "li");
-  await cluster.cairn("workflow", "signal", "orders/1", "approved", '"ann"');
-  await see("signal approved", "li");
+test("tuples and networks are listed", async () => {
+  for (const size of [1, 2])
+    await cluster.cairn("tuple", "write", "work", JSON.stringify(["resize", MARKUP, size * 640, null]));
+  await cluster.cairn("network", "create", "lan", "--range", "10.42.0.0/24");
+  await open("Tuples");
+  await see("1 space");
+  await picture("tuple-spaces");
+  await open("work");
+  await see("2 available");
+  await picture("tuples");
+  await enter({ Search: "RESIZE 1280" });
+  await see(`["resize", "${MARKUP}", 1280, null]`, "tbody tr:only-child");
+  await open("Networks");
+  await see("10.42.0.0/24", "td");
+  await picture("networks");
+  await open("lan");
+  await see("No VM is in it.");
+  await picture("network");
 });
 
 test("a virtual machine is suspended, started and stopped", async () => {
@@ -108,13 +88,19 @@ test("a virtual machine is suspended, started and stopped", async () => {
     "--memory",
     "128Mi",
   );
-  await open("Virtual machines");
+  await open("VMs");
+  await see("1 VM");
+  await picture("vms");
   await open("tiny");
   await see("the guest is up", "#logs");
+  await picture("vm");
   for (const [name, state] of Object.entries({ Suspend: "suspended", Start: "running", Stop: "off" })) {
-    await page.getByRole("button", { name }).click();
+    await act(name);
     await see(state, ".state");
   }
+  await open("Volumes");
+  await see(/tiny.*idle.*worker/, "tr");
+  await picture("volumes");
 });
 
 test("a job that waits shows each worker's answer", async () => {
@@ -130,7 +116,10 @@ test("the cluster shows its traffic and why its leader changed, also on a phone"
   await cluster.cairn("cluster", "transfer-leader", "2");
   await see("member 1 transferred leadership: an operator asked for it");
   await see(/Writes a second [\d.,]+/, "figcaption");
-  await page.screenshot({ path: join(TARGET, "dashboard.png"), fullPage: true });
+  await picture("cluster");
+  await open("Events");
+  await see(/member 2 leads in term .*member 1 transferred leadership/, "tr");
+  await picture("events");
   const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
   const light = await background();
   await page.emulateMedia({ colorScheme: "dark" });
@@ -150,10 +139,10 @@ test("a service gets healthy, writes logs, and moves when its worker is killed",
   await open("web");
   await see("3 of 3 healthy");
   for (const worker of [1, 2, 3]) await see(`${MARKUP} on ${worker}`, "#logs");
-  const moved = await page.locator("tr", { hasText: "worker 3" }).getByRole("link").nth(1).innerText();
+  const moved = await page.locator("tr", { hasText: "worker 3" }).getByRole("link").first().innerText();
   cluster.children[2].kill("SIGKILL");
   await see("Member 3 does not answer");
-  await see(new RegExp(`worker [12]${moved}healthy`), "tr");
+  await see(new RegExp(`${moved}worker [12]healthy`), "tr");
   await see(new RegExp(`${moved} .* on [12]`), "#logs div");
   await open("Events", "main");
   await enter({ Worker: "3", Kind: "started" });

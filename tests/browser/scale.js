@@ -68,7 +68,8 @@ try {
     "jobs?name=web-7": "Instances",
     keys: "Keys at revision",
     "events?worker=2": "on worker 2",
-    cluster: "Members",
+    tasks: "10,000 tasks",
+    cluster: "Leadership",
   };
   for (const [address, words] of Object.entries(pages)) {
     const began = performance.now();

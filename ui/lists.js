@@ -1,0 +1,85 @@
+// Lists with a search, counts by state, and pages. The address holds all three.
+
+import { query } from "./api.js";
+import { h } from "./dom.js";
+import { counted, natural } from "./format.js";
+import { address, field, form, pager } from "./widgets.js";
+
+export const PAGE = 100;
+
+/**
+ * Selects from a list that is loaded whole, in the natural order of its texts.
+ * @template T
+ * @param {{ page: string, params: Params, noun: string, size?: number, isSorted?: boolean }} list
+ * @param {T[]} items
+ * @param {(item: T) => [text: string, state?: string]} describe
+ */
+export function select({ page, params, noun, size = PAGE, isSorted = false }, items, describe) {
+  const found = items
+    .map((item) => ({ item, described: describe(item) }))
+    .filter(({ described }) => matches(described[0], params.search));
+  if (!isSorted) found.sort((a, b) => natural(a.described[0], b.described[0]));
+  /** @type {Map<string, number>} */
+  const counts = new Map();
+  for (const {
+    described: [, state = ""],
+  } of found)
+    counts.set(state, (counts.get(state) ?? 0) + 1);
+  const chosen = found.filter(({ described }) => !params.state || described[1] === params.state);
+  const from = Math.max(0, Number(params.from) || 0);
+  return {
+    shown: chosen.slice(from, from + size).map(({ item }) => item),
+    head: head(page, params, noun, counts),
+    foot: pager(page, params, from + size < chosen.length && String(from + size)),
+  };
+}
+
+/**
+ * Has the member search a table that may be too long to load.
+ * @param {{ page: string, params: Params, noun: string }} list
+ * @param {object} table
+ */
+export async function browse({ page, params, noun }, table) {
+  const found = await query("browse", { ...table, search: params.search, state: params.state, after: params.from });
+  const counts = new Map(found.states?.map(({ state = "", count }) => [state, Number(count)]));
+  return { ...found, head: head(page, params, noun, counts), foot: pager(page, params, found.next) };
+}
+
+/**
+ * Whether a text has all words of a search, in any case.
+ * @param {string} text
+ */
+export const matches = (text, search = "") =>
+  search
+    .toLowerCase()
+    .split(/\s+/)
+    .every((word) => text.toLowerCase().includes(word));
+
+/**
+ * What stands in place of an empty list.
+ * @param {Params} params
+ * @param {string} hint
+ */
+export const nothing = (params, hint) => (params.search || params.state || params.from ? "No matches." : hint);
+
+/**
+ * @param {string} page
+ * @param {Params} params
+ * @param {string} noun
+ * @param {Map<string, number>} counts by state
+ */
+function head(page, params, noun, counts) {
+  const to = (/** @type {Params} */ changed) => address(page, { ...params, from: "", ...changed });
+  const chip = (text = "", state = "") =>
+    h("a", { class: "chip", href: to({ state }), "aria-current": state === (params.state ?? "") && "true" }, text);
+  const total = [...counts.values()].reduce((sum, count) => sum + count, 0);
+  const states = [...new Set([...counts.keys(), params.state ?? ""])].filter(Boolean).sort();
+  const search = field("Search", { name: "search", type: "search", value: params.search, maxlength: "64" });
+  return h(
+    "div",
+    { class: "list-head" },
+    form(search, "Show", (values) => (location.hash = to(values))),
+    chip(counted(total, noun)),
+    states.map((state) => chip(`${(counts.get(state) ?? 0).toLocaleString("en")} ${state}`, state)),
+  );
+}
