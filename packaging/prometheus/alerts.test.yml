@@ -132,6 +132,8 @@ tests:
       - { series: 'cairn_problem{job="runs_stuck",instance="n1",kind="runs_stuck",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_without_host",instance="n1",kind="runs_without_host",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_blocked",instance="n1",kind="runs_blocked",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="job_stalled",instance="n1",kind="job_stalled",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="runs_retrying",instance="n1",kind="runs_retrying",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_failed",instance="n1",kind="runs_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="application_failed",instance="n1",kind="application_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="actor_node_unreachable",instance="n1",kind="actor_node_unreachable",name="x"}', values: 1x30 }
@@ -251,3 +253,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: actor_node_unreachable, name: x }
             exp_annotations: { summary: "The actor node x does not answer." }
+      - alertname: CairnJobStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: job_stalled, name: x }
+            exp_annotations: { summary: "A run of x keeps failing, or outlasts its schedule." }
+      - alertname: CairnRunsRetrying
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: runs_retrying, name: x }
+            exp_annotations: { summary: "Steps or calls of x keep failing." }

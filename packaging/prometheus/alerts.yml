@@ -56,6 +56,11 @@ groups:
         expr: max by (job, name) (cairn_problem{kind="job_failed"})
         labels: { severity: warning }
         annotations: { summary: "A run of {{ $labels.name }} has failed, and none has succeeded since." }
+      - alert: CairnJobStalled
+        expr: max by (job, name) (cairn_problem{kind="job_stalled"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "A run of {{ $labels.name }} keeps failing, or outlasts its schedule." }
       - alert: CairnServiceDegraded
         expr: max by (job, name) (cairn_problem{kind="service_degraded"})
         for: 10m
@@ -98,6 +103,11 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations: { summary: "Runs of {{ $labels.name }} wait for a quota, a limit or a permission." }
+      - alert: CairnRunsRetrying
+        expr: max by (job, name) (cairn_problem{kind="runs_retrying"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "Steps or calls of {{ $labels.name }} keep failing." }
       - alert: CairnRunsFailed
         expr: max by (job, name) (cairn_problem{kind="runs_failed"})
         labels: { severity: warning }

@@ -11,16 +11,18 @@ use crate::ids::TaskId;
 use crate::limits::{FAILURES_APART, UPDATE_FAILURES};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::vm_status::State;
-use crate::proto::v1::{Exit, Head, Job, JobSpec, ListJobs, RunPhase, Task, TaskPhase};
+use crate::proto::v1::{Exit, Head, Job, JobSpec, ListEvents, ListJobs, RunPhase, Task, TaskPhase};
 use crate::scheduler::explain_task;
 use crate::state::table::View;
-use crate::state::{calendar, job, namespace, publish, service, task, vm, volume};
+use crate::state::{calendar, event, job, namespace, publish, service, task, vm, volume};
 use crate::time::ClusterTime;
 
 /// How long a task may wait for a worker.
 const PLACEMENT_GRACE: Duration = Duration::from_secs(10);
 /// How long an instance may take to become healthy, beyond its `start_period`.
 const START_GRACE: Duration = Duration::from_secs(60);
+/// Scheduled times in a row that a run may not outlast.
+const SKIPS_MIN: u32 = 3;
 /// Waiting tasks whose cause is given. Each takes a pass over all workers.
 const EXPLAINED_MAX: usize = 50;
 
@@ -28,7 +30,11 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
     let rules = Rules { head, rows, now, explained: Cell::new(0) };
     // The number of waiting tasks and the oldest, by namespace and job.
     let mut waiting = BTreeMap::<(String, String), (u64, Task)>::new();
+    let mut retrying = BTreeMap::new();
     task::each_live(rows, |task| {
+        if task.instance.is_none() && task.failures >= UPDATE_FAILURES {
+            retrying.entry(task.job.clone()).or_insert_with(|| failing(&task));
+        }
         let namespace = namespace::of_task(&task).to_owned();
         findings.count(Subject::Task, Scope::Namespace(namespace.clone()), 1);
         if rules.waits(&task) {
@@ -41,6 +47,7 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
     {
         for summary in page {
             let has_failed = summary.last_result() == RunPhase::Failed;
+            let is_running = summary.run.as_ref().is_some_and(|run| run.phase() == RunPhase::Running);
             let (job, spec) = (summary.job.unwrap_or_default(), summary.spec.unwrap_or_default());
             let (name, namespace) = (&job.name, namespace::of(&job.name).to_owned());
             let mut found = match spec.service {
@@ -49,6 +56,9 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
                 None if has_failed => vec![(Kind::JobFailed, rules.failure(&job)?)],
                 None => Vec::new(),
             };
+            if is_running && !job.stopped {
+                found.extend(retrying.remove(name).or(rules.overrun(&job)?).map(|text| (Kind::JobStalled, text)));
+            }
             found.extend(rules.stalled_order(&job)?.map(|text| (Kind::ServiceImpaired, text)));
             if let Some((count, task)) = waiting.remove(&(namespace.clone(), name.clone()))
                 && found.iter().all(|(kind, _)| *kind != Kind::ServiceDegraded)
@@ -121,14 +131,21 @@ impl Rules<'_> {
         Ok(format!("has failed{times}: {cause}"))
     }
 
+    /// A run that makes its schedule skip one time after another.
+    fn overrun(&self, job: &Job) -> Result<Option<String>, Fault> {
+        let newest = ListEvents { job: job.name.clone(), limit: SKIPS_MIN, ..ListEvents::default() };
+        let mut events = event::list(self.rows, &newest)?.events;
+        events.retain(|event| event.kind == "skipped");
+        Ok(events.get(SKIPS_MIN as usize - 1).map(|event| format!("keeps skipping its schedule: {}", event.text)))
+    }
+
     fn of_service(&self, job: &Job, spec: &JobSpec) -> Result<Vec<(Kind, String)>, Fault> {
         let mut instances = service::instances(self.rows, &job.name)?;
         instances.retain(|task| !task::is_ended(task));
         let mut found = Vec::new();
         found.extend(self.shortfall(job, spec, &instances)?.map(|text| (Kind::ServiceDegraded, text)));
         if let Some(task) = instances.iter().find(|task| keeps_failing(task, self.now)) {
-            let exit = last_exit(task).unwrap_or_default();
-            found.push((Kind::ServiceFailing, format!("keeps failing, {} times so far: {exit}", task.failures)));
+            found.push((Kind::ServiceFailing, failing(task)));
         }
         if let Some(status) = job.status.as_ref().filter(|status| !status.blocked.is_empty()) {
             found.push((Kind::ServiceBlocked, format!("is blocked: {}", status.blocked)));
@@ -159,7 +176,11 @@ impl Rules<'_> {
         let hook = service::hook(self.rows, job)?.filter(|hook| hook.phase() != TaskPhase::Succeeded);
         let cause = match (unfit().find_map(|task| self.why_unfit(task).transpose()), hook) {
             (Some(cause), _) => Some(cause?),
-            (None, Some(hook)) if job.good_version != job.version => last_exit(&hook),
+            (None, Some(hook)) if job.good_version != job.version => match task::is_ended(&hook) {
+                true => last_exit(&hook),
+                false => (self.now.since(ClusterTime(hook.submitted_ms)) >= START_GRACE)
+                    .then(|| format!("{} has not ended", task::name(&hook))),
+            },
             (None, _) if unfit().next().is_some() || !is_settled => None,
             (None, _) if job.paused => Some("it is paused".into()),
             (None, _) => Some(format!("see cairn job status {}", job.name)),
@@ -220,6 +241,10 @@ pub(crate) fn keeps_failing(task: &Task, now: ClusterTime) -> bool {
     let has_recovered =
         instance.healthy && now.since(ClusterTime(instance.health_since_ms.max(started))) >= FAILURES_APART;
     task.failures >= UPDATE_FAILURES && !has_recovered
+}
+
+fn failing(task: &Task) -> String {
+    format!("keeps failing, {} times so far: {}", task.failures, last_exit(task).unwrap_or_default())
 }
 
 fn last_exit(task: &Task) -> Option<String> {

@@ -20,12 +20,13 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
         (Kind::RunsStuck, Indexed::Stuck, "is stuck"),
         (Kind::RunsWithoutHost, Indexed::Hostless, "waits for a host"),
         (Kind::RunsBlocked, Indexed::Blocked, "is blocked"),
+        (Kind::RunsRetrying, Indexed::Retrying, "keeps failing, and is retried"),
         (Kind::RunsFailed, Indexed::FailedSince(since), "has failed in the last hour"),
     ] {
         for (count, run) in workflow::indexed(rows, which)? {
             let (name, id) = (&run.workflow, &run.id);
             let cause = match which {
-                Indexed::Stuck => run.trouble,
+                Indexed::Stuck | Indexed::Retrying => run.trouble,
                 Indexed::Blocked => run.blocked,
                 Indexed::Hostless => {
                     let asked = GetRun { workflow: name.clone(), id: id.clone(), from: run.entries, wait_ms: 0 };

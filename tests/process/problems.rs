@@ -72,3 +72,17 @@ fn top_measures_all_processes_of_the_tasks_that_the_user_may_view() {
     assert!(shown.contains("online") && !shown.contains("busy"), "{shown}");
     root.does("task stop busy");
 }
+
+#[test]
+fn a_run_that_neither_fails_nor_ends_is_listed() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    for (name, rest) in [("hangs", "command = ['sleep', '60']"), ("retries", "command = ['false']\nretries = 100")] {
+        fs::write(cluster.path(name), format!("name = '{name}'\nrun = '@every 1s'\n{rest}")).unwrap();
+        root.does(&format!("job run {}", cluster.path(name)));
+    }
+    let causes = ["Job hangs keeps skipping its schedule", "Job retries keeps failing"];
+    until("both are listed", || causes.iter().all(|cause| listed(&root).1.contains(cause)));
+    root.does("job stop hangs");
+    assert_eq!(listed(&root).0, ["job_stalled retries"]);
+}

@@ -3,7 +3,7 @@
 //!
 //! | tag in `RunIndexes` | key | value |
 //! |---|---|---|
-//! | `Stuck`, `Blocked`, `Queued` | workflow, a zero byte, run | the run's key |
+//! | `Stuck`, `Blocked`, `Queued`, `Retrying` | workflow, a zero byte, run | the run's key |
 //! | `Failed` | calendar time of the end, run | the run's key |
 //! | `Suspect` | host, whether the run is on trial, the change at which it started, run | the run's key |
 //! | `Cancelling` | the run's key | whether by force |
@@ -27,6 +27,7 @@ pub(super) enum Tag {
     SignalKey = 7,
     SignalOrder = 8,
     Failed = 9,
+    Retrying = 10,
 }
 
 impl Tag {
@@ -57,6 +58,7 @@ pub(super) fn of(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
     }
     keys.extend((run.state() == RunState::Stuck).then(|| named(Tag::Stuck)));
     keys.extend((is_running && !run.blocked.is_empty()).then(|| named(Tag::Blocked)));
+    keys.extend((is_running && keeps_failing(run)).then(|| named(Tag::Retrying)));
     if super::is_reported_failure(run) {
         keys.push((Table::RunIndexes, Tag::Failed.key(&[&number_key(run.ended_at_ms), &number])));
     }
@@ -66,4 +68,13 @@ pub(super) fn of(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
         keys.push((Table::RunIndexes, key));
     }
     keys
+}
+
+/// Whether a step or a deployment has failed three times in a row. An attempt that found no instance is not counted,
+/// and leaves only its error.
+fn keeps_failing(run: &Run) -> bool {
+    match run.invocation.as_ref().filter(|it| it.is_deployed) {
+        Some(invocation) => !run.trouble.is_empty() && !matches!(invocation.failures, 1 | 2),
+        None => run.pending.iter().any(|call| call.attempts >= 3),
+    }
 }

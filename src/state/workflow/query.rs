@@ -178,6 +178,7 @@ pub(crate) enum Indexed {
     Stuck,
     Hostless,
     Blocked,
+    Retrying,
     /// From this calendar time on.
     FailedSince(u64),
 }
@@ -188,6 +189,7 @@ pub(crate) fn indexed(rows: &impl Read, which: Indexed) -> Result<Vec<(u64, Run)
         Indexed::Stuck => (Table::RunIndexes, Tag::Stuck.range(&[])),
         Indexed::Hostless => (Table::RunsWaiting, table::ALL),
         Indexed::Blocked => (Table::RunIndexes, Tag::Blocked.range(&[])),
+        Indexed::Retrying => (Table::RunIndexes, Tag::Retrying.range(&[])),
         Indexed::FailedSince(ms) => {
             (Table::RunIndexes, (Bound::Included(Tag::Failed.key(&[&number_key(ms)])), Tag::Failed.range(&[]).1))
         }
