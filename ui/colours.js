@@ -5,8 +5,8 @@ import { h } from "./dom.js";
 /** @typedef {{ colour?: number, isBold?: boolean }} Style */
 
 /* eslint-disable no-control-regex -- these match the escape character */
-/** SGR, and the erasing of a line's rest, which grep and GCC add to it. */
-const SEQUENCE = /(\x1b\[[\d;:]{0,40}[mK])/;
+/** SGR, and what grep and tput add to it: the erasing of a line's rest, and the choice of ASCII. */
+const SEQUENCE = /(\x1b\[[\d;:]{0,40}[mK]|\x1b\(B)/;
 /** The start of one at the end of a text. */
 export const UNFINISHED = /\x1b(\[[\d;:]{0,40})?$/;
 /* eslint-enable no-control-regex */

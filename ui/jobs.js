@@ -34,6 +34,7 @@ function stateOf({ job, spec, run, healthy = 0 }) {
   if (phases.includes("pending") && !phases.includes("running")) return "waiting";
   if (!spec.service) return run ? word(run.phase) : "scheduled";
   if (!spec.service.on_all_workers && !spec.service.count) return "stopped";
+  if (awaitsPromotion(job, spec)) return "canary";
   if (job.good_version !== job.version) return job.good_version ? "updating" : "starting";
   return healthy < Math.max(wantedOf(job, spec), 1) ? "degraded" : "healthy";
 }
@@ -64,7 +65,10 @@ export async function jobs(params, overview) {
   if (params.name && params.version) return versionsPage(await getJob(params.name), params, overview);
   if (params.name) return jobPage(params.name, params, overview);
   const all = (await allJobs()).filter(({ spec }) => !guestOf(spec));
-  const { shown, head, foot } = select({ page: "jobs", params, noun: "job" }, all, (it) => [it.job.name, stateOf(it)]);
+  const { shown, head, foot } = select({ page: "jobs", params, noun: "job" }, all, (it) => [
+    `${it.job.name} ${kindOf(it.spec)} ${problemsOf(overview, "job", it.job.name)[0]?.text ?? ""}`,
+    stateOf(it),
+  ]);
   const rows = shown.map((summary) => {
     const { job, spec, healthy = 0 } = summary;
     return [
@@ -90,7 +94,7 @@ export async function jobs(params, overview) {
  * @returns {Promise<Shown>}
  */
 async function jobPage(name, params, overview) {
-  const { job, spec, runs, instances } = await getJob(name);
+  const { job, spec, versions, runs, instances } = await getJob(name);
   const healthy = instances.filter((task) => health(task) === "healthy");
   const head = [
     alarms(problemsOf(overview, guestOf(spec) ? "vm" : "job", name)),
@@ -132,7 +136,12 @@ async function jobPage(name, params, overview) {
   ]);
   const count = wantedOf(job, spec);
   // A version that only changes the count keeps the instances of the one before.
-  const done = healthy.filter((task) => [task.instance?.version, job.good_version].includes(job.version)).length;
+  const program = (/** @type {JobSpec} */ it) =>
+    JSON.stringify({ ...it, service: { ...it.service, count: undefined } });
+  const alike = versions.filter((it) => program(it.spec) === program(spec)).map(({ version }) => version);
+  const done = healthy.filter(
+    (task) => job.good_version === job.version || alike.includes(task.instance?.version ?? ""),
+  ).length;
   const body = [
     head,
     !job.stopped &&

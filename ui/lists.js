@@ -17,7 +17,7 @@ export const PAGE = 100;
 export function select({ page, params, noun, size = PAGE, isSorted = false }, items, describe) {
   const found = items
     .map((item) => ({ item, described: describe(item) }))
-    .filter(({ described }) => matches(described[0], params.search));
+    .filter(({ described }) => matches(described.join(" "), params.search));
   if (!isSorted) found.sort((a, b) => natural(a.described[0], b.described[0]));
   /** @type {Map<string, number>} */
   const counts = new Map();

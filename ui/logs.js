@@ -94,15 +94,22 @@ async function read(signal) {
  */
 function show(source, { piece, error }) {
   const isAtEnd = pane.scrollHeight - pane.scrollTop - pane.clientHeight < 20;
-  if (error && !source.error) newLine(source).append(h("span", { class: "bad" }, error));
+  if (error && !source.error)
+    newLine(source).append(h("span", { class: "bad" }, "(its output cannot be read: ", error, ")"));
   source.error = error;
   isOutdated ||= Boolean(error);
   source.offset = piece?.next ?? source.offset;
   source.ended = piece?.ended;
   const parts = (piece?.records ?? []).flatMap(({ stderr, data, at_s }) => {
     const channel = source.channels[stderr ? 1 : 0];
-    const text = channel.decoder.decode(bytesOf(data), { stream: true }).replaceAll("\r", "");
-    return text.match(/[^\n]{1,1000}\n?|\n/gu)?.map((text) => ({ text, channel, stderr, at_s })) ?? [];
+    const text = channel.decoder.decode(bytesOf(data), { stream: true }).replace(/\r+(?=\n|$)/g, "");
+    // Each state of a progress bar gets its own line.
+    return (
+      text
+        .replace(/\r+/g, "\n")
+        .match(/[^\n]{1,1000}\n?|\n/gu)
+        ?.map((text) => ({ text, channel, stderr, at_s })) ?? []
+    );
   });
   /** @type {Element[]} */
   const changed = [];

@@ -210,6 +210,8 @@ interface RunName {
   id: string;
 }
 interface Run extends RunName {
+  number: string;
+  is_queued?: boolean;
   state: string;
   version?: number;
   entries?: string;
@@ -223,7 +225,7 @@ interface Run extends RunName {
   resets?: number;
   timers?: { due_ms: string; began_ms?: string }[];
   pending?: (RunEntry & { began_ms?: string; retry_at_ms?: string; task?: string })[];
-  invocation?: { key?: string; handler?: string; is_deployed?: boolean };
+  invocation?: { key?: string; handler?: string; is_deployed?: boolean; stage?: string };
   parent?: { name: RunName };
 }
 interface RunEntry {
@@ -321,7 +323,7 @@ interface Answers {
   browse: {
     tasks?: Task[];
     runs?: Run[];
-    objects?: { service: string; key?: string; entries: string; bytes: string }[];
+    objects?: { service: string; key?: string; entries?: string; bytes?: string }[];
     tuples?: Tuple[];
     states?: { state?: string; count: string }[];
     next?: string;

@@ -10,7 +10,7 @@ import { facts, heading, link, pager, runLink, table } from "./widgets.js";
 export async function objects(params) {
   if (params.service) return objectPage(params.service, params);
   const { objects = [], head, foot } = await browse({ page: "objects", params, noun: "object" }, { objects: "" });
-  const rows = objects.map(({ service, key = "", entries, bytes }) => [
+  const rows = objects.map(({ service, key = "", entries = 0, bytes }) => [
     link(`${service}/${key}`, "objects", { service, key }),
     entries,
     size(bytes),
@@ -18,7 +18,7 @@ export async function objects(params) {
   const list = table(
     ["Object", "Values and promises", "Size"],
     rows,
-    nothing(params, "No object that you may view has state."),
+    nothing(params, "No object that you may view has state or calls."),
   );
   // Deployments need a permission in a namespace, and objects do not.
   return { title: "Durable objects", body: [head, list, foot, await deployments().catch(() => undefined)] };

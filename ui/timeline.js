@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { duration, textOf, word } from "./format.js";
-import { runLink, table, taskLink } from "./widgets.js";
+import { link, runLink, table, taskLink } from "./widgets.js";
 
 /**
  * @typedef {object} Bar
@@ -45,6 +45,14 @@ export function timeline(entries, live) {
   return table(["Call", "Start", "Took", "Attempts", `0 to ${duration(span)}`, "Result"], rows);
 }
 
+/** @param {Run} run */
+export function waitsFor({ state, invocation, is_queued, waits_for }) {
+  if (word(state) !== "running") return undefined;
+  if (invocation?.stage === "STAGE_DELAYED") return "its scheduled time";
+  if (invocation?.stage === "STAGE_QUEUED") return "an earlier call of its object";
+  return is_queued ? "its workflow's limit of concurrent runs" : waits_for;
+}
+
 /**
  * A deployment's journal has a command and, later, its answer. They make one bar.
  * @param {RunEntry[]} entries
@@ -61,13 +69,18 @@ function recorded(entries, now) {
       const openUntil = entry.answer && last === entry && now;
       // The values of a change and of a command are no JSON.
       const text = last.error ?? (["change", "command"].includes(word(last.kind)) ? "" : textOf(last.value));
+      const isId = word(entry.kind) === "answer" && /^inv_\w+$/.test(text);
       return {
-        label: labelOf(entry),
+        label: isId ? "id of the call" : labelOf(entry),
         from: Number(entry.at_ms) - Number(entry.took_ms ?? 0),
         to: openUntil || Number(last.at_ms),
         tone: last.error ? "bad" : openUntil ? "warn" : "good",
         attempts: last.attempts,
-        result: h("code", { class: last.error ? "value bad" : "value" }, text),
+        result: h(
+          "code",
+          { class: last.error ? "value bad" : "value" },
+          isId ? link(text, "workflows", { search: text }) : text,
+        ),
       };
     });
 }
@@ -88,8 +101,10 @@ function open(run, now) {
     ...more,
   });
   const left = (ms = "") => duration(Number(ms) - now);
-  const waits = run.waits_for ? [bar(`waits for ${run.waits_for}`, run.waits_since_ms)] : [];
-  if (run.invocation?.is_deployed) return waits;
+  const what = waitsFor(run);
+  const waits = what ? [bar(`waits for ${what}`, run.waits_since_ms ?? run.started_at_ms)] : [];
+  // A deployment's open commands are in its journal.
+  if (run.invocation?.is_deployed || run.invocation?.stage) return run.invocation.stage ? waits : [];
   const calls = [
     ...(run.timers ?? []).map(({ began_ms, due_ms }) => bar("sleep", began_ms, { result: `ends in ${left(due_ms)}` })),
     ...(run.pending ?? []).map((call) => {

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { word } from "./format.js";
 import { revertButton } from "./job-actions.js";
-import { heading, link, row, table, time } from "./widgets.js";
+import { heading, link, note, row, table, time } from "./widgets.js";
 
 /** Units by the ending of a field's name, the largest first. */
 const UNITS = {
@@ -38,7 +38,11 @@ export function versionsPage({ job, versions }, params, overview) {
   const [before, after] = [base, shown].map((it) => new Map(it && settings(it.spec)));
   const changes = [...new Set([...before.keys(), ...after.keys()])]
     .filter((key) => before.get(key) !== after.get(key))
-    .map((key) => [key, h("del", {}, before.get(key)), h("ins", {}, after.get(key))]);
+    .map((key) => [
+      key,
+      h("del", {}, unshared(before.get(key), after.get(key))),
+      h("ins", {}, unshared(after.get(key), before.get(key))),
+    ]);
   const body = [
     row(link(`Back to ${name}`, "jobs", { name })),
     table(["Version", "Put", "Notes", "Difference", "Action"], rows.reverse()),
@@ -47,9 +51,20 @@ export function versionsPage({ job, versions }, params, overview) {
       table(["Setting", `Version ${base.version}`, `Version ${shown.version}`], changes, "No difference."),
     ],
     heading("Specification"),
+    note("As the cluster stores it, which is not the syntax of a job file."),
     h("pre", {}, [...after].map(([key, value]) => `${key} = ${value}\n`).join("")),
   ];
   return { title: `${name}, version ${shown.version}`, body };
+}
+
+/** The lines of a text between those that it shares with another at its start and its end. */
+function unshared(text = "", other = "") {
+  const [lines, others] = [text, other].map((it) => it.split("\n"));
+  let first = 1;
+  for (; lines.length > 0 && lines[0] === others[0]; first++) [lines, others].forEach((it) => it.shift());
+  while (lines.length > 0 && lines.at(-1) === others.at(-1)) [lines, others].forEach((it) => it.pop());
+  // The first line is the opening quotes.
+  return [first > 2 && h("div", { class: "muted" }, `at line ${first - 1}:`), lines.join("\n")];
 }
 
 /**

@@ -17,6 +17,7 @@ const TONES = {
     "candidate",
     "paused",
     "moving",
+    "canary",
     "draining",
     "warning",
     "held",

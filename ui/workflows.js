@@ -5,7 +5,7 @@ import { execute, query } from "./api.js";
 import { h } from "./dom.js";
 import { base64Of, duration, word } from "./format.js";
 import { browse, nothing } from "./lists.js";
-import { timeline } from "./timeline.js";
+import { timeline, waitsFor } from "./timeline.js";
 import { alarm, facts, field, heading, link, pager, row, runLink, state, table, time } from "./widgets.js";
 
 /** Entries of a journal on a page. */
@@ -30,7 +30,7 @@ export async function workflows(params, overview) {
     state(word(run.state)),
     time(run.started_at_ms),
     took(run),
-    run.trouble ?? run.blocked ?? run.waits_for,
+    run.trouble ?? run.blocked ?? waitsFor(run),
   ]);
   const list = table(
     ["Run", "State", "Started", "Took", "Waits for"],
@@ -59,7 +59,7 @@ async function runPage(params) {
       Handler: run.invocation?.handler,
       Started: time(run.started_at_ms),
       Took: took(run),
-      "Waits for": run.waits_for,
+      "Waits for": waitsFor(run),
       Version: run.version,
       Resets: run.resets,
       Host: host,
@@ -81,8 +81,12 @@ async function runPage(params) {
 function actions(run, entries, denied) {
   const { workflow, id } = run;
   const name = `${workflow}/${id}`;
-  const change = async (/** @type {object} */ how) =>
-    (await execute({ change_run: { workflow, id, ...how } })).change_run;
+  const change = async (/** @type {object} */ how) => {
+    const { run: now } = await query("get_run", { workflow, id, from: run.entries });
+    if (now?.number !== run.number || now.state !== run.state || now.resets !== run.resets)
+      throw new Error(`${name} has changed meanwhile, so nothing was done. Go back, and look at it again.`);
+    return (await execute({ change_run: { workflow, id, ...how } })).change_run;
+  };
   const over = denied || (hasEnded(run) && "It has ended");
   const calls = [...entries, ...(run.pending ?? [])]
     .filter(({ call }) => Number(call) > 1)

@@ -11,8 +11,10 @@ static IS_BROKEN: AtomicBool = AtomicBool::new(true);
 
 async fn order(run: Run, input: String) -> Result<String, Stop> {
     let attempts = AtomicU32::new(0);
-    let reserve =
-        |_| async { if attempts.fetch_add(1, SeqCst) < 2 { Err("busy") } else { Ok("shelf 7") }.map(String::from) };
+    let reserve = |_| async {
+        if attempts.fetch_add(1, SeqCst) < 2 || input == "retries" { Err("busy") } else { Ok("shelf 7") }
+            .map(String::from)
+    };
     run.step("reserve", reserve).backoff(Duration::from_millis(300), Duration::from_millis(300)).await?;
     run.sleep(Duration::from_secs(1)).await?;
     assert!(input != "panics" || !IS_BROKEN.load(SeqCst), "the price is missing");

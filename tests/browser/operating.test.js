@@ -123,6 +123,22 @@ test("runs are signalled, reset, retried and cancelled", async () => {
   await see("run orders/2 has failed", "td");
 });
 
+test("a step that keeps failing is listed, and a dialog leaves a changed run alone", async () => {
+  await cairn('workflow start orders 3 "retries"');
+  await open("Overview");
+  await see(/orders\/3 keeps failing.*busy/, "tr");
+  await open("Workflows");
+  await enter({ Search: "busy" });
+  await see("orders/3", "tbody tr:only-child");
+  await open("orders/3");
+  await button("Reset").click();
+  await cairn("workflow cancel orders/3 --force");
+  await see("cancelled", ".state");
+  await button("Reset", "dialog").click();
+  await see("has changed meanwhile", "dialog");
+  await page.keyboard.press("Escape");
+});
+
 test("an object shows its state", async () => {
   await cairn('object call Cart/ann/add "tea"');
   await open("Objects");
