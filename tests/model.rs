@@ -17,7 +17,7 @@ use cairn::sim::host::disk::{PowerCut, SimDisk};
 use cairn::sim::record::mark;
 use cairn::state::command;
 use cairn::state::kv::Store;
-use cairn::state::machine::State;
+use cairn::state::machine::{State, head_digest};
 use cairn::state::snapshot::{self, Import};
 use cairn::time::ClusterTime;
 use proptest::prelude::*;
@@ -452,6 +452,20 @@ fn a_first_start_that_is_cut_short_leaves_what_can_be_started() {
         }
     }
     assert!(anew > 0, "nothing was cut short where it matters");
+}
+
+#[test]
+fn only_a_snapshot_in_a_newer_format_stops_the_node() {
+    let import = |format| {
+        let head = v1::Head { applied_index: 7, format, ..v1::Head::default() };
+        let digest = head_digest(&head);
+        let mut import = Import::begin(SimDisk::new("disk".into()).boot(), Index(7)).unwrap();
+        import.add(&v1::SnapshotPart { head: Some(head), ..Default::default() }.encode_to_vec()).unwrap();
+        import.finish(digest)
+    };
+    assert!(matches!(import(0), Err(ImportError::Invalid(_))));
+    assert!(import(1).is_ok());
+    assert!(matches!(import(u32::MAX), Err(ImportError::Fault(_))));
 }
 
 /// Rows in another layout would be read as damage, or as what they are not.

@@ -1,5 +1,5 @@
-//! Whatever a peer sends as the body of a snapshot is refused or is a state whose digest is the one expected; it never
-//! stops the node.
+//! Whatever a peer sends as the body of a snapshot is refused or is a state whose digest is the one expected. Only an
+//! intact state in a newer format stops the node, which then needs an upgrade.
 
 #![no_main]
 
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use cairn::error::ImportError;
 use cairn::ids::Index;
 use cairn::proto::v1::SnapshotPart;
+use cairn::state::format;
 use cairn::state::machine::{State, head_digest};
 use cairn::state::snapshot::Import;
 use cairn_fuzz::MemoryDisk;
@@ -35,6 +36,9 @@ fuzz_target!(|chunks: Vec<Vec<u8>>| {
             assert_eq!(state.reader().full_digest().unwrap(), expected);
         }
         Err(ImportError::Invalid(_)) => {}
+        Err(ImportError::Fault(fault)) if claimed.is_some_and(|head| head.format > format::NEWEST) => {
+            assert!(fault.to_string().contains("start a newer version"), "{fault}");
+        }
         Err(ImportError::Fault(fault)) => panic!("a snapshot stops the node: {fault}"),
     }
 });

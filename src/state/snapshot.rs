@@ -140,7 +140,7 @@ impl Import {
     /// Ends it: the whole is durable, and its digest, counted anew from every row, is the one given.
     ///
     /// # Errors
-    /// It is another state, or the database failed.
+    /// It is another state, its format is not supported, or the database failed.
     pub fn finish(self, expected: u64) -> Result<(), ImportError> {
         let what = || format!("finish {}", file_name(self.index));
         let mut head = self.head.ok_or_else(|| ImportError::Invalid("a snapshot without a head".into()))?;
@@ -158,7 +158,11 @@ impl Import {
                 format!("the state at {} has the digest {:016x}, not {expected:016x}", self.index, head_digest(&head));
             return Err(ImportError::Invalid(text));
         }
-        // It is what the leader has: to fetch it again would not help.
+        if head.format < format::FIRST {
+            let text = format!("a state in format {}; the first supported format is {}", head.format, format::FIRST);
+            return Err(ImportError::Invalid(text));
+        }
+        // A newer format stops the node: the leader has it, so another transfer would not help.
         format::check(head.format, format::NEWEST).map_err(|why| Fault::because(what(), why))?;
         drop(self.db);
         Ok(self.disk.sync_dir().context(what)?)
