@@ -46,6 +46,11 @@ impl Access {
         Ok(tokens.into_iter().fold(io, Io::with_tokens))
     }
 
+    /// Whether a client sends a token, from a file or from the environment.
+    pub(super) fn has_token(&self) -> bool {
+        self.token_file.is_some() || std::env::var(TOKEN_VARIABLE).is_ok_and(|token| !token.is_empty())
+    }
+
     /// The tokens in their file.
     pub fn tokens(&self) -> Result<Option<Tokens>, Fault> {
         self.token_file

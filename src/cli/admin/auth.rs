@@ -288,7 +288,7 @@ impl Auth {
                 tell!("warning: the job {} has this role, so its attempts have no permissions any more", spec.name);
             }
         }
-        if matches!(self, Self::Enable) && connection.access.token_file.is_none() {
+        if matches!(self, Self::Enable) && !connection.access.has_token() {
             tell!(
                 "No token was given. If the cluster has none, any client that reaches it can still act \
                  as a member; see `cairn credentials`."
