@@ -203,6 +203,7 @@ fn an_operator_resets_limits_filters_and_schedules_runs() {
     assert_eq!(shown(&["result", "orders/3"]), "bob");
     assert_eq!(ids(&shown(&["list", "orders", "--state", "succeeded", "--since", "1h", "--version", "1"])), ["1", "3"]);
     assert_eq!(shown(&["list", "orders", "--until", "1h"]), json!([]));
+    assert_eq!(workflow(&member, &["list", "--since", "1h", "--until", "2h"]).status.code(), Some(2));
     assert_eq!(ids(&shown(&["cancel", "--all", "orders", "--dry-run"])), ["4"]);
     assert_eq!(shown(&["cancel", "--all", "orders", "--force"])["ids"], json!(["4"]));
     assert_eq!(shown(&["delete", "--all", "orders", "--state", "cancelled"])["ids"], json!(["2", "4"]));

@@ -75,6 +75,10 @@ impl Filter {
             since_ms: millis(self.since),
             until_ms: millis(self.until),
         };
+        if (1..asked.since_ms).contains(&asked.until_ms) {
+            let [since, until] = [asked.since_ms, asked.until_ms].map(crate::cli::units::time_text);
+            return Err(Failure::usage(format!("--since is {since}, which is later than --until, {until}")));
+        }
         let mut runs = Vec::new();
         loop {
             let page = client.list_runs(asked.clone()).await?;
