@@ -258,7 +258,8 @@ pub fn keys(status: &StatusReply) -> String {
         u64::MAX => "no bound".into(),
         quota => format!("at most {}", bytes_text(quota)),
     };
-    format!("keys and their history take {} ({most})", bytes_text(status.keys_bytes))
+    let unit = if status.keys_bytes < 1_024 { " bytes" } else { "" };
+    format!("keys and their history take {}{unit} ({most})", bytes_text(status.keys_bytes))
 }
 
 /// Bytes in a document: a string, where they are text; else an object, `{"base64": …}`.
