@@ -3,7 +3,9 @@
 use std::io::{IsTerminal, Read, stdin, stdout};
 
 use bytes::Bytes;
+use nix::sys::signal::{SIGTSTP, killpg};
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use nix::unistd::getpgrp;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -59,6 +61,15 @@ impl Keys {
     pub async fn next(&mut self) -> Option<Bytes> {
         self.typed.recv().await
     }
+
+    /// Stops the process group as Ctrl-Z does outside raw mode, and returns when the shell continues it.
+    pub(crate) fn suspend(&self) -> std::io::Result<()> {
+        let Some(before) = &self.before else { return Ok(()) };
+        let raw = tcgetattr(stdin())?;
+        tcsetattr(stdin(), SetArg::TCSANOW, before)?;
+        killpg(getpgrp(), SIGTSTP)?;
+        Ok(tcsetattr(stdin(), SetArg::TCSANOW, &raw)?)
+    }
 }
 
 impl Drop for Keys {
@@ -73,6 +84,11 @@ impl Drop for Keys {
 pub(crate) fn size() -> Option<TerminalSize> {
     let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|_| stdin().is_terminal())?;
     Some(TerminalSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
+}
+
+/// Catches SIGQUIT, which would leave the terminal in raw mode.
+pub(crate) fn quits() -> Option<Signal> {
+    signal(SignalKind::quit()).ok()
 }
 
 /// Notifies of each change of that size.

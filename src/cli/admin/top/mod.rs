@@ -18,8 +18,10 @@ const PERIOD: Duration = Duration::from_secs(2);
 const FIRST_PERIOD: Duration = Duration::from_millis(500);
 /// After this wait for an answer, the screen says that it is out of date.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// `q`, Ctrl-C and Ctrl-D.
-const QUIT_KEYS: &[u8] = b"qQ\x03\x04";
+/// `q`, Ctrl-C, Ctrl-D and Ctrl-Backslash.
+const QUIT_KEYS: &[u8] = b"qQ\x03\x04\x1c";
+/// Ctrl-Z.
+const SUSPEND_KEY: u8 = 0x1a;
 
 /// Options of `cairn top`.
 #[derive(Args)]
@@ -61,7 +63,8 @@ async fn follow(client: &Client, mut frame: Frame, mut sort: Sort) -> Result<(),
     let mut keys = Keys::take_all(true).context(|| "read the keyboard".into())?;
     let mut resizes = console::resizes();
     let mut stop = Box::pin(crate::os::stop_signal());
-    let screen = Screen::enter();
+    let mut quits = console::quits();
+    let mut screen = Screen::enter();
     let mut period = FIRST_PERIOD;
     let mut error: Option<String> = None;
     loop {
@@ -75,9 +78,15 @@ async fn follow(client: &Client, mut frame: Frame, mut sort: Sort) -> Result<(),
             tokio::select! {
                 biased;
                 _ = &mut stop => return Ok(()),
+                Some(()) = async { quits.as_mut()?.recv().await } => return Ok(()),
                 typed = keys.next() => match typed.as_deref() {
                     Some([.., b'c']) => sort = Sort::Cpu,
                     Some([.., b'm']) => sort = Sort::Memory,
+                    Some([.., SUSPEND_KEY]) => {
+                        drop(screen);
+                        keys.suspend().context(|| "suspend".into())?;
+                        screen = Screen::enter();
+                    }
                     Some(typed) if !typed.iter().any(|key| QUIT_KEYS.contains(key)) => {}
                     _ => return Ok(()),
                 },
