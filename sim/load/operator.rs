@@ -1,5 +1,5 @@
-//! Load: in some runs, an operator who keeps asking what is wrong, also during faults. `oracle/problems` checks the
-//! answers.
+//! Load: in some runs, an operator who keeps asking what is wrong, also during faults. `oracle/problems` and
+//! `oracle/lists` check the answers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use async_trait::async_trait;
 
 use super::Load;
 use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::problems;
+use crate::sim::oracle::{lists, problems};
 use crate::sim::run::{Run, Verdict};
 
 pub(crate) struct Operator;
@@ -28,9 +28,11 @@ impl Load for Operator {
         run.background.start(&node, |goes_on| async move {
             while goes_on() {
                 // Faults make any of these fail. A poll leaves a survey that the next check must not get.
-                let _ = match rng.range(0, 5) {
+                let _ = match rng.range(0, 7) {
                     0 => client.overview(true).await.map(drop),
                     1 => problems::check_meters(&client, &watch.violations).await,
+                    2 => lists::check_tasks(&client, &mut rng, &watch.violations).await,
+                    3 => lists::check_runs(&client, &mut rng, &watch.violations).await,
                     _ => problems::check_list(&client, &watch.violations).await,
                 };
                 client.pause(Duration::from_millis(rng.range(1, 6_000))).await;

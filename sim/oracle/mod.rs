@@ -29,6 +29,7 @@ pub(crate) mod guest;
 pub mod jobs;
 pub mod key_leases;
 pub mod linearizable;
+pub(crate) mod lists;
 pub mod logs;
 pub mod membership;
 pub mod monotonic;

@@ -15,6 +15,18 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(8);
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 impl Client {
+    /// One page of a list of the dashboard.
+    #[cfg(feature = "sim")]
+    pub(crate) async fn browse(
+        &self,
+        asked: crate::proto::v1::Browse,
+    ) -> Result<crate::proto::v1::BrowseReply, ClientError> {
+        match self.query(query_request::Kind::Browse(asked)).await? {
+            query_reply::Kind::Browse(reply) => Ok(reply),
+            other => Err(super::unexpected(&other)),
+        }
+    }
+
     /// With `is_poll`, the answer may be a few seconds old.
     pub(crate) async fn overview(&self, is_poll: bool) -> Result<OverviewReply, ClientError> {
         let patient = Self { attempt_timeout: SURVEY_TIMEOUT, ..self.clone() };
