@@ -38,6 +38,18 @@ def one_member(stack, *options):
 
 
 @test
+def the_history_has_the_attempts_of_a_step(stack):
+    cairn, _, it = one_member(stack)
+    sent = it.send("Plain/run", ["step", "flaky", {"failures": 2}], ["step", "sound"], ["sleep", 600_000])
+
+    def attempts():
+        return [entry["attempts"] for entry in cairn.json("workflow", "history", f"Plain/{sent}") if entry["attempts"]]
+
+    until("both steps have ended", lambda: len(attempts()) == 2)
+    same(attempts(), [3, 1])
+
+
+@test
 def kills_of_the_leader_and_of_the_deployment_lose_and_repeat_no_increment(stack):
     first, program, _ = one_member(stack)
     members = [first] + [Cairn(stack, "--join", first.address) for _ in range(2)]

@@ -106,6 +106,7 @@ fn cancelled_call(run: &Run, operation: &Operation) -> Option<Done> {
 fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done) -> Result<(), Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let it = invocation(run);
+    let attempts = if matches!(operation.kind, Some(Kind::StepResult(_))) { it.failures + 1 } else { 0 };
     (it.is_pinned, it.failures, it.progress_ms) = (true, 0, now);
     it.is_wait_cancelled = false;
     (run.trouble, run.blocked, run.deferrals) = Default::default();
@@ -124,7 +125,7 @@ fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done)
     }
     let answers = [done.id.map(|id| (id_answer, value(id))), answer.map(|answer| (operation.answer, answer))];
     for (call, outcome) in answers.into_iter().flatten() {
-        append(apply, run, entry_of(run_entry::Kind::Answer, call, &outcome))?;
+        append(apply, run, RunEntry { attempts, ..entry_of(run_entry::Kind::Answer, call, &outcome) })?;
     }
     done.awaits.map_or(Ok(()), |awaited| operate::note_awaited(apply, run, operation.answer, awaited).map(drop))
 }
