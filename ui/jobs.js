@@ -41,10 +41,10 @@ function stateOf({ job, spec, run, healthy = 0 }) {
 
 /** @param {string} name */
 export async function getJob(name) {
-  const { job, versions = [], runs = [], instances = [], volume } = await query("get_job", { name });
+  const { job, versions = [], runs = [], instances = [], volume, next_ms } = await query("get_job", { name });
   const newest = versions.at(-1);
   if (!job || !newest) throw new Error(`There is no job ${name}.`);
-  return { job, spec: newest.spec, versions, runs, instances, volume };
+  return { job, spec: newest.spec, versions, runs, instances, volume, next_ms };
 }
 
 export async function allJobs() {
@@ -94,13 +94,14 @@ export async function jobs(params, overview) {
  * @returns {Promise<Shown>}
  */
 async function jobPage(name, params, overview) {
-  const { job, spec, versions, runs, instances } = await getJob(name);
+  const { job, spec, versions, runs, instances, next_ms } = await getJob(name);
   const healthy = instances.filter((task) => health(task) === "healthy");
   const head = [
     alarms(problemsOf(overview, guestOf(spec) ? "vm" : "job", name)),
     facts({
       State: state(stateOf({ job, spec, run: runs.at(-1), healthy: healthy.length })),
       Runs: guestOf(spec) ? link(kindOf(spec), "machines", { name }) : kindOf(spec),
+      "Next run": time(next_ms),
       "Time zone": spec.schedule && (spec.timezone ?? "UTC"),
       Version: [
         job.version,

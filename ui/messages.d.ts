@@ -302,7 +302,14 @@ interface Keys {
 /** The answer to each kind of query. */
 interface Answers {
   list_jobs: { jobs?: JobSummary[]; more?: boolean };
-  get_job: { job?: Job; versions?: JobVersion[]; runs?: JobRun[]; instances?: Task[]; volume?: Volume };
+  get_job: {
+    job?: Job;
+    versions?: JobVersion[];
+    runs?: JobRun[];
+    instances?: Task[];
+    volume?: Volume;
+    next_ms?: string;
+  };
   get_task: { found?: Task; waiting_for?: string; workers?: { worker: string; lacks?: string; help?: string }[] };
   list_events: { events?: Decision[] };
   list_workers: { workers?: WorkerRow[] };

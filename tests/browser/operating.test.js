@@ -74,6 +74,15 @@ test("a failed job is triggered, only after a confirmation", async () => {
   await picture("job-runs");
 });
 
+test("a schedule shows its next time until it is paused", async () => {
+  cluster.runJob("yearly", 'command = ["true"]', 'run = "0 12 15 6 *"');
+  await open("Jobs");
+  await open("yearly");
+  await see(/^6\/1[56]\//, "time");
+  await cairn("job pause yearly");
+  await page.getByText("Next run").waitFor({ state: "detached" });
+});
+
 test("the supervision tree shows mailboxes and restarts as they change", async () => {
   await open("Actors");
   await see("not ready", "td");
