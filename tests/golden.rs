@@ -18,8 +18,8 @@ use cairn::proto::authpb::{Permission, permission::Type};
 use cairn::proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, PutRequest,
-    RangeRequest, ResponseHeader,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, ResponseHeader,
 };
 use cairn::proto::mvccpb::KeyValue;
 use cairn::proto::v1::{self, change_auth::Change, change_run, command::Kind, reply, run_record};
@@ -135,12 +135,13 @@ struct StateRunner {
     disk: SimDisk,
     state: State,
     time: u64,
+    term: Term,
 }
 
 impl StateRunner {
     fn apply(&mut self, body: Body) -> Outcome {
         let index = self.state.applied().0.next();
-        let outcomes = self.state.apply(&[Entry { index, term: Term(1), body }])?;
+        let outcomes = self.state.apply(&[Entry { index, term: self.term, body }])?;
         let replies = outcomes[0].replies.iter().map(|reply| Ok(show_reply(v1::Reply::decode(&**reply)?.kind)));
         replies.collect::<Result<String, Box<dyn Error>>>()
     }
@@ -202,6 +203,22 @@ impl Runner for StateRunner {
             "sleep" => {
                 self.time += word(&mut args, "milliseconds")?.parse::<u64>()?;
                 return Ok(String::new());
+            }
+            "elect" => {
+                self.term.0 += 1;
+                return self.apply(Body::Commands { stamp: ClusterTime(self.time), commands: Vec::new() });
+            }
+            "grant" => Kind::LeaseGrant(LeaseGrantRequest {
+                id: word(&mut args, "id")?.parse()?,
+                ttl: word(&mut args, "seconds")?.parse()?,
+            }),
+            "ttl" => {
+                let (head, rows) = self.state.reader().view()?;
+                let asked = LeaseTimeToLiveRequest { id: word(&mut args, "id")?.parse()?, keys: false };
+                return Ok(format!(
+                    "{} s\n",
+                    cairn::state::lease::time_to_live(&head, &rows, &asked, ClusterTime(self.time))?.ttl
+                ));
             }
             "submit" => Kind::SubmitTask(v1::SubmitTask { spec: Some(spec(&mut args)?) }),
             "stop" => Kind::StopTask(v1::StopTask { id: word(&mut args, "id")?.parse()? }),
@@ -602,7 +619,7 @@ fn state() {
     scripts("state", |path| {
         let disk = SimDisk::new("disk".into());
         let state = State::open(disk.boot(), Index(0)).unwrap();
-        goldenscript::run(&mut StateRunner { disk, state, time: 0 }, path).unwrap();
+        goldenscript::run(&mut StateRunner { disk, state, time: 0, term: Term(1) }, path).unwrap();
     });
 }
 

@@ -107,7 +107,7 @@ fn counters(
         runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, noted_term: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
-        patient_until_ms: _, credential_key: _, needs_credential_key: _, tuples, objects, ref executors,
+        patient_until_ms: _, grace_floor_ms: _, credential_key: _, needs_credential_key: _, tuples, objects, ref executors,
     } = *head;
     let sum = |table, of: fn(&[u8], &[u8]) -> usize| {
         let mut sum = 0;

@@ -91,6 +91,10 @@ pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         let had_volumes = apply.has(VOLUMES);
         let had_durable_runs = apply.has(DURABLE_RUNS);
         let had_access = apply.has(ACCESS);
+        if !apply.has(LEASE_RESERVES) && raise.to >= LEASE_RESERVES {
+            // Holders may have been told a time to live that includes this term's grace.
+            apply.head.grace_floor_ms = apply.head.term_began_ms;
+        }
         apply.head.format = raise.to;
         if !had_access && apply.has(ACCESS) {
             namespace::count_all_tasks(apply)?;

@@ -65,8 +65,10 @@ fn over(row: &LeaseRow, head: &v1::Head) -> ClusterTime {
     let grace = LEASE_GRACE.min(Duration::from_secs(row.ttl_s));
     let end = if row.reserved_term == head.applied_term { row.end_ms } else { row.end_ms.max(row.reserved_ms) };
     // Repeated elections must not keep an abandoned lease for ever.
-    let grace_from =
-        if head.format >= format::LEASE_RESERVES { head.term_began_ms.min(end) } else { head.term_began_ms };
+    let grace_from = match head.format >= format::LEASE_RESERVES {
+        true => head.term_began_ms.min(end).max(head.grace_floor_ms),
+        false => head.term_began_ms,
+    };
     ClusterTime(end).max(ClusterTime(grace_from) + grace)
 }
 
