@@ -270,6 +270,7 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     }
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+    let is_replaced = apply.has(format::ROLLOUTS) && is_replaced(&apply.rows, task)?;
     let Some(instance) = task.instance.as_mut() else { return Ok(()) };
     if instance.healthy && u128::from(now.saturating_sub(instance.health_at_ms)) >= FAILURES_APART.as_millis() {
         task.failures = 0;
@@ -295,7 +296,15 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     let said = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
     let kind = if task.stop_wanted { "stopped" } else { "ended" };
     let text = format!("{} on worker {worker}: {how}{said}", name(task));
+    // The scheduler would start it again before the controller of services retires it.
+    task.stop_wanted |= is_replaced;
     note(apply, task, kind, text)
+}
+
+/// Whether a healthy successor has taken the place of an instance whose worker is silent.
+fn is_replaced(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    let Some(instance) = task.instance.as_ref().filter(|it| it.silent && it.retired_ms == 0) else { return Ok(false) };
+    Ok(in_place(rows, &task.job, instance.place)?.iter().any(|other| other.id > task.id && publish::is_fit(other)))
 }
 
 /// Keeps the room of an instance that is going to start again, so that other tasks do not take it during the backoff.
