@@ -205,7 +205,9 @@ impl Cluster {
             .election_timeout(self.plan.election_timeout_of(place))
             .voters_max(self.plan.voters_max);
         // There a few keys make a large answer, which is weighed, read after other entries were applied, and sent in pieces.
-        let builder = if place.is_multiple_of(2) { builder.answer_budget(1 << 20) } else { builder };
+        // One loud write fills that budget, and a second at the same time loses its answer, which `oracle/far` forbids.
+        let needs_room = self.plan.loud_permille > 0 && self.plan.is_only_far();
+        let builder = if place.is_multiple_of(2) && !needs_room { builder.answer_budget(1 << 20) } else { builder };
         let builder =
             if self.plan.has_objects && place < self.plan.nodes { builder.ingress(member.ingress()) } else { builder };
         let counted = self.plan.has_placement.then(|| (GPU.into(), GPUS)).into_iter().collect();
