@@ -152,6 +152,7 @@ impl Life {
     }
 
     pub fn begin_run(&self, run: &str) {
+        tracing::debug!(run, "a handler begins");
         let mut seen = self.ledger.seen();
         if !seen.ended.contains(run) {
             seen.under_way.insert(run.into(), None);
@@ -159,6 +160,7 @@ impl Life {
     }
 
     pub fn begin_op(&self, run: &str, op: &Op) {
+        tracing::debug!(run, ?op, "an operation begins");
         self.ledger.seen().under_way.get_mut(run).into_iter().for_each(|latest| *latest = Some(op.clone()));
     }
 
@@ -369,21 +371,17 @@ impl Check<'_> {
             let has_died = seen.struck.iter().chain(&seen.poisoned).any(is_blamed);
             return (has_died || !self.features.is_modern).then(|| (run.id.clone(), Change::Retry(RetryRun {})));
         }
-        match latest {
-            // A reset may have left it without a parent.
-            _ if run.workflow == NAME
-                && !is_guilty
-                && seen.disturbed.contains(&top)
-                && run.waits_for.contains("never") =>
-            {
-                Some((run.id.clone(), cancel(false)))
-            }
-            Some(Op::Forever) if run.workflow == NAME => {
-                seen.cancelled.insert(top);
-                Some((top.to_string(), cancel(false)))
-            }
-            _ => None,
+        // A host that has lost the run may still replay its old journal, and so overwrite `latest`.
+        let waits_forever = run.waits_for.contains("never");
+        if run.workflow != NAME || !waits_forever && !matches!(latest, Some(Op::Forever)) {
+            return None;
         }
+        // A reset may have left it without a parent.
+        if waits_forever && !is_guilty && seen.disturbed.contains(&top) {
+            return Some((run.id.clone(), cancel(false)));
+        }
+        seen.cancelled.insert(top);
+        Some((top.to_string(), cancel(false)))
     }
 
     fn check_results(&self, runs: &[Run]) {
