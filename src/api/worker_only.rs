@@ -96,6 +96,7 @@ impl v1::cluster_server::Cluster for WorkerService {
             role: "worker".into(),
             version: env!("CARGO_PKG_VERSION").into(),
             life: self.life,
+            certificate_seconds: self.remote.io.certificate_seconds(),
             ..StatusReply::default()
         }))
     }

@@ -48,7 +48,7 @@ const WARN_EVERY: u32 = 32;
 
 /// The cluster's state as seen by a worker that has no replica.
 pub struct Remote {
-    io: Io,
+    pub(crate) io: Io,
     /// The worker's cluster id and node id.
     pub identity: Identity,
     uuid: Bytes,

@@ -23,16 +23,7 @@ pub(super) async fn sample(server: Arc<Server>) {
     let mut began = clock.now();
     let mut warned = None;
     loop {
-        let left =
-            server.io.certificate_seconds().filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed());
-        let days = left.map(|seconds| seconds.div_euclid(86_400));
-        match days.filter(|_| std::mem::replace(&mut warned, days) != days) {
-            Some(..0) => {
-                tracing::error!("this member's certificate has expired: new connections fail; replace its files")
-            }
-            Some(days_left) => tracing::warn!(days_left, "this member's certificate expires soon; replace its files"),
-            None => {}
-        }
+        warn_of_expiry(&server.io, &mut warned);
         // At round times, so that the samples of all members can be added; after at least half a period.
         let wait = period * 3 / 2 - (clock.wall().0 + period / 2) % period;
         clock.sleep(std::time::Duration::from_millis(wait)).await;
@@ -46,6 +37,28 @@ pub(super) async fn sample(server: Arc<Server>) {
         for (id, seconds) in others.iter().zip(times) {
             metrics.round_trips.get_or_create(&[("peer", id.to_string())]).set(seconds.unwrap_or(f64::INFINITY));
         }
+    }
+}
+
+/// Watches the certificate of a worker-only node, which takes no samples.
+pub(super) async fn watch_certificate(io: Io) {
+    let mut warned = None;
+    loop {
+        warn_of_expiry(&io, &mut warned);
+        io.clock.sleep(SAMPLE_PERIOD).await;
+    }
+}
+
+/// Logs once a day that the certificate expires soon. `warned` has the days that were left at the last warning.
+fn warn_of_expiry(io: &Io, warned: &mut Option<i64>) {
+    let left = io.certificate_seconds().filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed());
+    let days = left.map(|seconds| seconds.div_euclid(86_400));
+    match days.filter(|_| std::mem::replace(warned, days) != days) {
+        Some(..0) => {
+            tracing::error!("this member's certificate has expired: new connections fail; replace its files")
+        }
+        Some(days_left) => tracing::warn!(days_left, "this member's certificate expires soon; replace its files"),
+        None => {}
     }
 }
 

@@ -58,6 +58,9 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         io.spawn.spawn("servers", Box::pin(keep_servers(remote.clone(), servers, keeper))),
         io.spawn.spawn("readiness", Box::pin(ready(remote.clone(), health.clone()))),
     ];
+    if io.certificate_seconds().is_some() {
+        tasks.push(io.spawn.spawn("certificate", Box::pin(super::observe::watch_certificate(io.clone()))));
+    }
     tasks.extend(sending);
     let keeps_tasks = builder.keeps_tasks;
     let config = WorkerConfig { host: address.host().into(), ..builder.worker };

@@ -105,6 +105,11 @@ fn certificates_tokens_and_the_log_level_change_without_a_restart() {
     until("the status warns", || {
         text(&call("cluster status", "old", "old").stdout).contains("certificate of member 1 expires in 47 hours")
     });
+    let worker = Service::start(dir, "w", &format!("{files} --role worker --join {}", first.node.address));
+    worker.logs("certificate expires soon");
+    until("the status warns of the worker", || {
+        text(&call("cluster status", "old", "old").stdout).contains("certificate of member 3 expires in 47 hours")
+    });
 
     fs::write(dir.join("token"), "short").unwrap();
     fs::write(dir.join("cairn.toml"), "log_level = 'loud'").unwrap();
