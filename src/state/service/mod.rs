@@ -301,10 +301,13 @@ pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     note(apply, task, kind, text)
 }
 
-/// Whether a healthy successor has taken the place of an instance whose worker is silent.
+/// Whether an instance whose worker is silent has a successor that is healthy, or has the same version.
 fn is_replaced(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
     let Some(instance) = task.instance.as_ref().filter(|it| it.silent && it.retired_ms == 0) else { return Ok(false) };
-    Ok(in_place(rows, &task.job, instance.place)?.iter().any(|other| other.id > task.id && publish::is_fit(other)))
+    let is_equal = |it: &v1::Instance| it.version == instance.version && it.retired_ms == 0 && !it.silent;
+    let replaces =
+        |other: &Task| publish::is_fit(other) || !other.stop_wanted && other.instance.as_ref().is_some_and(is_equal);
+    Ok(in_place(rows, &task.job, instance.place)?.iter().any(|other| other.id > task.id && replaces(other)))
 }
 
 /// Keeps the room of an instance that is going to start again, so that other tasks do not take it during the backoff.
