@@ -19,8 +19,8 @@ pub enum Alarm {
 /// Describes the effect of an alarm.
 fn what(alarm: &AlarmMember) -> &'static str {
     match alarm.alarm() {
-        AlarmType::Nospace => "no space: what adds to the keys is refused",
-        AlarmType::Corrupt => "corrupt: keys and leases are not changed",
+        AlarmType::Nospace => "no space: what adds to the keys is refused (NOSPACE)",
+        AlarmType::Corrupt => "corrupt: keys and leases are not changed (CORRUPT)",
         AlarmType::None => "of a kind that this version does not know",
     }
 }
