@@ -25,6 +25,7 @@ const LINE_CHARS_MAX = 4_000;
  * @typedef {object} Channel
  * @property {TextDecoder} decoder
  * @property {import("./colours.js").Style} style
+ * @property {boolean} [hasReturn] the last record ended with a carriage return, which a line feed may follow
  * @property {string} rest an escape sequence that is not complete
  * @property {Element} [line] its last line, until that ends
  */
@@ -102,7 +103,9 @@ function show(source, { piece, error }) {
   source.ended = piece?.ended;
   const parts = (piece?.records ?? []).flatMap(({ stderr, data, at_s }) => {
     const channel = source.channels[stderr ? 1 : 0];
-    const text = channel.decoder.decode(bytesOf(data), { stream: true }).replace(/\r+(?=\n|$)/g, "");
+    const decoded = (channel.hasReturn ? "\r" : "") + channel.decoder.decode(bytesOf(data), { stream: true });
+    channel.hasReturn = decoded.endsWith("\r");
+    const text = decoded.replace(/\r+(?=\n|$)/g, "");
     // Each state of a progress bar gets its own line.
     return (
       text

@@ -83,6 +83,14 @@ test("a schedule shows its next time until it is paused", async () => {
   await page.getByText("Next run").waitFor({ state: "detached" });
 });
 
+test("each state of a progress bar gets its line", async () => {
+  cluster.runJob("bar", `command = ["sh", "-c", 'printf "half\\r"; sleep 1; printf "whole\\r"']`);
+  await open("Jobs");
+  await open("bar");
+  await see("whole");
+  assert.doesNotMatch(await page.locator("body").innerText(), /halfwhole/);
+});
+
 test("the supervision tree shows mailboxes and restarts as they change", async () => {
   await open("Actors");
   await see("not ready", "td");
