@@ -74,14 +74,16 @@ export function ports(task, overview) {
 export async function why(tasks) {
   const task = tasks.find(({ phase }) => word(phase) === "pending");
   if (!task) return undefined;
-  const { waiting_for, workers = [] } = await query("get_task", { id: task.id });
+  const { found, waiting_for, workers = [] } = await query("get_task", { id: task.id });
+  // It may have been placed since the list was read.
+  if (word(found?.phase) !== "pending") return undefined;
   const answers = workers.map(({ worker, lacks, help }) => [workerLink(worker), lacks ?? "can take it", help]);
   return h(
     "section",
     {},
     heading(`Why is ${task.spec.name} waiting?`),
     h("p", {}, waiting_for),
-    table(["Worker", "Answer", "What helps"], answers, "There are no workers."),
+    answers.length > 0 && table(["Worker", "Answer", "What helps"], answers),
   );
 }
 
