@@ -101,7 +101,7 @@ async function jobPage(name, params, overview) {
     facts({
       State: state(stateOf({ job, spec, run: runs.at(-1), healthy: healthy.length })),
       Runs: guestOf(spec) ? link(kindOf(spec), "machines", { name }) : kindOf(spec),
-      "Next run": time(next_ms),
+      "Next run": next_ms && [time(next_ms), " your time"],
       "Time zone": spec.schedule && (spec.timezone ?? "UTC"),
       Version: [
         job.version,

@@ -26,7 +26,7 @@ export function timeline(entries, live) {
   const span = Math.max(1, ...bars.map(({ to }) => to - start));
   const percent = (ms = 0) => (99 * ms) / span;
   const rows = bars.map(({ label, from, to, tone, attempts, result }) => [
-    label,
+    h("span", { class: "call" }, label),
     h("time", { title: new Date(from).toLocaleString() }, `+${duration(from - start)}`),
     to > from && duration(to - from),
     attempts,
