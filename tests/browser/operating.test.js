@@ -78,7 +78,7 @@ test("a schedule shows its next time until it is paused", async () => {
   cluster.runJob("yearly", 'command = ["true"]', 'run = "0 12 15 6 *"');
   await open("Jobs");
   await open("yearly");
-  await see(/^6\/1[56]\//, "time");
+  await see(/^1[56]\/06\//, "time");
   await cairn("job pause yearly");
   await page.getByText("Next run").waitFor({ state: "detached" });
 });
