@@ -1,7 +1,7 @@
 //! The executors of one member, behind an interface of bytes.
 
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,6 +16,9 @@ use crate::state::kv::NoAnswer;
 /// What the embedding program has registered.
 #[derive(Default)]
 pub(crate) struct Registry(Vec<Registered>);
+
+// Executors keep their state in rows, so a panic leaves none half changed here. The public `StateReader` holds a registry and is unwind safe.
+impl RefUnwindSafe for Registry {}
 
 struct Registered {
     name: &'static str,
