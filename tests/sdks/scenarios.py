@@ -236,8 +236,9 @@ def random_numbers_differ_between_calls_and_not_between_attempts(it):
 
 @scenario
 def a_race_has_the_same_winner_in_replay(it):
-    race = ["race", [["sleep", 900], ["call", "Plain/run", []]]]
-    same(it.call(f"{it.box}/run", race, ["keep", "won", 0], ["sleep", 1200], ["crash", it.name, 1], ["get", "won"])[::4], [1, 1])
+    race = ["race", [["promise", "loser"], ["call", "Plain/run", []]]]
+    complete_loser = [["resolve promise", "loser", 0], ["promise", "loser"]]
+    same(it.call(f"{it.flow}/run", race, ["keep", "won", 0], *complete_loser, ["crash", it.name, 1], ["get", "won"])[::5], [1, 1])
 
 
 @scenario
