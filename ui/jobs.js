@@ -33,7 +33,7 @@ function stateOf({ job, spec, run, healthy = 0 }) {
   const phases = run?.steps.map(({ phase }) => word(phase)) ?? [];
   if (phases.includes("pending") && !phases.includes("running")) return "waiting";
   if (!spec.service) return run ? word(run.phase) : "scheduled";
-  if (!spec.service.on_all_workers && !spec.service.count) return "stopped";
+  if (!spec.service.on_all_workers && !spec.service.count) return "scaled to 0";
   if (awaitsPromotion(job, spec)) return "canary";
   if (job.good_version !== job.version) return job.good_version ? "updating" : "starting";
   return healthy < Math.max(wantedOf(job, spec), 1) ? "degraded" : "healthy";

@@ -53,6 +53,7 @@ async function getMachine(name) {
     : job.suspended && word(task?.attempts?.at(-1)?.exit?.reason) === "suspended";
   if (volume?.orders?.[0]?.verb === "VERB_MOVE" && !volume.attempt) now = "moving";
   else if (task?.instance?.vm?.state === "STATE_PAUSED") now = "paused";
+  else if (task && health(task) === "restarting") now = "failed";
   else if (task && isLive(task)) now = health(task).replace(/^healthy$/, "running");
   else if (isSuspended) now = "suspended";
   return { job, spec, guest, task, now, volume };

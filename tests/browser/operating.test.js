@@ -83,6 +83,14 @@ test("a schedule shows its next time until it is paused", async () => {
   await page.getByText("Next run").waitFor({ state: "detached" });
 });
 
+test("a service without instances has the state that job status prints", async () => {
+  cluster.runJob("idle", 'command = ["sleep", "1000"]', 'run = "always"');
+  await open("Jobs");
+  await see(/^idle/, "tr");
+  await cairn("job scale idle 0");
+  await see(/^idle.*scaled to 0/, "tr");
+});
+
 test("each state of a progress bar gets its line", async () => {
   cluster.runJob("bar", `command = ["sh", "-c", 'printf "half\\r"; sleep 1; printf "whole\\r"']`);
   await open("Jobs");
