@@ -13,7 +13,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
 use super::job::past;
-use crate::proto::v1::TimeSpan;
+use crate::proto::v1::{Job, TimeSpan};
 use crate::time::WallTime;
 
 /// The bounds of `@every`.
@@ -116,6 +116,12 @@ impl Schedule {
             Times::Cron(cron) => of_local(&cron.find_next_occurrence(&self.local(after)?, false).ok()?),
             Times::Every(period) => (after.0 / period * period).checked_add(*period).map(WallTime),
         }
+    }
+
+    /// The times at which a job is still to run; none while it is stopped or paused.
+    pub(crate) fn upcoming(&self, job: &Job) -> impl Iterator<Item = WallTime> {
+        let after = |time: &WallTime| self.next_new(*time, &job.past);
+        std::iter::successors(after(&WallTime(job.last_ms)).filter(|_| !job.stopped && !job.paused), after)
     }
 
     /// The next scheduled time after a time that has not come before.

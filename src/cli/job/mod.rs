@@ -30,7 +30,6 @@ use crate::state::job::check_put;
 use crate::state::namespace;
 use crate::state::schedule::Schedule;
 use crate::state::service::{volume_names, wanted};
-use crate::time::WallTime;
 
 /// Pause between two looks at a run, or at events.
 const LOOK: Duration = Duration::from_millis(200);
@@ -145,11 +144,8 @@ pub enum JobCommand {
 
 /// The next scheduled times of a job; none while it is stopped or paused.
 fn moments(spec: &JobSpec, job: &Job) -> Vec<String> {
-    let schedule = Schedule::read(&spec.schedule, &spec.timezone).ok().filter(|_| !job.stopped && !job.paused);
-    let Some(schedule) = schedule else { return Vec::new() };
-    let after = |time: &WallTime| schedule.next_new(*time, &job.past);
-    let next = std::iter::successors(after(&WallTime(job.last_ms)), after);
-    next.take(MOMENTS).map(|moment| schedule.text(moment)).collect()
+    let Ok(schedule) = Schedule::read(&spec.schedule, &spec.timezone) else { return Vec::new() };
+    schedule.upcoming(job).take(MOMENTS).map(|moment| schedule.text(moment)).collect()
 }
 
 async fn find(client: &Client, name: &str) -> Result<(Job, GetJobReply), Failure> {

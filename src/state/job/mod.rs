@@ -175,9 +175,8 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let mut preparations = service::preparation::all(rows, &job)?;
     preparations.iter_mut().for_each(|task| task.options = None);
     let runs = runs.collect::<Result<_, Fault>>()?;
-    let spec = in_force.filter(|_| !job.stopped && !job.paused);
-    let schedule = spec.and_then(|spec| Schedule::read(&spec.schedule, &spec.timezone).ok());
-    let next_ms = schedule.and_then(|it| it.next_new(WallTime(job.last_ms), &job.past)).map_or(0, |next| next.0);
+    let schedule = in_force.and_then(|spec| Schedule::read(&spec.schedule, &spec.timezone).ok());
+    let next_ms = schedule.and_then(|it| it.upcoming(&job).next()).map_or(0, |next| next.0);
     Ok(v1::GetJobReply { job: Some(job), versions, runs, instances, volume, hook, preparations, interface, next_ms })
 }
 
