@@ -140,10 +140,10 @@ impl Rules<'_> {
     }
 
     fn of_service(&self, job: &Job, spec: &JobSpec) -> Result<Vec<(Kind, String)>, Fault> {
-        let mut instances = service::instances(self.rows, &job.name)?;
-        instances.retain(|task| !task::is_ended(task));
+        let all = service::instances(self.rows, &job.name)?;
+        let (ended, instances): (Vec<_>, Vec<_>) = all.into_iter().partition(task::is_ended);
         let mut found = Vec::new();
-        found.extend(self.shortfall(job, spec, &instances)?.map(|text| (Kind::ServiceDegraded, text)));
+        found.extend(self.shortfall(job, spec, &instances, &ended)?.map(|text| (Kind::ServiceDegraded, text)));
         if let Some(task) = instances.iter().find(|task| keeps_failing(task, self.now)) {
             found.push((Kind::ServiceFailing, failing(task)));
         }
@@ -162,7 +162,13 @@ impl Rules<'_> {
     }
 
     /// Why a service has fewer healthy instances than it wants.
-    fn shortfall(&self, job: &Job, spec: &JobSpec, instances: &[Task]) -> Result<Option<String>, Fault> {
+    fn shortfall(
+        &self,
+        job: &Job,
+        spec: &JobSpec,
+        instances: &[Task],
+        ended: &[Task],
+    ) -> Result<Option<String>, Fault> {
         let on_all_workers = spec.service.as_ref().is_some_and(|service| service.on_all_workers);
         let (healthy, wanted) = (publish::healthy_places(instances), service::wanted(job, spec));
         let is_settled = self.age(job.updated_ms) >= PLACEMENT_GRACE;
@@ -174,7 +180,7 @@ impl Rules<'_> {
         }
         let unfit = || instances.iter().filter(|task| !publish::is_fit(task));
         let hook = service::hook(self.rows, job)?.filter(|hook| hook.phase() != TaskPhase::Succeeded);
-        let cause = match (unfit().find_map(|task| self.why_unfit(task).transpose()), hook) {
+        let cause = match (unfit().find_map(|task| self.why_unfit(task, ended).transpose()), hook) {
             (Some(cause), _) => Some(cause?),
             (None, Some(hook)) if job.good_version != job.version => match task::is_ended(&hook) {
                 true => last_exit(&hook),
@@ -193,7 +199,7 @@ impl Rules<'_> {
     }
 
     /// `None` for an instance that starts or leaves as planned.
-    fn why_unfit(&self, task: &Task) -> Result<Option<String>, Fault> {
+    fn why_unfit(&self, task: &Task, ended: &[Task]) -> Result<Option<String>, Fault> {
         let (name, instance) = (task::name(task), task.instance.clone().unwrap_or_default());
         let attempt = task.attempts.last().cloned().unwrap_or_default();
         let start_period = task.options.as_ref().and_then(|it| it.health.as_ref()).map_or(0, |it| it.start_period_ms);
@@ -208,7 +214,7 @@ impl Rules<'_> {
             let why = [&*instance.trouble, &attempt.progress].into_iter().find(|why| !why.is_empty());
             Some(format!("{name} is not healthy: {}", why.unwrap_or("its worker has reported no result")))
         } else {
-            last_exit(task).filter(|_| task.failures + task.losses > 0)
+            last_exit(task).filter(|_| task.failures + task.losses > 0).or_else(|| loss(task, ended))
         })
     }
 
@@ -217,6 +223,17 @@ impl Rules<'_> {
         let trouble = order.and_then(|order| order.progress).map(|it| it.trouble).filter(|it| !it.is_empty());
         Ok(trouble.map(|trouble| format!("waits for an order on its volume: {trouble}")))
     }
+}
+
+/// How an instance that is starting, or its predecessor among `ended`, was lost. That counts as no failure of a service.
+fn loss(task: &Task, ended: &[Task]) -> Option<String> {
+    let place = |task: &Task| task.instance.as_ref().map(|instance| instance.place);
+    let is_loss = |exit: &Exit| matches!(exit.reason(), Reason::Lost | Reason::LeaseEnded | Reason::Preempted);
+    let is_lost = |other: &&Task| {
+        let last = other.attempts.iter().rfind(|attempt| attempt.exit.is_some());
+        last.is_some_and(|it| it.ended_ms >= task.submitted_ms && it.exit.as_ref().is_some_and(is_loss))
+    };
+    ended.iter().filter(|other| place(other) == place(task)).chain([task]).rfind(is_lost).and_then(last_exit)
 }
 
 /// What is wrong with an instance that may pass its health check.

@@ -74,6 +74,29 @@ fn top_measures_all_processes_of_the_tasks_that_the_user_may_view() {
 }
 
 #[test]
+fn a_lost_instance_is_listed_until_it_is_healthy_again() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    let [job, shim, ready] = ["job", "shim", "ready"].map(|name| cluster.path(name));
+    let spec = format!(
+        "name = 'web'\nrun = 'always'\ncommand = ['sh', '-c', 'echo -n $PPID >{shim}; exec sleep 120']\n\
+         health = {{ exec = ['test', '-e', '{ready}'], start_period = '5m' }}"
+    );
+    fs::write(&job, spec).unwrap();
+    fs::write(&ready, "").unwrap();
+    root.does(&format!("job run {job}"));
+    let first = fs::read_to_string(&shim).unwrap();
+    fs::remove_file(&ready).unwrap();
+    assert!(Command::new("kill").args(["-KILL", &first]).status().unwrap().success());
+    until("it has started again", || fs::read_to_string(&shim).unwrap() != first);
+    let texts = listed(&root).1;
+    assert!(texts.contains("has 0 of 1 instances healthy: web/0 lost"), "{texts}");
+    fs::write(&ready, "").unwrap();
+    until("nothing is wrong", || listed(&root).0.is_empty());
+    root.does("job stop web");
+}
+
+#[test]
 fn a_run_that_neither_fails_nor_ends_is_listed() {
     let cluster = Secured::start(&[]);
     let root = cluster.root();
