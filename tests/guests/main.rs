@@ -15,7 +15,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -46,6 +46,13 @@ impl Host {
         let output = self.vm(args);
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
+    }
+
+    /// Starts a command, and does not wait for it.
+    fn begin(&self, args: &[&str]) -> Child {
+        let mut command = node();
+        command.args(["vm", "--endpoints", &self.node.address]).args(args);
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
     /// Follows a console up to a line with this text. Polling would take the CPU time that an emulated guest needs.
@@ -139,12 +146,33 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     host.done(&["start", "tiny"]);
     assert_eq!(boot(port).as_ref(), Some(&first), "it was started anew");
 
+    // A start during a suspend takes effect after it.
+    signal_emulators(&host.data, "-STOP");
+    let mut suspend = host.begin(&["suspend", "tiny"]);
+    until("the order is given", || host.done(&["status", "tiny"]).contains("has yet to suspend"));
+    let mut start = host.begin(&["start", "tiny"]);
+    let mut lines = BufReader::new(start.stderr.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().contains("is being suspended")));
+    signal_emulators(&host.data, "-CONT");
+    assert!(suspend.wait().unwrap().success() && start.wait().unwrap().success());
+    assert_eq!(boot(port).as_ref(), Some(&first));
+
     // Powered off, it has said so, and begins anew.
     host.done(&["stop", "tiny"]);
     assert!(host.done(&["logs", "tiny"]).contains("Power down"), "{}", host.done(&["logs", "tiny"]));
     host.done(&["start", "tiny"]);
+    assert_ne!(boot(port).unwrap(), first);
+
+    // A stop that a start has overtaken says so.
+    signal_emulators(&host.data, "-STOP");
+    let mut stop = host.begin(&["stop", "tiny"]);
+    until("it powers off", || host.done(&["list"]).contains("powering off"));
+    let mut start = host.begin(&["start", "tiny"]);
+    until("the stop returns", || stop.try_wait().unwrap().is_some());
+    assert!(text(&stop.wait_with_output().unwrap().stderr).contains("has started tiny again"));
+    signal_emulators(&host.data, "-CONT");
+    assert!(start.wait().unwrap().success());
     let second = boot(port).unwrap();
-    assert_ne!(second, first);
 
     // What kills it does not keep it from running.
     let killed = emulators(&host.data);

@@ -166,7 +166,9 @@ impl JobCommand {
             Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
             Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
             Self::Start { job } => {
-                let (found, reply) = find(&connection.client()?, job).await?;
+                let client = connection.client()?;
+                crate::cli::vm::orders::await_suspend(&client, job).await?;
+                let (found, reply) = find(&client, job).await?;
                 return run(connection, newest(&reply), Some(found.version), &Vec::new()).await;
             }
             Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,

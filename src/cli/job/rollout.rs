@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::service::{health, trouble};
 use super::{LOOK, find, newest};
+use crate::cli::vm::orders::is_suspending;
 use crate::cli::{Connection, Failure, output, task};
 use crate::client::Client;
 use crate::limits::UPDATE_FAILURES;
@@ -135,6 +136,9 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
     }
     if job.stopped {
         return failure("was stopped", "");
+    }
+    if is_suspending(reply) {
+        return None;
     }
     let live = || reply.instances.iter().filter(|task| !is_ended(task));
     if spec.service.as_ref().is_some_and(|service| service.count == 0 && !service.on_all_workers) {

@@ -213,6 +213,7 @@ impl VmCommand {
                 );
             }
             Self::Start { vm } => {
+                orders::await_suspend(&client, vm).await?;
                 let seen = find(&client, vm).await?;
                 let version = seen.reply.job.as_ref().map_or(0, |job| job.version);
                 return job::run(connection, seen.spec, Some(version), &Vec::new()).await;
@@ -280,6 +281,9 @@ async fn wait_until_off(client: &Client, vm: &str) -> Result<bool, Failure> {
         let is_on = |task: &Task| !is_ended(task) && service::health(task) != "silent";
         if !reply.instances.iter().any(is_on) {
             return Ok(reply.instances.iter().all(is_ended));
+        }
+        if reply.job.is_some_and(|job| !job.stopped) {
+            return Err(Failure::Refused(format!("another command has started {vm} again; see: cairn vm status {vm}")));
         }
         client.pause(POLL_INTERVAL).await;
     }

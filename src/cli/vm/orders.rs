@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use super::POLL_INTERVAL;
 use super::status::Seen;
 use crate::cli::{Failure, output};
 use crate::client::Client;
 use crate::os::terminal::progress::Bar;
 use crate::proto::v1::volume_order::Verb;
-use crate::proto::v1::{Snapshot, SnapshotsRequest, Volume, VolumeOrder, snapshots_request};
+use crate::proto::v1::{GetJobReply, Snapshot, SnapshotsRequest, Volume, VolumeOrder, snapshots_request};
 use crate::state::task::current;
 
 /// Polls after which a slow order says what it waits for: about five seconds.
@@ -38,6 +39,23 @@ pub(in crate::cli) async fn execute(client: &Client, vm: &str, order: VolumeOrde
     // The order goes on during an election or a restart, so the wait does, too.
     let client = client.with_timeout(client.timeout().max(Duration::from_secs(30)));
     Ok(client.order_volume(vm, VolumeOrder { id, ..order }, watch).await?)
+}
+
+/// Whether a user's order is going to suspend the VM, and so to stop its job.
+pub(in crate::cli) fn is_suspending(reply: &GetJobReply) -> bool {
+    reply.volume.iter().flat_map(|volume| &volume.orders).any(|order| order.verb() == Verb::Suspend && order.id > 0)
+}
+
+/// Waits for the end of a suspend that is under way. It would undo a start.
+pub(in crate::cli) async fn await_suspend(client: &Client, vm: &str) -> Result<(), Failure> {
+    let mut is_told = false;
+    while is_suspending(&client.get_job(vm).await?) {
+        if !std::mem::replace(&mut is_told, true) {
+            tell!("{vm} is being suspended, and starts after that; see: cairn vm status {vm}");
+        }
+        client.pause(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// What the first order of a volume waits for.
