@@ -22,7 +22,7 @@ use crate::io::{Io, RngStream};
 use crate::raft::core::Status;
 use crate::sim::bugs::mutant;
 use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
-use crate::sim::host::timer::{sleep, sleep_until};
+use crate::sim::host::timer::{sleep, sleep_until, timeout};
 use crate::sim::host::world::{self, Seed, World};
 use crate::sim::load::Loads;
 use crate::sim::load::keys::Notes;
@@ -45,6 +45,8 @@ use crate::sim::record::trace::{Stop, Trace};
 pub(super) const LOAD_MIN: Duration = Duration::from_secs(30);
 /// How long they do so when all is repaired.
 pub(super) const LOAD_AFTER: Duration = Duration::from_secs(10);
+/// How long after the last repair all clients must have ended. One that waits for a lock has no timeout of its own.
+const LOAD_END_MAX: Duration = Duration::from_secs(3600);
 
 /// How to run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -240,11 +242,12 @@ impl Run {
         for load in self.loads.each() {
             load.clone().prepare(self).await;
         }
-        self.attack().await;
+        let attacked = self.attack().await;
         self.judge(|evidence, violations| {
             evidence.oracles.each().for_each(|oracle| oracle.after_load(evidence, violations));
         });
-        self.check()?;
+        // A violation says more than a client that hangs because of it.
+        self.check().and(attacked)?;
         if self.cluster.plan.beyond_budget {
             // More may be lost than anyone can make good: what was answered must be true, no more.
             return self.scan();
@@ -275,7 +278,7 @@ impl Run {
     }
 
     /// Runs the loads while the faults of the plan happen, and waits for both.
-    async fn attack(&self) {
+    async fn attack(&self) -> Result<(), Verdict> {
         let shared = Client::new(self.caller().0, &self.cluster.endpoints, CLIENT_TIMEOUT);
         *self.shared.lock().unwrap() = Some(shared);
         self.loads.each().for_each(|load| load.clone().start(self));
@@ -290,6 +293,12 @@ impl Run {
         }
         // What is asked for long after the last repair shows little.
         let enough = (began + LOAD_MIN).max(self.time.now_instant() + LOAD_AFTER);
+        let ended = timeout(LOAD_END_MAX, self.end_loads(enough)).await;
+        ended.map_err(|_| Verdict::Liveness(format!("a client still waits {LOAD_END_MAX:?} after the last repair")))
+    }
+
+    /// Waits for all clients. Those in the foreground may be stopped at `enough`.
+    async fn end_loads(&self, enough: Instant) {
         match select(join_all(self.foreground.take()), pin!(sleep_until(enough))).await {
             Either::Left(_) => {}
             Either::Right(((), served)) => {
