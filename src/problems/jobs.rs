@@ -2,7 +2,7 @@
 //! none.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Findings, Kind, Problem, RECENT, Scope, Subject};
@@ -178,7 +178,9 @@ impl Rules<'_> {
         if healthy >= wanted {
             return Ok(None);
         }
-        let unfit = || instances.iter().filter(|task| !publish::is_fit(task));
+        // A silent instance stays in a place that its successor serves.
+        let served: BTreeSet<_> = instances.iter().filter(|task| publish::is_fit(task)).map(place).collect();
+        let unfit = || instances.iter().filter(|task| !served.contains(&place(task)));
         let hook = service::hook(self.rows, job)?.filter(|hook| hook.phase() != TaskPhase::Succeeded);
         let cause = match (unfit().find_map(|task| self.why_unfit(task, ended).transpose()), hook) {
             (Some(cause), _) => Some(cause?),
@@ -225,9 +227,12 @@ impl Rules<'_> {
     }
 }
 
+fn place(task: &Task) -> Option<u32> {
+    task.instance.as_ref().map(|instance| instance.place)
+}
+
 /// How an instance that is starting, or its predecessor among `ended`, was lost. That counts as no failure of a service.
 fn loss(task: &Task, ended: &[Task]) -> Option<String> {
-    let place = |task: &Task| task.instance.as_ref().map(|instance| instance.place);
     let is_loss = |exit: &Exit| matches!(exit.reason(), Reason::Lost | Reason::LeaseEnded | Reason::Preempted);
     let is_lost = |other: &&Task| {
         let last = other.attempts.iter().rfind(|attempt| attempt.exit.is_some());

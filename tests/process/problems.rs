@@ -97,6 +97,28 @@ fn a_lost_instance_is_listed_until_it_is_healthy_again() {
 }
 
 #[test]
+fn a_silent_instance_that_was_replaced_is_no_problem_of_a_scale_up() {
+    let cluster = Secured::start(&["--role", "server"]);
+    let root = cluster.root();
+    let join = |name| cluster.worker(name, Some(&root.does("token create --worker")));
+    let (first, job) = (join("first"), cluster.path("job"));
+    let spec = "name = 'web'\nrun = 'always'\ncommand = ['sleep', '120']\n\
+                health = { exec = ['sh', '-c', 'test $CAIRN_TASK_NAME = web/0'], start_period = '5m' }";
+    fs::write(&job, spec).unwrap();
+    root.does(&format!("job run {job}"));
+    let _second = join("second");
+    first.kill();
+    until("it is replaced", || listed(&root).0 == ["worker_offline 2"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| root.runs("job scale web 2"));
+        until("another one starts", || root.does("job status web").contains("web/1"));
+        let names = listed(&root).0;
+        root.does("job stop web");
+        assert_eq!(names, ["worker_offline 2"]);
+    });
+}
+
+#[test]
 fn a_run_that_neither_fails_nor_ends_is_listed() {
     let cluster = Secured::start(&[]);
     let root = cluster.root();
