@@ -102,7 +102,7 @@ async function jobPage(name, params, overview) {
       State: state(stateOf({ job, spec, run: runs.at(-1), healthy: healthy.length })),
       Runs: guestOf(spec) ? link(kindOf(spec), "machines", { name }) : kindOf(spec),
       "Next run": next_ms && [time(next_ms), " your time"],
-      "Time zone": spec.schedule && (spec.timezone ?? "UTC"),
+      "Time zone": spec.schedule && (spec.schedule.match(/^\s*(?:CRON_)?TZ=(\S+)/)?.[1] ?? spec.timezone ?? "UTC"),
       Version: [
         job.version,
         awaitsPromotion(job, spec) && ", waits for promotion",

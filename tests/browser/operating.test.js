@@ -75,10 +75,11 @@ test("a failed job is triggered, only after a confirmation", async () => {
 });
 
 test("a schedule shows its next time until it is paused", async () => {
-  cluster.runJob("yearly", 'command = ["true"]', 'run = "0 12 15 6 *"');
+  cluster.runJob("yearly", 'command = ["true"]', 'run = "CRON_TZ=Europe/Paris 0 14 15 6 *"');
   await open("Jobs");
   await open("yearly");
   await see(/^1[56]\/06\//, "time");
+  await see(/^Europe\/Paris$/, "dd");
   await cairn("job pause yearly");
   await page.getByText("Next run").waitFor({ state: "detached" });
 });
