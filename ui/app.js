@@ -101,7 +101,7 @@ function drawHeader() {
     ),
   );
   patch(part("nav"), links);
-  patch(part("#user"), api.isLoggedIn() && overview?.viewer.user);
+  patch(part("#user"), api.isLoggedIn() && overview?.viewer.user?.replace(" (no login)", ""));
   part("#log-out").hidden = !api.isLoggedIn();
 }
 
