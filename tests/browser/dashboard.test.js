@@ -2,6 +2,7 @@
 // They need the debug build with its examples, and the guest that `cargo test --test guests` makes.
 
 import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 
@@ -101,6 +102,14 @@ test("a virtual machine is suspended, started and stopped", async () => {
   await open("Volumes");
   await see(/tiny.*idle.*worker/, "tr");
   await picture("volumes");
+});
+
+test("a virtual machine whose kernel does not boot has failed", async () => {
+  writeFileSync(join(cluster.dir, "text"), "not a kernel");
+  await assert.rejects(cluster.cairn("vm", "create", "broken", "--kernel", "text", "--memory", "128Mi"));
+  await open("VMs");
+  await see(/^broken.*failed/, "tr");
+  await cluster.cairn("vm", "delete", "broken");
 });
 
 test("a job that waits shows each worker's answer", async () => {
