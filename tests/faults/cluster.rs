@@ -207,8 +207,14 @@ fn hosts_go_off_and_come_back() {
 #[test]
 fn the_disk_of_a_host_that_recovers_goes_again() {
     let (node, down) = (1, 2 * SECOND);
-    let fault = Fault::Recovery { node, cut: KEPT, operations: 40, down };
-    let seen = through(&Plan::quiet(3), fault, true, |cluster| ups::<3>(cluster)[1]);
+    let cut_after = |operations| {
+        let fault = Fault::Recovery { node, cut: KEPT, operations, down };
+        through(&Plan::quiet(3), fault, true, |cluster| ups::<3>(cluster)[1])
+    };
+    // Opening the databases takes between 40 and 50 operations and no time, so the two outages look like one.
+    let early = cut_after(20);
+    assert!(matches!(early[..], [(false, off), (true, _)] if off.abs_diff(2 * down) <= 4 * LOOK), "{early:?}");
+    let seen = cut_after(50);
     let states: Vec<bool> = seen.iter().map(|(up, _)| *up).collect();
     assert_eq!(states, [false, true, false, true]);
     assert!(
