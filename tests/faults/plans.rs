@@ -45,7 +45,6 @@ fn what_is_aimed_at_happens_and_is_survived() {
         "a client gave up a lock under a lease that it could not keep",
         "a leader found itself in no configuration",
         "a longer end of a log was replaced by a shorter one",
-        "a member was heard late, from an earlier life",
         "a member was to be removed while so many were off that the rest could not go on",
         "a removed member was started again where it reaches nobody",
         "a worker came back just before its lease was over, and was heard after",
@@ -78,6 +77,19 @@ fn what_is_aimed_at_happens_and_is_survived() {
         }
     });
     assert!(missing.is_empty(), "never: {missing:?}");
+}
+
+/// The seed decides which of the member's two streams the leader reads first when it continues.
+#[test]
+fn a_leader_that_was_paused_hears_an_earlier_life_last() {
+    let is_heard_late = |seed: u8| {
+        let mut plans = aim::one_of_each(&Rng::from_seed([seed; 32]), &Plan::quiet(3)).into_iter();
+        let (_, plan) = plans.find(|(name, _)| *name == "a-member-that-moves-while-its-leader-stands-still").unwrap();
+        let report = run_plan(Seed(u64::from(seed)), plan, Mode::default());
+        assert_eq!(report.verdict, Verdict::Passed, "{report}");
+        report.marks.contains_key("a member was heard late, from an earlier life")
+    };
+    assert!((0..50).any(is_heard_late));
 }
 
 /// The marks that a plan comes by with these faults, which it must survive.
