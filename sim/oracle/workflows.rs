@@ -363,7 +363,11 @@ impl Check<'_> {
         if run.state() == RunState::Stuck {
             let is_blamed = |label: &String| run.trouble.ends_with(label);
             let only_waits = run.workflow == NAME && run.entries > 1 && matches!(latest, Some(Op::Forever));
-            if only_waits || seen.poisoned.iter().skip(1).any(is_blamed) {
+            // On trial, a host commits that it executes the run, replays it, and then reports what it waits for. A host that
+            // the load strikes in between looks like one that the replay has killed.
+            let is_unreported = run.is_prime_suspect && !run.idle && run.waits_for.is_empty();
+            let is_cut_short = is_unreported && seen.struck.iter().any(is_blamed);
+            if only_waits && !is_cut_short || seen.poisoned.iter().skip(1).any(is_blamed) {
                 self.violations.add(QUARANTINE, format!("{run:?}"));
             }
             // No cluster can tell a lone step from poison if a third host in a row dies under it. If that host was only
