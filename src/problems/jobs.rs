@@ -216,7 +216,7 @@ impl Rules<'_> {
             let why = [&*instance.trouble, &attempt.progress].into_iter().find(|why| !why.is_empty());
             Some(format!("{name} is not healthy: {}", why.unwrap_or("its worker has reported no result")))
         } else {
-            last_exit(task).filter(|_| task.failures + task.losses > 0).or_else(|| loss(task, ended))
+            last_exit(task).filter(|_| task.failures > 0).or_else(|| loss(task, ended))
         })
     }
 
