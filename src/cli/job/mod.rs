@@ -165,12 +165,7 @@ impl JobCommand {
             Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0).await?,
             Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
             Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
-            Self::Start { job } => {
-                let client = connection.client()?;
-                crate::cli::vm::orders::await_suspend(&client, job).await?;
-                let (found, reply) = find(&client, job).await?;
-                return run(connection, newest(&reply), Some(found.version), &Vec::new()).await;
-            }
+            Self::Start { job } => return start(connection, &connection.client()?, job).await,
             Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,
             Self::Rebalance { job } => return verbs::control(connection, job, Verb::Rebalance).await,
             Self::Trigger { job } => return verbs::control(connection, job, Verb::Trigger).await,
@@ -299,6 +294,13 @@ pub(super) async fn run(
         return Ok(0);
     }
     await_run(connection, &client, &spec.name, run).await
+}
+
+/// Starts the newest version of a job or a VM, and returns the exit status.
+pub(super) async fn start(connection: &Connection, client: &Client, name: &str) -> Result<i32, Failure> {
+    crate::cli::vm::orders::await_suspend(client, name).await?;
+    let (job, reply) = find(client, name).await?;
+    run(connection, newest(&reply), Some(job.version), &Vec::new()).await
 }
 
 /// Waits for a run, prints its result, and returns the exit status.

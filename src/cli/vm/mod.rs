@@ -213,10 +213,8 @@ impl VmCommand {
                 );
             }
             Self::Start { vm } => {
-                orders::await_suspend(&client, vm).await?;
-                let seen = find(&client, vm).await?;
-                let version = seen.reply.job.as_ref().map_or(0, |job| job.version);
-                return job::run(connection, seen.spec, Some(version), &Vec::new()).await;
+                find(&client, vm).await?;
+                return job::start(connection, &client, vm).await;
             }
             Self::Move { vm, to, suspend } => {
                 find(&client, vm).await?;
