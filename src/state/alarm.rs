@@ -1,7 +1,7 @@
-//! Alarms, as etcd has them: while one is raised, some requests are refused on all members, until an operator disarms it.
+//! etcd-compatible alarms. While one is active, all members refuse some requests, until an operator disarms it.
 //!
 //! ```text
-//!   (a leader's keys take more than they may) ──► no space: what adds to the keys is refused ──(disarmed)──► as before
+//!   (the leader's keys exceed the quota) ──► NOSPACE: writes that add data are refused ──(disarmed)──► normal
 //! ```
 
 use std::ops::ControlFlow;
@@ -26,10 +26,10 @@ fn key(alarm: &AlarmMember) -> [u8; 12] {
     key
 }
 
-/// Checks what an operator asks for without the state.
+/// Validates an alarm request without reading the state.
 ///
 /// # Errors
-/// Action or type are none that this version knows.
+/// The action or type is unknown to this version, or an activation names no type.
 pub fn check(request: &AlarmRequest) -> Result<(), Reject> {
     let invalid = |field: &str, why: &str| Err(Reject::Invalid { field: field.into(), why: why.into() });
     match (AlarmAction::try_from(request.action), AlarmType::try_from(request.alarm)) {
@@ -40,7 +40,7 @@ pub fn check(request: &AlarmRequest) -> Result<(), Reject> {
     }
 }
 
-/// Raises an alarm of a member, or disarms it; gives it if it is raised, or was.
+/// Lists, raises or disarms alarms. Returns the alarms that were listed, raised or disarmed.
 pub(super) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Result<AlarmResponse, Reject>, Fault> {
     let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
     let (kind, member) = (alarm.alarm(), NodeId(alarm.member_id));
@@ -72,7 +72,7 @@ fn count(head: &mut v1::Head, kind: AlarmType) -> &mut u64 {
     }
 }
 
-/// The alarms of a member and a type, or of all.
+/// Lists the alarms that match the request's member and type. An unset field matches all.
 ///
 /// # Errors
 /// The database failed.
@@ -88,7 +88,7 @@ pub fn all(rows: &impl Read, asked: &AlarmRequest) -> Result<Vec<AlarmMember>, F
     Ok(alarms)
 }
 
-/// Why a command is refused while these alarms are raised.
+/// Returns the reject for a command that an active alarm blocks.
 pub(super) fn refusal(head: &v1::Head, kind: &Kind) -> Option<KvReject> {
     let traits = traits(kind);
     if head.alarms_corrupt > 0 && traits.corrupt == Corrupt::Refused {

@@ -1,4 +1,4 @@
-//! A backup: the whole state as a series of bytes that can be kept outside the cluster, and checked anywhere.
+//! The backup format: the whole state as a byte stream that can be stored and verified outside the cluster.
 //!
 //! ```text
 //!   frame = length of the payload (4 bytes, little-endian) ‖ crc32c of number and payload (4 bytes) ‖ payload
@@ -6,9 +6,9 @@
 //!            ‖ zeros up to a multiple of 512 bytes ‖ sha256 of all before
 //! ```
 //!
-//! The last line is what etcd's own client wants of what it saves.
+//! etcd's client requires the padding and the SHA-256 trailer when it saves a snapshot.
 //!
-//! Whatever is read is untrusted: what is garbage, cut short or damaged is said to be, with the place.
+//! Input is untrusted: malformed, truncated or corrupt data is reported with its position.
 
 use std::io::{self, Read};
 
@@ -21,18 +21,18 @@ use crate::error::{Fault, ImportError};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1;
 
-/// What a head begins with.
+/// The magic string at the start of the head.
 const MAGIC: &str = "cairn backup";
 /// Bytes of a frame besides its payload.
 const FRAME_BYTES: u64 = 8;
-/// What the frames fill whole ones of.
+/// The frames together are padded to a multiple of this many bytes.
 const BLOCK_BYTES: u64 = 512;
 
 fn checksum(number: u64, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), payload)
 }
 
-/// The frame of a number, counted from the head, which is 0.
+/// Encodes frame `number`. The head is frame 0.
 fn frame(number: u64, payload: &[u8]) -> Vec<u8> {
     let mut frame = (payload.len() as u32).to_le_bytes().to_vec();
     frame.extend_from_slice(&checksum(number, payload).to_le_bytes());
@@ -40,7 +40,7 @@ fn frame(number: u64, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Puts a backup together, frame by frame.
+/// Encodes a backup, frame by frame.
 pub struct Writer {
     frames: u64,
     bytes: u64,
@@ -48,15 +48,16 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins one.
+    /// Starts a backup.
     pub fn new() -> Self {
         Self { frames: 0, bytes: 0, sha: Context::new(&SHA256) }
     }
 
-    /// The frame of the next payload: the head, and then the chunks.
+    /// Encodes the next frame: first the head, then the chunks.
     ///
     /// # Errors
-    /// It is larger than a message may be: of all rows only the answers that sessions keep have no bound.
+    /// The payload exceeds the message size limit. Only sessions' cached replies can cause that; all other rows are
+    /// bounded.
     pub fn frame(&mut self, payload: &[u8]) -> Result<Vec<u8>, Fault> {
         if payload.len() > MESSAGE_BYTES_MAX {
             let bytes = payload.len();
@@ -76,7 +77,7 @@ impl Writer {
         frame
     }
 
-    /// What comes after the last chunk.
+    /// Returns the trailer: the empty frame, the padding and the SHA-256.
     pub fn end(mut self) -> Vec<u8> {
         let mut end = self.add(&[]);
         let zeros = vec![0; padding(self.bytes) as usize];
@@ -93,18 +94,18 @@ impl Default for Writer {
     }
 }
 
-/// How many zeros come after so many bytes.
+/// The length of the padding after `bytes` bytes.
 fn padding(bytes: u64) -> u64 {
     bytes.next_multiple_of(BLOCK_BYTES) - bytes
 }
 
-/// How long a backup is whose head and chunks, so many of them, have so many bytes.
+/// The total length of a backup with `chunks` chunks, whose head and chunks have `payload_bytes` together.
 pub fn length(payload_bytes: u64, chunks: u64) -> u64 {
     let frames = payload_bytes + (chunks + 2) * FRAME_BYTES;
     frames.next_multiple_of(BLOCK_BYTES) + SHA256_OUTPUT_LEN as u64
 }
 
-/// A head that can be known for one.
+/// Adds the magic string to a head.
 pub fn head(head: v1::BackupHead) -> v1::BackupHead {
     v1::BackupHead { magic: MAGIC.into(), ..head }
 }
@@ -121,7 +122,7 @@ pub struct Reader<R> {
     digest: Digest,
 }
 
-/// What was read, as the digest of the state counts it.
+/// The state digest of the data read so far.
 #[derive(Default)]
 struct Digest {
     head: Option<v1::Head>,
@@ -134,10 +135,10 @@ fn invalid(why: impl Into<String>) -> ImportError {
 }
 
 impl<R: Read> Reader<R> {
-    /// Begins to read.
+    /// Opens a backup and reads its head.
     ///
     /// # Errors
-    /// It is no backup, or cannot be read.
+    /// The input is not a backup, or cannot be read.
     pub fn open(from: R) -> Result<Self, ImportError> {
         let mut reader = Self {
             from,
@@ -156,7 +157,7 @@ impl<R: Read> Reader<R> {
         if reader.head.magic == MAGIC { Ok(reader) } else { Err(none()) }
     }
 
-    /// What it is of.
+    /// The backup's metadata.
     pub fn head(&self) -> &v1::BackupHead {
         &self.head
     }
@@ -171,10 +172,10 @@ impl<R: Read> Reader<R> {
         (self.digest.count, self.bytes)
     }
 
-    /// The next chunk; nothing at the end, when all that came is what the head says.
+    /// Reads the next chunk. Returns `None` at the end, after verifying the contents against the head.
     ///
     /// # Errors
-    /// It is damaged, or cut short, or cannot be read.
+    /// The backup is corrupt or truncated, or cannot be read.
     pub fn chunk(&mut self) -> Result<Option<Vec<u8>>, ImportError> {
         let payload = self.frame()?;
         if payload.is_empty() {
@@ -251,7 +252,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// That it cannot be read says nothing of what it is.
+    /// Reports an I/O error as a fault, because it does not mean that the backup is invalid.
     fn unread(&self, error: io::Error) -> ImportError {
         ImportError::Fault(Fault::because(format!("read after byte {}", self.bytes), error))
     }

@@ -1,46 +1,46 @@
-//! What the commands of an entry read, bounded: an entry that takes more memory or time than a member has could not be applied by any, nor
-//! be got rid of.
+//! The read budget of a log entry. Without it, an entry could need more memory or time than any member has, and a
+//! committed entry cannot be skipped.
 
 use crate::error::KvReject;
 
-/// What the commands of one entry read so far, in bytes.
+/// The bytes that the commands of one entry have read so far.
 pub(super) struct Budget {
-    /// What they may read.
+    /// The limit.
     most: u64,
-    /// For those that were carried out.
+    /// Read by applied commands.
     spent: u64,
-    /// For those that were not, to find that out.
+    /// Read by refused commands before their refusal.
     vain: u64,
-    /// For the one that is under way.
+    /// Charged to the current command.
     own: u64,
 }
 
 impl Budget {
-    /// That of an entry whose commands may read so many bytes.
+    /// Creates a budget of `most` bytes.
     pub(super) fn of(most: u64) -> Self {
         Self { most, spent: 0, vain: 0, own: 0 }
     }
 
-    /// How much the command under way may read by itself.
+    /// The bytes that the current command could still read if it were alone in its entry.
     ///
     /// # Errors
-    /// So much was read in vain that nothing more is weighed.
+    /// Refused commands have already read more than the limit, so no further command is evaluated.
     pub(super) fn left(&self) -> Result<u64, KvReject> {
         if self.vain > self.most { Err(KvReject::EntryFull) } else { Ok(self.most - self.own) }
     }
 
-    /// Charges the command under way with what it is going to read.
+    /// Charges the current command for bytes that it will read.
     ///
     /// # Errors
-    /// It is too much in any entry.
+    /// The command alone exceeds the limit, so it fits in no entry.
     pub(super) fn charge(&mut self, bytes: u64) -> Result<(), KvReject> {
         let own = self.own + bytes;
-        // What was looked at is no more than about that.
+        // Capped, because measuring a command stops at about the limit.
         self.own = own.min(self.most);
         if own > self.most { Err(KvReject::ReadsTooMuch(own)) } else { Ok(()) }
     }
 
-    /// Lets the command under way read what it was charged with.
+    /// Checks that the current command's charge fits in the entry's remaining budget.
     ///
     /// # Errors
     /// Too little is left in this entry.
@@ -48,17 +48,17 @@ impl Budget {
         if self.spent + self.own > self.most { Err(KvReject::EntryFull) } else { Ok(()) }
     }
 
-    /// Does all of that for something that is only read.
+    /// Charges, admits and ends a plain read in one step.
     ///
     /// # Errors
-    /// It may not be read.
+    /// The read exceeds the limit or the remaining budget.
     pub(super) fn spend(&mut self, bytes: u64) -> Result<(), KvReject> {
         let admitted = self.charge(bytes).and_then(|()| self.admit());
         self.end(admitted.is_ok());
         admitted
     }
 
-    /// Ends the command under way, which was carried out, or refused.
+    /// Ends the current command. `is_done` says whether it was applied or refused.
     pub(super) fn end(&mut self, is_done: bool) {
         let own = std::mem::take(&mut self.own);
         *(if is_done { &mut self.spent } else { &mut self.vain }) += own;

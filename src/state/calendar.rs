@@ -1,12 +1,14 @@
-//! Calendar time: what people and schedules go by. It is part of the replicated state, so that all members agree on it.
+//! Calendar time: the date and time for users and schedules. It is part of the replicated state, so that all members
+//! agree on it.
 //!
-//! Cluster time stands still while there is no leader; calendar time must not. The leader compares the calendar with the median of the
-//! voters' wall clocks, and proposes to set it when they part. Between two such commands it runs with cluster time.
+//! Cluster time stands still while there is no leader; calendar time must not. The leader compares the calendar with
+//! the median of the voters' wall clocks, and proposes a correction when they diverge. Between corrections, the
+//! calendar advances with cluster time.
 //!
 //! ```text
 //!   the clocks are ahead ──────────────► it jumps forward
-//!   it is ahead by at most an hour ────► it runs at half speed until it is right: a moment never comes twice
-//!   it is ahead by more ───────────────► it jumps back: somebody has corrected a wrong date
+//!   it is ahead by at most an hour ────► it runs at half speed until it is right, so no time repeats
+//!   it is ahead by more ───────────────► it jumps back: a wrong date was corrected
 //! ```
 
 use std::time::Duration;
@@ -17,10 +19,10 @@ use crate::limits::OUTAGE_PATIENCE;
 use crate::proto::v1::{self, Head};
 use crate::time::{ClusterTime, WallTime};
 
-/// It runs slower, and does not jump, if it is ahead by no more.
+/// The largest lead that the calendar corrects by slewing instead of jumping back.
 pub const SLOWED_MAX: Duration = Duration::from_secs(3_600);
 
-/// What it is at a point of cluster time that is not before the last applied entry's; `None` before it was first set.
+/// Calendar time at cluster time `time`, which must not precede the last applied entry; `None` until it is first set.
 pub fn at(head: &Head, time: ClusterTime) -> Option<WallTime> {
     if head.calendar_ms == 0 {
         return None;
@@ -35,17 +37,18 @@ pub(crate) fn target_at(head: &Head, time: ClusterTime) -> Option<WallTime> {
     at(head, time).map(|shown| WallTime(shown.0.saturating_sub(lead)))
 }
 
-/// What it was when the last entry was applied; `None` before it was first set.
+/// Calendar time at the last applied entry; `None` until it is first set.
 pub fn now(head: &Head) -> Option<WallTime> {
     at(head, ClusterTime(head.cluster_time_ms))
 }
 
-/// Calendar time as if it had never gone back: sleeps end by it, however dates are corrected. `None` before it was first set.
+/// Calendar time without its backward jumps; `None` until it is first set. Sleeps use it, so that setting the date back
+/// does not extend them.
 pub fn steady_at(head: &Head, time: ClusterTime) -> Option<WallTime> {
     at(head, time).map(|time| WallTime(time.0 + head.calendar_back_ms))
 }
 
-/// Sets it. Says by how much it went back, if it did.
+/// Sets calendar time. Also returns how far it jumped back, or zero.
 pub(super) fn set(apply: &mut Apply<'_>, set: &v1::SetCalendar) -> (v1::SetCalendarReply, Duration) {
     let before = now(&apply.head).unwrap_or_default().0;
     let ahead = before.saturating_sub(set.now_ms);

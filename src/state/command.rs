@@ -1,4 +1,4 @@
-//! Commands and replies: what a command's bytes mean, and how a refusal is written down.
+//! Validates, decodes and dispatches commands, and encodes their replies and rejects.
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,12 +15,12 @@ use crate::ids::{LeaseId, NodeId, Seq, SessionId, TaskId, Token};
 use crate::limits::{COMMAND_BYTES_MAX, TXN_OPERATIONS_CEILING};
 use crate::proto::v1::{self, command, rejection, reply};
 
-/// A command under no session that a user asks for; see [`auth::ROOT`] for what the cluster does by itself.
+/// Creates a command from `user` without a session. The cluster's own commands use [`auth::ROOT`].
 pub fn plain(user: &str, kind: command::Kind) -> v1::Command {
     v1::Command { session: None, kind: Some(kind), user: user.into(), since: None }
 }
 
-/// A command that is within its bounds: the only kind that a member proposes for others.
+/// A validated command. A member proposes only these on behalf of callers.
 #[derive(Clone, Debug)]
 pub struct Checked {
     command: v1::Command,
@@ -28,7 +28,7 @@ pub struct Checked {
 }
 
 impl Checked {
-    /// Checks what can be checked of a command without the state.
+    /// Validates a command without reading the state.
     ///
     /// # Errors
     /// Names the part that is missing or out of bounds.
@@ -41,7 +41,7 @@ impl Checked {
     /// Decodes and checks a command.
     ///
     /// # Errors
-    /// The bytes are no command; see [`Self::new`].
+    /// The bytes cannot be decoded, or the command is invalid; see [`Self::new`].
     pub fn decode(encoded: Bytes) -> Result<Self, Reject> {
         let command = v1::Command::decode(encoded.clone())
             .map_err(|error| Reject::Invalid { field: "command".into(), why: error.to_string() })?;
@@ -54,18 +54,18 @@ impl Checked {
         &self.command
     }
 
-    /// What it asks for.
+    /// The requested operation.
     pub fn kind(&self) -> &command::Kind {
         self.command.kind.as_ref().expect("a checked command has a kind")
     }
 
-    /// Its bytes, as they stand in the log.
+    /// The command as it is encoded in the log.
     pub fn encoded(&self) -> Bytes {
         self.encoded.clone()
     }
 }
 
-/// Checks what can be checked of a command without the state.
+/// Validates a command without reading the state.
 ///
 /// # Errors
 /// Names the part that is missing or out of bounds.
@@ -83,7 +83,7 @@ pub fn check(command: &v1::Command) -> Result<(), Reject> {
     }
 }
 
-/// Checks what can be checked of a command's kind without the state.
+/// Validates a command's operation without reading the state.
 ///
 /// # Errors
 /// Which part is missing or out of bounds.
@@ -115,7 +115,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
             Err(Reject::Invalid { field: "kind".into(), why: why.into() })
         }
         command::Kind::Batch(batch) => batch.commands.iter().try_for_each(check_of_batch),
-        // Apply looks at all of these.
+        // These are validated during apply.
         command::Kind::Compact(_) | command::Kind::SweepVersions(_) => Ok(()),
         command::Kind::LeaseRevoke(_) | command::Kind::LeaseKeepAlive(_) | command::Kind::ExpireLeases(_) => Ok(()),
         command::Kind::OpenSession(_) | command::Kind::KeepSession(_) => Ok(()),
@@ -152,13 +152,13 @@ fn check_of_batch(command: &v1::Command) -> Result<(), Reject> {
     check(command)
 }
 
-/// Carries out one command and returns the encoded reply.
+/// Applies one command and returns the encoded reply.
 ///
 /// # Errors
-/// The bytes are no command this version knows, or the database failed: this member must stop, for others may have
-/// carried it out.
+/// The command is unknown to this version, or the database failed. This member must stop, because others may have
+/// applied the command.
 pub(super) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, Fault> {
-    // It shares the bytes: nothing of it may be kept without copying it.
+    // The decoded command shares the entry's buffer, so any part that is retained must be copied.
     let command = v1::Command::decode(command.clone()).context(|| "decode a command of the log".into())?;
     let kind = known(&command)?;
     if apply.has(format::BOUNDED)
@@ -177,7 +177,7 @@ pub(super) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, F
     let Some(header) = &command.session else {
         return Ok(run_audited(apply)?.encode_to_vec().into());
     };
-    // What was answered before is not for who may not ask any more.
+    // A user who has lost access does not get cached replies either.
     if let Err(reject) = apply.auth.rights(&command.user) {
         return Ok(refusal(&reject.into()).encode_to_vec().into());
     }
@@ -186,13 +186,13 @@ pub(super) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, F
         session::Begin::Refuse(reject) => Ok(refusal(&reject).encode_to_vec().into()),
         session::Begin::Fresh => {
             let reply = run_audited(apply)?;
-            // What was put off may yet be done.
+            // A deferred command's reply is not cached, so that a retry can apply it.
             if is_put_off(&reply) { Ok(reply.encode_to_vec().into()) } else { session::finish(apply, header, &reply) }
         }
     }
 }
 
-/// Whether a reply says that the command is to be proposed again, for there was no room for it in its entry.
+/// Whether the command must be proposed again because its entry's read budget was used up.
 pub fn is_put_off(reply: &v1::Reply) -> bool {
     matches!(refused(reply), Some(rejection::Kind::Keys(keys)) if keys.why() == rejection::keys::Why::EntryFull)
 }
@@ -210,7 +210,7 @@ fn known(command: &v1::Command) -> Result<&command::Kind, Fault> {
     command.kind.as_ref().ok_or_else(unknown)
 }
 
-/// Carries out what a command asks for; of a batch, each command for itself.
+/// Applies a command, or each command of a batch independently.
 fn run(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<v1::Reply, Fault> {
     let command::Kind::Batch(batch) = kind else { return run_one(apply, user, kind) };
     let one = |command| run_one(apply, user, known(command)?);
@@ -336,7 +336,7 @@ pub(super) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
     })
 }
 
-/// A refusal as it is written down.
+/// Converts a reject to its protobuf form.
 pub fn rejection(reject: &Reject) -> v1::Rejection {
     use rejection::Kind;
     let stale = |session: &SessionId, seq: &Seq, acknowledged: &Seq| rejection::Stale {
@@ -361,12 +361,12 @@ pub fn rejection(reject: &Reject) -> v1::Rejection {
     v1::Rejection { kind: Some(kind) }
 }
 
-/// A refusal as an answer.
+/// Wraps a reject in a reply.
 pub fn refusal(reject: &Reject) -> v1::Reply {
     v1::Reply { kind: Some(reply::Kind::Rejection(rejection(reject))) }
 }
 
-/// A reply's refusal, as a value again; `None` if it is one that this version does not know.
+/// Converts a reject from its protobuf form; `None` if it is unknown to this version.
 pub fn reject(rejection: &v1::Rejection) -> Option<Reject> {
     use rejection::Kind;
     let stale = |s: &rejection::Stale| (SessionId(s.session), Seq(s.seq), Seq(s.acknowledged));

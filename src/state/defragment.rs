@@ -1,17 +1,17 @@
-//! The state written anew into a file of its own, without what the one in use has free, while that one goes on being used.
+//! Online defragmentation: copies the state to a new file without free space, while the old file stays in use.
 //!
-//! Rows are copied step by step, each as it is at that time. What is changed meanwhile is noted, and copied once more; when
-//! little is left, the owner of the state copies that between two batches, and goes over to the new file.
+//! Rows are copied in steps, each from the current view. Rows that change meanwhile are tracked and copied again. When
+//! few remain, the state machine's thread copies them between two batches, and switches to the new file.
 //!
 //! ```text
-//!   owner of snapshots                          owner of the state
-//!   note what changes from now on ────────────► applies, and notes
-//!   rows of the first table, of the second …
-//!   what has been noted, until little has ────► what has been noted since; the digests must agree
-//!                                               the new file takes the old one's name, and its place
+//!   snapshot thread                             state machine's thread
+//!   start tracking changes ───────────────────► applies entries, and tracks changed rows
+//!   copy the tables, one by one
+//!   copy changed rows, until few remain ──────► copies the remaining ones; the digests must agree
+//!                                               renames the new file over the old one, and switches
 //! ```
 //!
-//! Nothing of it need survive a crash: the new file is removed at boot if it has not taken the old one's place.
+//! No progress needs to survive a crash: start-up deletes the new file unless it has replaced the old one.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -27,29 +27,29 @@ use crate::io::Disk;
 use crate::limits::{CHECKPOINT_BYTES_MAX, DEFRAGMENT_CHANGES_MAX, DEFRAGMENT_ROUNDS_MAX};
 use crate::proto::v1;
 
-/// The file that is written; its name begins as those of all files that hold a state do.
+/// The name of the new file. It has the prefix of all state files.
 pub(super) const NEW_FILE: &str = "state-defragmented.redb";
 
-/// About what a row takes.
+/// The estimated size of a row, in bytes.
 const ROW_BYTES: usize = 256;
 
 /// Rows that were set or removed.
 pub(super) type Changes = BTreeSet<(Table, Vec<u8>)>;
 
-/// Whether changes are noted.
+/// The state of change tracking.
 #[derive(Default)]
 pub(super) enum Noted {
-    /// They are not: nothing is written anew, or another state took the place of the one that was.
+    /// No defragmentation is running, or the state being copied was replaced.
     #[default]
     Off,
-    /// These are the ones that are to be copied.
+    /// The changed rows that must be copied again.
     On(Changes),
-    /// There were too many.
+    /// Too many rows have changed.
     TooMany,
 }
 
 impl Noted {
-    /// Removes what was written, and says why.
+    /// Deletes the new file, and returns why defragmentation was aborted.
     pub(super) fn give_up(&mut self, disk: &dyn Disk) -> Result<Step, Fault> {
         remove_file(disk, NEW_FILE)?;
         match std::mem::take(self) {
@@ -58,7 +58,7 @@ impl Noted {
         }
     }
 
-    /// Notes changes that were committed.
+    /// Records committed changes.
     pub(super) fn add(&mut self, changed: Changes) {
         if let Self::On(changes) = self {
             changes.extend(changed);
@@ -69,7 +69,7 @@ impl Noted {
     }
 }
 
-/// What is noted. Whoever applies holds it for as long as a batch takes.
+/// The shared change tracker. The state machine holds the lock for the whole of each batch.
 #[derive(Clone, Default)]
 pub(super) struct Notes(Arc<Mutex<Noted>>);
 
@@ -79,10 +79,10 @@ impl Notes {
     }
 }
 
-/// Whether the disk has room for the new file, or why not.
+/// Checks that the disk has enough free space for the new file.
 ///
-/// Its size is estimated by the rows, for the old file may be mostly holes. Only a sixteenth of the `floor` must remain: a member below its
-/// floor gets space back this way.
+/// The size is estimated from the rows, because the old file may be mostly free pages. Only a sixteenth of `floor` must
+/// remain free, so that a member below its floor can reclaim space.
 pub(crate) fn room(disk: &dyn Disk, reader: &StateReader, floor: u64) -> Result<Result<(), String>, Fault> {
     let (_, view) = reader.view()?;
     let mut rows = reader.keys_bytes();
@@ -98,7 +98,7 @@ pub(crate) fn room(disk: &dyn Disk, reader: &StateReader, floor: u64) -> Result<
     super::snapshot::room_for(disk, estimate.min(file), floor / 16)
 }
 
-/// Writes a state anew.
+/// Copies the state to a new file, step by step.
 pub struct Defragmenter {
     disk: Arc<dyn Disk>,
     reader: StateReader,
@@ -106,13 +106,13 @@ pub struct Defragmenter {
     copy: Option<Copy>,
 }
 
-/// What has been copied.
+/// A copy in progress.
 struct Copy {
     db: Database,
     digest: u64,
-    /// The table that is being copied, and after which key to go on; none when all have been.
+    /// The table being copied and the key to resume after; `None` once all tables are copied.
     next: Option<(usize, Bound<Vec<u8>>)>,
-    /// How often what was changed meanwhile has been copied.
+    /// Catch-up rounds so far.
     rounds: u32,
     since_durable: usize,
 }
@@ -122,11 +122,11 @@ impl Defragmenter {
         Self { disk, reader, notes, copy: None }
     }
 
-    /// Begins, or goes on with about `step_bytes` of rows, or with what was changed meanwhile. Nobody else may write the same state
-    /// anew.
+    /// Runs one step: starts the copy, copies about `step_bytes` of rows, or copies the changed rows. Only one
+    /// defragmenter may run on a state at a time.
     ///
     /// # Errors
-    /// What was written cannot be removed; this member must stop.
+    /// The new file cannot be deleted after a failure; this member must stop.
     pub fn step(&mut self, step_bytes: usize) -> Result<Step, Fault> {
         self.try_step(step_bytes).or_else(|fault| {
             self.copy = None;
@@ -149,7 +149,7 @@ impl Defragmenter {
                 return noted.give_up(&*self.disk);
             }
         };
-        // After the changes were taken: it has all of them.
+        // The view is opened after the changes were taken, so that it includes all of them.
         let (_, view) = self.reader.view()?;
         match changes {
             None => copy.rows(&view, step_bytes)?,
@@ -179,7 +179,7 @@ impl Copy {
         Ok(Self { db, digest: 0, next: Some((0, Bound::Unbounded)), rounds: 0, since_durable: 0 })
     }
 
-    /// The next rows.
+    /// Copies about `step_bytes` of further rows.
     fn rows(&mut self, view: &View, step_bytes: usize) -> Result<(), Fault> {
         let Some((number, after)) = self.next.take() else { return Ok(()) };
         let table = TABLES[number];
@@ -212,7 +212,7 @@ impl Copy {
         Ok(())
     }
 
-    /// Rows that were changed. After the last of them everything is durable, and its head says what the digest is.
+    /// Copies changed rows. With `last`, also stores the digest in the copy's head and commits durably.
     fn changes(&mut self, view: &View, changes: &Changes, last: bool) -> Result<(), Fault> {
         let mut txn = self.db.begin_write().context(what)?;
         {
@@ -233,7 +233,7 @@ impl Copy {
     }
 }
 
-/// What there is goes on being used if it cannot be written anew.
+/// Logs a failed defragmentation and deletes the new file. The old file stays in use.
 pub(super) fn not_written(fault: &Fault, disk: &dyn Disk) -> Result<Step, Fault> {
     sometimes!("a state could not be written anew");
     tracing::warn!(%fault, "the state is not written anew");
@@ -241,7 +241,7 @@ pub(super) fn not_written(fault: &Fault, disk: &dyn Disk) -> Result<Step, Fault>
     Ok(Step::Failed)
 }
 
-/// Gives rows the values that they have in `from`, or removes them.
+/// Copies the changed rows from `from`, and removes those that it does not have.
 pub(super) fn copy_changes(from: &impl Read, to: &mut Rows<'_>, changes: &Changes) -> Result<(), Fault> {
     for (table, key) in changes {
         match from.get(*table, key)? {

@@ -1,4 +1,5 @@
-//! Events: what was decided, about what, and why. Each is written in the entry that decides.
+//! The event log: the cluster's decisions, with their subjects and reasons. The entry that makes a decision also writes
+//! its event.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -11,17 +12,17 @@ use crate::error::Fault;
 use crate::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT, JOBS_PAGE_MAX};
 use crate::proto::v1::{self, Event};
 
-/// The key prefix of what belongs to a job; its name has no zero byte.
+/// The key prefix of a job's rows. Job names contain no zero byte.
 pub(super) fn job_prefix(job: &str) -> Vec<u8> {
     [job.as_bytes(), &[0]].concat()
 }
 
-/// The key of something that belongs to a job and has a number.
+/// The key of a job's numbered row, such as a version, run or event.
 pub(super) fn job_key(job: &str, number: u64) -> Vec<u8> {
     [job.as_bytes(), &[0], &number_key(number)].concat()
 }
 
-/// The numbers of what belongs to a job in a table, in order.
+/// The numbers of a job's rows in `table`, ascending.
 pub(super) fn numbers_of_job(rows: &impl Read, table: Table, job: &str) -> Result<Vec<u64>, Fault> {
     let prefix = job_prefix(job);
     let mut numbers = Vec::new();
@@ -32,7 +33,7 @@ pub(super) fn numbers_of_job(rows: &impl Read, table: Table, job: &str) -> Resul
     Ok(numbers)
 }
 
-/// Notes an event; its number and time are filled in. The oldest are forgotten.
+/// Records an event, filling in its number and time. Deletes the oldest beyond the limit.
 pub(super) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
     apply.head.events += 1;
     let number = apply.head.events;
@@ -46,7 +47,7 @@ pub(super) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
     if number > EVENTS_KEPT { forget(apply, number - EVENTS_KEPT) } else { Ok(()) }
 }
 
-/// Notes a term's leader, once. A proposal that was delayed into a later term has no effect.
+/// Records a term's leader, once. A proposal that was delayed into a later term has no effect.
 pub(super) fn note_leader(apply: &mut Apply<'_>, noted: &v1::NoteLeader) -> Result<v1::NoteLeaderReply, Fault> {
     let v1::NoteLeader { leader, term, reason } = noted;
     if *term == apply.head.applied_term && *term != apply.head.noted_term {
@@ -56,13 +57,13 @@ pub(super) fn note_leader(apply: &mut Apply<'_>, noted: &v1::NoteLeader) -> Resu
     Ok(v1::NoteLeaderReply {})
 }
 
-/// Notes an event about a member or a worker, if the format has those.
+/// Records an event about a member or a worker, if the format supports that.
 pub(super) fn note_node(apply: &mut Apply<'_>, worker: u64, kind: &str, text: String) -> Result<(), Fault> {
     let event = Event { kind: kind.into(), worker, text, ..Event::default() };
     if apply.has(format::CLUSTER_EVENTS) { note(apply, event) } else { Ok(()) }
 }
 
-/// Forgets all but the newest events of the jobs that an entry has added to. Call it at the end of each entry.
+/// Deletes all but the newest events of each job that got new ones. Call it at the end of each entry.
 ///
 /// The rows are then the same as if this were done after each event, as members of earlier versions do.
 pub(super) fn trim(apply: &mut Apply<'_>) -> Result<(), Fault> {
@@ -73,7 +74,7 @@ pub(super) fn trim(apply: &mut Apply<'_>) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Forgets an event, if it is still there.
+/// Deletes an event, if it exists.
 fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
     let event: Option<Event> = table::find(&apply.rows, Table::Events, &number_key(number))?;
     let Some(event) = event else { return Ok(()) };
@@ -84,7 +85,7 @@ fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The events after a number, the oldest first: all, or those of a job. With a limit, the newest of them.
+/// Lists the events after `asked.after`, oldest first, optionally of one job. A limit selects the newest of them.
 ///
 /// # Errors
 /// The database failed.
@@ -96,7 +97,7 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
     if asked.job.is_empty() {
         let after = match asked.limit {
             0 => asked.after,
-            // Numbers without gaps: only those about busy jobs are missing.
+            // Event numbers are consecutive, except where a busy job's events were trimmed.
             limit => asked.after.max(newest(rows)?.saturating_sub(limit.into())),
         };
         let range = (Bound::Excluded(number_key(after).to_vec()), Bound::Unbounded);

@@ -1,24 +1,25 @@
-//! Formats: what members of different versions do together. The format is part of the replicated state, so that all change over
-//! at the same entry.
+//! State formats, which let members of different versions run together. The format is part of the replicated state, so
+//! all members switch at the same entry.
 //!
 //! ```text
-//!   1 ──(all that keep the state take part in 2)──► 2 ──► 3 ──► …
+//!   1 ──(all servers support 2)──► 2 ──► 3 ──► …
 //! ```
 //!
 //! | format | what it adds |
 //! |---|---|
-//! | 1 | all that version 0.1.0 did at last |
-//! | 2 | that formats are begun |
-//! | 3 | sessions are called what was drawn for them, the answers that they keep are bounded, and so is what an entry reads; a token that is good no more is looked at again, as are all of before users were enabled; what was lost more than once waits |
-//! | 4 | calendar time, events and jobs; tasks with options and standard input; workers say what they understand, and may leave tasks to their next life; longer transactions, if a member takes them |
+//! | 1 | the final behaviour of version 0.1.0 |
+//! | 2 | the command that raises the format |
+//! | 3 | random session ids; bounds on cached replies and on the bytes that an entry reads; apply checks login tokens again, and enabling authentication invalidates earlier ones; a task that was lost more than once backs off |
+//! | 4 | calendar time, events and jobs; tasks with options and standard input; workers report what they support, and may keep tasks across a restart; longer transactions, if a member is configured for them |
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
 //!
-//! Whatever changes the meaning of an entry, the layout of a row or the reply to a command belongs to a new format: until that is
-//! reached, an entry does what it did before. A member says what it takes part in when it speaks to another, the leader proposes the
-//! newest that all have in common, and nobody goes back. A member that does not take part stops at the entry that begins a format, and
-//! does not start on a state that has it. Members do not change between what the leader sees and that entry.
+//! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
+//! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
+//! leader proposes the newest that all support. The format is never lowered. A member that does not support a format
+//! stops at the entry that activates it, and refuses to start on a state in it. The entry takes effect only if the
+//! servers are still those that the leader checked.
 
 use std::ops::RangeInclusive;
 
@@ -27,48 +28,48 @@ use super::{member, namespace, volume, workflow};
 use crate::error::Fault;
 use crate::proto::v1;
 
-/// What a state begins with.
+/// The format of a new state.
 pub use crate::limits::FORMAT_FIRST as FIRST;
 
-/// The newest that this version takes part in.
+/// The newest format that this version supports.
 pub const NEWEST: u32 = 7;
-/// The first in which sessions are called what was drawn for them, and what is kept and read is bounded.
+/// The first format with random session ids, and with bounds on cached replies and on an entry's reads.
 pub(crate) const BOUNDED: u32 = 3;
-/// The first with calendar time.
+/// The first format with calendar time.
 pub(crate) const CALENDAR: u32 = 4;
-/// The first with services.
+/// The first format with services.
 pub(crate) const SERVICES: u32 = 5;
-/// The first in which sweeps are bounded by bytes.
+/// The first format in which sweeps are bounded by bytes.
 pub(crate) const SWEPT_BY_BYTES: u32 = 6;
-/// The first in which a name never stands for two disks.
+/// The first format in which a disk's name is never reused.
 pub(crate) const UNIQUE_DISKS: u32 = 6;
-/// The first in which a task notes the span that submitted it.
+/// The first format in which a task records the span that submitted it.
 pub(crate) const TRACED: u32 = 6;
-/// The first in which volumes have rows.
+/// The first format in which volumes have rows.
 pub(crate) const VOLUMES: u32 = 7;
-/// The first with rollouts, and the rest of what stateful services need.
+/// The first format with rollouts and the other features for stateful services.
 pub(crate) const ROLLOUTS: u32 = 7;
-/// The first with protocol 1 of workflow hosts, and the rest of what keeps runs alive through deploys.
+/// The first format with protocol 1 of workflow hosts, and the other features that keep runs alive through deploys.
 pub(crate) const DURABLE_RUNS: u32 = 7;
-/// The first with namespaces, credentials and the audit log.
+/// The first format with namespaces, credentials and the audit log.
 pub(crate) const ACCESS: u32 = 7;
-/// The first with the directory of actors, and with tuples.
+/// The first format with the actor directory and tuples.
 pub(crate) const ACTORS: u32 = 7;
-/// The first with placement rules, priorities and claims.
+/// The first format with placement rules, priorities and claims.
 pub(crate) const SCHEDULING: u32 = 7;
-/// The first with executors.
+/// The first format with executors.
 pub(crate) const EXECUTORS: u32 = 7;
-/// The first in which a renewal commits a reserve, and elections extend a lease by a bounded time.
+/// The first format in which a renewal commits a reserve, and elections extend a lease by a bounded time.
 pub(crate) const LEASE_RESERVES: u32 = 7;
-/// The first with events of leaders, workers and failed runs.
+/// The first format with events of leaders, workers and failed runs.
 pub(crate) const CLUSTER_EVENTS: u32 = 7;
-/// All of them.
+/// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 
-/// Whether a state of a format can be read by who takes part in those up to `newest`.
+/// Checks that a node that supports formats up to `newest` can read the stored format `found`.
 ///
 /// # Errors
-/// It cannot; what is to be done about it.
+/// The format is too old or too new. The message says what to do.
 pub(super) fn check(found: u32, newest: u32) -> Result<(), String> {
     match found {
         found if found < FIRST => {
@@ -82,8 +83,8 @@ pub(super) fn check(found: u32, newest: u32) -> Result<(), String> {
     }
 }
 
-/// Begins a format, if those that keep the state are the ones that were asked. Whoever does not take part in it stops all the same: a
-/// version before this one does not know the command.
+/// Activates a format, if the servers are still those that the leader checked. A member that does not support the
+/// format stops either way, as do older versions that do not know the command.
 pub(super) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1::RaiseFormatReply, Fault> {
     check(raise.to, apply.newest).map_err(|why| Fault::because("switch to the cluster's format", why))?;
     if member::are_the_servers(&apply.rows, &raise.members)? && raise.to > apply.head.format {

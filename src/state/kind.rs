@@ -1,17 +1,17 @@
-//! What each command is: one row for each kind, which everything that treats commands differently reads.
+//! The table of command properties, with one row for each kind. All code that distinguishes commands reads it.
 //!
 //! | column | read by | decides |
 //! |---|---|---|
-//! | sender | `api::store`, [`auth`](super::auth) | who may have it carried out |
+//! | sender | `api::store`, [`auth`](super::auth) | who may send it |
 //! | growth | `server::propose`, [`alarm`](super::alarm), the client | whether it is refused while space is short, before it is proposed and when it is applied |
 //! | corrupt | [`alarm`](super::alarm) | whether apply refuses it while the alarm CORRUPT is raised |
-//! | batching | [`command`](super::command), the client | whether it may stand in a batch of commands |
+//! | batching | [`command`](super::command), the client | whether it may be part of a batch |
 //! | short reply | `server::propose`, the client | whether it shares a call to the leader, where one reply waits for all |
 //! | visibility | `server::propose` | whether a follower answers only once its own state has the effect |
-//! | format | `server::propose` | the first format in which it may stand in the log: older members stop at a command that they do not know |
+//! | format | `server::propose` | the first format that allows it in the log: older members stop at an unknown command |
 //!
-//! There is no default: a new kind does not compile until it has its row. What the columns `growth`, `corrupt` and `sender` say of a
-//! kind decides what apply does with it, so a change there belongs to a [new format](super::format).
+//! There is no default: a new kind does not compile until it has its row. The columns `growth`, `corrupt` and `sender`
+//! affect apply, so changing them needs a [new format](super::format).
 
 use super::{format, kv, schedule, service, task, workflow};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -22,12 +22,12 @@ use crate::proto::v1::{
     RunRecord, SubmitWith, TaskSpec, change_actors, change_run, change_tuples, control_job,
 };
 
-/// Who may have a command carried out.
+/// Who may send a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Sender<'a> {
-    /// The leader alone, which proposes it directly: it is refused wherever calls come in.
+    /// Only the leader, which proposes it directly. Every API refuses it.
     Leader,
-    /// Members and workers, for their own work. Apply checks no rights.
+    /// Members and workers, for their own work. Apply checks no permissions.
     Member,
     /// Every user, unless apply asks for more: jobs, tasks and volumes need a permission in their namespace
     /// (`namespace::permit`), and workflows one on their keys.
@@ -36,7 +36,7 @@ pub enum Sender<'a> {
     KeyUser(KeyRequest<'a>),
     /// Root.
     Root,
-    /// The senders of the commands in it; each is checked by itself.
+    /// A batch: each of its commands is authorized separately.
     Each,
 }
 
@@ -47,18 +47,18 @@ pub enum KeyRequest<'a> {
     Put(&'a PutRequest),
     /// Removes keys.
     Delete(&'a DeleteRangeRequest),
-    /// Does both, and reads.
+    /// Reads, sets and removes keys.
     Txn(&'a TxnRequest),
     /// Removes the keys under this lease.
     Lease(i64),
-    /// Changes a run, which stands for a key.
+    /// Changes a workflow run, which is authorized like a write to the run's key.
     Run(&'a ChangeRun),
 }
 
-/// What a command makes larger.
+/// Which part of the state a command grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Growth {
-    /// Nothing that stays: it is always taken, for an operator who makes room needs it.
+    /// No lasting growth. The command is always accepted, because operators need it to free space.
     None,
     /// The table of tasks: it is refused before it is proposed while the leader's disk is short of space. Apply does not refuse it.
     Tasks,
@@ -67,53 +67,53 @@ pub enum Growth {
     Keys,
 }
 
-/// Whether apply carries a command out while the alarm CORRUPT is raised.
+/// Whether a command is applied while the CORRUPT alarm is active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corrupt {
-    /// It does.
+    /// The command is applied.
     Applied,
-    /// It does not.
+    /// The command is refused.
     Refused,
 }
 
-/// Whether a command may stand in a batch.
+/// Whether a command may be part of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Batching {
-    /// It goes alone.
+    /// The command is sent alone.
     Single,
-    /// It may share a sequence of its session with others.
+    /// The command may share a session sequence number with others.
     Batched,
 }
 
-/// Whether clients may look for what a command did.
+/// Whether clients expect to read a command's effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visibility {
-    /// Nobody looks: a follower passes the reply on at once.
+    /// No client reads the effect, so a follower forwards the reply immediately.
     Hidden,
     /// A follower answers once its own state has the effect.
     Visible,
 }
 
-/// The row of a command.
+/// A command's properties.
 #[derive(Clone, Copy, Debug)]
 pub struct Traits<'a> {
-    /// Who may have it carried out.
+    /// Who may send it.
     pub sender: Sender<'a>,
-    /// What it makes larger.
+    /// Which part of the state it grows.
     pub growth: Growth,
-    /// Whether it is carried out while the keys are known to be damaged.
+    /// Whether it is applied while the CORRUPT alarm is active.
     pub corrupt: Corrupt,
-    /// Whether it may stand in a batch.
+    /// Whether it may be part of a batch.
     pub batching: Batching,
     /// Whether its reply is short whatever the state holds.
     pub has_short_reply: bool,
-    /// Whether clients may look for what it did.
+    /// Whether clients expect to read its effect.
     pub visibility: Visibility,
     /// The first format of the state in which it may be proposed.
     pub format: u32,
 }
 
-/// The row of a command.
+/// Returns a command's properties.
 #[rustfmt::skip]
 pub fn traits(kind: &Kind) -> Traits<'_> {
     use Batching::{Batched, Single};
@@ -196,7 +196,7 @@ impl Sender<'_> {
     }
 }
 
-/// Services and secrets came later than jobs.
+/// The format that a job needs. Services and secrets need a later one than plain jobs.
 fn of_job(put: &PutJob) -> u32 {
     let Some(spec) = &put.spec else { return format::CALENDAR };
     let options = || spec.steps.iter().filter_map(|step| step.options.as_ref());
@@ -250,7 +250,7 @@ fn of_verb(control: &ControlJob) -> Growth {
     if control.verb() == control_job::Verb::Trigger { Growth::Tasks } else { Growth::None }
 }
 
-/// What is started and signalled takes space.
+/// Starting or signalling a run grows the state.
 fn of_run(change: &ChangeRun) -> Growth {
     match &change.change {
         Some(change_run::Change::Start(_) | change_run::Change::Signal(_)) => Growth::Tasks,

@@ -1,15 +1,16 @@
-//! Leases on keys, as etcd has them: keys that are set under a lease are removed when it ends (etcd's documentation, "Lease
-//! API"; Gray & Cheriton, "Leases", 1989).
+//! etcd-compatible leases: the keys attached to a lease are deleted when it ends (etcd's documentation, "Lease API";
+//! Gray & Cheriton, "Leases", 1989).
 //!
 //! ```text
-//!   grant ──► live ──(its end has come, proposed by the leader, checked again at apply)──► over: lease and keys are gone
+//!   grant ──► live ──(its TTL runs out, proposed by the leader, checked again at apply)──► expired: deleted with its keys
 //!              │  ▲
-//!              │  └─ keep alive: it lasts its whole time again
-//!              └────(revoke)─────────────────────────────────────────────────────────────► revoked: the same
+//!              │  └─ keep alive: the TTL restarts
+//!              └────(revoke)─────────────────────────────────────────────────────────────► revoked: deleted with its keys
 //! ```
 //!
-//! A lease ends by cluster time, which stands still while nobody leads, and not before the term is [`LEASE_GRACE`] old, so that
-//! who keeps it alive can find the new leader. What is left of it is in the state: no change of leaders begins it anew.
+//! A lease expires by cluster time, which stands still without a leader. A new term gives it a grace period of up to
+//! [`LEASE_GRACE`], so that its holder can find the new leader. The expiry time is in the state, so a leader change
+//! does not restart the TTL.
 //!
 //! A renewal in the log also commits a *reserve*: a later end, up to which the leader acknowledges further renewals from
 //! memory (`controller/renewals.rs`). That leader ends the lease on time. Any other leader must assume that all of the
@@ -39,7 +40,7 @@ pub(super) fn key(lease: LeaseId) -> [u8; 8] {
     number_key(lease.0.cast_unsigned())
 }
 
-/// The key among the ends: in the order of time.
+/// A lease's key in the expiry index, which is ordered by time.
 pub(super) fn end_key(end_ms: u64, lease: LeaseId) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&number_key(end_ms));
@@ -52,7 +53,7 @@ fn of_end_key(bytes: &[u8]) -> Result<LeaseId, Fault> {
     Ok(LeaseId(key_number(lease)?.cast_signed()))
 }
 
-/// A lease, if there is such a one.
+/// Looks up a lease.
 ///
 /// # Errors
 /// The database failed.
@@ -60,7 +61,7 @@ pub fn find(rows: &impl Read, lease: LeaseId) -> Result<Option<LeaseRow>, Fault>
     find_row(rows, Table::Leases, &key(lease))
 }
 
-/// When a lease is over, unless the current leader has renewed it from its reserve.
+/// When a lease expires, unless the current leader has renewed it from its reserve.
 fn over(row: &LeaseRow, head: &v1::Head) -> ClusterTime {
     let grace = LEASE_GRACE.min(Duration::from_secs(row.ttl_s));
     let end = if row.reserved_term == head.applied_term { row.end_ms } else { row.end_ms.max(row.reserved_ms) };
@@ -72,7 +73,7 @@ fn over(row: &LeaseRow, head: &v1::Head) -> ClusterTime {
     ClusterTime(end).max(ClusterTime(grace_from) + grace)
 }
 
-/// Has a lease last its whole time from now on.
+/// Restarts a lease's TTL.
 fn extend(apply: &mut Apply<'_>, lease: LeaseId, before: Option<&LeaseRow>, ttl_s: u64) -> Result<(), Fault> {
     let end = ClusterTime(apply.head.cluster_time_ms) + Duration::from_secs(ttl_s);
     if let Some(before) = before {
@@ -86,10 +87,10 @@ fn extend(apply: &mut Apply<'_>, lease: LeaseId, before: Option<&LeaseRow>, ttl_
     )
 }
 
-/// Checks a grant without the state.
+/// Validates a grant without reading the state.
 ///
 /// # Errors
-/// The lease is to last too long.
+/// The TTL exceeds the limit.
 pub fn check_grant(grant: &LeaseGrantRequest) -> Result<(), KvReject> {
     match u64::try_from(grant.ttl) {
         Ok(ttl) if ttl > LEASE_TTL_MAX.as_secs() => Err(KvReject::TtlTooLarge(grant.ttl)),
@@ -105,7 +106,7 @@ pub(super) fn grant(
         return Ok(Err(reject.into()));
     }
     let lease = LeaseId(grant.id);
-    // Whoever asked for any number was given one before it was proposed.
+    // A request with id 0 gets an id before it is proposed.
     if lease == LeaseId(0) {
         return Ok(Err(KvReject::LeaseNotFound(lease).into()));
     }
@@ -137,7 +138,7 @@ pub(super) fn renew(apply: &mut Apply<'_>, lease: LeaseId) -> Result<(), Fault> 
     find(&apply.rows, lease)?.map_or(Ok(()), |row| extend(apply, lease, Some(&row), row.ttl_s))
 }
 
-/// A lease that is not there is answered as one with no time left, as etcd does.
+/// Renews a lease. As in etcd, the reply for a missing lease has TTL 0.
 pub(super) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Fault> {
     let lease = LeaseId(keep.id);
     let mut row = find(&apply.rows, lease)?;
@@ -154,14 +155,14 @@ pub(super) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) ->
     Ok(LeaseKeepAliveResponse { header: header(apply.head.revision), id: keep.id, ttl })
 }
 
-/// Ends those of these leases that are over, each at a revision of its own. Says which.
+/// Ends those of the requested leases that have expired, each at its own revision, and returns their ids.
 pub(super) fn expire(apply: &mut Apply<'_>, request: &v1::ExpireLeases) -> Result<Vec<i64>, Fault> {
     let mut expired = Vec::new();
     let now = apply.head.cluster_time_ms;
     for (position, lease) in request.leases.iter().copied().map(LeaseId).enumerate() {
         let is_given_up =
             |row: &LeaseRow| request.term == row.reserved_term && request.ends_ms.get(position) == Some(&row.end_ms);
-        // The leader decided on what it saw; the lease may have been kept alive since.
+        // The leader's view may have been stale: the lease may have been renewed since.
         match find(&apply.rows, lease)? {
             Some(row) if over(&row, &apply.head).0 <= now && (row.reserved_ms <= now || is_given_up(&row)) => {
                 end(apply, lease, &row)?;
@@ -181,7 +182,7 @@ fn end(apply: &mut Apply<'_>, lease: LeaseId, row: &LeaseRow) -> Result<(), Faul
     Ok(())
 }
 
-/// Leases that are over at `now`, with their reserves, at most [`EXPIRE_LEASES_MAX`].
+/// Up to [`EXPIRE_LEASES_MAX`] leases whose TTL and reserve have both run out at `now`.
 ///
 /// # Errors
 /// The database failed.
@@ -215,7 +216,7 @@ pub(crate) fn expiry(
     Ok(ended)
 }
 
-/// What is left of a lease at `now`, and its keys if they are asked for.
+/// A lease's remaining TTL at `now`, and its keys if requested.
 ///
 /// # Errors
 /// The database failed.
@@ -243,18 +244,18 @@ pub fn time_to_live(
     })
 }
 
-/// Whether a user may keep a lease alive: only one whose keys it may all set.
+/// Checks that a user may renew a lease, which needs write permission for all its keys.
 ///
 /// # Errors
-/// It may not.
+/// Permission is denied.
 pub fn check_renewal(rows: &View, rights: Rights<'_>, lease: i64) -> Result<(), AuthReject> {
     rights.write_all(rows.index().read().expect("no code panics while it holds the index").leased(LeaseId(lease)))
 }
 
-/// Whether a user may list the leases: only if it may read all keys that are under any.
+/// Checks that a user may list the leases, which needs read permission for all keys attached to any of them.
 ///
 /// # Errors
-/// It may not.
+/// Permission is denied.
 pub fn check_list(rows: &View, rights: Rights<'_>) -> Result<(), AuthReject> {
     let index = rows.index().read().expect("no code panics while it holds the index");
     match rights.all() {
@@ -263,7 +264,7 @@ pub fn check_list(rows: &View, rights: Rights<'_>) -> Result<(), AuthReject> {
     }
 }
 
-/// All leases, in the order in which they end by the log.
+/// All leases, ordered by their committed expiry time.
 ///
 /// # Errors
 /// The database failed.

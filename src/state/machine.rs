@@ -36,7 +36,7 @@ use crate::limits::{
 use crate::proto::v1;
 use crate::time::ClusterTime;
 
-/// What the names of files that hold a state begin with.
+/// The name prefix of state files.
 const STATE_PREFIX: &str = "state-";
 
 pub(super) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
@@ -47,21 +47,21 @@ pub fn file_name(index: Index) -> String {
     format!("{STATE_PREFIX}{index}.redb")
 }
 
-/// The bytes of the files that hold a state.
+/// The total size of the state files, in bytes.
 ///
 /// # Errors
-/// What the file system says.
+/// An I/O error.
 pub fn file_bytes(disk: &dyn Disk) -> std::io::Result<u64> {
     let names = disk.list()?;
     let size = |name: &String| match disk.size(name) {
-        // Another took its place meanwhile.
+        // The file was replaced after it was listed.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
         size => size,
     };
     names.iter().filter(|name| name.starts_with(STATE_PREFIX)).map(size).sum()
 }
 
-/// Removes a file of a state; nothing happens if there is none.
+/// Removes a state file, if it exists.
 pub(super) fn remove_file(disk: &dyn Disk, name: &str) -> Result<(), Fault> {
     let what = || format!("remove {name} in {}", disk.describe());
     if disk.list().context(what)?.iter().any(|other| other == name) {
@@ -74,10 +74,10 @@ pub(super) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fau
     open_as_left(disk, name).map(|(db, _)| db)
 }
 
-/// Opens it, and says whether it had been closed in order: then the database has not looked at its pages.
+/// Opens a database, and also returns whether it was shut down cleanly. In that case redb has not verified its pages.
 fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> {
     let what = || format!("open {name} in {}", disk.describe());
-    // What is built by applying from the first entry on can be built again.
+    // A state built from the first log entry can be rebuilt by replay.
     let backend = open_for_database(disk, name, name == file_name(Index(0))).context(what)?;
     let is_new = backend.len().context(what)? == 0;
     let repaired = Arc::new(AtomicBool::new(false));
@@ -92,7 +92,7 @@ fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> 
     Ok((db, !repaired && !is_new))
 }
 
-/// Opens a database whose pages may have rotted since it was written: all of them are looked at.
+/// Opens a database and verifies all its pages, to detect corruption at rest.
 fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
     let (mut db, was_closed) = open_as_left(disk, name)?;
     if !was_closed {
@@ -117,18 +117,18 @@ fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
     }
 }
 
-/// What one batch of entries is applied with.
+/// The context in which one batch of entries is applied.
 pub(super) struct Apply<'txn> {
     pub(super) rows: Rows<'txn>,
     pub(super) head: v1::Head,
-    /// The index of keys. Readers see it change before the rows: they look for nothing newer than their revision.
+    /// The key index. Readers see its changes before the rows are committed, but ignore versions after their revision.
     pub(super) index: Arc<RwLock<KeyIndex>>,
-    /// What users may do, as of these rows.
+    /// Users and permissions, as of these rows.
     pub(super) auth: Arc<Auth>,
-    /// The newest format that this member takes part in.
+    /// The newest format that this member supports.
     pub(super) newest: u32,
     pub(super) executors: &'txn Registry,
-    /// What the commands of this entry have read.
+    /// The current entry's read budget.
     pub(super) budget: Budget,
     /// What the batch has changed, for the [`Feed`].
     pub(super) changes: Vec<Change>,
@@ -137,7 +137,7 @@ pub(super) struct Apply<'txn> {
 }
 
 impl Apply<'_> {
-    /// Whether the state has come to a format.
+    /// Whether the state is in `format` or a later one.
     pub(super) fn has(&self, format: u32) -> bool {
         self.head.format >= format
     }
@@ -148,27 +148,27 @@ pub struct State {
     disk: Arc<dyn Disk>,
     /// The file's name.
     name: String,
-    /// Before the database, so that it is dropped first.
+    /// Declared before the database, so that it is dropped first.
     shared: SharedView,
-    /// What there is, and what the readers read.
+    /// The current store, shared with readers.
     current: Current,
     store: Store,
     feed: Arc<Feed>,
     head: v1::Head,
     /// Applied index at the last durable checkpoint.
     durable: Index,
-    /// Bytes applied since.
+    /// Bytes applied since that checkpoint.
     since_durable: u64,
-    /// What is changed while the state is written anew.
+    /// Tracks the rows that change during defragmentation.
     notes: Notes,
-    /// The newest format that it takes part in.
+    /// The newest format that this member supports.
     newest: u32,
-    /// What the commands of one entry read at most, in bytes.
+    /// The read budget of one entry, in bytes.
     entry_reads: u64,
     executors: Arc<Registry>,
 }
 
-/// A database, the index of its keys, and what its users may do.
+/// A database with its in-memory key index and permissions.
 #[derive(Clone)]
 struct Store {
     db: Arc<Database>,
@@ -207,20 +207,21 @@ pub(super) fn read_head(table: &impl ReadableTable<(), &'static [u8]>) -> Result
 }
 
 impl State {
-    /// [`Self::open_upto`] the newest format that this version takes part in.
+    /// Calls [`Self::open_upto`] with the newest format that this version supports.
     ///
     /// # Errors
-    /// See there.
+    /// See `open_upto`.
     pub fn open(disk: Arc<dyn Disk>, installed: Index) -> Result<Self, Fault> {
         Self::open_upto(disk, installed, format::NEWEST)
     }
 
-    /// Opens the state that was installed from the snapshot at `installed` (0 if none was), making an empty one if
-    /// there is no such file. Other states in the directory are left over from an interrupted install: they are removed. It takes part in
-    /// no format after `newest`.
+    /// Opens the state installed from the snapshot at `installed`. If that is 0, no snapshot was installed, and a
+    /// missing file is created empty. Other state files are left over from an interrupted install, and are deleted.
+    /// Formats after `newest` are not supported.
     ///
     /// # Errors
-    /// The database cannot be opened, is in a newer format, or is damaged: every page is checked, and every row counted.
+    /// The database is missing, cannot be opened, is in a newer format, or is corrupt. Every page's checksum and the
+    /// digest of all rows are verified.
     pub fn open_upto(disk: Arc<dyn Disk>, installed: Index, newest: u32) -> Result<Self, Fault> {
         let name = file_name(installed);
         let what = || format!("open {name} in {}", disk.describe());
@@ -233,10 +234,10 @@ impl State {
         let db = open_checked(&*disk, &name)?;
         let head = Self::load(&*disk, &name, &db, newest)?;
         disk.sync_dir().context(what)?;
-        // A row that rotted while the node ran and was written again with its page is under a good checksum.
+        // Page checksums miss a row that was corrupted at run time and then rewritten with its page.
         if full_digest(&View::new(db.begin_read().context(what)?, Arc::default()))? != head.rows_digest {
             sometimes!("the rows of a state were not those that its digest counts");
-            // Closing it would write to it: it is evidence now.
+            // Closing the database would write to it, and destroy evidence.
             std::mem::forget(db);
             let disk = disk.describe();
             return Err(Fault::new(format!(
@@ -267,8 +268,8 @@ impl State {
         })
     }
 
-    /// Lets the commands of one entry read so many bytes, and no more; [`READ_BYTES_MAX`] without this. It is the same on all members of
-    /// a cluster, always: else their states part.
+    /// Sets the read budget of one entry, in bytes; the default is [`READ_BYTES_MAX`]. It must always be the same on
+    /// all members, or their states diverge.
     #[must_use]
     pub fn entry_reads(mut self, bytes: u64) -> Self {
         self.entry_reads = bytes;
@@ -287,7 +288,7 @@ impl State {
         executor::last_upgrade(&self.head)
     }
 
-    /// A state that was installed must be there: an empty one in its place would be made up.
+    /// Checks that an installed snapshot's file exists. Opening would otherwise silently create an empty state.
     fn check_there(disk: &dyn Disk, installed: Index, name: &str) -> Result<(), Fault> {
         let missing = || Fault::new(format!("{name} is missing in {}: was it removed?", disk.describe()));
         let names = disk.list().context(|| format!("find {name}"))?;
@@ -309,8 +310,8 @@ impl State {
         Ok(head)
     }
 
-    /// Goes over to the state that [`super::snapshot::Import`] built at `index`, for the readers, too, and removes the
-    /// file of the one before.
+    /// Switches the state and its readers to the snapshot that [`super::snapshot::Import`] built at `index`, and
+    /// deletes the previous file.
     ///
     /// # Errors
     /// The database cannot be opened or is not of that index; this member must stop.
@@ -339,20 +340,19 @@ impl State {
         let mut current = self.current.lock().expect("no code panics while it holds the database");
         let before = std::mem::replace(&mut *current, store);
         drop(current);
-        // Its file may take a while to close, and readers want the new one meanwhile.
+        // Closing the old file can be slow, so do it without the lock that readers need.
         drop(before);
     }
 
-    /// What writes this state anew, into a file without anything free.
+    /// Creates a defragmenter for this state.
     pub fn defragmenter(&self) -> Defragmenter {
         Defragmenter::new(self.disk.clone(), self.reader(), self.notes.clone())
     }
 
-    /// Goes over to the file that a [`Defragmenter`] wrote, with what was changed since its last step. Readers go on with what they
-    /// have begun.
+    /// Copies the changes since a [`Defragmenter`]'s last step, and switches to its file. Open views stay valid.
     ///
     /// # Errors
-    /// The rows written are not those there are, or the file could not take its place; this member must stop.
+    /// The copy's digest differs from the state's, or the file could not be replaced; this member must stop.
     pub fn go_over(&mut self) -> Result<Step, Fault> {
         let what = || format!("switch to {NEW_FILE} in {}", self.disk.describe());
         let changes = match &mut *self.notes.lock() {
@@ -378,7 +378,8 @@ impl State {
         Ok(Step::Whole)
     }
 
-    /// Writes what was changed last to the new file, and its head; all of it is durable then. Gives the digest of its rows.
+    /// Durably writes the remaining changes and the head to the new file. Returns that database and the digest of its
+    /// rows.
     fn write_rest(&self, changes: &Changes) -> Result<(Database, u64), Fault> {
         let what = || format!("write the rest of {NEW_FILE}");
         let db = open_database(&*self.disk, NEW_FILE)?;
@@ -400,12 +401,12 @@ impl State {
         (Index(self.head.applied_index), Term(self.head.applied_term))
     }
 
-    /// The applied index that survives a crash: the log before it may go.
+    /// The applied index that survives a crash. The log before it may be compacted.
     pub fn durable(&self) -> Index {
         self.durable
     }
 
-    /// The latest stamp.
+    /// The cluster time: the latest timestamp of an applied entry.
     pub fn cluster_time(&self) -> ClusterTime {
         ClusterTime(self.head.cluster_time_ms)
     }
@@ -420,7 +421,7 @@ impl State {
         head_digest(&self.head)
     }
 
-    /// A way to read that any number of threads may use, also while entries are applied.
+    /// Returns a reader that any number of threads may use, even while entries are applied.
     pub fn reader(&self) -> StateReader {
         StateReader {
             shared: self.shared.clone(),
@@ -430,8 +431,9 @@ impl State {
         }
     }
 
-    /// Applies entries, which must follow the last applied one without a gap, up to one after which the answers have more than
-    /// [`ANSWERS_BYTES_MAX`]. Gives what came of those. Readers see all of them or none.
+    /// Applies entries, which must follow the last applied one without a gap. Stops early once the replies exceed
+    /// [`ANSWERS_BYTES_MAX`], and returns the outcomes of the entries that it applied. Readers see all of those or
+    /// none.
     ///
     /// # Errors
     /// The database failed, or an entry is not one that this version can apply. The state is as before; this member
@@ -439,7 +441,7 @@ impl State {
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
         let result = self.apply_batch(entries);
         if result.is_err() {
-            // What was not committed is gone from the rows, and so from the index, too.
+            // The rows were rolled back, so rebuild the index to match.
             let index = load_index(&self.store.db, &self.head)?;
             *self.store.index.write().expect("no code panics while it holds the index") = index;
         }
@@ -556,7 +558,7 @@ fn apply_one(apply: &mut Apply<'_>, body: &Body, bytes: &mut u64) -> Result<Vec<
     }
 }
 
-/// The digest of the state with this head, but for what is secret: a backup does without that.
+/// The digest of the state with this head. It excludes the signing keys, which backups omit.
 pub fn head_digest(head: &v1::Head) -> u64 {
     match head.auth_key.is_empty() && head.credential_key.is_empty() {
         true => xxh3_64(&head.encode_to_vec()),
@@ -587,7 +589,7 @@ impl StateReader {
         &self.feed
     }
 
-    /// The state at one point: it stays the same while it is held. Hold it briefly, it keeps old pages alive.
+    /// Opens a consistent, immutable view of the state. Hold it briefly: it keeps old pages alive.
     ///
     /// # Errors
     /// The database failed.
@@ -595,12 +597,12 @@ impl StateReader {
         self.view_while(Wanted::default())
     }
 
-    /// The same for brief reads, which share one view until the state changes.
+    /// Returns the view that brief reads share until the state changes.
     pub(crate) fn shared_view(&self) -> Result<Arc<(v1::Head, View)>, Fault> {
         self.shared.get(|| self.view())
     }
 
-    /// The same, which shows nothing more once nobody wants it any more.
+    /// Opens a view whose reads fail once the caller has cancelled.
     ///
     /// # Errors
     /// The database failed.
@@ -610,7 +612,7 @@ impl StateReader {
         let txn = store.db.begin_read().context(what)?;
         let head = read_head(&txn.open_table(HEAD).context(what)?)?;
         let view = View::new(txn, store.index).with_feed(self.feed.clone()).shown_while(wanted);
-        // What has been committed is told a little later: what users may do must be as of the rows.
+        // The cached permissions are published shortly after the commit. Reload them if they do not match these rows.
         let auth = match store.auth.revision() == head.auth_revision {
             true => store.auth,
             false => Arc::new(Auth::load(&view, &head)?),
@@ -618,19 +620,19 @@ impl StateReader {
         Ok((head, view.with_auth(auth)))
     }
 
-    /// What users may do, as of about now.
+    /// The cached users and permissions, which may briefly lag the last commit.
     pub fn auth(&self) -> Arc<Auth> {
         self.current.lock().expect("no code panics while it holds the database").auth.clone()
     }
 
-    /// Bytes that keys and their history take.
+    /// The size of the keys and their history, in bytes.
     pub fn keys_bytes(&self) -> u64 {
         let index = self.current.lock().expect("no code panics while it holds the database").index.clone();
         index.read().expect("no code panics while it holds the index").bytes()
     }
 
-    /// The digest of the state, computed anew from every row. Equal to [`State::digest`] unless rows changed behind
-    /// its back.
+    /// Recomputes the state's digest from every row. It equals [`State::digest`] unless rows were changed outside
+    /// apply.
     ///
     /// # Errors
     /// The database failed.

@@ -1,4 +1,4 @@
-//! The members of the cluster, as the configuration entries of the log leave them.
+//! Cluster membership, as set by the log's configuration entries.
 //!
 //! ```text
 //!            ┌─► expected ────────┐       (an operator: an id for a node that is yet to join from an address)
@@ -12,8 +12,8 @@
 //!            └─► worker ─────┘            runs tasks, and is in no configuration of the log
 //! ```
 //!
-//! Until it is removed, a member may come to be reached at another address. Workers are members so that there is one
-//! counter of ids and one way in, out and elsewhere; what concerns the log concerns [servers](is_server) alone.
+//! A member's address can change until it is removed. Workers are members too, so that all nodes share one id counter
+//! and one procedure to join, leave and change address. Only [servers](is_server) take part in Raft.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -44,13 +44,13 @@ pub fn is_legal(from: Option<MemberRole>, to: MemberRole) -> bool {
     )
 }
 
-/// Whether a member keeps the state: it votes, or may come to.
+/// Whether a member replicates the state: it is a voter or a learner.
 pub fn is_server(member: &v1::Member) -> bool {
     matches!(member.role(), MemberRole::Learner | MemberRole::Voter)
 }
 
-/// Carries out a configuration entry. What may not happen was refused before it was proposed, and only one change is
-/// under way at a time, so an illegal one is a fault.
+/// Applies a configuration entry. Changes are validated before they are proposed, and only one is in flight at a time,
+/// so an illegal one is a fault.
 pub(super) fn change(apply: &mut Apply<'_>, change: &v1::MemberChange) -> Result<(), Fault> {
     for member in &change.members {
         let id = NodeId(member.id);
@@ -75,7 +75,7 @@ pub fn is_live(rows: &impl Read, id: NodeId) -> Result<bool, Fault> {
     Ok(find(rows, id)?.is_some_and(|member| member.role() != MemberRole::Removed))
 }
 
-/// A member, if there ever was one of this id.
+/// Looks up a member, including a removed one.
 ///
 /// # Errors
 /// The database failed.
@@ -91,18 +91,18 @@ pub fn is_removed(rows: &impl Read, id: NodeId) -> Result<bool, Fault> {
     Ok(find(rows, id)?.is_some_and(|member| member.role() == MemberRole::Removed))
 }
 
-/// The members that keep the state, in the order of their ids.
+/// The voters and learners, ordered by id.
 pub(crate) fn servers(rows: &View) -> Result<Vec<v1::Member>, Fault> {
     Ok(among(rows, Roster::servers)?.into_iter().filter(is_server).collect())
 }
 
-/// Whether exactly these members keep the state.
+/// Whether `ids` are exactly the voters and learners.
 pub(super) fn are_the_servers(rows: &impl Read, ids: &[u64]) -> Result<bool, Fault> {
     let servers: BTreeSet<u64> = all(rows)?.into_iter().filter(is_server).map(|row| row.id).collect();
     Ok(servers == ids.iter().copied().collect())
 }
 
-/// The members that keep the state or are expected to, and those with this uuid or address. Others may be among them.
+/// The current and expected servers, and the members with this uuid or address. The result may include others.
 pub(crate) fn relevant_to(rows: &View, uuid: &[u8], address: &str) -> Result<Vec<v1::Member>, Fault> {
     among(rows, |roster| roster.servers().into_iter().chain(roster.known_as(uuid, address)).collect())
 }
@@ -112,7 +112,7 @@ fn among(rows: &View, ids: impl FnOnce(&Roster) -> BTreeSet<NodeId>) -> Result<V
     feed.roster(ids).into_iter().filter_map(|id| find(rows, id).transpose()).collect()
 }
 
-/// All members that ever were, in the order of their ids.
+/// All members, including removed ones, ordered by id.
 ///
 /// # Errors
 /// The database failed.

@@ -1,5 +1,5 @@
-//! The keys under which the instances of services are published: for scripts, for CoreDNS's etcd plugin, and for Traefik. They change in
-//! the entry that changes what they tell.
+//! Service discovery: publishes instances' addresses as keys for scripts, CoreDNS's etcd plugin, and Traefik. The keys
+//! change in the same entry as their instances.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ pub const DNS: &str = "dns";
 /// For Traefik.
 pub const TRAEFIK: &str = "traefik";
 
-/// How the keys begin that scripts and templates read.
+/// The prefix of the keys that scripts and templates read.
 pub(crate) const SERVICES: &str = "/services/";
 
 /// Where an instance can be reached.
@@ -29,7 +29,7 @@ struct Address {
     ports: String,
 }
 
-/// What all keys of a job begin with that are published for `kind`; empty: for scripts.
+/// The key prefixes under which a job is published for `kind`. An empty `kind` means scripts.
 fn prefixes(job: &str, kind: &str) -> Vec<String> {
     match kind {
         DNS => vec![dns_prefix(job)],
@@ -77,7 +77,7 @@ fn ports(spec: &JobSpec) -> &[crate::proto::v1::Port] {
     options.map(|options| &options.ports[..]).unwrap_or_default()
 }
 
-/// Looks whether a job that comes to be published somewhere would meet keys of somebody else there.
+/// Checks that no keys exist yet under the prefixes that a job starts to publish to.
 pub(super) fn check_free(
     apply: &Apply<'_>,
     spec: &JobSpec,
@@ -123,7 +123,7 @@ fn of_place(job: &str, place: u32, kind: &str, address: Option<&Address>) -> (By
     (key.into(), value.map(Bytes::from))
 }
 
-/// What Traefik has to know of a job that has an address.
+/// The keys of a job's Traefik router, which have values only while the job has an address.
 fn router(job: &str, service: &Service, is_there: bool) -> [(Bytes, Option<Bytes>); 2] {
     let value = |text: &str| is_there.then(|| Bytes::from(text.to_owned()));
     let key = |name: &str| (traefik_prefix("routers", job) + name).into();
@@ -219,7 +219,7 @@ pub(super) fn sync(
     Ok(address.is_some())
 }
 
-/// Removes the keys of a place that a specification had it published under, and the one after it has not.
+/// Removes the keys of a place that `spec` publishes and its successor `after` does not.
 pub(super) fn remove(apply: &mut Apply<'_>, spec: &JobSpec, after: &JobSpec, place: u32) -> Result<(), Fault> {
     let kept = kinds(after);
     let kinds: Vec<_> = kinds(spec).into_iter().filter(|kind| !kept.contains(kind)).collect();

@@ -1,9 +1,10 @@
 //! Cron lines: when a job runs.
 //!
-//! They are parsed where a command comes in, and by the leader, **never in apply**: members with two versions of the time zones would
-//! compute different states. What gets into the log is the moment.
+//! The API and the leader parse them, but **never apply**: members with different time zone databases would diverge.
+//! The log holds the computed time.
 //!
-//! Summer time is handled as by Debian's cron: a fixed hour runs once, also when it comes twice or not at all; `*` follows real time.
+//! Daylight saving time is handled as in Debian's cron: a fixed hour runs once, even if it is repeated or skipped; `*`
+//! follows real time.
 
 use std::time::Duration;
 
@@ -50,7 +51,7 @@ pub struct Schedule {
 #[derive(Clone, Debug)]
 enum Times {
     Cron(Box<Cron>),
-    /// The multiples of so many milliseconds since the Unix epoch.
+    /// A period in milliseconds, aligned to the Unix epoch.
     Every(u64),
 }
 
@@ -91,7 +92,7 @@ impl Schedule {
     /// database, given here or as `CRON_TZ=` before the line; without one it is UTC.
     ///
     /// # Errors
-    /// What is wrong with either.
+    /// The line or the time zone is invalid.
     pub fn read(line: &str, zone: &str) -> Result<Self, String> {
         let prefixed = ["CRON_TZ=", "TZ="].iter().find_map(|prefix| line.trim_start().strip_prefix(prefix));
         let (zone, rest) = match prefixed.map(|rest| rest.split_once(char::is_whitespace).unwrap_or((rest, ""))) {
@@ -110,7 +111,7 @@ impl Schedule {
         Ok(Self { times, zone })
     }
 
-    /// The next moment after a time; `None` if there is none, as with the 31st of February.
+    /// The next scheduled time after `after`; `None` if there is none, as with the 31st of February.
     pub fn next(&self, after: WallTime) -> Option<WallTime> {
         match &self.times {
             Times::Cron(cron) => of_local(&cron.find_next_occurrence(&self.local(after)?, false).ok()?),
@@ -124,7 +125,7 @@ impl Schedule {
         std::iter::successors(after(&WallTime(job.last_ms)).filter(|_| !job.stopped && !job.paused), after)
     }
 
-    /// The next scheduled time after a time that has not come before.
+    /// The next scheduled time after `after` that is outside `spans`, the times that have already fired.
     pub(crate) fn next_new(&self, after: WallTime, spans: &[TimeSpan]) -> Option<WallTime> {
         let mut next = self.next(after)?;
         while let Some(span) = past::covering(spans, next.0) {
@@ -133,7 +134,7 @@ impl Schedule {
         Some(next)
     }
 
-    /// The latest moment that is not after a time.
+    /// The latest scheduled time at or before `upto`.
     pub fn latest(&self, upto: WallTime) -> Option<WallTime> {
         match &self.times {
             Times::Cron(cron) => of_local(&cron.find_previous_occurrence(&self.local(upto)?, true).ok()?),
@@ -146,7 +147,7 @@ impl Schedule {
         self.zone.iana_name().unwrap_or("UTC")
     }
 
-    /// A moment as people in the schedule's time zone write it.
+    /// Formats a time in the schedule's time zone.
     pub fn text(&self, moment: WallTime) -> String {
         let format = if moment.0.is_multiple_of(60_000) { "%Y-%m-%d %H:%M %Z" } else { "%Y-%m-%d %H:%M:%S %Z" };
         self.local(moment).map_or_else(|| moment.0.to_string(), |local| local.strftime(format).to_string())

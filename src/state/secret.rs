@@ -1,5 +1,5 @@
-//! Secrets: variables of tasks whose values are those of keys. The state holds the names of the keys alone; a worker gets the values with the
-//! order to start the task.
+//! Secrets: environment variables of tasks whose values come from keys. A task's row holds only the keys' names; the
+//! worker gets the values with the assignment.
 
 use super::kv::{NoAnswer, Store};
 use super::table::View;
@@ -38,7 +38,7 @@ pub(crate) fn parts(mut value: &str) -> Vec<Part<'_>> {
     parts
 }
 
-/// A key that a task needs, and that does not exist.
+/// The first missing key among those that a task's secrets and templates need.
 ///
 /// # Errors
 /// The database failed.
@@ -49,14 +49,14 @@ pub fn missing(store: &Store<'_, View>, task: &Task) -> Result<Option<String>, F
             Ok(Some(_)) => {}
             Ok(None) => return Ok(Some(key.clone())),
             Err(NoAnswer::Fault(fault)) => return Err(fault),
-            // Who starts it looks again.
+            // The keys are checked again when the task starts.
             Err(_) => return Ok(None),
         }
     }
     Ok(None)
 }
 
-/// Gives a task that is to be started the values of its secrets.
+/// Fills in the secret values of a task that is about to start.
 ///
 /// # Errors
 /// The database failed.
@@ -67,7 +67,7 @@ pub fn reveal(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fault> {
         let found = match store.range(&range) {
             Ok(found) => found.kvs.into_iter().next(),
             Err(NoAnswer::Fault(fault)) => return Err(fault),
-            // The next look has it.
+            // A compaction overtook this view; the next view will have the value.
             Err(_) => return Ok(()),
         };
         match found.map(|row| String::from_utf8(row.value.into())) {

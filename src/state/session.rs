@@ -1,14 +1,14 @@
-//! Client sessions: each request of a session takes effect once, however often it is sent and to whom (Raft
-//! dissertation, §6.3).
+//! Client sessions: each request of a session takes effect once, however often it is retried and on whichever member
+//! (Raft dissertation, §6.3).
 //!
 //! ```text
 //!   open ──► live ──(idle for the TTL, proposed by the leader, checked again at apply)──► expired: the row is gone
 //!              └────(close)───────────────────────────────────────────────────────────► closed:  the row is gone
 //! ```
 //!
-//! A session keeps the replies above what its client has acknowledged. A request below is stale, one of a session
-//! that is gone is refused as expired: it is never silently begun anew, because then a retry could take effect twice. For the same
-//! reason no two sessions are called the same, not even those of a state and of another that was restored from its backup.
+//! A session caches the replies that its client has not acknowledged. An acknowledged request is refused as stale, and
+//! a request of an unknown session as expired. A session is never silently reopened, because a retry could then take
+//! effect twice. For the same reason session ids are unique, even between a cluster and one restored from its backup.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -43,20 +43,20 @@ fn read(rows: &impl Read, session: SessionId) -> Result<Option<v1::SessionRow>, 
     row.map(|row| v1::SessionRow::decode(&*row).context(|| format!("decode the session {session}"))).transpose()
 }
 
-/// What is to be done with a request of a session.
+/// How to handle a request of a session.
 pub(super) enum Begin {
-    /// It has not taken effect: carry it out, then [`finish`].
+    /// The request is new: apply it, then call [`finish`].
     Fresh,
-    /// It has; this was the answer.
+    /// The request is a retry; this is its cached reply.
     Replay(Bytes),
-    /// It cannot be carried out.
+    /// The request is refused.
     Refuse(Reject),
 }
 
-/// Looks a request up and notes that the session is in use.
+/// Looks up a request in the reply cache, and marks the session as active.
 pub(super) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &str) -> Result<Begin, Fault> {
     let (session, seq, acknowledged) = (SessionId(header.session), Seq(header.seq), Seq(header.acknowledged));
-    // What somebody else was answered is not this user's to see.
+    // A user must not see another user's cached replies.
     let Some(mut row) = read(&apply.rows, session)?.filter(|row| row.user == user) else {
         sometimes!("a request came under a session that is gone");
         return Ok(Begin::Refuse(Reject::SessionExpired(session)));
@@ -76,7 +76,7 @@ pub(super) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
         return Ok(Begin::Refuse(Reject::WindowFull { session, seq, acknowledged }));
     }
     let forgotten = forget(apply, session, Seq(before.0 + 1), acknowledged)?;
-    // Those of before the bounds were not counted.
+    // Saturating, because replies cached before format 3 were not counted.
     row.kept_bytes = row.kept_bytes.saturating_sub(forgotten);
     row.acknowledged = acknowledged.0;
     row.active_ms = apply.head.cluster_time_ms;
@@ -92,7 +92,7 @@ pub(super) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
             if apply.has(format::BOUNDED)
                 && let Err(reject) = apply.budget.spend(len)
             {
-                // What was kept before there were bounds may be more than any entry may read.
+                // A reply cached before format 3 may exceed an entry's whole read budget.
                 let not_kept = matches!(reject, KvReject::ReadsTooMuch(_)).then_some(Reject::AnswerNotKept(len));
                 return Ok(Begin::Refuse(not_kept.unwrap_or_else(|| reject.into())));
             }
@@ -103,8 +103,8 @@ pub(super) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
     }
 }
 
-/// Keeps the answer of a request that [`begin`] called fresh. Of one for which there is no room it keeps that it was done; a refusal is
-/// short, and says that it was not.
+/// Caches the reply to a request that [`begin`] found fresh. If the reply does not fit, only a marker that the request
+/// was applied is cached. A reject is always cached: it is short, and says that the request was not applied.
 pub(super) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &v1::Reply) -> Result<Bytes, Fault> {
     let (session, seq) = (SessionId(header.session), Seq(header.seq));
     let answer = Bytes::from(reply.encode_to_vec());
@@ -127,7 +127,7 @@ pub(super) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &
     Ok(answer)
 }
 
-/// Drops the replies `from..=to` of a session. Gives how many bytes they had.
+/// Drops a session's cached replies `from..=to`, and returns their total bytes.
 fn forget(apply: &mut Apply<'_>, session: SessionId, from: Seq, to: Seq) -> Result<u64, Fault> {
     if from > to {
         return Ok(0);
@@ -177,7 +177,7 @@ pub(super) fn expire(apply: &mut Apply<'_>, sessions: &[u64]) -> Result<u64, Fau
     let now = ClusterTime(apply.head.cluster_time_ms);
     let mut expired = 0;
     for session in sessions.iter().copied().map(SessionId) {
-        // The leader decided on what it saw; the session may have been used since.
+        // The leader's view may have been stale: the session may have been used since.
         if read(&apply.rows, session)?.is_some_and(|row| is_idle(&row, now)) {
             end(apply, session)?;
             expired += 1;

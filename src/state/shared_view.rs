@@ -23,7 +23,7 @@ enum Slot {
 pub(super) struct Changing(SharedView);
 
 impl SharedView {
-    /// The shared view, or the one that `open` gives. That runs under the lock, so that no commit begins meanwhile.
+    /// Returns the shared view, or opens one. `open` runs under the lock, so that no commit begins meanwhile.
     pub(super) fn get(&self, open: impl FnOnce() -> Result<(Head, View), Fault>) -> Result<Arc<(Head, View)>, Fault> {
         let mut slot = self.lock();
         if let Slot::Open(view) = &*slot {

@@ -1,7 +1,7 @@
-//! The whole state as a series of chunks, and the way back.
+//! Snapshots: exports the whole state as a series of chunks, and imports it.
 //!
-//! Chunks carry rows, not pages: what a member sends does not depend on how its file came about or on the version of
-//! the database below. Each is an encoded [`v1::SnapshotPart`].
+//! Chunks carry rows, not pages, so a snapshot does not depend on the file's layout or on redb's version. Each chunk is
+//! an encoded [`v1::SnapshotPart`].
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::io::Disk;
 use crate::limits::{CHECKPOINT_BYTES_MAX, TOKENS_BEYOND_A_COPY};
 use crate::proto::v1;
 
-/// Gives the state as it is now to `each` in chunks of about `chunk_bytes`, and returns its head.
+/// Passes the current state to `each` in chunks of about `chunk_bytes`, and returns its head.
 ///
 /// # Errors
 /// The database failed, or `each` did.
@@ -49,7 +49,7 @@ pub fn export(
     Ok(head)
 }
 
-/// Whether the disk has room for a copy of the state, and for a floor below that; if not, why not.
+/// Checks that a copy of the state fits on the disk with `floor` bytes left free. The inner error describes a shortage.
 ///
 /// # Errors
 /// The disk failed.
@@ -58,7 +58,7 @@ pub fn room_for_copy(disk: &dyn Disk, floor: u64) -> Result<Result<(), String>, 
     room_for(disk, size, floor)
 }
 
-/// The same for so many bytes.
+/// Checks that `bytes` fit on the disk with `floor` bytes left free.
 ///
 /// # Errors
 /// The disk failed.
@@ -74,20 +74,20 @@ pub fn room_for(disk: &dyn Disk, bytes: u64, floor: u64) -> Result<Result<(), St
     )))
 }
 
-/// A state under construction, in a file of its own.
+/// A snapshot being imported into a new state file.
 pub struct Import {
     disk: Arc<dyn Disk>,
     index: Index,
     db: Database,
     head: Option<v1::Head>,
     rows_digest: u64,
-    /// Table and key of the newest row.
+    /// The table and key of the last row added.
     last: Option<(u32, Vec<u8>)>,
     since_durable: usize,
 }
 
 impl Import {
-    /// Begins the state at `index`. What an earlier attempt left is removed.
+    /// Starts importing the snapshot at `index`. Deletes the file of an earlier attempt.
     ///
     /// # Errors
     /// The disk or the database failed.
@@ -100,7 +100,7 @@ impl Import {
     /// Adds the next chunk.
     ///
     /// # Errors
-    /// It is not what follows, or the database failed.
+    /// The chunk is malformed or out of order, or the database failed.
     pub fn add(&mut self, chunk: &[u8]) -> Result<(), ImportError> {
         let invalid = |why: String| Err(ImportError::Invalid(format!("a chunk of a snapshot: {why}")));
         let part = match v1::SnapshotPart::decode(chunk) {
@@ -137,10 +137,10 @@ impl Import {
         Ok(())
     }
 
-    /// Ends it: the whole is durable, and its digest, counted anew from every row, is the one given.
+    /// Makes the import durable, and verifies that its digest, recomputed from every row, is `expected`.
     ///
     /// # Errors
-    /// It is another state, its format is not supported, or the database failed.
+    /// The index or digest does not match, the format is not supported, or the database failed.
     pub fn finish(self, expected: u64) -> Result<(), ImportError> {
         let what = || format!("finish {}", file_name(self.index));
         let mut head = self.head.ok_or_else(|| ImportError::Invalid("a snapshot without a head".into()))?;
@@ -169,9 +169,12 @@ impl Import {
     }
 }
 
-/// Makes a state at `index` that is not in use that of a new cluster: `founder` and `conf_state` say who its only member is, and what
-/// Raft's configuration is, by the id that this one gets; `auth_key` is what users' tokens are signed with there. So many revisions are
-/// skipped, and all before compacted, if it is not 0. Gives that member.
+/// Turns the state at `index`, which must not be in use, into that of a new single-member cluster, and returns that
+/// member.
+///
+/// `founder` and `conf_state` build the member's row and Raft's configuration from its new id. `auth_key` signs the new
+/// cluster's login tokens. If `skipped` is not 0, the revision advances by that much, and all earlier revisions are
+/// compacted.
 ///
 /// # Errors
 /// The disk or the database failed.
@@ -210,9 +213,10 @@ pub fn refound(
         if head.format >= format::VOLUMES {
             volume::on_restored(&mut rows)?;
         }
-        // What was assigned since the copy was made knows later tokens than it, and so do those whom attempts wrote to.
+        // Skip the fencing tokens issued since the copy was made: attempts, and the systems they wrote to, have seen
+        // them.
         head.attempts_assigned = head.attempts_assigned.saturating_add(TOKENS_BEYOND_A_COPY);
-        // Tokens of steps are made of these.
+        // The fencing tokens of workflow steps derive from this counter.
         head.run_fences = head.run_fences.saturating_add(TOKENS_BEYOND_A_COPY);
         if skipped > 0 {
             head.revision += skipped;
@@ -231,7 +235,7 @@ pub fn refound(
     Ok(founder)
 }
 
-/// Removes a state that is not, or no more, in use; nothing happens if there is none.
+/// Deletes the file of an unused state, if it exists.
 ///
 /// # Errors
 /// The disk failed.

@@ -44,7 +44,7 @@ pub enum Table {
     Ended,
     /// Lease on keys to [`crate::proto::v1::LeaseRow`].
     Leases,
-    /// End and lease, for all leases: in the order in which they end.
+    /// Expiry time and id of each lease, in order of expiry.
     LeaseEnds,
     /// Member and type to [`crate::proto::etcdserverpb::AlarmMember`], for the alarms that are raised.
     Alarms,
@@ -66,7 +66,7 @@ pub enum Table {
     Inputs,
     /// Key to [`crate::proto::v1::OnceRow`].
     Once,
-    /// Time and key of each row of [`Table::Once`], in the order in which they are forgotten.
+    /// Time and key of each row of [`Table::Once`], in order of expiry.
     OnceTimes,
     /// Job, a zero byte, place and task id, for the instances of services; without the task, for the places that have an address.
     Instances,
@@ -74,11 +74,11 @@ pub enum Table {
     Runs,
     /// Run and place to [`crate::proto::v1::RunEntry`].
     RunEntries,
-    /// Calendar time, run and call to the run's key, for the sleeps that are not over.
+    /// Calendar time, run and call to the run's key, for pending timers.
     RunTimers,
     /// Calendar time and run to its key, for the runs that have ended.
     RunEnds,
-    /// Host and change to the key of a run that it has.
+    /// Host and change number to the key of a run assigned to that host.
     RunsHosted,
     /// Workflow, protocol, version and run to its key, for the runs that wait for a host.
     RunsWaiting,
@@ -244,7 +244,7 @@ impl Table {
         }
     }
 
-    /// As redb knows it.
+    /// The table's redb definition.
     pub(crate) fn definition(self) -> Definition {
         TableDefinition::new(self.name())
     }
@@ -265,7 +265,7 @@ pub fn prefix_range(prefix: &[u8]) -> KeyRange {
     (Bound::Included(prefix.to_vec()), Bound::Unbounded)
 }
 
-/// What a scan calls for each row.
+/// A scan's callback for each row.
 pub type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Fault>;
 
 /// Rows that can be read.
@@ -282,10 +282,10 @@ pub trait Read {
     /// The database failed, or `each` did.
     fn scan(&self, table: Table, range: KeyRange, each: EachRow<'_>) -> Result<(), Fault>;
 
-    /// Whether somebody still wants to know: what takes long looks now and then.
+    /// Checks for cancellation. Long reads call this periodically.
     ///
     /// # Errors
-    /// Nobody does.
+    /// The caller has cancelled the read.
     fn check_wanted(&self) -> Result<(), Fault> {
         Ok(())
     }
@@ -294,7 +294,7 @@ pub trait Read {
 /// The message in a row, if the row exists.
 ///
 /// # Errors
-/// The database failed, or the row is not one.
+/// The database failed, or the row cannot be decoded.
 pub fn find<M: Message + Default>(rows: &impl Read, table: Table, key: &[u8]) -> Result<Option<M>, Fault> {
     let row = rows.get(table, key)?;
     row.map(|row| M::decode(&*row).context(|| failed("decode a row of", table))).transpose()
@@ -303,7 +303,7 @@ pub fn find<M: Message + Default>(rows: &impl Read, table: Table, key: &[u8]) ->
 /// Calls `each` for the messages in a range of rows, in the order of their keys, until it breaks.
 ///
 /// # Errors
-/// The database failed, a row is not one, or `each` failed.
+/// The database failed, a row cannot be decoded, or `each` failed.
 pub fn each<M: Message + Default>(
     rows: &impl Read,
     table: Table,
@@ -323,15 +323,15 @@ pub(super) fn collect<M: Message + Default>(rows: &impl Read, table: Table, rang
     Ok(all)
 }
 
-/// A key that is a number: keys are in the order of their numbers.
+/// Encodes a number as a key, big-endian so that keys sort numerically.
 pub fn number_key(number: u64) -> [u8; 8] {
     number.to_be_bytes()
 }
 
-/// The number of a key of [`number_key`].
+/// Decodes a key made by [`number_key`].
 ///
 /// # Errors
-/// It is none.
+/// The key is not 8 bytes long.
 pub fn key_number(key: &[u8]) -> Result<u64, Fault> {
     Ok(u64::from_be_bytes(key.try_into().context(|| "read a key that is a number".to_string())?))
 }
@@ -401,22 +401,22 @@ impl View {
         self.feed.as_deref()
     }
 
-    /// The same, as long as somebody wants it.
+    /// Makes the view's reads fail once the caller has cancelled.
     pub(super) fn shown_while(self, wanted: Wanted) -> Self {
         Self { wanted, ..self }
     }
 
-    /// The same, with what users may do as of this point.
+    /// Attaches the users and permissions as of this view.
     pub(super) fn with_auth(self, auth: Arc<Auth>) -> Self {
         Self { auth, ..self }
     }
 
-    /// What users may do.
+    /// The users and permissions as of this view.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.auth
     }
 
-    /// The index. It may know newer versions than the rows do.
+    /// The key index. It may contain versions newer than this view.
     pub(super) fn index(&self) -> &RwLock<KeyIndex> {
         &self.index
     }
@@ -456,22 +456,22 @@ pub struct Rows<'txn> {
     txn: &'txn WriteTransaction,
     tables: [OnceCell<Opened<'txn>>; TABLES.len()],
     digest: u64,
-    /// What was changed, if that is noted.
+    /// The changed rows, if tracking is on.
     changed: Option<Changes>,
 }
 
 impl<'txn> Rows<'txn> {
-    /// The rows of a transaction. `digest` is that of the rows there are.
+    /// Wraps a write transaction. `digest` is the digest of the existing rows.
     pub(super) fn new(txn: &'txn WriteTransaction, digest: u64) -> Self {
         Self { txn, tables: [const { OnceCell::new() }; TABLES.len()], digest, changed: None }
     }
 
-    /// The same, which notes what is changed if that is `wanted`.
+    /// Turns on change tracking if `wanted`.
     pub(super) fn noting(self, wanted: bool) -> Self {
         Self { changed: wanted.then(Changes::new), ..self }
     }
 
-    /// What was changed, if that was noted.
+    /// Takes the changed rows; empty if tracking is off.
     pub(super) fn changed(&mut self) -> Changes {
         self.changed.take().unwrap_or_default()
     }
@@ -482,7 +482,7 @@ impl<'txn> Rows<'txn> {
         }
     }
 
-    /// Makes the tables that do not exist, which readers expect to.
+    /// Creates any missing tables, because readers expect all of them to exist.
     pub(super) fn make_tables(&self) -> Result<(), Fault> {
         TABLES.into_iter().try_for_each(|table| self.table(table).map(|_| ()))
     }
@@ -526,7 +526,7 @@ impl<'txn> Rows<'txn> {
         Ok(self.take(table, key)?.is_some())
     }
 
-    /// Removes a row; how many bytes its value had, if there was one.
+    /// Removes a row, and returns the length of its value if it existed.
     ///
     /// # Errors
     /// The database failed.
@@ -549,7 +549,7 @@ impl Read for Rows<'_> {
     }
 }
 
-/// The hash of one row. Lengths go in so that no two rows are hashed as the same bytes.
+/// The hash of one row. It includes the key's length, so that different rows never hash the same bytes.
 pub fn row_digest(table: Table, key: &[u8], value: &[u8]) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&[table as u8]);
@@ -559,7 +559,7 @@ pub fn row_digest(table: Table, key: &[u8], value: &[u8]) -> u64 {
     hash.digest()
 }
 
-/// The digest of all rows, computed anew from what the tables hold.
+/// Recomputes the digest by scanning all rows.
 ///
 /// # Errors
 /// The database failed.

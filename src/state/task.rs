@@ -1,4 +1,4 @@
-//! Tasks: what users want run, and what has become of it.
+//! Tasks: the programs that users submit, and their life cycle.
 //!
 //! ```text
 //!   (submit) ──► pending ──(leader places it)──► assigned ──(worker)──► running
@@ -11,8 +11,8 @@
 //!                                                               └──► lost
 //! ```
 //!
-//! Each attempt has a token of its own, greater than all before. A report that names another token than the attempt under
-//! way is refused and changes nothing.
+//! Each attempt has its own fencing token, greater than all earlier ones. A report with any token but the current
+//! attempt's is refused and changes nothing.
 
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
@@ -37,7 +37,7 @@ use crate::limits::{
 use crate::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec, exit::Reason};
 use crate::time::{ClusterTime, WallTime};
 
-/// The variable of a specification with the span of the call that submitted it. Specifications that differ only there are the same.
+/// The variable that carries the trace context of the submitting call. It is ignored when specifications are compared.
 pub(crate) const SUBMITTED_IN: &str = "CAIRN_TRACEPARENT";
 
 /// Whether a task may go from one phase to another. `None` is before it was submitted.
@@ -52,22 +52,22 @@ pub fn is_legal(from: Option<TaskPhase>, to: TaskPhase) -> bool {
     )
 }
 
-/// Whether a task has ended for ever.
+/// Whether a task is in a terminal phase.
 pub fn is_ended(task: &Task) -> bool {
     matches!(task.phase(), TaskPhase::Succeeded | TaskPhase::Failed | TaskPhase::Stopped | TaskPhase::Lost)
 }
 
-/// How it begins what a worker says of an attempt that took more memory than it may.
+/// The prefix of the exit message of an attempt that exceeded its memory limit.
 pub const OUT_OF_MEMORY: &str = "out of memory";
 
-/// What a worker must understand to run tasks with [`v1::TaskOptions`].
+/// The capability level (`understands`) that a worker needs for tasks with [`v1::TaskOptions`].
 pub const OPTIONS: u32 = 1;
-/// What it must understand to run services, and tasks with secrets.
+/// The capability level for services, and for tasks with secrets.
 pub const SERVICES: u32 = 2;
-/// What it must understand to keep volumes and execute their orders, and for the other options of format 7.
+/// The capability level for volumes and their orders, and for the other options of format 7.
 pub(crate) const VOLUMES: u32 = 3;
 
-/// What a worker must understand to run a task with these options.
+/// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
@@ -104,7 +104,7 @@ pub(super) fn check_signal(field: &str, name: &str) -> Result<(), Reject> {
     }
 }
 
-/// The attempt under way.
+/// The task's current attempt, if it is assigned or running.
 pub fn current(task: &Task) -> Option<&Attempt> {
     let under_way = matches!(task.phase(), TaskPhase::Assigned | TaskPhase::Running);
     task.attempts.last().filter(|_| under_way)
@@ -133,7 +133,7 @@ pub(crate) fn features(task: &Task) -> impl Iterator<Item = &str> {
 /// The feature of workers that take the tasks of namespaces other than `default`.
 pub(crate) const NAMESPACES: &str = "namespaces";
 
-/// What a task wants reserved.
+/// The resources that a task requests.
 pub fn wanted(task: &Task) -> v1::Resources {
     task.spec.as_ref().and_then(|spec| spec.resources).unwrap_or_default()
 }
@@ -185,7 +185,7 @@ pub fn check_spec(spec: Option<&TaskSpec>) -> Result<(), Reject> {
     worker::check_features(&spec.features)
 }
 
-/// Checks what is asked of a task that is submitted, and not of one that is in the log already.
+/// Validates a new submission. Adds limits that do not apply to tasks already in the log.
 ///
 /// # Errors
 /// Which part is out of bounds.
@@ -200,7 +200,7 @@ pub fn check_submitted(spec: Option<&TaskSpec>) -> Result<(), Reject> {
     }
 }
 
-/// Checks a task that is submitted with more than a specification.
+/// Validates a submission with options, standard input or an idempotency key.
 ///
 /// # Errors
 /// Which part is out of bounds.
@@ -224,7 +224,7 @@ pub fn check_with(submit: &v1::SubmitWith) -> Result<(), Reject> {
     }
 }
 
-/// Checks what is asked of a task besides its specification.
+/// Validates a task's options.
 ///
 /// # Errors
 /// Which part is out of bounds.
@@ -268,7 +268,7 @@ pub(super) fn is_user_name(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.$".contains(&byte)) && !name.starts_with('-')
 }
 
-/// As much of a text as has so many bytes.
+/// Truncates `text` to at most `bytes` bytes, at a character boundary.
 pub fn cut(text: &str, bytes: usize) -> &str {
     let end = (0..=bytes.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
@@ -280,10 +280,10 @@ pub fn fixed_ports(task: &Task) -> impl Iterator<Item = u32> + '_ {
     ports.map(|port| port.number).filter(|number| *number > 0)
 }
 
-/// Checks what is said of an attempt's end.
+/// Validates an attempt's reported exit.
 ///
 /// # Errors
-/// It is out of bounds.
+/// The message is too long, or the reason is one that only the cluster may set.
 pub fn check_exit(exit: Option<&Exit>) -> Result<(), Reject> {
     if let Some(reason @ (Reason::Unhealthy | Reason::Preempted)) = exit.map(Exit::reason) {
         let why = format!("{reason:?}; only the cluster decides that").to_lowercase();
@@ -306,7 +306,7 @@ fn given_name_number(name: &str) -> Option<u64> {
     name.strip_prefix("task-")?.parse().ok()
 }
 
-/// A task, if it exists and is not forgotten.
+/// Looks up a task; `None` if it never existed or was deleted.
 ///
 /// # Errors
 /// The database failed.
@@ -333,7 +333,7 @@ pub fn list(rows: &impl Read, request: &v1::ListTasks) -> Result<v1::ListTasksRe
     list_in(rows, request, &|_| true)
 }
 
-/// The same, of the namespaces that are visible.
+/// Like `list`, but only for the visible namespaces.
 pub(crate) fn list_in(
     rows: &impl Read,
     request: &v1::ListTasks,
@@ -381,7 +381,8 @@ pub(crate) fn each_in(
     })
 }
 
-/// The tasks that wait for a worker and whose pause is over, the oldest first: all that placing them takes, and not what they run.
+/// The pending tasks whose backoff has elapsed, oldest first. Their commands and environments are omitted, because
+/// placement does not need them.
 ///
 /// # Errors
 /// The database failed.
@@ -404,7 +405,7 @@ pub(crate) fn is_held_back(rows: &impl Read, task: &Task) -> Result<bool, Fault>
     Ok(is_retired || service::predecessor(rows, task)?.is_some())
 }
 
-/// The tasks that a worker has, in the order of their ids.
+/// The tasks assigned to a worker, ordered by id.
 ///
 /// # Errors
 /// The database failed.
@@ -412,7 +413,7 @@ pub fn of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<Task>, Fault> {
     ids_of_worker(rows, worker)?.into_iter().filter_map(|id| for_worker(rows, worker, id).transpose()).collect()
 }
 
-/// A task as its worker is told of it; `None` if it has no attempt there.
+/// A task as it is sent to its worker; `None` if it has no current attempt there.
 pub(crate) fn for_worker(rows: &impl Read, worker: NodeId, id: TaskId) -> Result<Option<Task>, Fault> {
     let is_there = |task: &Task| current(task).is_some_and(|attempt| attempt.worker == worker.0);
     let Some(mut task) = find(rows, id)?.filter(is_there) else { return Ok(None) };
@@ -476,7 +477,7 @@ pub(super) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     apply.rows.put(Table::Tasks, &number_key(task.id), &task.encode_to_vec())
 }
 
-/// Writes a task that goes to another phase, and keeps the indexes and counts in step.
+/// Moves a task to another phase, writes it, and updates the indexes and counters.
 fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskPhase) -> Result<(), Fault> {
     assert!(is_legal(from, to), "task {} cannot go from {from:?} to {to:?}", task.id);
     let id = number_key(task.id);
@@ -515,7 +516,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
     }
     match (is_ended(task), task.job.is_empty()) {
         (false, _) => Ok(()),
-        // A job keeps its runs, apart from the tasks of people.
+        // A job's tasks are retained with its runs, separately from standalone tasks.
         (true, false) => job::on_task_ended(apply, task),
         (true, true) => {
             apply.head.tasks_ended += 1;
@@ -526,7 +527,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
     }
 }
 
-/// Forgets the tasks that ended first, as far as there are more than are kept.
+/// Deletes the ended tasks beyond the retention limit, earliest first.
 fn forget_ended(apply: &mut Apply<'_>) -> Result<(), Fault> {
     while apply.head.tasks_ended - apply.head.tasks_forgotten > TASKS_ENDED_KEPT {
         apply.head.tasks_forgotten += 1;
@@ -538,7 +539,7 @@ fn forget_ended(apply: &mut Apply<'_>) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Forgets a task that has ended.
+/// Deletes an ended task.
 pub(super) fn forget(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let (task, id) = (find(&apply.rows, id)?, number_key(id.0));
     apply.rows.remove(Table::Tasks, &id)?;
@@ -641,7 +642,7 @@ pub(super) fn is_repeat(rows: &impl Read, name: &str, once: &str, now: WallTime)
         || find_name(rows, name)?.is_some_and(|it| !is_ended(&it)))
 }
 
-/// Remembers what was submitted under a key, and forgets the keys that are too old, or too many.
+/// Records a submission under its idempotency key, and deletes expired and excess keys.
 fn note_once(apply: &mut Apply<'_>, key: &str, reply: &v1::SubmitTaskReply, now: u64) -> Result<(), Fault> {
     let time_key = |at: u64, key: &[u8]| [&number_key(at)[..], key].concat();
     if let Some(before) = table::find::<v1::OnceRow>(&apply.rows, Table::Once, key.as_bytes())? {
@@ -670,7 +671,7 @@ pub(super) fn next_id(apply: &Apply<'_>) -> TaskId {
     TaskId(apply.head.tasks_submitted + 1)
 }
 
-/// Adds a task that has a name and is within its bounds: somebody's own, or a job's.
+/// Creates a standalone task or a job's task. It must already be named and validated.
 pub(super) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault> {
     apply.head.tasks_submitted += 1;
     apply.head.tasks_live += 1;
@@ -732,7 +733,7 @@ pub(super) fn report(
     if apply.has(format::BOUNDED) && report.epoch > 0 {
         let worker = current(&task).map_or(0, |attempt| attempt.worker);
         if worker::find(&apply.rows, NodeId(worker))?.is_some_and(|worker| worker.epoch != report.epoch) {
-            // That it was not begun, which it may be by now.
+            // The stale report may say that the attempt did not start, although it may have started since.
             sometimes!("a report came late, from another life of its worker");
             return Ok(Err(Reject::Conflict(format!("worker {worker} has another lease since"))));
         }
@@ -756,7 +757,7 @@ pub(super) fn report(
     Ok(Ok(v1::ReportAttemptReply { phase: task.phase }))
 }
 
-/// A worker's lease is over: what it ran, it runs no more, but for what lasts.
+/// Ends the attempts of a worker whose lease has expired as lost, except those that outlive the lease.
 pub(super) fn lose_worker(apply: &mut Apply<'_>, worker: NodeId) -> Result<(), Fault> {
     for id in ids_of_worker(&apply.rows, worker)? {
         let Some(mut task) = find(&apply.rows, id)?.filter(|task| !service::lasts(task)) else { continue };
@@ -768,10 +769,10 @@ pub(super) fn lose_worker(apply: &mut Apply<'_>, worker: NodeId) -> Result<(), F
     Ok(())
 }
 
-/// What outlived its worker's lease has certainly ended, too.
+/// Ends as lost an attempt that outlived its worker's lease, once it has certainly stopped.
 pub(super) fn lose(apply: &mut Apply<'_>, id: TaskId, why: &str) -> Result<(), Fault> {
     let Some(mut task) = find(&apply.rows, id)?.filter(|task| current(task).is_some()) else { return Ok(()) };
-    // Its place has been given to another.
+    // Another instance has taken its place.
     task.stop_wanted = true;
     end_attempt(apply, &mut task, Exit { reason: Reason::Lost.into(), message: why.into(), ..Exit::default() })
 }
@@ -808,12 +809,12 @@ pub(super) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
     volume::on_attempt_ended(apply, task)
 }
 
-/// How long a task waits after the so-manieth time that something befell it: twice as long each time.
+/// The exponential backoff after `times` failures or losses.
 fn pause_after(times: u32) -> Duration {
     RETRY_PAUSE_MIN.saturating_mul(1 << (times - 1).min(16)).min(RETRY_PAUSE_MAX)
 }
 
-/// An instance of a service begins again, whatever it ended with, until it is to stop.
+/// An instance's phase after an attempt. It restarts after any exit, unless a stop was requested.
 fn next_phase_of_instance(task: &mut Task, exit: &Exit, now: ClusterTime) -> TaskPhase {
     match exit.reason() {
         _ if task.stop_wanted => TaskPhase::Stopped,
@@ -826,7 +827,8 @@ fn next_phase_of_instance(task: &mut Task, exit: &Exit, now: ClusterTime) -> Tas
     }
 }
 
-/// What becomes of a task whose attempt has ended; counts why. `is_spaced`: what is lost again and again waits, too.
+/// Returns a task's phase after an attempt, and counts the failure or loss. With `is_spaced`, repeated losses back off
+/// too.
 fn next_phase(task: &mut Task, exit: &Exit, now: ClusterTime, is_spaced: bool) -> TaskPhase {
     match exit.reason() {
         Reason::Exited if exit.code == Some(0) => TaskPhase::Succeeded,
@@ -838,7 +840,7 @@ fn next_phase(task: &mut Task, exit: &Exit, now: ClusterTime, is_spaced: bool) -
             if task.failures <= retries { TaskPhase::Pending } else { TaskPhase::Failed }
         }
         _ if task.options.as_ref().is_some_and(|options| options.no_rerun) => TaskPhase::Lost,
-        // Somebody meant it, and it says nothing of the task.
+        // A drain is deliberate, so it does not count against the task.
         Reason::Drained => {
             sometimes!("a task was given back by a worker that left");
             TaskPhase::Pending
@@ -855,7 +857,7 @@ fn next_phase(task: &mut Task, exit: &Exit, now: ClusterTime, is_spaced: bool) -
                 task.losses = 0;
             }
             task.losses += 1;
-            // The first goes to another worker at once. What loses attempts one after another may last for minutes.
+            // The first loss is retried immediately. Later ones back off, because their cause may last for minutes.
             if is_spaced && task.losses > 1 {
                 sometimes!("a task that was lost again had to wait");
                 task.not_before_ms = (now + pause_after(task.losses - 1)).0;

@@ -1,4 +1,4 @@
-//! The workers: what each has, what of it is reserved, and whether it may run anything.
+//! Workers: their capacity, reservations, status and leases.
 //!
 //! ```text
 //!   (registers) ──► online ◄──────► draining        as an operator wants, or because it is going down
@@ -7,12 +7,12 @@
 //!                    └─────► offline ◄┴─┘           its lease has ended, or it left with nothing running
 //! ```
 //!
-//! A worker runs things under a lease. By the worker's clock it ends [`WORKER_LEASE`] after the *sending* of the last
-//! renewal; by cluster time it is over [`WORKER_LEASE_MARGIN`] more after the *stamp* of that renewal, which is later. So
-//! when its tasks are given to others, it has killed them.
+//! A worker runs tasks under a lease. By the worker's clock, the lease ends [`WORKER_LEASE`] after the last renewal was
+//! *sent*. The cluster counts from that renewal's *timestamp*, which is later, and adds [`WORKER_LEASE_MARGIN`]. A
+//! worker has therefore killed its tasks before they are reassigned.
 //!
-//! A worker that leaves what it runs to its next life gets a longer lease, and gives all that runs as long. The next life takes that back
-//! before it registers, for then the lease is a usual one again.
+//! A worker that keeps its tasks across a restart gets a longer lease, and extends their deadlines to match. After the
+//! restart it shortens them before it registers, because registering restores the normal lease.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
     )
 }
 
-/// The workers that there ever were, in the order of their ids.
+/// All workers that ever registered, ordered by id.
 ///
 /// # Errors
 /// The database failed.
@@ -49,8 +49,8 @@ pub fn all(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
     Ok(workers)
 }
 
-/// Those of them that were not removed from the cluster: the lease of one that was lasts on for a while, and it may run what it
-/// has, but is to be given nothing more.
+/// The workers that are still members. A removed worker may run its tasks until its lease ends, but must get no new
+/// ones.
 ///
 /// # Errors
 /// The database failed.
@@ -76,21 +76,21 @@ fn since_renewal(worker: &Worker, now: ClusterTime) -> Duration {
     now.since(ClusterTime(worker.renewed_ms))
 }
 
-/// Whether a worker's lease is certainly over, by its own clock, too.
+/// Whether a worker's lease has certainly expired, even by the worker's own clock.
 pub fn is_expired(worker: &Worker, now: ClusterTime) -> bool {
     let lease = WORKER_LEASE.max(Duration::from_millis(worker.lease_ms));
-    // Clocks part in proportion to the time that passes.
+    // Clock drift is proportional to the elapsed time.
     let margin = (WORKER_LEASE_MARGIN.as_millis() * lease.as_millis()).div_ceil(WORKER_LEASE.as_millis());
     let margin = Duration::from_millis(margin as u64);
     worker.status() != WorkerStatus::Offline && since_renewal(worker, now) >= lease + margin
 }
 
-/// Whether a worker may be given something: it is online and its lease has not ended.
+/// Whether a worker can be assigned tasks: it is online and its lease has not ended.
 pub fn is_available(worker: &Worker, now: ClusterTime) -> bool {
     worker.status() == WorkerStatus::Online && since_renewal(worker, now) < WORKER_LEASE
 }
 
-/// What of a worker's resources is not reserved.
+/// A worker's unreserved resources.
 pub fn remaining(worker: &Worker) -> Resources {
     room::remaining_for(worker, &Task::default())
 }
@@ -100,7 +100,7 @@ pub(crate) fn missing_features(worker: &Worker, task: &Task) -> Vec<String> {
     task::features(task).filter(|name| !worker.features.iter().any(|has| has == name)).map(String::from).collect()
 }
 
-/// Whether `wanted` is there in every dimension.
+/// Whether `wanted` fits into `remaining` in every dimension.
 pub fn fits(wanted: &Resources, remaining: &Resources) -> bool {
     wanted.cpu_milli <= remaining.cpu_milli
         && wanted.memory_bytes <= remaining.memory_bytes
@@ -110,7 +110,7 @@ pub fn fits(wanted: &Resources, remaining: &Resources) -> bool {
 /// Checks the names of features.
 ///
 /// # Errors
-/// Which is out of bounds.
+/// There are too many features, or a name is invalid.
 pub fn check_features(features: &[String]) -> Result<(), Reject> {
     let invalid = |why| Err(Reject::Invalid { field: "features".into(), why });
     if features.len() > FEATURES_MAX {
@@ -125,7 +125,7 @@ pub fn check_features(features: &[String]) -> Result<(), Reject> {
     }
 }
 
-/// Checks what a worker says that it has.
+/// Validates the features and counted resources that a worker reports.
 pub(super) fn check_offer(register: &v1::RegisterWorker) -> Result<(), Reject> {
     check_features(&register.features)?;
     scheduling::check_counted(&register.counted)
@@ -144,15 +144,15 @@ fn go(apply: &mut Apply<'_>, worker: &mut Worker, from: Option<WorkerStatus>, to
     write(apply, worker)
 }
 
-/// A worker's own request under its lease: refused when that has ended.
+/// Loads a worker for a request under its lease. Rejects if the worker is offline, or `epoch` is not its current one.
 fn under_lease(apply: &Apply<'_>, id: NodeId, epoch: Option<u64>) -> Result<Result<Worker, Reject>, Fault> {
     let worker = find(&apply.rows, id)?;
     let live = |worker: &Worker| worker.status() != WorkerStatus::Offline && epoch.is_none_or(|e| e == worker.epoch);
     Ok(worker.filter(live).ok_or(Reject::WorkerOffline(id)))
 }
 
-/// Begins a worker's lease anew; one that is to be kept for its next life is longer, and what this life has asked for before changes it no
-/// more, for it may come late.
+/// Renews a worker's lease. A nonzero `keep_ms` requests a longer lease that spans a restart. Ordinary renewals do not
+/// change such a lease, because they may have been sent earlier and arrive late.
 fn lease(apply: &Apply<'_>, worker: &mut Worker, keep_ms: u64) -> v1::WorkerLease {
     if worker.lease_ms == 0 || keep_ms > 0 {
         worker.renewed_ms = apply.head.cluster_time_ms;
@@ -230,7 +230,7 @@ pub(super) fn renew(
     }
 }
 
-/// Notes what a worker says of itself.
+/// Stores the properties that a worker reports.
 fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     worker.capacity = register.capacity;
     worker.features = register.features.clone();
@@ -286,7 +286,7 @@ pub(super) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Faul
     let now = ClusterTime(apply.head.cluster_time_ms);
     let mut expired = 0;
     for id in workers.iter().copied().map(NodeId) {
-        // The leader decided on what it saw; the lease may have been renewed since.
+        // The leader's view may have been stale: the lease may have been renewed since.
         let Some(worker) = find(&apply.rows, id)?.filter(|worker| is_expired(worker, now)) else {
             sometimes!("a worker renewed its lease before its expiry was applied");
             continue;
@@ -302,7 +302,7 @@ pub(super) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Faul
     Ok(expired)
 }
 
-/// Instances on a worker were given up for silent.
+/// Records that instances on this worker were marked as silent.
 pub(super) fn note_silent(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
     match find(&apply.rows, id)? {
         Some(worker) => write(apply, &Worker { was_silent: true, ..worker }),

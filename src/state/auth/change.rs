@@ -1,4 +1,4 @@
-//! How users and roles come, change and go.
+//! Commands that add, change and delete users and roles.
 
 use prost::Message;
 
@@ -13,13 +13,13 @@ use crate::limits::{
 use crate::proto::authpb::permission::Type;
 use crate::proto::v1::{ChangeAuth, ChangeAuthReply, NamespaceGrant, RoleRow, UserRow, change_auth::Change};
 
-/// Bytes of a key that tokens are signed with.
+/// Length of the key that signs login tokens, in bytes.
 const KEY_BYTES: usize = 32;
 
-/// Checks what can be checked of a change without the state.
+/// Validates a change without reading the state.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A field is missing or invalid.
 pub fn check_change(change: &ChangeAuth) -> Result<(), Reject> {
     let named = |name: &str, missing: AuthReject| match name.len() {
         0 => Err(missing.into()),
@@ -75,7 +75,7 @@ fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })
 }
 
-/// Changes users, roles, or whether what they may do is looked at.
+/// Changes users or roles, or enables or disables authentication.
 pub(in super::super) fn change(
     apply: &mut Apply<'_>,
     change: &ChangeAuth,
@@ -95,7 +95,7 @@ pub(in super::super) fn change(
                 Some(root) if root.password.is_empty() => Err(AuthReject::RootPasswordMissing.into()),
                 Some(_) => {
                     (apply.head.auth_enabled, apply.head.auth_key) = (true, change.key.to_vec().into());
-                    // A member that has not heard of it yet still takes the tokens of before.
+                    // Invalidates all earlier login tokens, which a lagging member would still accept.
                     if apply.has(format::BOUNDED) {
                         for (name, user) in &auth.users {
                             put_user(apply, name, &UserRow { since: auth.revision + 1, ..user.row.clone() })?;
@@ -271,7 +271,7 @@ fn put_role(apply: &mut Apply<'_>, name: &str, row: &RoleRow) -> Result<(), Faul
     apply.rows.put(Table::Roles, name.as_bytes(), &row.encode_to_vec())
 }
 
-/// Changes a user, unless there is none, or the change does not go.
+/// Applies `change` to a user's row. Rejects if the user does not exist or `change` fails.
 fn with_user(
     apply: &mut Apply<'_>,
     auth: &Auth,
@@ -285,7 +285,7 @@ fn with_user(
     }
 }
 
-/// Changes a role, unless there is none, or the change does not go.
+/// Applies `change` to a role's row. Rejects if the role does not exist or `change` fails.
 fn with_role(
     apply: &mut Apply<'_>,
     auth: &Auth,

@@ -1,4 +1,4 @@
-//! Users, roles, and what they may do, as etcd has them (etcd's documentation, "Role-based access control").
+//! Users, roles and permissions, compatible with etcd (etcd's documentation, "Role-based access control").
 //!
 //! ```text
 //!   user ──has──► roles ──each──► permissions: read, write, or both, of the keys of a range
@@ -7,8 +7,8 @@
 //!   a token or an attempt has one role; see `principal`
 //! ```
 //!
-//! A command carries the name of who asks for it, and the state itself refuses what that user may not do: all members alike, and
-//! whatever was changed while the command was on its way. Who is not among the users may do nothing.
+//! A command carries its user's name, and the state machine authorizes it during apply. All members therefore decide
+//! alike, even if permissions changed while the command was in flight. An unknown user has no permissions.
 
 mod change;
 pub(crate) mod principal;
@@ -39,16 +39,16 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::{self, NamespaceGrant, NamespacePermission, RoleRow, UserRow, command::Kind};
 
-/// The user that there must be, and the role that may do everything.
+/// The name of the required administrator, and of the role with all permissions.
 pub const ROOT: &str = "root";
 /// The built-in role that reads `/metrics`.
 pub(crate) const METRICS_ROLE: &str = "cairn:metrics";
 /// The built-in role that reads all that the dashboard shows, except keys.
 pub(crate) const DASHBOARD_ROLE: &str = "cairn:dashboard";
-/// The roles that have their meaning by their name, and need no row.
+/// The built-in roles, which need no row.
 const BUILT_IN: [&str; 3] = [ROOT, METRICS_ROLE, DASHBOARD_ROLE];
 
-/// The users and what they may do, in memory.
+/// An in-memory copy of the users, roles and permissions.
 #[derive(Default)]
 pub struct Auth {
     revision: u64,
@@ -80,7 +80,7 @@ struct Ranges {
     namespaces: Vec<NamespaceGrant>,
 }
 
-/// Ranges of keys, in order and apart from each other: the first key, and the end, if there is one.
+/// Sorted, disjoint key ranges. Each has a start key and an optional exclusive end.
 #[derive(Default)]
 struct Spans(Vec<(Vec<u8>, Option<Vec<u8>>)>);
 
@@ -103,7 +103,7 @@ impl Spans {
         Self(merged)
     }
 
-    /// The end of the range that has a key, if one has it; no end if it has all keys after it, too.
+    /// Returns the end of the range that contains `key`: `None` if no range does, `Some(None)` if it is unbounded.
     fn reach(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         let after = self.0.partition_point(|(start, _)| start.as_slice() <= key);
         let (_, end) = self.0[..after].last()?;
@@ -111,12 +111,12 @@ impl Spans {
     }
 }
 
-/// The keys of a permission; `None`: no key lies between.
+/// A permission's key range; `None` if it is empty.
 fn span(permission: &Permission) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let (start, end) = kv::bounds(&permission.key, &permission.range_end)?;
     let Bound::Included(start) = start else { return None };
     let end = match end {
-        // The key alone: up to the next one that there could be.
+        // A single key: the range ends at its immediate successor.
         Bound::Included(key) => Some([key, &[0]].concat()),
         Bound::Excluded(end) => Some(end.to_vec()),
         Bound::Unbounded => None,
@@ -135,12 +135,12 @@ impl Ranges {
     }
 }
 
-/// What a user may do.
+/// A user's permissions.
 #[derive(Clone, Copy)]
 pub enum Rights<'a> {
     /// Everything.
     All,
-    /// What the roles say.
+    /// The permissions of this user's roles.
     Of(&'a User),
 }
 
@@ -152,10 +152,10 @@ impl User {
 }
 
 impl Auth {
-    /// What the rows hold, to which the head belongs.
+    /// Loads users and roles. `rows` and `head` must belong to the same state.
     ///
     /// # Errors
-    /// The database failed, or a row is not one.
+    /// The database failed, or a row cannot be decoded.
     pub fn load(rows: &impl Read, head: &v1::Head) -> Result<Self, Fault> {
         let (mut roles, mut users) = (BTreeMap::new(), BTreeMap::new());
         rows.scan(Table::Roles, ALL, &mut |name, row| {
@@ -181,17 +181,17 @@ impl Auth {
         self.holders.contains_key(name)
     }
 
-    /// Grows with each change.
+    /// The auth revision, which grows with each change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether it is looked at what users may do.
+    /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// What tokens are signed with.
+    /// The key that signs login tokens.
     pub fn key(&self) -> &[u8] {
         &self.key
     }
@@ -216,28 +216,30 @@ impl Auth {
         self.roles.keys()
     }
 
-    /// Whether the token that a user has shown is good still: its password was set at `since`, and no other after it; nor have users
-    /// been enabled since, which counts as if all were set.
+    /// Checks that a login token is still valid: the user's password was last set at auth revision `since`. Enabling
+    /// authentication counts as setting every password.
     ///
     /// # Errors
-    /// It is not.
+    /// The token is outdated, or its user was deleted.
     pub fn check_token(&self, user: &str, since: Option<u64>) -> Result<(), AuthReject> {
         let is_outdated = since.is_some_and(|since| self.user(user).is_none_or(|row| row.since != since));
         if self.enabled && is_outdated { Err(AuthReject::TokenInvalid) } else { Ok(()) }
     }
 
-    /// What a user may do; nobody has a name that is empty.
+    /// Returns a user's permissions. An empty name is an anonymous caller.
     ///
     /// # Errors
-    /// It is looked at what users may do, and this is none.
+    /// The caller is anonymous or unknown while authentication is enabled, is a user other than root while it is
+    /// disabled, or has a credential without an existing role.
     pub fn rights(&self, user: &str) -> Result<Rights<'_>, AuthReject> {
         match self.users.get(user) {
-            // A credential limits its holder whether users are enabled or not.
+            // A credential limits its holder even while authentication is disabled.
             None if let Some(principal) = Principal::of(user) => {
                 let holder = principal.role().and_then(|role| self.holders.get(role)).ok_or(AuthReject::Denied)?;
                 Ok(if holder.is_root { Rights::All } else { Rights::Of(holder) })
             }
-            // Whoever has no name here may speak as a member. Who logged in before it was disabled is to call anew.
+            // An anonymous caller here has a member's access. A user who logged in before authentication was disabled
+            // must call again.
             _ if !self.enabled && [ROOT, ""].contains(&user) => Ok(Rights::All),
             _ if !self.enabled => Err(AuthReject::Denied),
             Some(user) if user.is_root => Ok(Rights::All),
@@ -253,10 +255,10 @@ fn text(name: &[u8]) -> Result<String, Fault> {
 }
 
 impl Rights<'_> {
-    /// Whether they are all there are.
+    /// Checks that the caller has root permissions.
     ///
     /// # Errors
-    /// They are not.
+    /// Permission is denied.
     pub fn all(self) -> Result<(), AuthReject> {
         match self {
             Self::All => Ok(()),
@@ -304,26 +306,26 @@ impl Rights<'_> {
         !row.roles.is_empty() && row.roles.iter().all(|role| BUILT_IN.contains(&&**role))
     }
 
-    /// Whether the keys of a range may be read.
+    /// Checks read permission for a key range.
     ///
     /// # Errors
-    /// They may not, or not all of them.
+    /// Permission is denied for some part of the range.
     pub fn read(self, key: &[u8], range_end: &[u8]) -> Result<(), AuthReject> {
         self.cover(key, range_end, |ranges| &ranges.read)
     }
 
-    /// Whether all of these keys may be read.
+    /// Checks read permission for each key.
     ///
     /// # Errors
-    /// They may not.
+    /// Permission is denied for at least one key.
     pub fn read_all(self, keys: &[Bytes]) -> Result<(), AuthReject> {
         keys.iter().try_for_each(|key| self.read(key, b""))
     }
 
-    /// Whether the keys of a range may be set and removed.
+    /// Checks write permission for a key range.
     ///
     /// # Errors
-    /// They may not, or not all of them.
+    /// Permission is denied for some part of the range.
     pub fn write(self, key: &[u8], range_end: &[u8]) -> Result<(), AuthReject> {
         self.cover(key, range_end, |ranges| &ranges.write)
     }
@@ -333,7 +335,7 @@ impl Rights<'_> {
         let Some((Bound::Included(start), end)) = kv::bounds(key, range_end) else { return Ok(()) };
         let mut at = start;
         loop {
-            // The furthest that any of the roles goes from here.
+            // The furthest end among the roles' ranges that contain `at`.
             let reaches = user.roles.iter().filter_map(|role| of(role).reach(at));
             let furthest = reaches.max_by(|one, other| match (one, other) {
                 (Some(one), Some(other)) => one.cmp(other),
@@ -348,7 +350,7 @@ impl Rights<'_> {
         }
     }
 
-    /// Whether all keys may be set that are under a lease.
+    /// Checks write permission for each key attached to a lease.
     pub(super) fn write_all<'k>(self, mut keys: impl Iterator<Item = &'k Bytes>) -> Result<(), AuthReject> {
         match self {
             Self::All => Ok(()),
@@ -356,7 +358,7 @@ impl Rights<'_> {
         }
     }
 
-    /// Whether a command may be carried out; `leased` says whether all keys under a lease may be set.
+    /// Authorizes a command. `leased` checks write permission for all keys attached to a lease.
     fn command(self, kind: &Kind, leased: &dyn Fn(i64) -> Result<(), AuthReject>) -> Result<(), AuthReject> {
         match traits(kind).sender {
             _ if self.is_read_only() => Err(AuthReject::Denied),
@@ -375,7 +377,7 @@ impl Rights<'_> {
         if put.prev_kv {
             self.read(&put.key, b"")?;
         }
-        // Whoever may end the lease, and does, removes what is under it.
+        // Revoking a lease deletes all its keys, so attaching a key needs the same permission as revoking.
         if put.lease != 0 { leased(put.lease) } else { Ok(()) }
     }
 
@@ -384,15 +386,15 @@ impl Rights<'_> {
         if delete.prev_kv { self.read(&delete.key, &delete.range_end) } else { Ok(()) }
     }
 
-    /// Whether a transaction that only reads may be carried out, whatever its comparisons give.
+    /// Authorizes a read-only transaction: its comparisons and both branches.
     ///
     /// # Errors
-    /// It may not.
+    /// Permission is denied.
     pub fn read_txn(self, txn: &TxnRequest) -> Result<(), AuthReject> {
         self.txn(txn, &|_| Ok(()))
     }
 
-    /// The same of any; `leased` says whether all keys under a lease may be set.
+    /// Authorizes any transaction. `leased` checks write permission for all keys attached to a lease.
     fn txn(self, txn: &TxnRequest, leased: &dyn Fn(i64) -> Result<(), AuthReject>) -> Result<(), AuthReject> {
         txn.compare.iter().try_for_each(|compare| self.read(&compare.key, &compare.range_end))?;
         txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
@@ -405,10 +407,11 @@ impl Rights<'_> {
     }
 }
 
-/// Whether who asks for a command, or a batch with this one, may have it carried out, whatever keys are under leases.
+/// Authorizes `kind` for the sender of `asked`, which is that command or a batch containing it. Keys attached to leases
+/// are not checked.
 ///
 /// # Errors
-/// It may not.
+/// The login token is invalid, or permission is denied.
 pub fn check_command(auth: &Auth, asked: &v1::Command, kind: &Kind) -> Result<(), AuthReject> {
     if traits(kind).sender.is_member() {
         return Ok(());
@@ -417,7 +420,7 @@ pub fn check_command(auth: &Auth, asked: &v1::Command, kind: &Kind) -> Result<()
     auth.rights(&asked.user)?.command(kind, &|_| Ok(()))
 }
 
-/// Whether a user may have a command carried out.
+/// Authorizes a command during apply, including the keys attached to its leases.
 pub(super) fn check(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<(), AuthReject> {
     let rights = apply.auth.rights(user)?;
     let leased = |lease: i64| {

@@ -1,5 +1,5 @@
-//! Passwords and tokens. A password is kept as what PBKDF2 makes of it (RFC 8018), in the form that password databases use; a
-//! token says who has shown one, and is signed with a key that all members have, so each knows it by itself.
+//! Password hashes and login tokens. A password is stored as a PBKDF2 hash (RFC 8018) in the PHC string format. A token
+//! names a user who has logged in. It is signed with a key that all members share, so each can verify it locally.
 
 use std::num::NonZeroU32;
 
@@ -11,13 +11,13 @@ use ring::{digest, hmac, pbkdf2};
 
 use crate::proto::v1::UserToken;
 
-/// What what is kept of a password begins with.
+/// The scheme identifier at the start of a stored hash.
 const SCHEME: &str = "pbkdf2-sha256";
-/// Bytes of what is made of a password, and of what is mixed into it.
+/// Lengths of the hash and the salt, in bytes.
 const HASH_BYTES: usize = digest::SHA256_OUTPUT_LEN;
 const SALT_BYTES: usize = 16;
 
-/// A password as it is kept: what it was made with, and what came of it.
+/// A password hash with its parameters.
 pub struct Password {
     rounds: NonZeroU32,
     salt: Vec<u8>,
@@ -25,14 +25,14 @@ pub struct Password {
 }
 
 impl Password {
-    /// Makes one. Takes as long as it takes whoever guesses.
+    /// Hashes a password. Deliberately slow: each guess costs an attacker the same work.
     pub fn make(password: &str, salt: [u8; SALT_BYTES], rounds: NonZeroU32) -> Self {
         let mut hash = vec![0; HASH_BYTES];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &salt, password.as_bytes(), &mut hash);
         Self { rounds, salt: salt.to_vec(), hash }
     }
 
-    /// Reads one; `None` if it is none.
+    /// Parses a stored hash; `None` if it is malformed.
     pub fn read(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix('$')?.split('$');
         let rounds = parts.next().filter(|scheme| *scheme == SCHEME).and_then(|_| parts.next()?.strip_prefix("i="))?;
@@ -40,7 +40,7 @@ impl Password {
         Some(Self { rounds: rounds.parse().ok()?, salt: bytes()?, hash: bytes()? })
     }
 
-    /// Whether it is this one. Takes as long as making it took.
+    /// Verifies a password. As slow as hashing it.
     pub fn is(&self, password: &str) -> bool {
         let (algorithm, password) = (pbkdf2::PBKDF2_HMAC_SHA256, password.as_bytes());
         pbkdf2::verify(algorithm, self.rounds, &self.salt, password, &self.hash).is_ok()
@@ -64,14 +64,14 @@ pub(crate) fn matches_bcrypt(hash: &str, password: &str) -> bool {
     bcrypt::verify(password, hash).unwrap_or(false)
 }
 
-/// A token, signed.
+/// Encodes and signs a login token.
 pub fn sign_token(key: &[u8], token: &UserToken) -> String {
     let says = token.encode_to_vec();
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &says);
     format!("{}.{}", URL_BASE64.encode(says), URL_BASE64.encode(tag))
 }
 
-/// What a token says, if it was signed with this key; nothing, if there is none.
+/// Verifies and decodes a login token; `None` if it is malformed, its signature is wrong, or `key` is empty.
 pub fn read_token(key: &[u8], text: &str) -> Option<UserToken> {
     let (says, tag) = text.split_once('.').filter(|_| !key.is_empty())?;
     let (says, tag) = (URL_BASE64.decode(says).ok()?, URL_BASE64.decode(tag).ok()?);

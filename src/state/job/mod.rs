@@ -1,14 +1,15 @@
-//! Jobs: tasks that run by a schedule, or in steps that depend on each other. What runs always is a [`service`].
+//! Jobs: tasks that run on a schedule, or as steps that depend on each other. A job that runs continuously is a
+//! [`service`].
 //!
 //! ```text
 //!   (put) ──► version 1 ──(put)──► version 2 …           ──(stop)──► stopped: nothing begins
 //!                │
 //!                ├──(no schedule: at once)─────┐
-//!                └──(the leader: a moment)─────┴──► run: its steps are tasks ──► succeeded, failed or stopped
+//!                └──(the leader: when due)─────┴──► run: its steps are tasks ──► succeeded, failed or stopped
 //! ```
 //!
-//! A run names the moment that it is for, and apply takes it only if it is later than the last: there is at most one run for each. Steps
-//! begin in the entry in which those before them have ended.
+//! A run carries its scheduled time, and apply accepts it only if that is later than the previous one, so each time
+//! gets at most one run. A step starts in the entry in which its last dependency ends.
 
 mod control;
 pub(crate) mod past;
@@ -41,7 +42,7 @@ fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })
 }
 
-/// Checks a name that becomes a label of DNS.
+/// Checks that a name is a valid DNS label.
 pub(super) fn check_name(field: &str, name: &str) -> Result<(), Reject> {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_label = (1..=JOB_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(plain);
@@ -95,7 +96,7 @@ fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
     service::check(spec).map(|()| spec)
 }
 
-/// The steps that can never begin, because they wait for each other.
+/// Returns the names of the steps that a dependency cycle blocks, if any.
 fn circle(steps: &[JobStep]) -> Option<String> {
     let mut left: Vec<&JobStep> = steps.iter().collect();
     loop {
@@ -111,10 +112,10 @@ fn circle(steps: &[JobStep]) -> Option<String> {
     }
 }
 
-/// Checks a job that is put, its schedule included, before it is proposed.
+/// Validates a submitted job, including its schedule, before it is proposed.
 ///
 /// # Errors
-/// Names the part that makes no sense.
+/// Names the invalid field.
 pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
     let spec = check_spec(put.spec.as_ref())?;
     if spec.schedule.is_empty() {
@@ -122,7 +123,7 @@ pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
     }
     let schedule = Schedule::read(&spec.schedule, &spec.timezone);
     let schedule = schedule.map_err(|why| Reject::Invalid { field: "run".into(), why })?;
-    // Any moment of the last years would do: what never comes never came.
+    // Any start time will do: a schedule that never fires in the future never fired in the past either.
     match schedule.next(WallTime(0)) {
         Some(_) => Ok(()),
         None => invalid("run", format!("{:?}; that moment never comes", spec.schedule)),
@@ -137,7 +138,7 @@ pub fn find(rows: &impl Read, name: &str) -> Result<Option<Job>, Fault> {
     table::find(rows, Table::Jobs, name.as_bytes())
 }
 
-/// The specification that a job has.
+/// A job's current specification.
 ///
 /// # Errors
 /// The database failed.
@@ -146,7 +147,7 @@ pub fn spec(rows: &impl Read, job: &Job) -> Result<JobSpec, Fault> {
     version(rows, &job.name, job.version)?.ok_or_else(missing)
 }
 
-/// A specification that a job has, or had; `None` if it is not remembered.
+/// The specification of one version of a job; `None` if that version is not stored.
 ///
 /// # Errors
 /// The database failed.
@@ -202,7 +203,7 @@ pub fn list(rows: &impl Read, asked: &v1::ListJobs) -> Result<v1::ListJobsReply,
     list_in(rows, asked, &|_| true)
 }
 
-/// The same, of the namespaces that are visible.
+/// Like `list`, but only for the visible namespaces.
 pub(crate) fn list_in(
     rows: &impl Read,
     asked: &v1::ListJobs,
@@ -333,7 +334,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
         job.removed = false;
     }
     if let Some(guest) = vm::of(spec).filter(|_| job.volume.is_empty()) {
-        // Another of the same name, later, has another disk.
+        // The timestamp gives a later job of the same name a different disk.
         job.volume = if guest.volume.is_empty() {
             format!("{}-{}", namespace::flat(&job.name), now.0)
         } else {
@@ -348,7 +349,7 @@ pub(super) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
         if let Some(before) = before.filter(|before| before.service.is_some() || spec.service.is_some()) {
             service::on_put(apply, &mut job, &before, spec)?;
         }
-        // A schedule begins with its next moment.
+        // The schedule first fires at its next time after now.
         job.last_ms = now.0;
         job.updated_ms = now.0;
         note(apply, &job.name, "put", format!("version {} is in force", job.version))?;
@@ -382,7 +383,7 @@ fn not_ended(run: u64, job: &str) -> Reject {
     Reject::Conflict(format!("run {run} of job {job} has not ended; wait for it, or stop the job"))
 }
 
-/// Gives a job another specification; those that are too old are forgotten, unless something runs by them.
+/// Adds a version of a job's specification. Deletes old versions beyond the limit, unless they are in use.
 pub(super) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, why: &str) -> Result<(), Fault> {
     let put_ms = calendar::now(&apply.head).unwrap_or_default().0;
     job.version += 1;
@@ -403,7 +404,7 @@ pub(super) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     Ok(())
 }
 
-/// Removes a job that is to be forgotten, if nothing of it runs.
+/// Deletes a job that is marked as removed, once all its runs and tasks have ended.
 pub(super) fn remove_if_over(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     let is_over = job.removed && live(&apply.rows, &job.name)?.is_empty() && !service::is_live(&apply.rows, &job.name)?;
     let is_over = is_over && service::hook(&apply.rows, job)?.as_ref().is_none_or(task::is_ended);
@@ -411,7 +412,7 @@ pub(super) fn remove_if_over(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fau
     if is_over { remove(apply, job) } else { Ok(()) }
 }
 
-/// Removes a job of which nothing runs.
+/// Deletes a job that has no live tasks.
 fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     for run in all_of::<JobRun>(&apply.rows, Table::JobRuns, &job.name)? {
         runs::forget_run(apply, &job.name, &run)?;
@@ -467,7 +468,7 @@ pub(super) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         service::suspend(apply, task, stop.suspend)?;
         let _ = task::stop(apply, TaskId(task.id))?;
     }
-    // With something that runs, its end removes it; what waited has ended by now.
+    // Pending tasks have already ended. If a task is still running, its end removes the job instead.
     if let Some(job) = find(&apply.rows, &stop.name)? {
         remove_if_over(apply, &job)?;
     }

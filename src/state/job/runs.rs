@@ -1,4 +1,4 @@
-//! The runs of a job: when one begins, and how its steps follow each other.
+//! Starts the runs of jobs, and sequences their steps.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(super) fn run_of(rows: &impl Read, job: &str, run: u64) -> Result<Option<Job
     table::find(rows, Table::JobRuns, &job_key(job, run))
 }
 
-/// A run with the phases that its tasks have now: its row has them as they began and ended.
+/// Fills in the current phases of a run's tasks. The run's row is only updated when a task is created or ends.
 pub(super) fn as_now(rows: &impl Read, mut run: JobRun) -> Result<JobRun, Fault> {
     if run.phase() == RunPhase::Running {
         for step in run.steps.iter_mut().filter(|step| step.task > 0 && outcome(step).is_none()) {
@@ -45,7 +45,7 @@ pub(in crate::state) fn live(rows: &impl Read, job: &str) -> Result<Vec<JobRun>,
     Ok(runs)
 }
 
-/// Begins a run; `None` if too many are under way.
+/// Starts a run; `None` if the job has too many live runs.
 pub(super) fn begin(
     apply: &mut Apply<'_>,
     job: &mut Job,
@@ -81,7 +81,7 @@ pub(super) fn forget_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Resu
     apply.rows.remove(Table::JobRuns, &job_key(job, run.run)).map(|_| ())
 }
 
-/// Whether a step has come to an end, and how: whether it counts as failed.
+/// Whether a step counts as failed; `None` if it has not ended.
 fn outcome(step: &RunStep) -> Option<bool> {
     match step.phase() {
         TaskPhase::Succeeded => Some(false),
@@ -91,9 +91,9 @@ fn outcome(step: &RunStep) -> Option<bool> {
     }
 }
 
-/// Begins the steps whose time has come, and ends the run if none is left.
+/// Starts the steps that are ready, and ends the run if none is left.
 fn go_on(apply: &mut Apply<'_>, job: &str, spec: &JobSpec, run: &mut JobRun) -> Result<(), Fault> {
-    // A step that is skipped may decide over others.
+    // Skipping a step can make others ready.
     while let Some(at) = run.steps.iter().position(|step| is_ready(step, spec, run)) {
         let step = &spec.steps[at];
         let before = run.steps.iter().filter(|other| step.after.contains(&other.name));
@@ -172,7 +172,7 @@ fn start_workflow(
     }
 }
 
-/// A run that was triggered has the time of that.
+/// The variable with a run's scheduled time. A triggered run uses the time of the trigger.
 fn scheduled_time(run: &JobRun) -> Option<EnvVar> {
     let millis = if run.moment_ms > 0 { run.moment_ms } else { run.began_ms };
     let time = jiff::Timestamp::from_millisecond(i64::try_from(millis).ok()?).ok()?;
@@ -239,7 +239,7 @@ fn has_begun(step: &RunStep) -> bool {
     step.phase() != TaskPhase::Unspecified
 }
 
-/// A task of a job has ended.
+/// Handles the end of a job's task.
 pub(in crate::state) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     if task.prepares_on > 0 {
         return service::preparation::on_ended(apply, task);
@@ -250,7 +250,7 @@ pub(in crate::state) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Res
     on_step_ended(apply, &task.job, task.run, task.phase(), |step| step.task == task.id)
 }
 
-/// A workflow's run that a job started has ended.
+/// Handles the end of a workflow run that a job started.
 pub(in crate::state) fn on_workflow_ended(apply: &mut Apply<'_>, job: &v1::RunJob, run: &v1::Run) -> Result<(), Fault> {
     let phase = match run.state() {
         v1::RunState::Succeeded => TaskPhase::Succeeded,
@@ -271,7 +271,7 @@ fn on_step_ended(
     let Some(mut run) = run_of(&apply.rows, name, number)? else { return Ok(()) };
     let Some(at) = run.steps.iter().position(is_it) else { return Ok(()) };
     run.steps[at].set_phase(phase);
-    // A user may stop the task alone.
+    // A user may have stopped just this task; that stops the run too.
     run.stop_wanted |= phase == TaskPhase::Stopped;
     if run.stop_wanted {
         run.steps.iter_mut().filter(|step| !has_begun(step)).for_each(|step| step.skipped = true);
@@ -286,7 +286,7 @@ fn on_step_ended(
 
 pub(in crate::state) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Result<u64, Fault> {
     let found = find(&apply.rows, &start.name)?;
-    // The leader decided on what it saw.
+    // The leader's view may have been stale, so check again.
     let is_new = |job: &Job| start.moment_ms > job.last_ms && past::covering(&job.past, start.moment_ms).is_none();
     let is_due = |job: &Job| !job.stopped && !job.paused && job.version == start.version && is_new(job);
     let Some(mut job) = found.filter(is_due) else {
@@ -316,7 +316,8 @@ pub(in crate::state) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun
     }
 }
 
-/// Calendar time was set back. Schedules go on from the new time, and leave out the times that have come before.
+/// Handles a backward jump of calendar time. Schedules continue from the new time, and skip times that have already
+/// fired.
 pub(in crate::state) fn go_back(apply: &mut Apply<'_>, by: Duration) -> Result<(), Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     for mut job in all(&apply.rows)? {

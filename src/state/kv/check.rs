@@ -1,5 +1,5 @@
-//! What can be checked of a request without the state: by the API before it proposes, and again when it is applied.
-//! The rules are etcd's.
+//! Stateless validation of key-value requests, by etcd's rules. The API runs it before proposing, and apply runs it
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ fn check_size(message: &impl Message) -> Result<(), KvReject> {
 /// Checks a range.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The key is empty, or the sort order or target is unknown.
 pub fn check_range(range: &RangeRequest) -> Result<(), KvReject> {
     check_key(&range.key)?;
     let known = SortOrder::try_from(range.sort_order).is_ok() && SortTarget::try_from(range.sort_target).is_ok();
@@ -36,7 +36,7 @@ pub fn check_range(range: &RangeRequest) -> Result<(), KvReject> {
 /// Checks a put.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The key is empty, a value or lease conflicts with its `ignore_` flag, or the request is too large.
 pub fn check_put(put: &PutRequest) -> Result<(), KvReject> {
     check_key(&put.key)?;
     if put.ignore_value && !put.value.is_empty() {
@@ -51,7 +51,7 @@ pub fn check_put(put: &PutRequest) -> Result<(), KvReject> {
 /// Checks a delete.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The key is empty, or the request is too large.
 pub fn check_delete_range(delete: &DeleteRangeRequest) -> Result<(), KvReject> {
     check_key(&delete.key)?;
     check_size(delete)
@@ -60,15 +60,15 @@ pub fn check_delete_range(delete: &DeleteRangeRequest) -> Result<(), KvReject> {
 /// Checks a transaction: every request in it, how many there are, and that no key is changed twice on any path.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The first rule that the transaction violates.
 pub fn check_txn(txn: &TxnRequest) -> Result<(), KvReject> {
     check_txn_within(txn, TXN_OPERATIONS_MAX)
 }
 
-/// The same, with so many operations on any way through it, and three times as many in all.
+/// Like `check_txn`, but allows `operations_max` operations on any path, and three times as many in total.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The first rule that the transaction violates.
 pub fn check_txn_within(txn: &TxnRequest, operations_max: usize) -> Result<(), KvReject> {
     const { assert!(TXN_ALL_MAX == 3 * TXN_OPERATIONS_MAX) };
     match operations(txn) {
@@ -77,7 +77,7 @@ pub fn check_txn_within(txn: &TxnRequest, operations_max: usize) -> Result<(), K
     }
 }
 
-/// Comparisons and operations in a transaction, with those of inner ones.
+/// Counts a transaction's comparisons and operations, including nested ones.
 fn operations(txn: &TxnRequest) -> usize {
     let inner = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestTxn(txn)) => operations(txn),
@@ -87,7 +87,7 @@ fn operations(txn: &TxnRequest) -> usize {
     own + txn.success.iter().chain(&txn.failure).map(inner).sum::<usize>()
 }
 
-/// The same, but for how many there are in all: that was not looked at in the first formats.
+/// Like `check_txn`, but without the limit on the total, which formats 1 and 2 do not have.
 pub(super) fn check_way(txn: &TxnRequest) -> Result<(), KvReject> {
     check_ways(txn, TXN_OPERATIONS_MAX)
 }
@@ -121,7 +121,7 @@ fn check_operations(txn: &TxnRequest, operations_max: usize, depth_max: usize) -
             Some(Request::RequestPut(put)) => check_put(put)?,
             Some(Request::RequestDeleteRange(delete)) => check_delete_range(delete)?,
             Some(Request::RequestTxn(txn)) => check_operations(txn, left, depth_max - 1)?,
-            // An empty one, or from a newer version; etcd says the same.
+            // The operation is empty, or from a newer version. etcd returns the same error.
             None => return Err(KvReject::KeyNotFound),
         }
     }
@@ -131,17 +131,17 @@ fn check_operations(txn: &TxnRequest, operations_max: usize, depth_max: usize) -
 /// An edge of a range of keys: just before a key, or just after it.
 type Edge<'a> = (&'a [u8], bool);
 
-/// What a list of operations changes.
+/// The keys that a list of operations sets and deletes.
 #[derive(Default)]
 struct Changes<'a> {
     puts: BTreeSet<&'a [u8]>,
-    /// Ranges that do not overlap: where they begin, and where they end.
+    /// Disjoint ranges, as a map from start to end.
     deletes: BTreeMap<Edge<'a>, Edge<'a>>,
 }
 
 impl<'a> Changes<'a> {
-    /// Adds a range. As etcd has it, one without an end is not looked at, so that a key of it may also be set, and is then removed or not
-    /// as the operations follow each other.
+    /// Adds a deleted range. As in etcd, an unbounded range is ignored: a key in it may also be set, and the order of
+    /// the operations decides whether it survives.
     fn delete(&mut self, mut from: Edge<'a>, mut to: Edge<'a>) {
         if from >= to {
             return;
@@ -166,10 +166,11 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// What the operations change.
+/// Collects the keys that the operations set and delete.
 ///
 /// # Errors
-/// A key is set twice, or set and removed. The branches of an inner transaction are not both done, so they may set the same.
+/// A key is set twice, or both set and deleted. The two branches of a nested transaction may set the same key, because
+/// only one runs.
 fn changes(operations: &[RequestOp]) -> Result<Changes<'_>, KvReject> {
     let mut all = Changes::default();
     for operation in operations {
@@ -182,7 +183,7 @@ fn changes(operations: &[RequestOp]) -> Result<Changes<'_>, KvReject> {
         let Some(Request::RequestTxn(txn)) = &operation.request else { continue };
         let (success, failure) = (changes(&txn.success)?, changes(&txn.failure)?);
         success.puts.union(&failure.puts).try_for_each(|key| all.put(key))?;
-        // What an inner transaction removes, no other operation may set; its own puts are known to be others.
+        // No other operation may set a key that a nested transaction deletes. Its own puts were already checked.
         success.deletes.into_iter().chain(failure.deletes).for_each(|(from, to)| all.delete(from, to));
     }
     for operation in operations {
@@ -193,7 +194,7 @@ fn changes(operations: &[RequestOp]) -> Result<Changes<'_>, KvReject> {
     Ok(all)
 }
 
-/// Whether a transaction changes nothing whatever its comparisons give: then it is a read.
+/// Whether a transaction is read-only in all its branches.
 pub fn only_reads(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|operation| match &operation.request {
         Some(Request::RequestRange(_)) => true,

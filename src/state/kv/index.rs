@@ -1,4 +1,4 @@
-//! Which versions each key has, and where their rows are.
+//! The in-memory key index: maps each key to its versions and the positions of their rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, ControlFlow};
@@ -28,7 +28,7 @@ pub struct Position {
 const POSITION_BYTES: usize = 12;
 
 impl Position {
-    /// The row's key: rows are in the order of their positions.
+    /// Encodes the position as a row key. Keys sort in the order of positions.
     pub fn key(self) -> [u8; POSITION_BYTES] {
         let mut key = [0; POSITION_BYTES];
         key[..8].copy_from_slice(&self.revision.to_be_bytes());
@@ -36,10 +36,10 @@ impl Position {
         key
     }
 
-    /// The position of a row.
+    /// Decodes a row key.
     ///
     /// # Errors
-    /// The key is none.
+    /// The key has the wrong length.
     pub fn of(key: &[u8]) -> Result<Self, Fault> {
         let (revision, number) = key.split_at_checked(8).unwrap_or_default();
         let what = || format!("read the position {key:?} of a key's version");
@@ -53,9 +53,9 @@ impl Position {
 pub struct Version {
     /// Where its row is.
     pub at: Position,
-    /// The revision at which the key came into being.
+    /// The revision at which the key was created.
     pub created: u64,
-    /// How often it was set since; 0: this is where it was removed.
+    /// The number of puts since the key was created; 0 marks a tombstone.
     pub count: u64,
     /// Length of its row, in bytes.
     pub bytes: u32,
@@ -71,7 +71,7 @@ impl Version {
     }
 }
 
-/// The rest of a range that is read in pages.
+/// Identifies the unread remainder of a paginated range.
 #[derive(PartialEq, Eq)]
 pub(super) struct Rest {
     pub(super) revision: u64,
@@ -81,39 +81,40 @@ pub(super) struct Rest {
     pub(super) end: u128,
 }
 
-/// What was swept away.
+/// The result of one sweep step.
 pub struct Swept {
-    /// The rows that are not needed any more.
+    /// The rows to delete.
     pub rows: Vec<Position>,
-    /// The key to go on with, if that was not all.
+    /// The key to resume at; `None` if the sweep is complete.
     pub next: Option<Bytes>,
 }
 
-/// What a key has been.
+/// A key's history.
 #[derive(Default)]
 struct Versions {
     /// Oldest first.
     all: Vec<Version>,
-    /// The lease that it is under now; 0: none.
+    /// The key's current lease; 0 if it has none.
     lease: LeaseId,
 }
 
-/// All keys with their versions, and what is under which lease. Built from the rows and changed with them; readers of an older
-/// view look for what is not newer than their revision.
+/// All keys with their versions, and the keys attached to each lease. It is built from the rows and updated with them.
+/// A reader with an older view ignores versions after its revision.
 #[derive(Default)]
 pub struct KeyIndex {
     keys: BTreeMap<Bytes, Versions>,
-    /// The keys that are under each lease now.
+    /// The keys currently attached to each lease.
     leased: BTreeMap<LeaseId, BTreeSet<Bytes>>,
-    /// Up to this revision what was superseded may be gone: who reads a view from before it was compacted needs another.
+    /// Versions superseded up to this revision may be gone. A reader whose view predates that compaction needs a new
+    /// view.
     swept: u64,
-    /// What all rows take, keys and values.
+    /// Total bytes of all rows' keys and values.
     bytes: u64,
-    /// How many keys are in the rests of the latest pages, oldest first.
+    /// Cached counts of the remaining keys of recent paginated ranges, oldest first.
     rests: Mutex<VecDeque<(Rest, usize)>>,
 }
 
-/// What a row takes whose value has so many bytes.
+/// The size of a row with a value of `len` bytes.
 fn row_bytes(len: usize) -> u64 {
     (POSITION_BYTES + len) as u64
 }
@@ -126,10 +127,10 @@ fn live(versions: &[Version], revision: u64) -> Option<Version> {
 }
 
 impl KeyIndex {
-    /// The index of what the rows hold, which were compacted up to a revision.
+    /// Builds the index from rows that are compacted up to revision `compacted`.
     ///
     /// # Errors
-    /// The database failed, or a row is not one.
+    /// The database failed, or a row cannot be decoded.
     pub fn load(rows: &impl Read, compacted: u64) -> Result<Self, Fault> {
         let mut index = Self { swept: compacted, ..Self::default() };
         rows.scan(Table::Versions, ALL, &mut |key, row| {
@@ -143,33 +144,33 @@ impl KeyIndex {
         Ok(index)
     }
 
-    /// Up to which revision what was superseded may be gone.
+    /// The revision up to which superseded versions may be gone.
     pub fn swept(&self) -> u64 {
         self.swept
     }
 
-    /// Bytes that the rows take.
+    /// The total size of the rows, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Notes that a row of so many bytes was written.
+    /// Accounts for a new row with a value of `len` bytes.
     pub fn note_written(&mut self, len: usize) {
         self.bytes += row_bytes(len);
     }
 
-    /// Notes that a row of so many bytes was removed.
+    /// Accounts for a removed row with a value of `len` bytes.
     pub fn note_removed(&mut self, len: usize) {
         self.bytes -= row_bytes(len);
     }
 
-    /// How many keys the rest of a range has, if the page before has counted them.
+    /// The number of keys remaining in a paginated range, if the previous page cached it.
     pub(super) fn count_of(&self, rest: &Rest) -> Option<usize> {
         let rests = self.rests.lock().expect("no code panics while it holds the counts");
         rests.iter().rev().find(|(known, _)| known == rest).map(|(_, count)| *count)
     }
 
-    /// Remembers how many keys the rest of a range has, at a revision that is committed.
+    /// Caches the number of keys remaining in a paginated range. Its revision must be committed.
     pub(super) fn note_count(&self, rest: Rest, count: usize) {
         let mut rests = self.rests.lock().expect("no code panics while it holds the counts");
         if rests.len() == PAGED_RANGES_KEPT {
@@ -184,7 +185,7 @@ impl KeyIndex {
         (versions.all.last()?.at == at).then_some(versions.lease)
     }
 
-    /// Sets a key, which is under this lease from now on (0: under none), without the length of its row. Gives what it is now.
+    /// Records a put that attaches the key to `lease` (0 for none). Returns the new version, whose row length is 0.
     pub fn set(&mut self, key: &[u8], at: Position, lease: LeaseId) -> Version {
         self.add(key, lease, |before| match before {
             Some(before) => Version { at, count: before.count + 1, bytes: 0, ..before },
@@ -192,12 +193,12 @@ impl KeyIndex {
         })
     }
 
-    /// Removes a key.
+    /// Records a tombstone for a key.
     pub fn remove(&mut self, key: &[u8], at: Position) {
         self.add(key, LeaseId(0), |_| Version { at, created: 0, count: 0, bytes: 0 });
     }
 
-    /// Adds the version of a key that comes after what it is, and has it under a lease.
+    /// Appends the version that `next` derives from the key's current one, and attaches the key to `lease`.
     pub(super) fn add(&mut self, key: &[u8], lease: LeaseId, next: impl FnOnce(Option<Version>) -> Version) -> Version {
         let (version, before) = match self.keys.get_mut(key) {
             Some(versions) => {
@@ -207,7 +208,7 @@ impl KeyIndex {
             }
             None => {
                 let version = next(None);
-                // A key of its own, for what it was decoded from may be a whole batch.
+                // Copy the key: a slice could keep a whole batch's buffer alive.
                 self.keys.insert(Bytes::copy_from_slice(key), Versions { all: vec![version], lease });
                 (version, LeaseId(0))
             }
@@ -231,17 +232,17 @@ impl KeyIndex {
         }
     }
 
-    /// The keys that are under a lease now, in order.
+    /// The keys currently attached to a lease, in order.
     pub fn leased(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.leased.get(&lease).into_iter().flatten()
     }
 
-    /// How many keys are under a lease now.
+    /// The number of keys currently attached to a lease.
     pub(in crate::state) fn count_leased(&self, lease: LeaseId) -> usize {
         self.leased.get(&lease).map_or(0, BTreeSet::len)
     }
 
-    /// The keys that are under any lease now, by lease.
+    /// All keys currently attached to a lease, ordered by lease.
     pub fn all_leased(&self) -> impl Iterator<Item = &Bytes> {
         self.leased.values().flatten()
     }
@@ -251,13 +252,13 @@ impl KeyIndex {
         self.at(key, u64::MAX)
     }
 
-    /// What a key is at a revision, if it exists there.
+    /// A key's version at `revision`, if the key exists then.
     pub fn at(&self, key: &[u8], revision: u64) -> Option<Version> {
         live(&self.keys.get(key)?.all, revision)
     }
 
-    /// Calls `each` for the keys of a range that exist at a revision, in order, until it breaks. Gives how many keys were looked at, and the
-    /// key to go on with, if there are more than are looked at in one go.
+    /// Calls `each` for the keys of a range that exist at `revision`, in order, until it breaks. Returns the number of
+    /// keys visited, and the key to resume at if it stopped at `SELECT_KEYS_MAX`.
     pub fn walk(
         &self,
         (key, range_end): (&[u8], &[u8]),
@@ -283,13 +284,13 @@ impl KeyIndex {
         (looked, None)
     }
 
-    /// Forgets versions that only revisions before `compacted` can see, beginning with the key `from`: at most `rows_max` of
-    /// them, of at most `keys_max` keys.
+    /// Drops versions that are visible only before revision `compacted`, starting at key `from`. Drops at most
+    /// `rows_max` versions, and visits at most `keys_max` keys.
     pub fn sweep(&mut self, from: &[u8], compacted: u64, rows_max: usize, keys_max: usize) -> Swept {
         self.sweep_within(from, compacted, rows_max, keys_max, u64::MAX)
     }
 
-    /// The same, which also ends after the version with which `bytes_max` is reached.
+    /// Like `sweep`, but also stops after the version that reaches `bytes_max`.
     pub(super) fn sweep_within(
         &mut self,
         from: &[u8],
@@ -308,10 +309,10 @@ impl KeyIndex {
                 swept.next = Some(key.clone());
                 break;
             }
-            // What the compacted revision changed stays, for whoever is told of changes from there on.
+            // Changes at the compacted revision itself stay, for watches that start there.
             let before = versions.partition_point(|version| version.at.revision < compacted);
             let changed = versions.get(before).is_some_and(|version| version.at.revision == compacted);
-            // The last before is what it sees, unless it changed that, or that is that there is no such key.
+            // The last earlier version stays too, unless it is a tombstone or the compacted revision superseded it.
             let seen = live(versions, compacted).is_some() && !changed;
             let gone = before - usize::from(seen);
             let mut now = 0;

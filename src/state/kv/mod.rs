@@ -1,13 +1,13 @@
-//! The key-value store: keys with versions, as etcd has them (etcd's documentation, "Data model").
+//! The multi-version key-value store, compatible with etcd (etcd's documentation, "Data model").
 //!
-//! The store has one revision, which grows by one with every transaction that changes anything; what one transaction
-//! changes is numbered within it. Each change is a row of its own, keyed by revision and number and never written again,
-//! so that rows are appended. Which rows a key has is known to an index in memory, built from the rows when the state is
-//! opened. A past revision can be read until it is compacted.
+//! The store has one revision, which every transaction that changes anything increments. The changes within a
+//! transaction are numbered. Each change is an immutable row keyed by revision and number, so writes only append. An
+//! in-memory index maps keys to their rows, and is rebuilt when the state is opened. A past revision can be read until
+//! it is compacted.
 //!
 //! ```text
-//!   compact(R): revisions before R cannot be read from here on; what they alone could see is swept away, a bounded
-//!               number of rows with each command that the leader proposes for it
+//!   compact(R): revisions before R become unreadable; the leader then proposes sweeps, each of which deletes a
+//!               bounded number of the rows that only those revisions needed
 //! ```
 
 mod check;
@@ -31,8 +31,8 @@ use super::table::prefix_range;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The keys that a request means, as etcd says it: without an end the key alone; an end of one zero byte means that there
-/// is none; else up to the end, without it. `None`: no key lies between.
+/// Converts etcd's `key` and `range_end` to bounds. An empty end selects the single key, one zero byte means unbounded,
+/// and any other end is exclusive. Returns `None` for an empty range.
 pub(super) fn bounds<'a>(key: &'a [u8], range_end: &'a [u8]) -> Option<Bounds<'a>> {
     match range_end {
         [] => Some((Bound::Included(key), Bound::Included(key))),
@@ -50,17 +50,17 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// Whether a key is among those that a request means.
+/// Whether `key` is in a request's range.
 pub fn is_within(key: &[u8], start: &[u8], range_end: &[u8]) -> bool {
     bounds(start, range_end).is_some_and(|range| RangeBounds::<[u8]>::contains(&range, key))
 }
 
-/// A number of ours as etcd's clients see it.
+/// Converts a counter to the signed type of etcd's API.
 pub fn signed(number: u64) -> i64 {
     i64::try_from(number).expect("counters of the state stay far below 2^63")
 }
 
-/// The header of an answer: the member that gives it to a client adds who it is.
+/// A response header with only the revision. The member that answers the client adds its identity.
 pub(crate) fn header(revision: u64) -> Option<crate::proto::etcdserverpb::ResponseHeader> {
     Some(crate::proto::etcdserverpb::ResponseHeader { revision: signed(revision), ..Default::default() })
 }

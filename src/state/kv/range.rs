@@ -1,4 +1,4 @@
-//! Ranges: keys are chosen, sorted and counted in the index, and only the rows of the answer are read.
+//! Range requests. Keys are selected, sorted and counted in the index, and only the rows of the response are read.
 
 use std::ops::ControlFlow;
 
@@ -16,16 +16,16 @@ use crate::proto::mvccpb::KeyValue;
 
 /// The keys whose rows a range reads.
 struct Chosen {
-    /// In the order of the answer and no more than it has, unless it is sorted by values.
+    /// Sorted and limited as in the response, unless the request sorts by value.
     keys: Vec<(Bytes, Version)>,
     /// Whether the limit leaves some out.
     more: bool,
-    /// All keys of the range, if they were counted.
+    /// The total number of keys in the range, if they were counted.
     count: usize,
 }
 
 impl<R: Read> Store<'_, R> {
-    /// The keys of a range.
+    /// Executes a range request.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -43,7 +43,7 @@ impl<R: Read> Store<'_, R> {
         Ok(RangeResponse { header: header(self.revision()), kvs, more, count: signed(count as u64) })
     }
 
-    /// Bytes of memory that the answer to a range takes. No row is read for that.
+    /// The memory that a range's response needs, in bytes. Computed from the index, without reading rows.
     pub(crate) fn range_bytes(&self, range: &RangeRequest) -> Result<u64, NoAnswer> {
         let bytes = |(key, version): &(Bytes, Version)| {
             size_of::<KeyValue>() + if needs_values(range) { version.bytes as usize } else { key.len() }
@@ -51,7 +51,7 @@ impl<R: Read> Store<'_, R> {
         Ok(self.choose(range, false)?.keys.iter().map(bytes).sum::<usize>() as u64)
     }
 
-    /// The same for a transaction that only reads.
+    /// The memory that a read-only transaction's response needs, in bytes.
     pub(crate) fn txn_bytes(&self, txn: &TxnRequest) -> Result<u64, NoAnswer> {
         let operations = branch(txn, self.succeeds(txn)?).iter();
         let bytes = operations.map(|operation| match &operation.request {
@@ -123,13 +123,13 @@ fn needs_values(range: &RangeRequest) -> bool {
     !range.keys_only || range.sort_target() == SortTarget::Value
 }
 
-/// How many keys a range gives at most, and among how many they are chosen.
+/// Returns the request's limit, and the number of candidate keys to select from.
 pub(super) fn wanted(range: &RangeRequest) -> (usize, usize) {
     let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let is_bounded =
         [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision]
             != [0; 4];
-    // What is chosen among all needs all.
+    // Sorting or filtering needs all keys of the range.
     let read = match range.count_only {
         true => 0,
         false if is_bounded || range.sort_order() != SortOrder::None => usize::MAX,
@@ -145,7 +145,7 @@ fn is_within_bounds(range: &RangeRequest, row: &KeyValue) -> bool {
         && between(row.create_revision, range.min_create_revision, range.max_create_revision)
 }
 
-/// Sorts what is in the order of its keys, and keeps that order among equals. A target without an order means ascending.
+/// Stably sorts rows that are in key order. A sort target without an order means ascending.
 fn sort<T, K: Ord>(rows: &mut [T], range: &RangeRequest, target: impl Fn(&T) -> K) {
     match range.sort_order() {
         SortOrder::Descend => rows.sort_by_key(|row| std::cmp::Reverse(target(row))),

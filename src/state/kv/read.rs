@@ -21,12 +21,12 @@ use crate::proto::etcdserverpb::{Compare, RequestOp, ResponseHeader, ResponseOp,
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1;
 
-/// Why there is no answer.
+/// Why a request produced no result.
 #[derive(Debug)]
 pub enum NoAnswer {
-    /// That is the answer.
+    /// The request was rejected; the reject is its reply.
     Rejected(Reject),
-    /// The view is from before a compaction, and what it would show is being swept away: take another.
+    /// The view predates a compaction whose sweep has begun. Retry with a new view.
     Overtaken,
     /// The database failed.
     Fault(Fault),
@@ -72,25 +72,26 @@ impl From<AuthReject> for NoAnswer {
 #[derive(Clone, Debug)]
 pub struct Change {
     at: Position,
-    /// What the key is now; with version 0, if it was removed.
+    /// The key after the change; version 0 means that it was deleted.
     pub now: KeyValue,
 }
 
-/// What a range holds.
+/// The keys found in a range.
 pub(super) struct Selection {
-    /// Keys and where their rows are, in order, as many as were asked for.
+    /// The keys and their rows' positions, in order, up to the limit.
     pub(super) found: Vec<(Bytes, Position)>,
-    /// How many there are in all.
+    /// The number of existing keys, ignoring the limit.
     pub(super) count: usize,
-    /// How many keys were looked at, with those that do not exist.
+    /// The number of index entries visited, including keys that do not exist at the revision.
     pub(super) looked: usize,
 }
 
-/// What it takes to read a range.
+/// The cost of reading a range.
 pub(super) struct Weight {
-    /// The bytes of the rows, and [`LOOK_BYTES`] for each key that is looked at. Not of all of them, if that is more than was asked about.
+    /// The bytes of the rows, plus [`LOOK_BYTES`] for each key visited. Counting stops once it exceeds the caller's
+    /// bound.
     pub(super) bytes: u64,
-    /// The keys that exist.
+    /// The number of existing keys.
     pub(super) count: usize,
 }
 
@@ -106,7 +107,7 @@ pub struct Store<'a, R> {
 }
 
 impl<'a> Store<'a, View> {
-    /// The store as a view shows it, to which the head belongs.
+    /// Opens the store on a view. `head` must belong to that view.
     pub fn of(head: &v1::Head, view: &'a View) -> Self {
         Self { is_committed: true, ..Self::new(view, view.index(), head.revision, head.compacted) }
     }
@@ -117,8 +118,9 @@ impl<'a, R: Read> Store<'a, R> {
         Self { rows, index, revision, compacted, is_committed: false }
     }
 
-    /// Calls `each` for the keys of a range that exist at a revision, in order, until it breaks. Says how many keys were looked at, with those
-    /// that do not exist there. Others want the index, too: it is let go of now and then.
+    /// Calls `each` for the keys of a range that exist at `revision`, in order, until it breaks. Returns the number of
+    /// keys visited, including those that do not exist then. Releases the index lock periodically, so that writers can
+    /// proceed.
     pub(super) fn walk(
         &self,
         (key, range_end): (&[u8], &[u8]),
@@ -148,7 +150,7 @@ impl<'a, R: Read> Store<'a, R> {
         Ok(Selection { found, count, looked })
     }
 
-    /// The index, if it still knows all that this view shows.
+    /// Locks the index for reading. Fails if a sweep may have dropped versions that this view needs.
     pub(super) fn index(&self) -> Result<RwLockReadGuard<'_, KeyIndex>, NoAnswer> {
         let index = self.index.read().expect("no code panics while it holds the index");
         if index.swept() > self.compacted { Err(NoAnswer::Overtaken) } else { Ok(index) }
@@ -171,7 +173,7 @@ impl<'a, R: Read> Store<'a, R> {
         self.compacted
     }
 
-    /// When a key that exists came into being.
+    /// A key's creation revision, if the key exists.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -179,7 +181,7 @@ impl<'a, R: Read> Store<'a, R> {
         Ok(self.index()?.at(key, self.revision).map(|version| version.created))
     }
 
-    /// The key of a range that came into being last, of those that did so before a revision; and that revision.
+    /// The key in a range that was created last before revision `before`, with its creation revision.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -195,7 +197,8 @@ impl<'a, R: Read> Store<'a, R> {
         Ok(last)
     }
 
-    /// The key of a range that came into being first, unless its last change was at the revision `known`.
+    /// The key in a range that was created first; `None` if there is none, or if it was last modified at revision
+    /// `known`.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -212,8 +215,8 @@ impl<'a, R: Read> Store<'a, R> {
         Ok(news.map(|version| self.row(version.at)).transpose()?)
     }
 
-    /// What was changed from a revision on, in order: whole revisions, as many as come within so many changes and bytes, and one
-    /// in any case. Also the last revision that was looked at.
+    /// Returns the changes from revision `from` on, in order, and the last revision covered. It stops after the
+    /// revision that reaches `changes_max` or `bytes_max`, so a revision is never split.
     ///
     /// # Errors
     /// The database failed.
@@ -236,8 +239,8 @@ impl<'a, R: Read> Store<'a, R> {
         Ok((changes, last))
     }
 
-    /// A hash of what can be read up to a revision (0: the newest): the same on all members, however much of what was compacted each
-    /// has swept away.
+    /// Hashes the readable history up to revision `asked` (0 for the newest). The hash is the same on all members,
+    /// regardless of their sweep progress.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -259,12 +262,12 @@ impl<'a, R: Read> Store<'a, R> {
         Ok((hash.digest() >> 32) as u32)
     }
 
-    /// What a key was before the revision of a change, if that is still there.
+    /// The key's version before the revision of `change`, unless it was compacted.
     ///
     /// # Errors
     /// The database failed.
     pub fn before(&self, change: &Change) -> Result<Option<KeyValue>, Fault> {
-        // What came into being was nothing before, also where it had been removed at the same revision: so etcd has it.
+        // As in etcd, a newly created key has no previous version, even if the same revision deleted it first.
         if change.at.revision <= self.compacted || change.now.version == 1 {
             return Ok(None);
         }
@@ -272,14 +275,14 @@ impl<'a, R: Read> Store<'a, R> {
             let index = self.index.read().expect("no code panics while it holds the index");
             index.at(&change.now.key, change.at.revision - 1)
         };
-        // The index may know less than this view: what has been swept away since is not told any more.
+        // A version swept since this view was opened is missing from the index, and is not reported.
         before.map(|version| self.row(version.at)).transpose()
     }
 
     /// The revision that a range asks for, where 0 means the newest.
     ///
     /// # Errors
-    /// It is compacted, or not there yet.
+    /// The revision is compacted, or in the future.
     pub(super) fn check_revision(&self, asked: i64) -> Result<u64, KvReject> {
         match u64::try_from(asked) {
             Err(_) | Ok(0) => Ok(self.revision),
@@ -289,7 +292,7 @@ impl<'a, R: Read> Store<'a, R> {
         }
     }
 
-    /// What it takes to read the first `limit` keys of a range.
+    /// Measures the cost of reading the first `limit` keys of a range.
     pub(super) fn weigh(
         &self,
         range: (&[u8], &[u8]),
@@ -308,8 +311,8 @@ impl<'a, R: Read> Store<'a, R> {
         Ok(Weight { bytes, count: selection.count })
     }
 
-    /// Whether a comparison holds: for every key of its range, and for none if there is none, as if it had been there and
-    /// empty; but an absent value is like no value.
+    /// Whether a comparison holds for every key in its range. A range without keys is compared as one key with all
+    /// fields zero, except that a value comparison then always fails.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -347,10 +350,10 @@ impl<'a, R: Read> Store<'a, R> {
         Ok(true)
     }
 
-    /// A transaction that only reads, see [`super::only_reads`].
+    /// Executes a read-only transaction; see [`super::only_reads`].
     ///
     /// # Errors
-    /// See [`NoAnswer`]; an operation that changes something is refused as none.
+    /// See [`NoAnswer`]. A write operation is rejected like an empty one.
     pub fn read_txn(&self, txn: &TxnRequest) -> Result<TxnResponse, NoAnswer> {
         check::check_txn_within(txn, TXN_OPERATIONS_CEILING)?;
         self.reads(txn)
@@ -371,22 +374,22 @@ impl<'a, R: Read> Store<'a, R> {
     }
 }
 
-/// What came of a transaction within another, as etcd says it: the revision stands in the outer one's header.
+/// Clears the header of a nested transaction's response. As in etcd, only the outer header has the revision.
 pub(super) fn inner(reply: TxnResponse) -> TxnResponse {
     TxnResponse { header: Some(ResponseHeader::default()), ..reply }
 }
 
-/// What a transaction does.
+/// The operations of the success or failure branch.
 pub(super) fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Whether a comparison is of more than the numbers of a version.
+/// Whether a comparison needs the row, not only the index.
 pub(super) fn looks_into(compare: &Compare) -> bool {
     matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease)
 }
 
-/// What a version is like, but for what only its row says.
+/// A `KeyValue` with only the fields that the index has for each version: the revisions and the version number.
 pub(super) fn numbers(version: Version) -> KeyValue {
     KeyValue {
         create_revision: signed(version.created),
@@ -397,7 +400,7 @@ pub(super) fn numbers(version: Version) -> KeyValue {
 }
 
 fn holds(compare: &Compare, row: &KeyValue) -> bool {
-    // What is not given is 0, or empty.
+    // A missing operand counts as 0 or empty.
     let number = |has: i64, given: Option<i64>| has.cmp(&given.unwrap_or_default());
     let given = &compare.target_union;
     let ordering = match (compare.target(), given) {

@@ -24,21 +24,21 @@ use crate::proto::etcdserverpb::{
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1;
 
-/// An answer, or the refusal that is one.
+/// A command's reply or reject, unless a fault occurs.
 type Answer<T> = Result<Result<T, Reject>, Fault>;
 
-/// What of a transaction will be done.
+/// The path that a transaction will take.
 #[derive(Default)]
 struct Chosen<'a> {
-    /// Whether its comparisons hold, and those of each inner one on the way.
+    /// The comparison result of the transaction, and of each nested one on the path.
     branches: Vec<bool>,
-    /// What is set, removed and read on the way.
+    /// The puts, deletes and reads on the path.
     puts: Vec<&'a PutRequest>,
     deletes: Vec<&'a DeleteRangeRequest>,
     reads: Vec<&'a RangeRequest>,
 }
 
-/// A transaction under way.
+/// A transaction in progress.
 struct Writer<'a, 'txn> {
     apply: &'a mut Apply<'txn>,
     /// The revision before it.
@@ -49,7 +49,7 @@ struct Writer<'a, 'txn> {
 
 pub(in super::super) fn put(apply: &mut Apply<'_>, put: &PutRequest) -> Answer<PutResponse> {
     let weigh = |writer: &mut Writer<'_, '_>| {
-        // If both are wrong, etcd names this one first; in a transaction, the other.
+        // If both checks fail, etcd reports the missing lease here, but the missing key in a transaction.
         writer.check_lease(put)?;
         writer.check_kept(put)?;
         writer.weigh_put(put)
@@ -69,14 +69,14 @@ pub(in super::super) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<T
     let checked = match apply.head.format {
         ..format::BOUNDED => check::check_way(txn),
         format::BOUNDED => check::check_txn(txn),
-        // What a member is told counts where a call comes in.
+        // The API enforces a member's configured limit; apply enforces only the ceiling.
         _ => check::check_txn_within(txn, TXN_OPERATIONS_CEILING),
     };
     let weigh = |writer: &mut Writer<'_, '_>| {
-        // All comparisons see what was before the transaction, and nothing is changed if anything cannot be done.
+        // All comparisons see the state before the transaction, and nothing changes if any operation would fail.
         let mut chosen = Chosen::default();
         writer.choose(txn, &mut chosen)?;
-        // If more than one thing is wrong, etcd names the first. Before format 4 what is set came before what is read, as in etcd 3.4.
+        // etcd reports the first of several errors. Before format 4, puts are checked before reads, as in etcd 3.4.
         chosen.reads.iter().try_for_each(|range| writer.store().check_revision(range.revision).map(|_| ()))?;
         chosen.puts.iter().try_for_each(|put| writer.weigh_put(put))?;
         let weighed = chosen.deletes.iter().map(|delete| Ok((*delete, writer.weigh_delete(delete)?)));
@@ -87,7 +87,7 @@ pub(in super::super) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<T
     answer(checked, apply, weigh, |writer, branches| writer.txn(txn, &mut branches.into_iter()))
 }
 
-/// Says that revisions before this one cannot be read any more.
+/// Makes the revisions before the requested one unreadable, and restarts the sweep.
 pub(in super::super) fn compact(apply: &mut Apply<'_>, compact: &CompactionRequest) -> Answer<CompactionResponse> {
     let (newest, compacted) = (apply.head.revision, apply.head.compacted);
     let asked = u64::try_from(compact.revision).unwrap_or_default();
@@ -102,7 +102,7 @@ pub(in super::super) fn compact(apply: &mut Apply<'_>, compact: &CompactionReque
     Ok(Ok(CompactionResponse { header: header(newest) }))
 }
 
-/// Removes some of what was compacted from the database. Gives the number of versions.
+/// Deletes a batch of compacted versions from the database, and returns their number.
 pub(in super::super) fn sweep(apply: &mut Apply<'_>, sweep: &v1::SweepVersions) -> Result<u64, Fault> {
     let Some(from) = apply.head.sweep_from.take() else {
         sometimes!("what was compacted had been swept away before");
@@ -137,8 +137,8 @@ pub(in super::super) fn drop_leased(apply: &mut Apply<'_>, lease: LeaseId) -> Re
     Ok(())
 }
 
-/// Gives keys these values, or removes them, all at one revision: those that are to be so already are left alone. For keys that the state
-/// itself keeps; no quota counts here.
+/// Sets or deletes keys at one revision, skipping those that already match. This is for keys that the state machine
+/// maintains itself, so no quota applies.
 pub(in super::super) fn set_keys(apply: &mut Apply<'_>, wanted: &[(Bytes, Option<Bytes>)]) -> Result<(), Fault> {
     let before = apply.head.revision;
     let mut writer = Writer { apply, before, changes: 0 };
@@ -187,7 +187,7 @@ pub(in super::super) fn current<'a, 'txn>(apply: &'a Apply<'txn>) -> Store<'a, R
     Store::new(&apply.rows, &apply.index, apply.head.revision, apply.head.compacted)
 }
 
-/// The first key of a range, if there is any.
+/// The first key with this prefix, if any.
 pub(in super::super) fn first_key(apply: &Apply<'_>, prefix: &[u8]) -> Result<Option<Bytes>, Fault> {
     match current(apply).select((prefix, &super::prefix_end(prefix)), apply.head.revision, 1) {
         Ok(selection) => Ok(selection.found.into_iter().next().map(|(key, _)| key)),
@@ -196,8 +196,8 @@ pub(in super::super) fn first_key(apply: &Apply<'_>, prefix: &[u8]) -> Result<Op
     }
 }
 
-/// Carries out what has been checked, as one transaction: `weigh` looks at what is there, and says what is to be read; then `run` changes it, if
-/// the entry has room for that.
+/// Runs a validated request as one transaction. `weigh` checks it against the state and charges its reads; `run` then
+/// executes it, if the entry's read budget allows.
 fn answer<'txn, T, W>(
     checked: Result<(), KvReject>,
     apply: &mut Apply<'txn>,
@@ -243,8 +243,8 @@ impl<'txn> Writer<'_, 'txn> {
         self.apply.index.read().expect("no code panics while it holds the index").newest(key)
     }
 
-    /// Writes the next change: `row` makes it from the key's newest version. The index has it first; if the write fails, the index is
-    /// built anew.
+    /// Writes the next change, which `row` builds from the key's newest version. The index is updated first, and is
+    /// rebuilt if the write fails.
     fn write(
         &mut self,
         key: &[u8],
@@ -275,7 +275,7 @@ impl<'txn> Writer<'_, 'txn> {
         Position { revision: self.before + 1, number: self.changes }
     }
 
-    /// Checks that there is something to be kept, if that is asked for.
+    /// Checks that the key exists if the put has `ignore_value` or `ignore_lease`.
     fn check_kept(&self, put: &PutRequest) -> Result<(), NoAnswer> {
         let keeps = put.ignore_value || put.ignore_lease;
         if keeps && self.newest(&put.key).is_none() { Err(KvReject::KeyNotFound.into()) } else { Ok(()) }
@@ -287,7 +287,7 @@ impl<'txn> Writer<'_, 'txn> {
         if is_there { Ok(()) } else { Err(KvReject::LeaseNotFound(lease).into()) }
     }
 
-    /// Charges the command with what is to be read, before anything is changed. Gives how many keys exist in a range.
+    /// Charges a read to the budget, before anything changes. Returns the number of keys in the range.
     fn charge(
         &mut self,
         weigh: impl FnOnce(&Store<'_, Rows<'txn>>, u64) -> Result<Weight, NoAnswer>,
@@ -301,7 +301,7 @@ impl<'txn> Writer<'_, 'txn> {
         Ok(weight.count)
     }
 
-    /// Charges it with the first `limit` keys of a range, as they are now.
+    /// Charges for the first `limit` keys of a range, at the current revision.
     fn weigh(&mut self, (key, range_end): (&[u8], &[u8]), limit: usize) -> Result<usize, NoAnswer> {
         if range_end.is_empty() && limit == 0 {
             return Ok(1);
@@ -309,8 +309,8 @@ impl<'txn> Writer<'_, 'txn> {
         self.charge(|store, left| store.weigh((key, range_end), store.revision(), limit, left))
     }
 
-    /// Charges it with what a range reads in a transaction, which sets some keys and removes others, so many of them: what is set may be read,
-    /// and what stands behind what is removed.
+    /// Charges for a range read in a transaction. The read may also see the transaction's `puts`, and keys that move
+    /// within its limit because of deletes. `removed` has each delete with its number of keys.
     fn weigh_read(
         &mut self,
         range: &RangeRequest,
@@ -340,7 +340,7 @@ impl<'txn> Writer<'_, 'txn> {
         Ok(())
     }
 
-    /// Also says how many keys it removes, at most.
+    /// Charges for a delete, and returns an upper bound on the keys that it removes.
     fn weigh_delete(&mut self, delete: &DeleteRangeRequest) -> Result<usize, NoAnswer> {
         self.weigh((&delete.key, &delete.range_end), if delete.prev_kv { usize::MAX } else { 0 })
     }
@@ -378,8 +378,8 @@ impl<'txn> Writer<'_, 'txn> {
         Ok(DeleteRangeResponse { header: header(self.revision()), deleted: signed(found.len() as u64), prev_kvs })
     }
 
-    /// Decides which branch of the transaction, and of each inner one on the way, is done, and checks what is set in them. Both
-    /// in the order in which [`Self::txn`] comes by.
+    /// Chooses the branch of the transaction and of each nested one on the path, and validates their puts, in the order
+    /// in which [`Self::txn`] visits them.
     fn choose<'a>(&mut self, txn: &'a TxnRequest, chosen: &mut Chosen<'a>) -> Result<(), NoAnswer> {
         for compare in &txn.compare {
             let read = if looks_into(compare) { usize::MAX } else { 0 };
@@ -392,7 +392,8 @@ impl<'txn> Writer<'_, 'txn> {
                 Some(Request::RequestPut(put)) => {
                     self.check_kept(put)?;
                     self.check_lease(put)?;
-                    // Removed before it is kept (etcd dies of this one).
+                    // The put would keep the value or lease of a key that the transaction has deleted. This crashes
+                    // etcd.
                     let gone = |delete: &&DeleteRangeRequest| is_within(&put.key, &delete.key, &delete.range_end);
                     if (put.ignore_value || put.ignore_lease) && chosen.deletes.iter().any(gone) {
                         return Err(KvReject::KeyNotFound.into());
@@ -430,12 +431,12 @@ impl<'txn> Writer<'_, 'txn> {
     }
 }
 
-/// Whether what the key was before is needed.
+/// Whether a put needs the key's previous version.
 fn looks_back(put: &PutRequest) -> bool {
     put.prev_kv || put.ignore_value || put.ignore_lease
 }
 
-/// Whether there is something to sweep away.
+/// Whether a compaction's sweep is still in progress.
 pub fn is_sweeping(head: &v1::Head) -> bool {
     head.sweep_from.is_some()
 }

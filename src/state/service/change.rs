@@ -88,7 +88,7 @@ pub(in crate::state) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstanc
     }
     change.undeploy.iter().try_for_each(|id| object::jobs::undeploy(apply, *id))?;
     change.unprepare.iter().try_for_each(|id| preparation::discard(apply, &change.job, TaskId(*id)))?;
-    // What was done above has changed the row.
+    // Reload the job, because the steps above have changed its row.
     let Some(mut job) = job::find(&apply.rows, &change.job)? else { return Ok(true) };
     for wanted in &change.prepare {
         preparation::begin(apply, &mut job, wanted)?;

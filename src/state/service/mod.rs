@@ -1,4 +1,5 @@
-//! Services: jobs that run always. Each instance is a task that has a place and never ends by itself.
+//! Services: jobs that run continuously. Each instance is a task that fills a numbered place, and restarts until it is
+//! stopped.
 //!
 //! ```text
 //!   begun ──► placed ──► runs ──(its check)──► healthy, published ──► retired: no address ──► stopped
@@ -6,8 +7,8 @@
 //!              └──(pause)──┴───────(it ends)───────┘
 //! ```
 //!
-//! The leader decides what begins and ends (`controller/services`). An instance outlives the lease of its worker, which
-//! may have lost the cluster and not its users.
+//! The leader decides which instances start and stop (`controller/services`). An instance outlives its worker's lease,
+//! because a worker that is cut off from the cluster may still be serving users.
 //!
 //! | file | owns |
 //! |---|---|
@@ -53,7 +54,7 @@ use crate::proto::v1::{self, Event, Exit, Job, JobSpec, Task, TaskPhase};
 /// The error that a worker reports when another process has bound a fixed port.
 pub const PORT_TAKEN: &str = "is taken by another program on this worker";
 
-/// Whether a task goes on without the lease of its worker.
+/// Whether a task keeps running after its worker's lease ends.
 pub fn lasts(task: &Task) -> bool {
     task.options.as_ref().is_some_and(|options| options.lasts)
 }
@@ -112,7 +113,7 @@ fn key(job: &str, place: u32, id: u64) -> Vec<u8> {
 fn within(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Vec<Task>, Fault> {
     let (mut ids, len) = (Vec::new(), key(job, 0, 0).len());
     rows.scan(Table::Instances, table::prefix_range(prefix), &mut |key, _| {
-        // Shorter is what says that a place is published.
+        // A shorter key marks a place as published.
         if key.len() == len {
             ids.push(TaskId(key_number(&key[len - 8..])?));
         }
@@ -121,7 +122,7 @@ fn within(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Vec<Task>, Fault
     ids.into_iter().filter_map(|id| task::find(rows, id).transpose()).collect()
 }
 
-/// The instances of a job, by their places; those that have ended and are remembered, too.
+/// A job's instances, ordered by place, including the ended ones that are kept.
 ///
 /// # Errors
 /// The database failed.
@@ -146,7 +147,7 @@ pub fn outline(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
     Ok(tasks)
 }
 
-/// Whether anything of a job's instances may run.
+/// Whether any instance of a job has not ended.
 pub(super) fn is_live(rows: &impl Read, job: &str) -> Result<bool, Fault> {
     Ok(instances(rows, job)?.iter().any(|task| !task::is_ended(task)))
 }
@@ -157,13 +158,13 @@ fn note(apply: &mut Apply<'_>, task: &Task, kind: &str, text: String) -> Result<
     event::note(apply, event)
 }
 
-/// Writes a task whose phase stays what it is.
+/// Writes a task without changing its phase.
 pub(super) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     task::write(apply, task)?;
     on_changed(apply, task)
 }
 
-/// Notes in which way an instance is to stop, if it is not stopping yet.
+/// With `suspends`, marks a VM to be suspended when it stops, unless it is already stopping.
 pub(super) fn suspend(apply: &mut Apply<'_>, task: &Task, suspends: bool) -> Result<(), Fault> {
     let is_guest = task.options.as_ref().is_some_and(|options| options.guest.is_some());
     if !suspends || !is_guest || task.stop_wanted {
@@ -172,7 +173,7 @@ pub(super) fn suspend(apply: &mut Apply<'_>, task: &Task, suspends: bool) -> Res
     write(apply, &Task { suspend_wanted: true, ..task.clone() })
 }
 
-/// The row of an instance was written: its place is published as it is now, and the leader has something to look at.
+/// Handles a write of an instance's row: republishes its place, and marks the job as changed for the leader.
 pub(super) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(instance) = &task.instance else { return Ok(()) };
     let row = key(&task.job, instance.place, task.id);
@@ -224,7 +225,7 @@ fn sync(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, place: u32) -> Res
     Ok(())
 }
 
-/// Whether a place has an address: then its key stands in the table without a task.
+/// Whether a place has a published address, which is marked by a key without a task id.
 fn published(rows: &impl Read, job: &str, place: u32) -> Result<bool, Fault> {
     Ok(rows.get(Table::Instances, &place_prefix(job, place))?.is_some())
 }
@@ -235,7 +236,7 @@ fn forget(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     task::forget(apply, TaskId(task.id))
 }
 
-/// Forgets all instances of a job, which have ended.
+/// Deletes all instances of a job. They must have ended.
 pub(super) fn forget_all(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
     for task in instances(&apply.rows, job)? {
         forget(apply, &task)?;
@@ -243,7 +244,7 @@ pub(super) fn forget_all(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> 
     Ok(())
 }
 
-/// Another version of a job is in force: what it is published as may be different.
+/// Republishes a job's places after its specification has changed.
 pub(super) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spec: &JobSpec) -> Result<(), Fault> {
     let there = instances(&apply.rows, &job.name)?;
     let places: BTreeSet<u32> = there.iter().filter_map(|task| Some(task.instance.as_ref()?.place)).collect();
@@ -263,7 +264,7 @@ pub(super) fn explain_exit(task: &Task, exit: Exit) -> Exit {
     }
 }
 
-/// An attempt at an instance has ended.
+/// Handles the end of an instance's attempt.
 pub(super) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
     if !apply.has(format::VOLUMES) {
         vm::on_attempt_ended(apply, task, exit.reason())?;
@@ -322,7 +323,7 @@ pub(super) fn keep_room(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> 
     Ok(())
 }
 
-/// An instance was given to a worker, or has begun there.
+/// Handles an instance's assignment to a worker, or its start there.
 pub(super) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port]) -> Result<(), Fault> {
     let now = apply.head.cluster_time_ms;
     let has_begun = task.phase() == TaskPhase::Assigned;

@@ -136,7 +136,7 @@ pub(in crate::state) fn report_away(
     Ok(Ok(v1::ReportAwayReply {}))
 }
 
-/// A worker whose instances were given up for silent is back.
+/// Handles the return of a worker whose instances were marked as silent.
 pub(in crate::state) fn on_heard(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
     for task in task::ids_of_worker(&apply.rows, id)? {
         let Some(mut task) = task::find(&apply.rows, task)? else { continue };

@@ -1,4 +1,4 @@
-//! What a service's specification may say, and the defaults of what it leaves out.
+//! Validation and defaults of a service's specification.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,13 +18,13 @@ fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })
 }
 
-/// Whether a job asks for what only members know that take part in the format with services.
+/// Whether a job needs at least the format that introduced services.
 pub fn is_needed(spec: &JobSpec) -> bool {
     let options = spec.steps.iter().filter_map(|step| step.options.as_ref());
     spec.service.is_some() || options.into_iter().any(|options| task::understanding(Some(options)) > task::OPTIONS)
 }
 
-/// Checks what only services have.
+/// Validates the fields that only services may have.
 pub(in crate::state) fn check(spec: &JobSpec) -> Result<(), Reject> {
     let step = spec.steps.first().cloned().unwrap_or_default();
     let options = step.options.unwrap_or_default();
@@ -198,7 +198,7 @@ fn check_health(check: &v1::HealthCheck, options: &TaskOptions) -> Result<(), Re
     Ok(())
 }
 
-/// Checks the names of ports, and which of them are fixed.
+/// Checks that the ports' names and fixed numbers are valid and unique.
 pub(in crate::state) fn check_ports(ports: &[v1::Port]) -> Result<(), Reject> {
     if ports.len() > PORTS_MAX {
         return invalid("ports", format!("{}; at most {PORTS_MAX}", ports.len()));
@@ -244,7 +244,7 @@ pub(crate) fn restart_after(options: &TaskOptions) -> Option<Duration> {
     }
 }
 
-/// Whether two specifications run the same, however often, and wherever that is published.
+/// Whether two specifications run identical instances, regardless of their count and where they are published.
 pub fn is_alike(one: &JobSpec, other: &JobSpec) -> bool {
     let kind =
         |spec: &JobSpec| spec.service.as_ref().map(|it| (it.exclusive, it.on_all_workers, it.deployment.clone()));
