@@ -1,4 +1,4 @@
-//! How much of the keys' past is kept when nobody asks for its compaction.
+//! Automatic compaction of the key-value store's history.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::proto::v1;
 use crate::state::kv;
 use crate::time::Monotonic;
 
-/// How finely the past is cut: by tenths of what is kept.
+/// Compaction advances in steps of a tenth of the retention.
 const PARTS: u32 = 10;
 
 /// How much of the keys' history automatic compaction keeps.
@@ -24,20 +24,21 @@ pub enum History {
     Age(Duration),
 }
 
-/// Looks at how the store grows, and says what of its past is too old.
+/// Tracks the store's revision over time, and decides when to compact.
 pub struct Historian {
     keeps: History,
-    /// When the store was at which revision, oldest first.
+    /// Samples of time and revision, oldest first.
     seen: VecDeque<(Monotonic, u64)>,
 }
 
 impl Historian {
-    /// One that has seen nothing.
+    /// Creates a historian without samples.
     pub fn new(keeps: History) -> Self {
         Self { keeps, seen: VecDeque::new() }
     }
 
-    /// The revision to compact at, if it is time to. Looks now and then, also while this member does not lead: it may come to.
+    /// Returns the revision to compact at, if a compaction is due. Call it periodically on followers too, so that a new
+    /// leader already has samples.
     pub fn look(&mut self, now: Monotonic, head: &v1::Head) -> Option<u64> {
         let oldest = match self.keeps {
             History::All => return None,
@@ -47,12 +48,12 @@ impl Historian {
             }
             History::Age(age) => self.seen_before(now, age, head.revision),
         };
-        // There is nothing before the first revision. What was compacted before is swept away first: each time anew from the first key
-        // on, and else never to the last.
+        // Nothing precedes revision 1. The previous sweep must finish first: each compaction restarts the sweep at the
+        // first key, so it might otherwise never reach the last.
         oldest.filter(|oldest| *oldest > head.compacted.max(1) && !kv::is_sweeping(head))
     }
 
-    /// The revision that the store had reached by so long ago.
+    /// Takes a sample if one is due, and returns the newest sampled revision that is at least `age` old.
     fn seen_before(&mut self, now: Monotonic, age: Duration, revision: u64) -> Option<u64> {
         if self.seen.back().is_none_or(|(last, _)| now.since(*last) >= age / PARTS) {
             self.seen.push_back((now, revision));
@@ -103,7 +104,7 @@ mod tests {
             assert!(historian.seen.len() <= 12);
         }
         assert!(compacted >= 100 - 10 - 1 - 1, "{compacted}");
-        // Nothing new: what is left is the newest.
+        // Without further writes, only the newest revision remains.
         assert_eq!(historian.look(at(200), &head(100, compacted)), Some(100));
         assert_eq!(historian.look(at(201), &head(100, 100)), None);
     }

@@ -1,5 +1,5 @@
-//! What a leader proposes by itself: pure functions from what it sees to commands. Each is checked again when applied,
-//! so that a leader that sees old things does no harm.
+//! The leader's controllers: pure functions from a view of the state to the commands to propose. Apply checks each
+//! command again, so a stale view does no harm.
 
 pub(crate) mod clocks;
 mod history;
@@ -30,9 +30,9 @@ use crate::state::table::{Read, View};
 use crate::state::{calendar, command, format, kv, lease, member, session, tuple, worker, workflow};
 use crate::time::{ClusterTime, WallTime};
 
-/// The commands that end sessions which have been idle for too long, the leases of workers which were not renewed, and those
-/// on keys which were not kept alive until `soon`, which the next stamp is not before. With `keep_time` one is also given, empty,
-/// while there is anything that may expire: its stamp is what lets time go on.
+/// Returns the commands that expire idle sessions, unrenewed worker leases, and leases on keys that end by `soon`, a
+/// lower bound on the next entry's timestamp. With `keep_time`, an empty command is returned too while anything can
+/// expire, because its timestamp advances cluster time.
 ///
 /// # Errors
 /// The database failed.
@@ -76,8 +76,8 @@ pub(crate) fn expire_among<'a>(
     Ok(kinds.into_iter().map(|kind| command::plain(ROOT, kind)).collect())
 }
 
-/// The command that gives tasks to workers; `None` if there is none to give. It reads all workers and live tasks: the
-/// leader keeps a scheduler instead, which makes the same plan.
+/// Returns the command that assigns tasks to workers, or `None` if there is nothing to assign. This reads all workers
+/// and live tasks; the leader keeps an incremental scheduler instead, which makes the same plan.
 ///
 /// # Errors
 /// The database failed.
@@ -85,7 +85,8 @@ pub fn assign(head: &v1::Head, rows: &View) -> Result<Option<v1::Command>, Fault
     Ok(Scheduler::default().plan(head, rows, true)?.map(|plan| command::plain(ROOT, Kind::AssignTasks(plan))))
 }
 
-/// The command that does what is due of the runs of workflows; `None` if nothing is at `soon`, which the next stamp is not before.
+/// Returns the command that advances workflow runs, or `None` if nothing is due at `soon`, a lower bound on the next
+/// entry's timestamp.
 ///
 /// # Errors
 /// The database failed.
@@ -93,28 +94,28 @@ pub fn turn_runs(head: &v1::Head, rows: &impl Read, soon: ClusterTime) -> Result
     Ok(workflow::is_due(head, rows, soon)?.then(|| command::plain(ROOT, Kind::TurnRuns(v1::TurnRuns {}))))
 }
 
-/// The command that removes some of what was compacted from the database; `None` if nothing is left.
+/// Returns the command that deletes a batch of compacted versions, or `None` if the sweep is complete.
 pub fn sweep(head: &v1::Head) -> Option<v1::Command> {
     let bytes_max = if head.format >= format::SWEPT_BY_BYTES { crate::limits::SWEEP_BYTES_MAX } else { 0 };
     let kind = Kind::SweepVersions(v1::SweepVersions { bytes_max });
     kv::is_sweeping(head).then_some(command::plain(ROOT, kind))
 }
 
-/// The command that forgets what was superseded before a revision.
+/// Returns the command that compacts the history before `revision`.
 pub fn compact(revision: u64) -> v1::Command {
     let kind = Kind::Compact(CompactionRequest { revision: kv::signed(revision), physical: false });
     command::plain(ROOT, kind)
 }
 
-/// The command that raises the alarm that a member's keys take more than they may.
+/// Returns the command that raises the NOSPACE alarm for a member whose keys exceed the quota.
 pub fn raise_no_space(member: NodeId) -> v1::Command {
     let request =
         AlarmRequest { action: AlarmAction::Activate.into(), member_id: member.0, alarm: AlarmType::Nospace.into() };
     command::plain(ROOT, Kind::Alarm(request))
 }
 
-/// The command that begins the newest format in which all take part that keep the state; `None` if that is the one there is, or if
-/// it is not known of one of them. `of` says it of each.
+/// Returns the command that raises the format to the newest that all servers support; `of` gives each server's newest.
+/// Returns `None` if that format is already active, or if a server's is unknown.
 pub fn raise_format(head: &v1::Head, members: &[Member], of: impl Fn(NodeId) -> Option<u32>) -> Option<v1::Command> {
     let members: Vec<u64> = members.iter().filter(|row| member::is_server(row)).map(|row| row.id).collect();
     let formats: Option<Vec<u32>> = members.iter().map(|id| of(NodeId(*id))).collect();
@@ -122,7 +123,7 @@ pub fn raise_format(head: &v1::Head, members: &[Member], of: impl Fn(NodeId) -> 
     (to > head.format).then(|| command::plain(ROOT, Kind::RaiseFormat(v1::RaiseFormat { to, members })))
 }
 
-/// The command that gives a leader change its event.
+/// Returns the command that records a leader change as an event.
 pub(crate) fn note_leader(v1::LeaderChange { leader, term, reason, .. }: v1::LeaderChange) -> v1::Command {
     command::plain(ROOT, Kind::NoteLeader(v1::NoteLeader { leader, term, reason }))
 }
@@ -130,8 +131,9 @@ pub(crate) fn note_leader(v1::LeaderChange { leader, term, reason, .. }: v1::Lea
 /// How far calendar time may be from the members' clocks.
 const CALENDAR_DRIFT: Duration = Duration::from_millis(500);
 
-/// The command that sets calendar time to `wall`, what the members' clocks show; `None` if it is right at `soon`, or runs slower until it is.
-/// `is_new`: this leader has just begun to lead, so that what the calendar lacks was a time without any.
+/// Returns the command that sets calendar time to `wall`, the members' wall-clock time. Returns `None` if the calendar
+/// is accurate at `soon`, or is already slewing to the right time. `is_new` says that the leader was just elected, so
+/// the calendar's lag is time spent without a leader.
 pub fn set_calendar(head: &v1::Head, soon: ClusterTime, wall: WallTime, is_new: bool) -> Option<v1::Command> {
     if head.format < format::CALENDAR {
         return None;
@@ -144,17 +146,17 @@ pub fn set_calendar(head: &v1::Head, soon: ClusterTime, wall: WallTime, is_new: 
     (!is_right).then(|| command::plain(ROOT, Kind::SetCalendar(v1::SetCalendar { now_ms: wall.0, after_outage })))
 }
 
-/// Whether a learner answers its leader and lacks little of the log.
+/// Whether a learner is responsive and its log is close to the leader's.
 pub fn has_caught_up(status: &Status, id: NodeId) -> bool {
     let is_heard = status.learners.contains(&id) && status.active.contains(&id);
     let matched = status.matched.get(&id).filter(|_| is_heard);
     matched.is_some_and(|matched| matched.0 > 0 && matched.0 + CAUGHT_UP_WITHIN >= status.last.0)
 }
 
-/// Whether the others could go on without a member.
+/// Checks that a quorum stays reachable after a member is removed.
 ///
 /// # Errors
-/// Why not.
+/// The member is the only voter, or too few of the others are reachable.
 pub fn check_removal(status: &Status, id: NodeId) -> Result<(), String> {
     let rest: Vec<NodeId> = status.voters.iter().copied().filter(|voter| *voter != id).collect();
     let reachable = rest.iter().filter(|voter| **voter == status.id || status.active.contains(voter)).count();
@@ -170,8 +172,8 @@ pub fn check_removal(status: &Status, id: NodeId) -> Result<(), String> {
     Ok(())
 }
 
-/// The change that makes learners voters: only those that are not to stand by, have caught up and answer, only to an odd number of voters,
-/// and never beyond `voters_max`.
+/// Returns the membership change that promotes responsive, caught-up learners, except standbys. The resulting number of
+/// voters is odd and at most `voters_max`.
 pub fn promote(status: &Status, members: &[Member], voters_max: usize) -> Option<v1::MemberChange> {
     if status.role != Role::Leader || status.joint {
         return None;

@@ -1,4 +1,4 @@
-//! Which moments of which schedules have come.
+//! Decides which scheduled jobs are due.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,23 @@ use crate::state::table::Read;
 use crate::state::{calendar, command, job};
 use crate::time::{ClusterTime, WallTime};
 
-/// The schedules of all jobs, read once for each change of a job, and how far the calendar had gone back by then.
+/// A cache of all jobs' parsed schedules, and the `calendar_back_ms` for which it is valid. An entry is refreshed when
+/// its job changes.
 #[derive(Default)]
 pub struct Schedules(BTreeMap<String, Known>, u64);
 
 struct Known {
-    /// The job's row when it was read; `None` if it is to be read again.
+    /// The job's row when it was cached; `None` forces a refresh.
     job: Option<v1::Job>,
-    /// Nothing for a job without one.
+    /// `None` if the job has no valid schedule.
     schedule: Option<Schedule>,
     skips_missed: bool,
     next: Option<WallTime>,
 }
 
 impl Schedules {
-    /// The commands that begin runs at `soon`, which the next stamp is not before. After an outage the newest moment that was missed
-    /// counts, and none before it.
+    /// Returns the commands that start the runs due at `soon`, a lower bound on the next entry's timestamp. After an
+    /// outage, only the newest missed time gets a run.
     ///
     /// # Errors
     /// The database failed.
@@ -35,7 +36,7 @@ impl Schedules {
             self.0.clear();
             return Ok(Vec::new());
         };
-        // What was worked out for a wrong date would be waited for until that date.
+        // The calendar was set back. Times computed from the wrong date would delay jobs until that date.
         if std::mem::replace(&mut self.1, head.calendar_back_ms) != head.calendar_back_ms {
             self.0.clear();
         }
@@ -61,7 +62,7 @@ impl Schedules {
             let patience = if known.skips_missed { MISSED_MOMENT_MIN } else { MISSED_MOMENT_MAX };
             sometimes!(age > MISSED_MOMENT_MIN.as_millis(), "a moment of a schedule had been missed");
             if age <= patience.as_millis() {
-                // If it is not carried out, the job is looked at anew.
+                // Forces a refresh, so that the job is reconsidered if the command is not applied.
                 known.job = None;
                 let start = v1::StartJobRun { name: job.name, version: job.version, moment_ms: moment.0 };
                 due.push(command::plain(ROOT, Kind::StartJobRun(start)));
@@ -79,7 +80,7 @@ impl Known {
             line => match Schedule::read(line, &spec.timezone) {
                 Ok(schedule) => Some(schedule),
                 Err(why) => {
-                    // It was read by the member that took it, which may be of another version.
+                    // The member that accepted the job could parse it, but may run another version.
                     tracing::error!(job = job.name, why, "a schedule cannot be read; the job does not run");
                     None
                 }

@@ -14,7 +14,8 @@ use crate::proto::v1::{ChangeInstances, Replacement, ServiceStatus, Task, TaskPh
 use crate::state::{publish, service, task, worker};
 use crate::time::ClusterTime;
 
-/// How often an unsettled service is looked at. Room and keys come without any change of the job.
+/// How often an unsettled service is reconsidered. Free capacity and missing keys can appear without any change to the
+/// job.
 const UNSETTLED_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often the published keys are checked. Any user with permission can change them.
@@ -22,7 +23,7 @@ const KEYS_PERIOD: Duration = Duration::from_secs(10);
 /// How long a place may be without a healthy instance before the replacements that wait for it count as blocked.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-/// What is to be done, and when to look again if that is nothing.
+/// Returns the changes to make to a service, and when to reconsider it if there are none.
 pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, ClusterTime), Fault> {
     let change = ChangeInstances { job: view.job.name.clone(), seen: view.job.changes, ..Default::default() };
     let preparations = Preparations::new(view);

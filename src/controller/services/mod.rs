@@ -1,7 +1,7 @@
-//! Which instances of services begin and end.
+//! The service controller: decides which instances start and stop.
 //!
-//! Each place of a service is to have one healthy instance of the newest version, on a worker that is heard and stays.
-//! No instance is stopped before its successor has a place, and where both can run, before the successor is healthy.
+//! Each place of a service should have one healthy instance of the newest version, on a responsive worker that is not
+//! draining. An instance is stopped only after its successor is placed and, if both can run at once, healthy.
 //!
 //! | file | owns |
 //! |---|---|
@@ -37,7 +37,7 @@ use crate::state::table::View;
 use crate::state::{command, job, worker};
 use crate::time::ClusterTime;
 
-/// What the leader knows of the services.
+/// The leader's cached state of all services.
 #[derive(Default)]
 pub struct Services {
     pub(crate) workers: Workers,
@@ -49,43 +49,43 @@ pub struct Services {
     pub(crate) is_behind: bool,
     /// Many renewals were late at the last pass, so it has decided for only one changed job.
     pub(crate) is_overloaded: bool,
-    /// By job, as of the last look.
+    /// By job, as of the last pass.
     pub(crate) discoveries: BTreeMap<String, Discovery>,
 }
 
-/// How a job was at the last decision.
+/// A job's state at the last decision.
 struct Known {
     job: Job,
-    /// Nothing was to be done, and none of its workers has changed since.
+    /// No action was needed, and none of the job's workers has changed since.
     is_settled: bool,
     /// The workers of its instances; `None` if it depends on all.
     workers: Option<BTreeSet<u64>>,
-    /// When there may be something to do although nothing has changed.
+    /// When to reconsider the job even if nothing changes.
     next: ClusterTime,
-    /// The number of that pass.
+    /// The pass that made the decision.
     pass: u64,
 }
 
-/// How it stands with a worker, as far as instances are concerned.
+/// A worker's condition, as it affects instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
-    /// It is heard, or will be back.
+    /// The worker is responsive, or is expected back.
     Stays,
-    /// An operator wants it empty.
+    /// The worker is being drained or removed.
     Leaves,
-    /// Nothing is heard from it.
+    /// The worker has stopped renewing its lease.
     Silent,
-    /// For so long that nothing runs there any more; or it was removed.
+    /// The worker has been silent for so long that its instances have ended, or it is removed and offline.
     Over,
 }
 
 fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_reconnecting: bool) -> Condition {
-    // Clocks part in proportion to the time that passes, as with a lease.
+    // The margin covers clock drift, which is proportional to the elapsed time, as with a lease.
     let over = SERVICE_LASTS + SERVICE_LASTS / 10;
     let is_silent = now >= silent_from(worker);
     match () {
         () if now.since(ClusterTime(worker.renewed_ms)) >= over => Condition::Over,
-        // It never comes back, so there is no use in telling it what it should run.
+        // A removed worker never returns, so its assignments do not matter.
         () if !is_member && worker.status() == WorkerStatus::Offline => Condition::Over,
         () if is_silent && !is_reconnecting => Condition::Silent,
         () if worker.drain_wanted || !is_member => Condition::Leaves,
@@ -93,18 +93,18 @@ fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_reconnecting
     }
 }
 
-/// What services depend on of a worker.
+/// The properties of a worker that services depend on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Standing {
     condition: Condition,
     is_available: bool,
-    /// Its capacity and features.
+    /// A hash of its capacity and features.
     offer: u64,
 }
 
 impl Services {
-    /// The commands that change instances, as of `soon`, which the next stamp is not before. Of many services it
-    /// decides only for some, and goes on with the others at the next call.
+    /// Returns the commands that change instances as of `soon`, a lower bound on the next entry's timestamp. The work
+    /// per call is bounded; the next call continues with the remaining services.
     ///
     /// # Errors
     /// The database failed.
@@ -131,7 +131,7 @@ impl Services {
         self.is_behind = false;
         self.is_overloaded = self.workers.are_late(soon);
         let budget = if self.is_overloaded { 1 } else { PASS_INSTANCES_MAX };
-        // Changed jobs come first, and those whose time has come have a budget of their own.
+        // Changed jobs come first. Jobs with an expired timer have a separate budget.
         let (mut due, mut instances) = (Vec::new(), [0, 0]);
         for ((is_timed, _), job) in turns {
             if instances[usize::from(is_timed)] >= budget {

@@ -68,7 +68,7 @@ impl<'a> Cluster<'a> {
 pub(super) struct Seen {
     pub(super) task: Task,
     pub(super) instance: Instance,
-    /// It runs what the newest version runs.
+    /// The instance matches the job's newest version.
     pub(super) is_newest: bool,
     /// The worker of its attempt; 0 if it has none.
     pub(super) worker: u64,
@@ -81,7 +81,7 @@ impl Seen {
         self.instance.retired_ms == 0 && !self.task.stop_wanted
     }
 
-    /// It counts for its place: it has an address, or is to get one.
+    /// Whether the instance fills its place: it has an address, or is due to get one.
     pub(super) fn counts(&self) -> bool {
         self.is_wanted() && !self.is_silent()
     }
