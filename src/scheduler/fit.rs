@@ -16,7 +16,7 @@ use crate::state::worker::{self, is_available};
 use crate::state::{room, scheduling};
 use crate::time::ClusterTime;
 
-/// What a worker may have too little of.
+/// A resource that a worker can be short of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dimension {
     /// In thousandths of a processor.
@@ -32,21 +32,21 @@ pub enum Dimension {
 pub enum Unfit {
     /// Its lease has ended.
     Offline,
-    /// It takes nothing new.
+    /// The worker accepts no new tasks.
     Draining,
-    /// It is of a version that does not understand what the task asks for.
+    /// The worker's version does not support the task's options.
     Old,
-    /// It does not have these features.
+    /// The worker lacks these features.
     Features(Vec<String>),
-    /// The instance's volume is on this other one, or it belongs to that worker.
+    /// The instance, or its volume, is bound to this other worker.
     Disk(u64),
-    /// Another task has this port there.
+    /// Another task on the worker holds this port.
     Port(u32),
-    /// It has less left than the task wants.
+    /// The worker has less free capacity than the task requests.
     Short {
-        /// Of what: the first of several.
+        /// The first resource that is short.
         dimension: Dimension,
-        /// By how much.
+        /// The missing amount.
         by: u64,
     },
 }
@@ -161,7 +161,7 @@ pub(crate) enum Obstacle {
         name: String,
         by: u32,
     },
-    /// It has the room, and keeps it for this pending task.
+    /// The worker has capacity, but reserves it for this pending task.
     Kept(u64),
 }
 
@@ -217,7 +217,7 @@ impl Obstacle {
         matches!(self, Self::Unfit(Unfit::Short { .. } | Unfit::Port(_)) | Self::Counted { .. } | Self::Kept(_))
     }
 
-    /// What the obstacles have in common that are counted as one reason.
+    /// The key by which obstacles are grouped into one reason.
     pub(super) fn kind(&self) -> Self {
         match self {
             Self::Unfit(Unfit::Short { dimension, .. }) => Self::Unfit(Unfit::Short { dimension: *dimension, by: 0 }),
@@ -298,7 +298,7 @@ fn shortage(task: &Task, worker: &Worker) -> Option<Obstacle> {
     }
 }
 
-/// Counts the workers of each reason, the most frequent first. Of shortages of one thing, the smallest is named.
+/// Counts the workers for each reason, most frequent first. Reports the smallest shortage of each resource.
 pub(crate) fn tally(obstacles: impl IntoIterator<Item = Option<Obstacle>>) -> Vec<(usize, Obstacle)> {
     let mut reasons: std::collections::BTreeMap<Obstacle, (usize, Obstacle)> = Default::default();
     for obstacle in obstacles {

@@ -1,4 +1,4 @@
-//! Which task goes to which worker. The plan is a pure function of the state, the same on every member.
+//! The scheduler: assigns tasks to workers. The plan is a pure function of the state, the same on every member.
 //!
 //! Pending tasks are served by priority, then by their namespaces' shares, then by age. A task gets the worker with the
 //! best score. If none has room it may claim one, by preemption or against starvation. A task that fits
@@ -36,11 +36,11 @@ use crate::proto::v1::assign_tasks::Assignment;
 use crate::proto::v1::{Task, Worker};
 use crate::time::ClusterTime;
 
-/// The feature of workers that can run virtual machines; they find out by themselves.
+/// The auto-detected feature of workers that can run VMs.
 pub const VM: &str = "vm";
 /// The feature of workers that have UEFI firmware for virtual machines.
 pub(crate) const UEFI: &str = "uefi";
-/// The feature of workers that enforce limits; they find out by themselves.
+/// The auto-detected feature of workers that enforce resource limits.
 pub const LIMITS: &str = "limits";
 /// The feature of workers that run tasks as another user than the node's.
 pub(crate) const TASK_USER: &str = "task-user";
@@ -50,7 +50,7 @@ pub fn unfit(task: &Task, worker: &Worker, now: ClusterTime) -> Option<Unfit> {
     obstacle(task, worker, now).map(Unfit::from)
 }
 
-/// Where the instances of each service are: the workers, each as often as it has one.
+/// For each service, the worker id of each of its instances.
 pub type Crowds = BTreeMap<String, Vec<u64>>;
 
 /// Places `tasks` in the order given on `workers` as they are at `now`, at most [`ASSIGN_TASKS_MAX`] of them. It scans
@@ -59,7 +59,7 @@ pub fn place(tasks: &[Task], workers: &[Worker], now: ClusterTime) -> Vec<Assign
     place_among(tasks, workers, now, Crowds::new())
 }
 
-/// Like [`place`], beside the instances that exist.
+/// Like [`place`], but takes existing instances into account.
 pub fn place_among(tasks: &[Task], workers: &[Worker], now: ClusterTime, crowds: Crowds) -> Vec<Assignment> {
     let mut workers = workers.to_vec();
     workers.sort_by_key(|worker| worker.id);
@@ -77,8 +77,8 @@ fn assignment(task: &Task, worker: &Worker) -> Assignment {
     Assignment { task: id, worker: worker.id, epoch: worker.epoch, failures, losses, group: 0 }
 }
 
-/// Why no worker can take `task` at `now`, with how many workers each reason is true of; of shortages of one thing the
-/// smallest is named. Empty if a worker can take it, or if there is none at all.
+/// Returns the reasons why no worker can take `task` at `now`, each with its number of workers. Reports the smallest
+/// shortage of each resource. Empty if a worker can take the task, or if there are no workers.
 pub fn explain(task: &Task, workers: &[Worker], now: ClusterTime) -> Vec<(usize, Unfit)> {
     let reasons = fit::tally(workers.iter().map(|worker| obstacle(task, worker, now)));
     reasons.into_iter().map(|(count, reason)| (count, reason.into())).collect()
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_task_goes_where_it_has_ended_least_often() {
-        // The first two seem to be the emptiest: whatever they are given ends at once.
+        // The first two workers look least loaded, because their attempts end immediately.
         let workers: Vec<Worker> = (1..=3).map(|id| worker(id, resources(1000, 100))).collect();
         let mut task = task(1, resources(300, 10));
         let mut tried = Vec::new();

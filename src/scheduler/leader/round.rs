@@ -26,7 +26,7 @@ use crate::time::ClusterTime;
 
 /// The waiting units that one thorough round examines for starvation. Each costs a scan of the workers.
 const STARVING_EXAMINED: usize = 8;
-/// At most one in so many workers keeps room for starving tasks, but at least one.
+/// One in this many workers may reserve capacity for starving tasks, and always at least one.
 const STARVING_SHARE: usize = 10;
 
 pub(super) struct Round<'a> {
