@@ -1,4 +1,5 @@
-//! Calls by method and code, and their times. The methods are those of `proto/`, so that no client can add a series.
+//! Call counts by method and status code, and call latencies. Only the methods in `proto/` are tracked, so that no
+//! client can add a series.
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, OnceLock};

@@ -18,7 +18,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Ends a period that has lasted so long.
+    /// Ends a sampling period of length `period`, and stores its sample.
     pub(crate) fn sample(&self, at: WallTime, period: Duration) {
         let sample =
             Sample { at_ms: at.0, writes: Some(self.writes.take(period)), reads: Some(self.reads.take(period)) };
@@ -50,12 +50,12 @@ fn lock<T>(list: &Mutex<T>) -> MutexGuard<'_, T> {
     list.lock().expect("no code panics while it holds the history")
 }
 
-/// The times of requests in the current period: for each power of two in microseconds, eight buckets.
+/// A latency histogram of the current period, with eight buckets for each power of two of microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies([[AtomicU32; 8]; 28]);
 
 impl Latencies {
-    /// Notes `count` requests that took so long.
+    /// Records `count` requests with the latency `took`.
     pub(crate) fn observe(&self, took: Duration, count: u32) {
         let micros = took.as_micros().clamp(8, (1 << 31) - 1) as usize;
         let power = micros.ilog2() as usize - 3;

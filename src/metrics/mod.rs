@@ -1,5 +1,5 @@
-//! What a node counts of itself, by name. No seam: counting in memory touches nothing outside, and each node has its own,
-//! so that nodes that share a process do not mix.
+//! A node's metrics. They need no I/O trait, because they only count in memory. Each node has its own registry, so
+//! nodes that share a process stay separate.
 
 pub(crate) mod calls;
 pub(crate) mod history;
@@ -20,13 +20,13 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::io::Process;
 
-/// The target of log lines that are no warnings, and are shown at the default level all the same.
+/// The `tracing` target of log lines that are not warnings but are shown at the default level.
 pub(crate) const NOTICE: &str = "cairn::notice";
 
-/// Values by one label.
+/// A family of gauges with one label.
 pub(crate) type Labelled = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
 
-/// How many streams of each kind are open. Their services bound them by these numbers.
+/// The number of open streams of each kind. The services enforce their limits with these counters.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
     pub(crate) watch: Arc<AtomicUsize>,
@@ -37,28 +37,28 @@ pub(crate) struct Streams {
     pub(crate) host: Arc<AtomicUsize>,
 }
 
-/// A value that goes up and down.
+/// A gauge.
 pub type Level = Gauge<i64, std::sync::atomic::AtomicI64>;
-/// A value that only goes up.
+/// A monotonic counter.
 pub type Count = Counter<u64, AtomicU64>;
 
-/// How long things took.
+/// A histogram of durations.
 #[derive(Clone, Debug)]
 pub struct Times(Histogram);
 
 impl Times {
-    /// From a tenth of a millisecond to about 13 seconds.
+    /// Creates buckets from 0.1 ms to about 13 s.
     fn new() -> Self {
         Self(Histogram::new(exponential_buckets(0.0001, 2.0, 18)))
     }
 
-    /// Notes one.
+    /// Records a duration.
     pub fn observe(&self, took: Duration) {
         self.0.observe(took.as_secs_f64());
     }
 }
 
-/// All that is counted.
+/// All metrics of one node.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
@@ -72,41 +72,41 @@ pub struct Metrics {
     pub applied_index: Level,
     /// The first index that the log still holds.
     pub first_index: Level,
-    /// How often the member has come to know another leader.
+    /// Leader changes that the member has seen.
     pub leader_changes: Count,
     /// Entries written to the log.
     pub log_entries: Count,
     /// Durable writes of the log, each with one sync.
     pub log_writes: Times,
-    /// Raft messages to members that were dropped because too many waited.
+    /// Outgoing Raft messages dropped because a peer's queue was full.
     pub messages_dropped: Count,
     /// Snapshots made for members that are behind.
     pub snapshots_taken: Count,
-    /// Snapshots that the member went over to.
+    /// Snapshots that the member has installed.
     pub snapshots_installed: Count,
-    /// Commands of clients answered here as leader, from proposal to applied.
+    /// Latency of client commands on the leader, from proposal to apply.
     pub commands: Times,
-    /// Commands refused because too much waits or too little space is left.
+    /// Commands refused because of overload or low disk space.
     pub commands_refused: Count,
-    /// Confirmed reads, from the question to the state that has the answer.
+    /// Latency of linearizable reads, from the request until the state has caught up.
     pub reads: Times,
     /// Tasks of the cluster that wait for a worker.
     pub tasks_pending: Level,
-    /// Workers of the cluster whose lease lives.
+    /// Workers in the cluster with a live lease.
     pub workers_live: Level,
     /// Sessions of clients.
     pub sessions_live: Level,
-    /// Bytes that keys and their history take.
+    /// Size of the keys and their history, in bytes.
     pub keys_bytes: Level,
     /// Alarms that are raised.
     pub alarms: Level,
-    /// Bytes free where the data lies.
+    /// Free bytes on the data directory's file system.
     pub free_bytes: Level,
     /// 1 while the member knows a leader.
     pub has_leader: Level,
-    /// Bytes that keys and their history may take while this member leads.
+    /// Quota for keys and their history while this member leads, in bytes.
     pub keys_quota: Level,
-    /// Bytes that are to stay free where the data lies.
+    /// Bytes that must stay free on the data directory's file system.
     pub free_floor: Level,
     /// Runs of workflows that have not ended.
     pub runs_live: Level,
@@ -124,7 +124,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Everything at zero.
+    /// Registers all metrics, at zero.
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::with_prefix("cairn");
         registry.register("build", "The version that runs", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
@@ -172,14 +172,14 @@ impl Metrics {
         })
     }
 
-    /// All of it as text in the OpenMetrics format, which Prometheus reads.
+    /// Encodes all metrics in the OpenMetrics text format, which Prometheus reads.
     pub fn text(&self) -> String {
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("writing to a string does not fail");
         text
     }
 
-    /// The same with what the process takes, under the names that all programs have for that.
+    /// Like `text`, but adds the standard `process_*` metrics.
     pub fn text_with(&self, process: Option<Process>) -> String {
         let text = self.text();
         let Some(process) = process else { return text };

@@ -1,4 +1,4 @@
-//! Spans, and their contexts as W3C's Trace Context has them. [`super::tracer`] sends them.
+//! Spans and their W3C Trace Context. [`super::tracer`] exports them.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Context {
         is_valid.then_some(Self { trace, span, parent: 0, sampled: flags & 1 == 1, is_new_trace: false })
     }
 
-    /// A span below `parent`, or the first of a new trace. `bits` must be unique.
+    /// Creates a child span of `parent`, or the root span of a new trace. `bits` must be unique.
     pub(crate) fn below(parent: Option<Self>, bits: u128) -> Self {
         let parent =
             parent.unwrap_or(Self { trace: bits.max(1), span: 0, parent: 0, sampled: true, is_new_trace: true });

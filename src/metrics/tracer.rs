@@ -1,7 +1,7 @@
 //! Sends spans to a collector by OTLP over gRPC. Retries follow the sections "Failures" and "Throttling" of its
 //! specification.
 //!
-//! OpenTelemetry's SDK is not used: it reads the clock, draws numbers and starts threads past the seams.
+//! OpenTelemetry's SDK is not used: it would bypass the I/O traits for time, randomness and threads.
 
 use std::collections::VecDeque;
 use std::error::Error as _;
@@ -118,7 +118,7 @@ impl Tracer {
         }
     }
 
-    /// Sends the spans that wait. After a transient failure they stay, and the error is the least pause.
+    /// Exports the queued spans. After a transient failure they stay queued, and the error is the minimum retry delay.
     pub(crate) async fn flush(&self) -> Result<(), Duration> {
         let _exporting = self.exporting.lock().await;
         let mut left = self.waiting().len();
@@ -174,7 +174,7 @@ impl Tracer {
     }
 }
 
-/// The least pause before a failed export is repeated; `None` if it must not be.
+/// The minimum delay before a failed export is retried; `None` if it is not retryable.
 fn retry_after(status: &Status) -> Option<Duration> {
     use Code::{Aborted, Cancelled, DataLoss, DeadlineExceeded, OutOfRange, ResourceExhausted, Unavailable};
     let asked = status.get_details_retry_info().map(|info| info.retry_delay.unwrap_or_default());
