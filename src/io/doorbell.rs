@@ -1,13 +1,14 @@
-//! Wakes the owner of a queue once for all that a thread adds in one round of its tasks.
+//! Coalesces wake-ups: a queue's consumer is woken once for all that a thread's ready tasks enqueue.
 //!
-//! A wake-up across threads costs more than a request. An owner that is woken for each also makes batches of one.
+//! A cross-thread wake-up costs more than a request. A consumer that is woken for each request also makes batches of
+//! one.
 
 use std::sync::{Mutex, MutexGuard};
 use std::thread::ThreadId;
 
 use tokio::sync::Notify;
 
-/// Stands beside a queue whose owner waits for this, not for the queue, and empties the queue when it wakes.
+/// The wake-up signal of a queue. The consumer waits on this instead of the queue, and drains the queue when it wakes.
 #[derive(Default)]
 pub(crate) struct Doorbell {
     rung: Notify,
@@ -21,7 +22,8 @@ impl Doorbell {
         self.rung.notify_one();
     }
 
-    /// Rings when the other ready tasks of this thread have run, unless one has promised that already. It also rings if it is cancelled.
+    /// Rings after this thread's other ready tasks have run, unless one of them is already about to ring. Also rings if
+    /// the future is cancelled.
     pub(crate) async fn ring_soon(&self) {
         struct Promise<'a>(&'a Doorbell, ThreadId);
         impl Drop for Promise<'_> {
@@ -42,7 +44,7 @@ impl Doorbell {
         self.promised.lock().expect("no code panics while it holds the promises")
     }
 
-    /// Waits until it has rung since the last wait.
+    /// Waits for a ring. Returns immediately if there was one since the last wait.
     pub(crate) async fn rung(&self) {
         self.rung.notified().await;
     }

@@ -83,15 +83,15 @@ pub struct LaunchRequest {
 pub struct Rendered {
     /// The names and texts of the files that are replaced while the program runs.
     pub replaceable: Vec<(String, String)>,
-    /// Those of the files whose change needs a new attempt.
+    /// The names and texts of the files whose change needs a new attempt.
     pub fixed: Vec<(String, String)>,
-    /// A hash of the files whose change the program is told of by a signal.
+    /// A hash of the files whose change sends the program a signal.
     pub signalled_hash: u64,
     /// A hash of the fixed files.
     pub fixed_hash: u64,
 }
 
-/// What the templates of a running attempt were first rendered with, and to.
+/// The input and result of the first rendering of a running attempt's templates.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct FirstRendering {
@@ -125,7 +125,7 @@ pub enum Readiness {
 /// A port with its name.
 pub type NamedPort = (String, u16);
 
-/// The variable that tells a program of a port or a volume, such as `PORT_HTTP`.
+/// The name of the environment variable for a port or a volume, such as `PORT_HTTP`.
 pub(crate) fn variable(kind: &str, name: &str) -> String {
     format!("{kind}_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
@@ -169,7 +169,7 @@ impl Launch {
         Self { ports: ports.clone(), ..self.with_variables(&port_variables(&ports)) }
     }
 
-    /// Does the same for any variables.
+    /// Substitutes and adds arbitrary variables, in the same way as ports.
     pub(crate) fn with_variables(mut self, variables: &[(String, String)]) -> Self {
         let check = match self.health.as_mut().and_then(|health| health.way.as_mut()) {
             Some(Way::Exec(program)) => &mut program.command[..],
@@ -333,12 +333,13 @@ pub trait Launcher: Send + Sync + 'static {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// Starts an attempt. Everything of it is dead at `deadline`, unless that is extended. When this returns, the attempt is
-    /// listed even after a power cut: it is never started twice.
+    /// Starts an attempt. All its processes are dead by `deadline`, unless that is extended. Once this returns, the
+    /// attempt is listed even after a power failure, so it is never started twice.
     ///
     /// # Errors
-    /// This machine could not start it, and nothing of it runs. Timed out: the deadline has passed. Address in use: another process has a
-    /// port that it must have. Invalid data: a template cannot be rendered. What is wrong with the program itself is no error: then it has ended as soon as it began.
+    /// This machine could not start the attempt, and none of its processes run. `TimedOut`: the deadline has passed.
+    /// `AddrInUse`: another process holds a required port. `InvalidData`: a template cannot be rendered. A problem with
+    /// the program itself is not an error: the attempt then ends immediately.
     fn launch(&self, launch: &Launch, deadline: Monotonic) -> io::Result<()>;
 
     /// Starts several attempts, possibly in parallel, and returns their results in order.
@@ -405,21 +406,21 @@ pub trait Launcher: Send + Sync + 'static {
     /// An I/O error; then the old deadline holds.
     fn extend(&self, token: Token, deadline: Monotonic) -> io::Result<()>;
 
-    /// Asks an attempt to end, and kills it after its grace, or sooner if its deadline comes first. `reason` is what its
-    /// exit will say.
+    /// Asks an attempt to stop, and kills it after its grace period or at its deadline, whichever is first. Its exit
+    /// reports `reason`.
     ///
     /// # Errors
     /// An I/O error.
     fn stop(&self, token: Token, reason: Reason) -> io::Result<()>;
 
-    /// Removes what an ended attempt has left, its output included.
+    /// Removes an ended attempt's files, including its output.
     ///
     /// # Errors
     /// An I/O error.
     fn remove(&self, token: Token) -> io::Result<()>;
 
-    /// Records how far a client has read the output of an attempt that was launched with [`Launch::is_read`]; `None` if it has disconnected.
-    /// A program that is further ahead than output is kept waits for its reader.
+    /// Records how far a client has read the output of an attempt launched with [`Launch::is_read`]; `None` if the
+    /// client has disconnected. The program blocks while its unread output exceeds the retention limit.
     ///
     /// # Errors
     /// An I/O error.
@@ -427,7 +428,7 @@ pub trait Launcher: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Bytes that the output of an ended attempt takes; 0 if that is not known.
+    /// The size of an ended attempt's output, in bytes; 0 if unknown.
     fn output_bytes(&self, _token: Token) -> u64 {
         0
     }
@@ -440,7 +441,7 @@ pub trait Launcher: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The output of an attempt from an offset on, about `bytes` of it. What has been rotated away is left out.
+    /// Reads about `bytes` of an attempt's output from `offset`. Skips output that was rotated away.
     ///
     /// # Errors
     /// Not found: there is no such attempt here. Otherwise an I/O error.

@@ -74,8 +74,8 @@ impl Io {
         self.network.tokens().is_some_and(|tokens| tokens.has_credential())
     }
 
-    /// A channel on which to ask who is at an address that this node has, or had. Another worker may be there, which
-    /// must not get this one's credential.
+    /// Creates a channel for identifying the node at this node's current or former address. Another worker may be
+    /// there, so the channel does not send this worker's credential.
     pub(crate) fn connect_to_self(&self, address: &crate::ids::Address) -> Channel {
         let channel = self.network.connect(address);
         if self.has_credential() { presenting(channel, None) } else { channel }
