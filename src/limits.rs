@@ -5,56 +5,58 @@ use std::time::Duration;
 
 /// Largest request that changes keys, encoded, in bytes (etcd's default, too).
 pub const REQUEST_BYTES_MAX: usize = 1536 * 1024;
-/// Most operations in a transaction, unless a member is told otherwise (etcd's default, too).
+/// Default limit on the operations in a transaction (etcd's default, too).
 pub const TXN_OPERATIONS_MAX: usize = 128;
-/// Most that a member can be told, from format 4 on.
+/// Highest configurable limit on the operations in a transaction, from format 4 on.
 pub const TXN_OPERATIONS_CEILING: usize = 10_000;
-/// Most comparisons and operations in a transaction with all inner ones: as many as one without may have.
+/// Comparisons and operations in a transaction, including nested ones: as many as a flat transaction may have.
 pub const TXN_ALL_MAX: usize = 3 * TXN_OPERATIONS_MAX;
-/// What the commands of one entry read at most, in bytes; less only in simulation.
+/// Bytes that the commands of one entry may read. Only the simulator lowers it.
 pub const READ_BYTES_MAX: u64 = 128 * 1024 * 1024;
-/// What a key that is looked at counts for, in bytes.
+/// Bytes charged to the read budget for each key visited.
 pub const LOOK_BYTES: u64 = 16;
-/// Keys of a range that are looked at before others may change the index.
+/// Keys that a range scan visits before it releases the index lock to writers.
 pub const SELECT_KEYS_MAX: usize = 10_000;
-/// Transactions in transactions, at most: what a member has decoded once it can decode again within a command.
+/// Nesting depth of transactions. It ensures that a decoded request still decodes when wrapped in a command.
 pub const TXN_DEPTH_MAX: usize = 16;
 /// Largest command that may be proposed, encoded, in bytes.
 pub const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Shortest token that opens a cluster, in characters.
+/// Shortest cluster token, in characters.
 pub const TOKEN_CHARS_MIN: usize = 16;
-/// Longest token that opens a cluster, in characters.
+/// Longest cluster token, in characters.
 pub const TOKEN_CHARS_MAX: usize = 512;
-/// Largest request as JSON, in bytes: what it stands for in base64, and its names.
+/// Largest JSON request, in bytes. It allows for base64 and field names.
 pub const JSON_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
-/// Requests as JSON that are read at once beyond their first [`SMALL_BYTES_MAX`], and as many logins; more are refused.
+/// JSON requests larger than [`SMALL_BYTES_MAX`] that are read concurrently; more are refused. Logins have a separate
+/// limit of the same size.
 pub const JSON_READING_MAX: usize = 256;
-/// Requests and answers up to this size, in bytes, count against no budget, and are coded on their connection's thread.
+/// Requests and replies up to this size, in bytes, count against no budget, and are encoded and decoded on their
+/// connection's thread.
 pub const SMALL_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of all larger answers that a member builds or sends; one that is larger by itself is admitted alone.
+/// Total bytes of large replies that a member builds or sends at once. A reply above the budget is admitted alone.
 pub const ANSWER_BUDGET_BYTES: u64 = 256 * 1024 * 1024;
-/// Size of the pieces in which such an answer goes to the transport, in bytes.
+/// Size of the chunks in which a large reply goes to the transport, in bytes.
 pub const ANSWER_PIECE_BYTES: usize = 128 * 1024;
-/// Such an answer is given up when its client has taken no piece for so long.
+/// A large reply is abandoned when its client reads no chunk for this long.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
-/// Ranges that are read in pages of which a member remembers how many keys remain.
+/// Paginated ranges for which a member caches the number of remaining keys.
 pub const PAGED_RANGES_KEPT: usize = 64;
 /// Threads for connections.
 pub const CONNECTION_THREADS_MAX: usize = 256;
-/// Keys that our own client asks for at once.
+/// Keys per page in the range requests of Cairn's client.
 pub const RANGE_PAGE_KEYS: i64 = 1_000;
 
 /// Largest batch of commands that becomes one log entry, in bytes; a single larger command goes alone.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Most commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 4_096;
-/// Entries that are not committed yet, beyond which a leader gathers commands until they fill a quarter of an entry.
+/// Uncommitted entries beyond which the leader holds commands back until they fill a quarter of an entry.
 pub const SMALL_ENTRIES_IN_FLIGHT_MAX: u64 = 2;
 /// Largest log entry that is accepted from a peer or from disk, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Entries in one append message, in bytes (raft-rs sends at least one entry).
 pub const APPEND_BYTES_MAX: u64 = 1024 * 1024;
-/// Append messages under way to one follower before an answer.
+/// Unacknowledged append messages in flight to one follower.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
 /// Entries proposed but not committed, in bytes; above it proposals are refused as exhausted.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -66,8 +68,8 @@ pub const TAIL_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Largest gRPC message that any service takes, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Largest answer of a member about keys that is taken, in bytes: as much as etcd's own clients take, for all keys may be asked for at
-/// once, and what was done is not to be called undone because the answer is long.
+/// Largest key-value reply that a client accepts, in bytes, as with etcd's clients. A request may read all keys, and an
+/// applied command must not appear to fail because its reply is large.
 pub const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 /// Most Raft messages in one frame of a peer stream.
 pub const FRAME_MESSAGES_MAX: usize = 64;
@@ -79,29 +81,31 @@ pub const INBOX_FRAMES_MAX: usize = 1_024;
 pub const INBOX_REQUESTS_MAX: usize = 16_384;
 /// Proposals accepted and not yet answered; more are refused as exhausted.
 pub const PROPOSALS_PENDING_MAX: usize = 65_536;
-/// Calls under way at once with commands that a client sends, or a follower passes on; more commands wait, and share the next.
+/// Concurrent calls in which a client sends, or a follower forwards, commands. Further commands queue and share the
+/// next call.
 pub const BATCHER_CALLS_MAX: usize = 4;
-/// Most commands in one such call.
+/// Commands in one batched call.
 pub const BATCHER_ITEMS_MAX: usize = 1_024;
-/// Commands that wait for one; more are refused as exhausted.
+/// Commands queued in a batcher; more are refused as exhausted.
 pub const BATCHER_WAITING_MAX: usize = 16_384;
-/// Threads on which questions are looked up whose answer may take long.
+/// Threads for slow queries.
 pub const READERS: usize = 4;
-/// Such questions that are looked up or wait; one more is refused as exhausted.
+/// Slow queries that are running or queued; more are refused as exhausted.
 pub const QUERIES_WAITING_MAX: usize = 1_024;
 /// Reads accepted and not yet answered; more are refused as exhausted.
 pub const READS_PENDING_MAX: usize = 65_536;
-/// Reads of old entries under way at once; more are asked for when one has ended.
+/// Concurrent reads of old log entries; further ones are requested when one finishes.
 pub const FETCHES_MAX: usize = 2 * MEMBERS_MAX;
-/// Write jobs the log's owner may have outstanding.
+/// Outstanding write jobs of the log thread.
 pub const LOG_JOBS_MAX: usize = 1_024;
-/// Apply jobs the state's owner may have outstanding.
+/// Outstanding apply jobs of the state machine's thread.
 pub const APPLY_JOBS_MAX: usize = 64;
 
-/// Bytes of committed entries that wait for the state's owner; then nothing more is taken, and nothing said.
+/// Bytes of committed entries queued for the state machine. At the limit, the Raft manager takes no more effects from
+/// the core, and so sends no messages.
 pub const BACKLOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Bytes of the answers to entries that are applied at once; after an entry with which there are more, they are taken before the next.
+/// Bytes of replies in one apply batch. The batch ends after the entry that exceeds this.
 pub const ANSWERS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Entries that a learner may lack and still count as caught up.
 pub(crate) const CAUGHT_UP_WITHIN: u64 = 100;
@@ -113,15 +117,15 @@ pub const CHECKPOINT_BYTES_MAX: u64 = 2 * 1024 * 1024;
 pub const LOG_ENTRIES_KEPT: u64 = 20_000;
 /// Bytes of applied log entries kept for members that are behind.
 pub const LOG_BYTES_KEPT: u64 = 64 * 1024 * 1024;
-/// Size of a snapshot's chunk; the last row of one may make it larger by as much as a row can be.
+/// Size of a snapshot chunk, in bytes. A chunk may exceed it by one row.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
-/// Rows that may be changed while the state is written anew, between one step and the next.
+/// Rows that may change during defragmentation before they are copied again; more abort it.
 pub const DEFRAGMENT_CHANGES_MAX: usize = 1_000_000;
-/// How often what was changed meanwhile is copied, before the owner of the state copies the rest, however much it is.
+/// Catch-up rounds of a defragmentation. After them, the state machine's thread copies all remaining changes.
 pub const DEFRAGMENT_ROUNDS_MAX: u32 = 10;
-/// Jobs the owner of snapshots may have outstanding.
+/// Outstanding jobs of the snapshot thread.
 pub const SNAPSHOT_JOBS_MAX: usize = 64;
-/// Attempts that may have been assigned since a copy of the state was made from which a new cluster begins.
+/// Fencing tokens that a restored cluster skips: a bound on the attempts assigned since its state was copied.
 pub const TOKENS_BEYOND_A_COPY: u64 = 1 << 32;
 /// Revisions that a restored cluster may skip: far more than any cluster writes after its backup, and few enough for thousands of
 /// restores one after the other.
@@ -134,64 +138,64 @@ pub(crate) const ETCD_NODE_BYTES_MAX: u64 = 128 << 20;
 pub(crate) const RANGE_STREAM_KEYS_MAX: i64 = 4_096;
 /// Bytes of one such message, unless it has a single key.
 pub(crate) const RANGE_STREAM_PAGE_BYTES: usize = 1 << 20;
-/// How long a machine may take to get over what keeps it from starting an attempt, before that is given back.
+/// How long a worker retries a failing launch before it gives the attempt back.
 pub const LAUNCH_PATIENCE: Duration = Duration::from_secs(3);
-/// How long after there was no room for a snapshot is looked again.
+/// Pause before a snapshot is retried after a lack of disk space.
 pub const SNAPSHOT_PAUSE: Duration = Duration::from_secs(2);
-/// How long the next chunk of a snapshot may take to come, or to be asked for.
+/// Timeout for the next snapshot chunk to arrive, or to be requested.
 pub const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a snapshot is kept of which nobody asks for a chunk: it spares making another.
+/// How long an idle snapshot is kept for reuse.
 pub const SNAPSHOT_KEPT: Duration = Duration::from_secs(120);
-/// How often a snapshot is announced to a member that has not said that it is installed.
+/// How often a snapshot is announced to a member that has not confirmed its installation.
 pub const ANNOUNCE_PERIOD: Duration = Duration::from_secs(1);
-/// Attempts in a row to go on with a snapshot's body that give nothing, before it is given up.
+/// Consecutive attempts to resume a snapshot download without progress before it is abandoned.
 pub const SNAPSHOT_ATTEMPTS_MAX: u32 = 5;
-/// How often a member may begin anew with the same snapshot, before another is made: that one is not what it should be.
+/// Restarts of one member's download after which the snapshot is presumed damaged, and a new one is made.
 pub const SNAPSHOT_BEGINNINGS_MAX: u32 = 3;
-/// Free space below which nothing that grows is taken any more, where nothing else is configured.
+/// Default free space, in bytes, below which commands that grow the state are refused.
 pub const FREE_SPACE_FLOOR: u64 = 256 * 1024 * 1024;
-/// Space set aside at the start, and given up when free space falls below half of the floor: what is under way, and
-/// compaction, can still be written.
+/// Disk space reserved at start-up, in bytes. It is released when free space falls below half the floor, so that
+/// in-flight writes and compaction can finish.
 pub const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
-/// How often free space is looked at.
+/// How often free space is checked.
 pub const SPACE_PERIOD: Duration = Duration::from_secs(1);
 /// Memory redb may use to cache the state, in bytes (its own default is 1 GiB).
 pub const STATE_CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Watches of keys on one stream.
 pub const KEY_WATCHES_MAX: usize = 10_000;
-/// Streams on which a member tells of changes of keys; one more is refused.
+/// Key watch streams on one member; more are refused.
 pub const KEY_STREAMS_MAX: usize = 20_000;
-/// Changes of keys in one answer, after which the next revision waits for the next answer.
+/// Events in one watch response, after which further revisions go into the next response.
 pub const EVENTS_MAX: usize = 1_000;
 /// Bytes of changes that are read at once for watches, unless one revision has more.
 pub const EVENTS_BYTES_MAX: usize = SMALL_BYTES_MAX;
-/// Size of the pieces in which a large answer is sent to who takes it in pieces.
+/// Fragment size of a large watch response, in bytes, for clients that accept fragments.
 pub const FRAGMENT_BYTES_MAX: usize = 1536 * 1024;
 /// Time between progress notifications of an idle watch that asked for them (etcd's default, too).
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
-/// The least that a member can be told to leave between them (etcd's bound, too).
+/// Shortest configurable interval of progress notifications (etcd's bound, too).
 pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The most.
+/// Longest configurable interval of progress notifications.
 pub const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Versions that one command sweeps away after a compaction, at most.
+/// Compacted versions that one sweep command deletes.
 pub const SWEEP_ROWS_MAX: usize = 1_000;
-/// Bytes of versions after which such a command ends, from format 6 on.
+/// Bytes of versions after which a sweep command ends, from format 6 on.
 pub const SWEEP_BYTES_MAX: u64 = 512 * 1024;
-/// Such commands under way at once: as much is to go as may come.
+/// Sweep commands in flight, so that sweeping keeps up with writes.
 pub const SWEEPS_AT_ONCE: usize = 4;
-/// Keys that it looks at for that.
+/// Keys that one sweep command visits.
 pub const SWEEP_KEYS_MAX: usize = 20_000;
-/// Backups that a member gives at once; one more is refused.
+/// Backups that a member streams at once; more are refused.
 pub const BACKUPS_MAX: usize = 4;
-/// Shortest time that a lease on keys lasts: one that is to be shorter is lengthened (as etcd does).
+/// Shortest TTL of a lease on keys. A shorter one is raised to this, as in etcd.
 pub const LEASE_TTL_MIN: Duration = Duration::from_secs(2);
-/// Longest time that one can last (etcd's bound, too).
+/// Longest TTL of a lease on keys (etcd's bound, too).
 pub const LEASE_TTL_MAX: Duration = Duration::from_secs(9_000_000_000);
 /// Leases on keys; granting one more is refused.
 pub const LEASES_MAX: u64 = 1_000_000;
-/// How much is left of every lease on keys, if it lasts that long at all, when a term begins: who keeps it alive has to find the
-/// new leader first.
+/// Grace period of a lease on keys at the start of a term, capped by its TTL. Its holder needs time to find the new
+/// leader.
 pub const LEASE_GRACE: Duration = Duration::from_secs(10);
 /// The longest reserve that a renewal commits beyond a lease's TTL.
 pub(crate) const LEASE_RESERVE_MAX: Duration = Duration::from_secs(60);
@@ -199,9 +203,9 @@ pub(crate) const LEASE_RESERVE_MAX: Duration = Duration::from_secs(60);
 pub(crate) const RENEWALS_KEPT: usize = 100_000;
 /// Leases on keys ended by one expiry command.
 pub const EXPIRE_LEASES_MAX: usize = 1_000;
-/// Messages of a stream that keeps leases alive which are carried out at once; the next one waits.
+/// Requests of one keep-alive stream that are processed concurrently; further ones wait.
 pub const KEEP_ALIVES_MAX: usize = 256;
-/// Bytes that keys and their history may take where nothing else is said (etcd's default, too).
+/// Default quota for keys and their history, in bytes (etcd's default, too).
 pub const KEYS_QUOTA: u64 = 2 * 1024 * 1024 * 1024;
 /// Users.
 pub const USERS_MAX: usize = 1_000;
@@ -209,19 +213,19 @@ pub const USERS_MAX: usize = 1_000;
 pub const ROLES_MAX: usize = 1_000;
 /// Roles that a user has.
 pub const ROLES_OF_USER_MAX: usize = 100;
-/// Ranges of keys that a role says something of.
+/// Key range permissions of a role.
 pub const PERMISSIONS_MAX: usize = 200;
-/// Bytes that all of these ranges take.
+/// Total bytes of a role's permissions.
 pub const PERMISSIONS_BYTES_MAX: usize = 256 * 1024;
 /// Length of the name of a user or a role, in bytes.
 pub const AUTH_NAME_BYTES_MAX: usize = 256;
 /// Length of a password, in bytes.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
-/// How often a password is mixed before it is kept: what a guess costs.
+/// PBKDF2 iterations for a stored password, which set the cost of a guess.
 pub const PASSWORD_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
-/// Passwords that wait to be looked at; one more is refused.
+/// Passwords queued for hashing; more are refused.
 pub const PASSWORDS_WAITING_MAX: usize = 1_024;
-/// Cluster time for which a user's token is good.
+/// Lifetime of a login token, in cluster time.
 pub const USER_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Namespaces.
 pub(crate) const NAMESPACES_MAX: usize = 256;
@@ -245,31 +249,31 @@ pub(crate) const AUDIT_TEXT_BYTES_MAX: usize = 300;
 pub const SESSIONS_MAX: u64 = 100_000;
 /// Replies a session keeps above the client's acknowledged sequence; a client that runs further ahead is refused.
 pub const SESSION_WINDOW_MAX: u64 = 1_024;
-/// Longest answer that a session keeps, in bytes; of a longer one it keeps that what was asked for was done.
+/// Largest reply that a session caches, in bytes. For a larger one, it only records that the command was applied.
 pub const SESSION_ANSWER_BYTES_MAX: usize = COMMAND_BYTES_MAX;
-/// Bytes of all the answers that a session keeps; then it keeps of each one more that what was asked for was done.
+/// Total bytes of a session's cached replies. Beyond it, the session only records that each command was applied.
 pub const SESSION_ANSWERS_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Cluster time after which an idle session expires.
 pub const SESSION_TTL: Duration = Duration::from_secs(60);
 /// Sessions ended by one expiry command.
 pub const EXPIRE_SESSIONS_MAX: usize = 1_000;
-/// Tasks that are not ended; one more is refused.
+/// Live tasks; more are refused.
 pub const TASKS_LIVE_MAX: u64 = 250_000;
 /// Live tasks that the state machine admits before format 7.
 pub(crate) const TASKS_LIVE_MAX_RELEASED: u64 = 10_000;
-/// Ended tasks that are remembered; then the first that ended is forgotten.
+/// Ended tasks that are kept. Beyond it, the earliest to end is deleted.
 pub const TASKS_ENDED_KEPT: u64 = 10_000;
 /// Attempts of a task that are remembered.
 pub const ATTEMPTS_KEPT: usize = 8;
 /// Most retries of a task.
 pub const TASK_RETRIES_MAX: u32 = 1_000;
-/// How often a task may be lost, with its worker or because that could not start it, before it is given up.
+/// How often a task may be lost, through a worker failure or a failed launch, before it is abandoned.
 pub const TASK_LOSSES_MAX: u32 = 10;
-/// What ran for so long before it was lost has not been lost before, as far as that counts.
+/// An attempt that ran this long before it was lost resets the task's count of earlier losses.
 pub const TASK_LOSSES_APART: Duration = Duration::from_secs(600);
 /// Size of a task's specification, in bytes.
 pub const TASK_SPEC_BYTES_MAX: usize = 64 * 1024;
-/// Words of a task's command and variables of its environment, together: decoded, each takes more than it has bytes.
+/// Arguments and environment variables of a task, together. Each takes more memory decoded than encoded.
 pub const TASK_WORDS_MAX: usize = 4_096;
 /// Length of a task's name, in bytes.
 pub const TASK_NAME_BYTES_MAX: usize = 63;
@@ -277,15 +281,15 @@ pub const TASK_NAME_BYTES_MAX: usize = 63;
 pub const FEATURE_BYTES_MAX: usize = 63;
 /// Features of a worker, or wanted by a task.
 pub const FEATURES_MAX: usize = 64;
-/// Tasks that one page of a list has at most.
+/// Tasks in one page of a list.
 pub const TASKS_PAGE_MAX: usize = 100;
-/// What is said of an attempt's end, in bytes.
+/// Length of an attempt's exit message, in bytes.
 pub const EXIT_MESSAGE_BYTES_MAX: usize = 1024;
 /// Longest timeout of a task.
 pub const TASK_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Longest time between the signal that asks a task to end and the one that kills it.
+/// Longest grace period between a task's stop signal and its kill.
 pub const KILL_GRACE_MAX: Duration = Duration::from_secs(600);
-/// That time where none is given.
+/// Default grace period between a task's stop signal and its kill.
 pub const KILL_GRACE: Duration = Duration::from_secs(5);
 /// Pause before a failed task is tried again; doubled with each failure up to the maximum.
 pub const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -294,30 +298,29 @@ pub const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A worker's lease, counted from the sending of its renewal by the worker's clock: when it ends, the worker's tasks
 /// have been killed.
 pub const WORKER_LEASE: Duration = Duration::from_secs(10);
-/// Cluster time by which the lease is over for the leader, too: more than clocks drift apart within a lease.
+/// Extra cluster time before the leader expires a worker's lease. It exceeds the clock drift within one lease.
 pub const WORKER_LEASE_MARGIN: Duration = Duration::from_secs(1);
-/// By how many millionths a clock may run fast or slow for leases to hold: the slowest worker's has ended before the fastest
-/// leader's is over.
+/// Clock drift that leases tolerate, in parts per million. Within it, a lease ends on the slowest worker before it
+/// expires on the fastest leader.
 pub const CLOCK_DRIFT_PPM_MAX: u64 = 45_000;
 const _: () = {
     let (lease, over) =
         (WORKER_LEASE.as_millis() as u64, (WORKER_LEASE.as_millis() + WORKER_LEASE_MARGIN.as_millis()) as u64);
     assert!(lease * (1_000_000 + CLOCK_DRIFT_PPM_MAX) <= over * (1_000_000 - CLOCK_DRIFT_PPM_MAX));
 };
-/// How long a worker that stops in order waits for its tasks to end.
+/// How long a worker waits for its tasks to end during a graceful shutdown.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long what a worker runs waits for the worker's next life, if it is to.
+/// How long tasks keep running while their worker restarts, if it is configured to keep them.
 pub const KEPT_LEASE: Duration = Duration::from_secs(300);
 /// How often a worker renews its lease.
 pub const WORKER_RENEWAL: Duration = Duration::from_millis(2_500);
 /// How often a draining worker checks whether its tasks have ended.
 pub const WORKER_PAUSE: Duration = Duration::from_millis(20);
-/// Longest pause between two looks of a worker at what it should run, and at what runs; ten times that while it has
-/// nothing.
+/// Longest pause between a worker's reconciliations of desired and running attempts; ten times that while it is idle.
 pub const WORKER_PERIOD: Duration = Duration::from_millis(100);
-/// Jobs the owner of a worker's processes may have outstanding.
+/// Outstanding jobs of the thread that manages a worker's processes.
 pub const WORKER_JOBS_MAX: usize = 64;
-/// Ended attempts whose output a worker keeps: so many that ended well, and as many others.
+/// Ended attempts whose output a worker keeps: this many successful ones, and as many others.
 pub const OUTPUTS_KEPT: usize = 200;
 /// Output of all ended attempts that a worker keeps, in bytes.
 pub const OUTPUTS_BYTES_KEPT: u64 = 2 * 1024 * 1024 * 1024;
@@ -325,13 +328,13 @@ pub const OUTPUTS_BYTES_KEPT: u64 = 2 * 1024 * 1024 * 1024;
 pub const OUTPUT_BYTES_KEPT: u64 = 16 * 1024 * 1024;
 /// Size of a piece of output, in bytes.
 pub const OUTPUT_PIECE_BYTES: usize = 64 * 1024;
-/// Time between the signal to end and the one that kills when a lease ends; the kill comes before the end.
+/// Grace period between the stop signal and the kill when a lease runs out. The kill precedes the lease's end.
 pub const LEASE_KILL_GRACE: Duration = Duration::from_secs(1);
 /// Tasks placed by one command before format 7.
 pub const ASSIGN_TASKS_MAX: usize = 256;
 /// Assignments, claims, victims and releases after which the scheduler ends a round. Its last group may add more.
 pub(crate) const ROUND_DECISIONS_MAX: usize = 1_024;
-/// Priorities are from minus this to this.
+/// Largest absolute value of a priority.
 pub(crate) const PRIORITY_MAX: u32 = 100;
 /// The weight of a preference or a soft affinity.
 pub(crate) const WEIGHT_MAX: u32 = 100;
@@ -341,7 +344,7 @@ pub(crate) const PLACEMENT_RULES_MAX: usize = 16;
 pub(crate) const LABEL_VALUES_MAX: usize = 64;
 /// Counted resources of a worker or a task.
 pub(crate) const COUNTED_KINDS_MAX: usize = 8;
-/// Units of one of them.
+/// Units of one counted resource.
 pub(crate) const COUNTED_UNITS_MAX: u32 = 1_024;
 /// Tasks of an all-or-nothing group.
 pub(crate) const GROUP_TASKS_MAX: u32 = INSTANCES_MAX;
@@ -371,47 +374,47 @@ pub(crate) const OVERCOMMIT_MAX: u64 = 100_000;
 pub const INPUT_BYTES_MAX: usize = 1024 * 1024;
 /// Standard input of all tasks that have not ended, in bytes.
 pub const INPUTS_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Length of a key under which a task is submitted once, in bytes.
+/// Length of a task submission's idempotency key, in bytes.
 pub const ONCE_KEY_BYTES_MAX: usize = 255;
-/// How long it is remembered what was submitted under a key.
+/// How long a task submission's idempotency key is kept.
 pub const ONCE_KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// Such keys; with more, the oldest is forgotten.
+/// Idempotency keys of task submissions. Beyond it, the oldest is deleted.
 pub const ONCE_KEYS_MAX: usize = 10_000;
 /// Jobs; one more is refused.
 pub const JOBS_MAX: u64 = 1_000;
-/// Length of the name of a job or a step, in bytes: that of a label of DNS.
+/// Length of the name of a job or a step, in bytes: the limit of a DNS label.
 pub const JOB_NAME_BYTES_MAX: usize = 63;
 /// Steps of a job.
 pub const JOB_STEPS_MAX: usize = 32;
 /// Size of a job's specification, in bytes.
 pub const JOB_SPEC_BYTES_MAX: usize = 256 * 1024;
-/// Specifications of a job that are remembered.
+/// Versions of a job's specification that are kept.
 pub const JOB_VERSIONS_KEPT: u64 = 10;
-/// Runs of a job that are remembered, with their tasks; with as many under way, no other begins.
+/// Runs of a job that are kept, with their tasks. Also the limit on its concurrent runs.
 pub const JOB_RUNS_KEPT: u64 = 100;
-/// A moment of a schedule that was missed is made up for if it is no older.
+/// Greatest age of a missed scheduled time that still gets a run.
 pub const MISSED_MOMENT_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// A moment counts as missed if it was so long ago when a leader saw it.
+/// A scheduled time counts as missed if it is older than this when the leader sees it.
 pub const MISSED_MOMENT_MIN: Duration = Duration::from_secs(60);
 /// Instances of a service.
 pub const INSTANCES_MAX: u32 = 500;
 /// Ports of a task, and secrets.
 pub const PORTS_MAX: usize = 16;
-/// Instances in one place of a service that have ended and are remembered.
+/// Ended instances that are kept for each place of a service.
 pub const INSTANCES_KEPT: usize = 3;
 /// A worker that has not renewed its lease for so long is silent: its instances are replaced.
 pub const WORKER_SILENCE: Duration = Duration::from_secs(6);
-/// After so long without a leader nothing is replaced for a while: workers come back one by one.
+/// Time without a leader that counts as an outage. Replacements pause after one, because workers return one by one.
 pub const OUTAGE_MIN: Duration = Duration::from_secs(10);
-/// That while, in cluster time.
+/// How long replacements pause after an outage, in cluster time.
 pub const OUTAGE_PATIENCE: Duration = Duration::from_secs(60);
 /// How long workers have to reconnect after such an outage before their instances lose their addresses.
 pub(crate) const OUTAGE_RECONNECT: Duration = Duration::from_secs(8);
-/// How long an instance of a service goes on after its worker has last heard from the cluster.
+/// How long a service instance keeps running after its worker's last contact with the cluster.
 pub const SERVICE_LASTS: Duration = Duration::from_secs(24 * 3_600);
-/// How long a node that is stopped, and leaves services running, is waited for.
+/// How long the cluster waits for a stopped node that left its services running.
 pub const WORKER_AWAY: Duration = Duration::from_secs(300);
-/// Between taking an instance's address away and asking it to end.
+/// Pause between withdrawing an instance's address and stopping the instance.
 pub const RETIRE_PAUSE: Duration = Duration::from_secs(10);
 /// How long the watchdog of a stopped node may not report before the node's instances count as silent.
 pub(crate) const WATCHDOG_SILENCE: Duration = Duration::from_secs(10);
@@ -429,9 +432,9 @@ pub(crate) const VOLUME_NAMES_MAX: usize = 8;
 pub(crate) const SERVICE_VOLUMES_MAX: usize = 10_000;
 /// Templates of a task.
 pub(crate) const TEMPLATES_MAX: usize = 16;
-/// Bytes of all of them.
+/// Total bytes of a task's templates.
 pub(crate) const TEMPLATES_BYTES_MAX: usize = 64 * 1024;
-/// Keys and services that they read.
+/// Keys and services that a task's templates read.
 pub(crate) const TEMPLATE_INPUTS_MAX: usize = 64;
 /// Bytes of those keys' values, and of one rendered file.
 pub(crate) const RENDERED_BYTES_MAX: usize = 1024 * 1024;
@@ -443,25 +446,25 @@ pub(crate) const EXEC_PIECE_BYTES: usize = 32 * 1024;
 pub(crate) const PAST_SPANS_MAX: usize = 16;
 /// How long an update may make no progress by default before the job rolls back.
 pub const UPDATE_PATIENCE: Duration = Duration::from_secs(300);
-/// How often it may fail before that.
+/// Failures of a new instance after which an update counts as failed.
 pub const UPDATE_FAILURES: u32 = 3;
-/// After so long in good health, earlier failures of an instance do not count.
+/// An instance that stays healthy this long has its earlier failures discounted.
 pub const FAILURES_APART: Duration = Duration::from_secs(600);
 /// The least memory that a task may be limited to, in bytes.
 pub const MEMORY_MAX_MIN: u64 = 1 << 20;
-/// Processors of a virtual machine.
+/// Virtual CPUs of a VM.
 pub const GUEST_CPUS_MAX: u32 = 256;
 /// The least memory of a virtual machine, in bytes.
 pub const GUEST_MEMORY_MIN: u64 = 32 << 20;
 /// What the emulator needs besides the guest's memory, in bytes.
 pub const EMULATOR_BYTES: u64 = 128 << 20;
-/// Between asking a virtual machine to power off and cutting it off.
+/// Grace period between a VM's shutdown request and its forced power-off.
 pub const POWER_OFF_GRACE: Duration = Duration::from_secs(60);
-/// Size of a file that virtual machines are made from, and of a disk, in bytes.
+/// Size of a VM's image or kernel, and of a disk, in bytes.
 pub const FILE_BYTES_MAX: u64 = 1 << 40;
-/// Files that nothing uses are kept up to so many bytes, those that were used last.
+/// Bytes of unused blobs that are cached. The least recently used are evicted first.
 pub const FILES_BYTES_KEPT: u64 = 20 << 30;
-/// Size of a piece in which they are sent, in bytes.
+/// Chunk size of blob transfers, in bytes.
 pub const FILE_PIECE_BYTES: usize = 512 * 1024;
 /// How long a blob or a prepared package is safe from eviction after its last use.
 pub(crate) const CACHE_GRACE: Duration = Duration::from_secs(300);
@@ -529,9 +532,9 @@ pub(crate) const NETWORK_MTU: u16 = 1_450;
 pub(crate) const RELAYED_CONNECTIONS_MAX: usize = 256;
 /// Changes of health that one command reports.
 pub const HEALTH_CHANGES_MAX: usize = 256;
-/// Shortest pause between two such commands of a worker.
+/// Shortest pause between a worker's health reports.
 pub const HEALTH_PERIOD: Duration = Duration::from_secs(1);
-/// What is said of a check that failed, in bytes.
+/// Length of a failed health check's message, in bytes.
 pub const TROUBLE_BYTES_MAX: usize = 200;
 /// Length of a workflow's name, and of a step's and a signal's, in bytes.
 pub const WORKFLOW_NAME_BYTES_MAX: usize = 100;
@@ -539,7 +542,7 @@ pub const WORKFLOW_NAME_BYTES_MAX: usize = 100;
 pub const RUN_ID_BYTES_MAX: usize = 255;
 /// Input and result of a run, result of a step, and value of a signal, in bytes.
 pub const RUN_VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// What is said of a step that failed, or of why a run is stuck, in bytes.
+/// Length of the error message of a failed step or a stuck run, in bytes.
 pub const RUN_ERROR_BYTES_MAX: usize = 4 * 1024;
 /// Entries of a run's journal.
 pub const RUN_ENTRIES_MAX: u64 = 10_000;
@@ -557,7 +560,7 @@ pub(crate) const RUN_KEPT_MIN: Duration = Duration::from_secs(10);
 pub(crate) const RUN_KEPT_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 /// Bytes of all journals. Ended runs are deleted from nine tenths on; at the bound, new runs and signals are refused.
 pub const RUNS_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
-/// Sleeps of a run that are not over.
+/// Pending timers of a run.
 pub const RUN_TIMERS_MAX: usize = 1_000;
 /// Child runs that a run waits for; the same for its tasks, and for the failing steps whose attempts are stored.
 pub const RUN_CHILDREN_MAX: usize = 1_000;
@@ -575,21 +578,21 @@ pub const HOST_SERVES_MAX: usize = 1_000;
 pub const WORKFLOWS_MAX: u64 = 10_000;
 /// A host's lease, in cluster time.
 pub const HOST_LEASE: Duration = Duration::from_secs(5);
-/// How often a host renews it.
+/// How often a workflow host renews its lease.
 pub const HOST_RENEWAL: Duration = Duration::from_secs(1);
-/// Runs that one command gives to hosts, wakes or forgets.
+/// Runs that one command assigns to hosts, wakes or deletes.
 pub const TURN_RUNS_MAX: usize = 1_000;
-/// Entries of journals that one command forgets.
+/// Journal entries that one command deletes.
 pub const TURN_ENTRIES_MAX: u64 = 10_000;
 /// Bytes of journals in one answer, unless a single entry is longer.
 pub const RUN_PAGE_BYTES: usize = 1024 * 1024;
-/// Runs that a host is told of in one message.
+/// Changed runs in one message to a workflow host.
 pub const RUN_NEWS_MAX: usize = 256;
-/// Runs of a host of which a member remembers how much it has sent.
+/// Runs per workflow host for which a member tracks how much of the journal it has sent.
 pub const RUNS_FOLLOWED_MAX: usize = 10_000;
 /// Runs in one page of an answer.
 pub const RUNS_PAGE_MAX: usize = 100;
-/// Runs that are cancelled with one that waits for them, directly or not, in one command.
+/// Runs that one command cancels along with a run that awaits them, directly or indirectly.
 pub const CANCEL_RUNS_MAX: usize = 10_000;
 /// Records in one command.
 pub const RUN_RECORDS_MAX: usize = 1_000;
@@ -599,7 +602,7 @@ pub const OBJECT_KEY_BYTES_MAX: usize = 200;
 pub const STATE_NAME_BYTES_MAX: usize = 1_024;
 /// Values and promises of one object.
 pub const OBJECT_ENTRIES_MAX: u64 = 10_000;
-/// Their bytes.
+/// Total bytes of one object's values and promises.
 pub const OBJECT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The bytes of all objects.
 pub const OBJECTS_BYTES_MAX: u64 = 8 * 1024 * 1024 * 1024;
@@ -617,7 +620,7 @@ pub const RESULTS_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 pub const WAITERS_MAX: usize = 128;
 /// How long a call waits for its object before it looks for a cycle.
 pub const CYCLE_GRACE: Duration = Duration::from_secs(2);
-/// The runs that it looks at.
+/// Runs that one search for a cycle visits.
 pub const CYCLE_RUNS_MAX: usize = 64;
 /// Deployments.
 pub const DEPLOYMENTS_MAX: u32 = 1_000;
@@ -625,9 +628,9 @@ pub const DEPLOYMENTS_MAX: u32 = 1_000;
 pub const JOB_DEPLOYMENTS_MAX: usize = 8;
 /// Names of deployments' services. One counts while a deployment has it, and then for as long as it has state or runs.
 pub const SERVICE_NAMES_MAX: u64 = 10_000;
-/// The live calls with which a deployment's service gets no further one, while the cluster has nearly all that it may.
+/// Live calls at which a deployment's service is refused further ones, while the cluster is near its own limit.
 pub const SERVICE_SHARE_CALLS: u64 = 1_000;
-/// The same for the bytes of their journals.
+/// Journal bytes at which a deployment's service is refused further calls, while the cluster is near its own limit.
 pub const SERVICE_SHARE_BYTES: u64 = 2 * 1024 * 1024;
 /// Services of one deployment, and objects of one workflow host.
 pub const DEPLOYMENT_SERVICES_MAX: usize = 256;
@@ -647,7 +650,7 @@ pub const DEPLOYMENT_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 pub const INGRESS_REQUESTS_MAX: usize = 10_000;
 /// The bytes of their bodies that are not committed yet.
 pub const INGRESS_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Where a count of runs ends.
+/// Counts of runs are capped at this.
 pub const COUNTED_MAX: usize = 10_000;
 /// Events that are remembered.
 pub const EVENTS_KEPT: u64 = 10_000;
@@ -657,30 +660,30 @@ pub const JOB_EVENTS_KEPT: usize = 100;
 pub(crate) const FAILURE_EVENTS_MAX: u64 = 10;
 /// Events, jobs or runs in one page of an answer.
 pub const JOBS_PAGE_MAX: usize = 100;
-/// The format of the state that every cluster begins with, and of who says nothing of formats.
+/// The initial state format of every cluster. It is also assumed for a node that reports no format.
 pub const FORMAT_FIRST: u32 = 1;
 /// Members of a cluster that keep its state, learners included.
 pub const MEMBERS_MAX: usize = 32;
 /// Members of a cluster that only run tasks.
 pub const WORKERS_MAX: usize = 10_000;
-/// Streams on which a server may be telling workers what the state wants of them; one more is refused.
+/// Worker streams on one server; more are refused.
 pub const WATCHES_MAX: usize = 2 * WORKERS_MAX;
-/// How often a worker without state asks its server for a look that is up to date.
+/// How often a worker-only node asks its server for an up-to-date view.
 pub const WATCH_PERIOD: Duration = Duration::from_millis(500);
-/// The longest period that a large cluster sets instead. The question before each renewal comes sooner.
+/// The longest polling period that a large cluster sets instead. The poll before each renewal comes sooner.
 pub(crate) const WATCH_PERIOD_MAX: Duration = Duration::from_secs(3);
-/// How long a server may take to answer that, or to take a stream, before the worker goes to another.
+/// How long a server may take to answer a poll or accept a stream before the worker fails over to another.
 pub const WATCH_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a server keeps a stream on which nothing is asked.
+/// Idle timeout after which a server closes a worker stream.
 pub const WATCH_SILENCE: Duration = Duration::from_secs(6);
 /// How often the keys that a worker's tasks read are checked, at most, while the state changes.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(50);
-/// How long one server may take with a command of a worker without state before the next is asked.
+/// How long a worker-only node waits for one server's reply to a command before it tries the next.
 pub const WORKER_ATTEMPT: Duration = Duration::from_secs(1);
 /// Voters that promotion stops at.
 pub const VOTERS_TARGET_MAX: usize = 5;
 
-/// How long a member may know no leader before it ends the streams of those who want one (etcd's default, too).
+/// How long a member may be without a leader before it closes the streams that require one (etcd's default, too).
 pub const NO_LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
 /// How often a member samples its traffic, and measures the round trips to the others.
@@ -695,7 +698,7 @@ pub const SPANS_WAITING_MAX: usize = 8_192;
 pub const LOG_LINES_BYTES_KEPT: usize = 256 * 1024;
 /// Problems in one answer, and series of each kind in `cairn_problem`.
 pub(crate) const PROBLEMS_MAX: usize = 1_000;
-/// The text of one.
+/// Length of a problem's text, in bytes.
 pub(crate) const PROBLEM_BYTES_MAX: usize = 1_000;
 /// Workers whose meters one call reads.
 pub(crate) const METERED_WORKERS_MAX: usize = 100;
@@ -747,7 +750,7 @@ pub const TUPLES_BYTES_MAX: u64 = 512 * 1024 * 1024;
 pub const SPACES_MAX: u64 = 10_000;
 /// Removed tuples that are kept for subscribers.
 pub const TUPLES_KEPT: u64 = 10_000;
-/// Bytes of those.
+/// Bytes of the removed tuples that are kept.
 pub const TUPLES_BYTES_KEPT: u64 = 16 * 1024 * 1024;
 /// Longest time to live or hold of a tuple.
 pub const TUPLE_TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -781,7 +784,7 @@ pub const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How long a request waits for its outcome when its caller gave no deadline.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long before its caller gives up a request is answered at the latest; less for one that does not wait that long.
+/// A request is answered at least this long before its caller's deadline. Short deadlines get a smaller margin.
 pub const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 /// Longest deadline that a caller may ask for.
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -789,11 +792,11 @@ pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 pub const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Longest pause before a broken peer stream is opened again.
 pub const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Pause between two looks of the leader's controllers.
+/// Pause between two passes of the leader's controllers.
 pub const CONTROL_PERIOD: Duration = Duration::from_millis(500);
 /// Shortest pause between two sweeps of compacted keys, and between two turns of the runs of workflows.
 pub const SCHEDULE_PAUSE: Duration = Duration::from_millis(20);
-/// How often cluster time goes on, while anything may expire, without anything else happening.
+/// How often an idle leader advances cluster time while anything can expire.
 pub const TIME_PERIOD: Duration = Duration::from_secs(6);
 
 const _: () = {
@@ -801,7 +804,7 @@ const _: () = {
     assert!(REQUEST_BYTES_MAX + 1024 <= COMMAND_BYTES_MAX);
     assert!(BATCH_BYTES_MAX <= ENTRY_BYTES_MAX);
     assert!(COMMAND_BYTES_MAX + 1024 <= ENTRY_BYTES_MAX);
-    // The answer to a put may tell of the value before.
+    // The reply to a put may contain the previous value.
     assert!(
         REQUEST_BYTES_MAX < SESSION_ANSWER_BYTES_MAX && SESSION_ANSWER_BYTES_MAX < SESSION_ANSWERS_BYTES_MAX as usize
     );
@@ -810,7 +813,7 @@ const _: () = {
     assert!(APPEND_BYTES_MAX <= UNCOMMITTED_BYTES_MAX);
     assert!(ELECTION_TIMEOUT_MIN.as_millis() >= 5 * TICK.as_millis());
     assert!(ELECTION_TIMEOUT.as_millis() >= ELECTION_TIMEOUT_MIN.as_millis());
-    // A worker whose server is gone has time to find another, and one more, before its lease ends.
+    // A worker that loses its server has time to try two others before its lease ends.
     let lost = WATCH_PERIOD.as_millis() + 3 * WATCH_PATIENCE.as_millis();
     assert!(lost + WORKER_RENEWAL.as_millis() <= WORKER_LEASE.as_millis());
     assert!(WATCH_SILENCE.as_millis() > 2 * (WATCH_PERIOD.as_millis() + WATCH_PATIENCE.as_millis()));
