@@ -1,4 +1,5 @@
-//! Batches requests: those that arrive during a call share the next one. The first goes at once, so an idle way adds no delay.
+//! Batches requests: those that arrive during a call share the next one. An idle batcher sends immediately, so it adds
+//! no delay.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ impl Claim {
     }
 }
 
-/// Sends requests of one kind to one receiver, many in a call. Copies share the queue; it ends with the last copy.
+/// Sends batches of one kind of request to one receiver. Clones share the queue; the batcher stops when the last one is
+/// dropped.
 pub struct Batcher<T, A> {
     queue: mpsc::Sender<Waiting<T, A>>,
 }
@@ -59,8 +61,8 @@ impl<T, A> Clone for Batcher<T, A> {
 }
 
 impl<T: Send + 'static, A: Send + 'static> Batcher<T, A> {
-    /// `carry` makes one call: it returns the answers in the order of the items, and ends by itself at the latest of their deadlines.
-    /// Items without an answer are lost. `bytes` is the size of an item.
+    /// Starts a batcher. `carry` makes one call: it must return the replies in item order, and time out by the latest
+    /// of the items' deadlines. Items without a reply count as lost. `bytes` returns an item's size.
     pub fn new<C>(spawn: &dyn Spawn, name: &'static str, bytes: fn(&T) -> usize, carry: C) -> Self
     where
         C: Fn(Vec<(T, Monotonic)>) -> BoxFuture<'static, Vec<A>> + Send + Sync + 'static,
@@ -70,7 +72,7 @@ impl<T: Send + 'static, A: Send + 'static> Batcher<T, A> {
         Self { queue }
     }
 
-    /// Sends an item and waits for its answer, unless `moved` ends while the item still waits.
+    /// Sends an item and waits for its reply. Gives up if `moved` resolves while the item is still queued.
     ///
     /// # Errors
     /// See [`Unanswered`].

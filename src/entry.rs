@@ -1,32 +1,32 @@
-//! What passes between the log and the replicated state: committed entries, what comes of them, and how far it is with writing the
-//! state anew.
+//! The types that pass between the log and the state machine: committed entries, their outcomes, and defragmentation
+//! progress.
 
 use bytes::Bytes;
 
 use crate::ids::{Index, Term};
 use crate::time::ClusterTime;
 
-/// A committed entry in the order of the log.
+/// A committed log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Where it stands.
+    /// The entry's position in the log.
     pub index: Index,
-    /// When it was proposed.
+    /// The term in which it was proposed.
     pub term: Term,
-    /// What it says.
+    /// The payload.
     pub body: Body,
 }
 
-/// What an entry says.
+/// An entry's payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// Nothing: a leader's first entry of its term, or a change of membership that Raft turned down.
+    /// A no-op: a leader's first entry of its term, or a membership change that Raft rejected.
     Empty,
-    /// Encoded commands, gathered by a leader at `stamp`.
+    /// Encoded commands, batched by a leader at `stamp`.
     Commands {
         /// The leader's cluster time.
         stamp: ClusterTime,
-        /// What to carry out, in order.
+        /// The commands to apply, in order.
         commands: Vec<Bytes>,
     },
     /// A change of membership.
@@ -38,7 +38,7 @@ pub enum Body {
     },
 }
 
-/// What applying one entry gave.
+/// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The encoded reply of each command, in order.
@@ -47,17 +47,17 @@ pub struct Outcome {
     pub digest: u64,
 }
 
-/// How far it is with writing the state anew, into a file without anything free.
+/// The progress of defragmentation, which copies the state to a new file without free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// There is more to write.
     More,
-    /// All is written but what is changed from now on: the state may go over to it, or has.
+    /// The copy is complete except for later changes. The state machine can switch to it, or has switched.
     Whole,
-    /// Another state took the place of the one that was written, in a file without anything free. What was written is gone.
+    /// Another state, which is already compact, replaced the one being copied. The copy was deleted.
     Replaced,
-    /// More was changed meanwhile than can be kept up with. What was written is gone.
+    /// Rows changed faster than they could be copied. The copy was deleted.
     TooMany,
-    /// It could not be written. What was written is gone.
+    /// Writing failed. The copy was deleted.
     Failed,
 }

@@ -1,4 +1,4 @@
-//! A pool of threads for long work. A thread that answers calls has many of them, so nothing long may run there.
+//! A thread pool for slow work. A connection thread serves many calls, so nothing slow may run there.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -22,7 +22,7 @@ impl io::Worker for Thread {
 
 /// Threads, each of which runs one job at a time.
 pub struct Pool {
-    /// What the jobs are, in the plural: refusals name it.
+    /// A plural noun for the jobs, used in error messages.
     name: &'static str,
     idle: Idle,
     /// One permit for each idle thread.
@@ -58,8 +58,8 @@ impl Pool {
         Self { name, idle: Arc::new(Mutex::new(idle)), free, room }
     }
 
-    /// Runs a job on the next idle thread. A job whose caller has gone does not start; one that runs can ask whether its caller is
-    /// still there.
+    /// Runs a job on the next idle thread. A job that its caller has cancelled does not start; a running job can check
+    /// for cancellation.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if too many jobs wait, `UNAVAILABLE` if this member stops.
@@ -75,7 +75,7 @@ impl Pool {
         let wanted = Wanted::by(&here);
         let job: Job = Box::new(move || {
             let done = wanted.is_wanted().then(|| work(wanted));
-            // Before the answer: its receiver may have the next job.
+            // Free the thread before replying, because the caller may submit its next job immediately.
             drop(lent);
             drop(done.map(|done| answer.send(done)));
         });
@@ -122,7 +122,7 @@ mod tests {
             for number in 0..50 {
                 let count = begun.clone();
                 let work = pool.run(move |_| *count.lock().expect("nobody panics") += 1);
-                // Some before a thread has begun, some when it has.
+                // Some callers time out before their job starts, and some after.
                 let patience = Duration::from_micros(number % 7 * 500);
                 let _ = timeout(patience, work).await;
             }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use prost_reflect::DescriptorPool;
 
-/// What the messages of all these are, for those who learn only while they run what they have to do with.
+/// The descriptors of the compiled messages and services, for run-time reflection.
 pub fn descriptors() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
         let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
@@ -26,17 +26,17 @@ pub use cairn::v1;
 
 impl Eq for v1::Guest {}
 
-/// What etcd's clients call: the data.
+/// The etcd API: key-value pairs and events.
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }
 
-/// What etcd's clients call: users and roles.
+/// The etcd API: users and roles.
 pub mod authpb {
     tonic::include_proto!("authpb");
 }
 
-/// What etcd's clients call: the services.
+/// The etcd API: core services.
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 
@@ -44,17 +44,17 @@ pub mod etcdserverpb {
     pub(crate) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 }
 
-/// What etcd's clients call: locks.
+/// The etcd API: locks.
 pub mod v3lockpb {
     tonic::include_proto!("v3lockpb");
 }
 
-/// What etcd's clients call: elections.
+/// The etcd API: elections.
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// What members say to deployments.
+/// Restate's service protocol, between members and deployments.
 pub(crate) mod restate {
     tonic::include_proto!("restate");
 }
