@@ -51,7 +51,7 @@ impl Access {
         self.token_file.is_some() || std::env::var(TOKEN_VARIABLE).is_ok_and(|token| !token.is_empty())
     }
 
-    /// The tokens in their file.
+    /// Reads the token file, if one is configured.
     pub fn tokens(&self) -> Result<Option<Tokens>, Fault> {
         self.token_file
             .as_ref()
@@ -59,7 +59,7 @@ impl Access {
             .transpose()
     }
 
-    /// The certificates in their files.
+    /// Loads the TLS configuration from its files, if TLS is enabled.
     pub fn tls(&self, server: Option<&ServerTls>) -> Result<Option<Tls>, Fault> {
         let Some(ca) = &self.tls_ca else { return Ok(None) };
         let mut tls = Tls::trusting(&read(ca)?).context(|| format!("use the certificates in {}", ca.display()))?;

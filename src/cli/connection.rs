@@ -85,7 +85,7 @@ impl Connection {
         })
     }
 
-    /// Who it logs in as, for messages.
+    /// The login name, for messages.
     pub fn user_name(&self) -> Option<&str> {
         self.user.as_deref()?.split(':').next()
     }
@@ -104,7 +104,7 @@ impl Connection {
     }
 }
 
-/// A channel whose calls belong to the trace that this program's environment names, if it names one.
+/// Wraps a channel so that its calls carry the trace context from the environment, if there is one.
 fn traced(channel: Channel) -> Channel {
     let context = std::env::var(spans::VARIABLE).ok().and_then(|text| http::HeaderValue::from_str(&text).ok());
     let Some(context) = context else { return channel };
@@ -114,7 +114,7 @@ fn traced(channel: Channel) -> Channel {
     }))
 }
 
-/// The options as the environment has them, without a command line.
+/// Parses the connection options of a program that uses the library, mainly from the environment.
 #[derive(clap::Parser)]
 struct OfEnvironment {
     #[command(flatten)]
@@ -138,7 +138,7 @@ pub(crate) fn of_environment(
     Ok((io, client, options.endpoints))
 }
 
-/// An error of a program's first call, with what its user can do. A program has variables in place of options.
+/// Adds a hint to the error of a program's first call. The hint names environment variables instead of options.
 pub(crate) fn with_hint(error: &str) -> String {
     let hint = super::failure::hint(error).map(|hint| format!(". {hint}")).unwrap_or_default();
     with_variables(&format!("{error}{hint}"))
@@ -161,12 +161,15 @@ pub(crate) fn warn(text: &str) {
 }
 
 impl Host {
-    /// A host of the cluster that the environment names, as it does for the commands of `cairn`: `CAIRN_ENDPOINTS`, `CAIRN_TOKEN`,
-    /// `CAIRN_USER`, and so on, which a job with a `role` has; without any, of the one that `cairn dev` runs. It hands its runs over when the process is asked to stop
-    /// (SIGINT or SIGTERM). Its warnings go to standard error, unless the program has a `tracing` subscriber.
+    /// Creates a workflow host from the same environment variables as the `cairn` commands use: `CAIRN_ENDPOINTS`,
+    /// `CAIRN_TOKEN`, `CAIRN_USER`, and so on. A job with a `role` gets its endpoints and token that way. Without any,
+    /// the host connects to `cairn dev`.
+    ///
+    /// The host hands its runs over on SIGINT or SIGTERM. Its warnings go to standard error, unless the program has a
+    /// `tracing` subscriber.
     ///
     /// # Errors
-    /// A variable makes no sense, or a file that one names cannot be read.
+    /// A variable is invalid, or names a file that cannot be read.
     pub fn connect() -> Result<Self, Fault> {
         let (io, client, _) = of_environment([""; 0])?;
         let label = format!("{} process {}", os::host_name(), std::process::id());

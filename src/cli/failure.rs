@@ -8,7 +8,7 @@ use crate::io::TOKEN_NEEDED;
 pub enum Failure {
     Fault(Fault),
     Client(ClientError),
-    /// Not found, or not done.
+    /// The object was not found, or the operation was refused.
     Refused(String),
     /// The command line is invalid; no request was sent.
     Usage(String),
@@ -43,7 +43,7 @@ impl std::fmt::Display for Failure {
 }
 
 impl Failure {
-    /// Prints the error on standard error and gives the exit status. `needs` follows a denied permission.
+    /// Prints the error to standard error and returns the exit status. `needs` is appended to a permission error.
     pub fn report(&self, needs: &str) -> i32 {
         match self {
             Self::Fault(_) | Self::Refused(_) => tell!("error: {self}"),
@@ -75,7 +75,8 @@ impl Failure {
     }
 }
 
-/// What the user can do when no member could be reached. It goes by the text of the transport's error, which has no code for this.
+/// Suggests a remedy when no member could be reached. It matches the transport error's text, because there is no error
+/// code.
 pub(super) fn hint(text: &str) -> Option<&'static str> {
     const OTHER_AUTHORITY: &str = "The endpoint's certificate is not from the authority in --tls-ca";
     let hints = [
@@ -89,7 +90,7 @@ pub(super) fn hint(text: &str) -> Option<&'static str> {
         ("UnknownIssuer", OTHER_AUTHORITY),
         ("transport error", "The endpoint accepts connections. If it uses TLS, give --tls-ca"),
     ];
-    // This comes from a member that answers: another member is down.
+    // This text comes from a reachable member, which reports that another one is down.
     let answers = text.contains("which cannot be reached");
     if ["no leader is known", "no majority"].iter().any(|sign| text.contains(sign)) {
         return Some("See which members are missing, and what to do: cairn cluster status");

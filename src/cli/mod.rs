@@ -133,7 +133,7 @@ enum Command {
         #[command(subcommand)]
         command: task::TaskCommand,
     },
-    /// Keep services running, and run commands by a schedule or in steps
+    /// Run services, scheduled jobs and multi-step jobs
     #[command(
         after_help = "Examples:\n  cairn job run backup.toml\n  cairn job status backup\n  cairn job logs backup\n  \
         cairn job stop backup\n\nA schedule in backup.toml:\n  name = \"backup\"\n  run = \"0 3 * * *\"\n  timezone = \"Europe/Paris\"\n  \
@@ -174,7 +174,7 @@ enum Command {
         #[command(subcommand)]
         command: volume::VolumeCommand,
     },
-    /// Start and watch durable workflows, which programs serve
+    /// Start and inspect runs of durable workflows
     #[command(
         after_help = "Examples:\n  cairn workflow start orders 4711 '{\"item\":\"tea\"}'\n  cairn workflow status orders/4711\n  \
         cairn workflow signal orders/4711 approved '\"ann\"'\n  cairn workflow result orders/4711\n  cairn workflow list --stuck"
@@ -238,7 +238,7 @@ enum Command {
         #[command(subcommand)]
         command: store::tuple::TupleCommand,
     },
-    /// Show the problems, the members, the workers and the busiest tasks, and keep that current
+    /// Show a live view of the problems, the members, the workers and the busiest tasks
     #[command(
         after_help = "Keys: c and m sort tasks by CPU and by memory; q quits.\n\nExamples:\n  cairn top\n  cairn top --once -o json"
     )]
@@ -417,7 +417,7 @@ enum Command {
     /// Report the instances of a stopped node until it is back; started by the node
     #[command(hide = true)]
     Watchdog(stopped::RunWatchdog),
-    /// Become a command that dies with its parent process; started by `lock`
+    /// Execute a command that is killed when its parent process dies; started by `lock`
     #[command(hide = true)]
     Beside {
         /// Process id of the parent
@@ -434,7 +434,7 @@ fn called_as() -> String {
     program.and_then(|path| path.file_name()?.to_str().map(str::to_owned)).unwrap_or_else(|| "cairn".into())
 }
 
-/// Runs the command line and gives the exit status.
+/// Runs the command line and returns the exit status.
 pub fn main() -> i32 {
     if let Some(status) = shim::run() {
         return status;
@@ -442,7 +442,7 @@ pub fn main() -> i32 {
     let Parsed::<Cli> { cli, needs } = match parse(std::env::args_os()) {
         Ok(parsed) => parsed,
         Err(error) => {
-            // Help and version are no errors; clap knows which stream each belongs to.
+            // clap also returns help and version as errors, and picks the right stream for each.
             let _ = error.print();
             return error.exit_code();
         }
@@ -460,7 +460,7 @@ pub fn main() -> i32 {
             return 1;
         }
     };
-    // What these do goes on, and their exit status is not about what they print.
+    // These commands keep running after a failure to print, which does not determine their exit status.
     let goes_on = matches!(
         cli.command,
         Command::Dev(_)

@@ -1,4 +1,4 @@
-//! What commands print: tables, JSON documents and rows for scripts.
+//! Output formats: tables, JSON documents and rows for scripts.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -26,25 +26,26 @@ pub enum Output {
     Simple,
 }
 
-/// Why something could not be printed, the first time that happened.
+/// The first error from writing to standard output.
 static UNPRINTED: OnceLock<std::io::Error> = OnceLock::new();
 
-/// Prints bytes to standard output. That it failed is said when the command has ended, see [`status`]; who only shows things ends
-/// then, see [`unprinted`].
+/// Writes bytes to standard output. A failure is recorded, and [`status`] reports it when the command ends. Commands
+/// that only stream output check [`unprinted`] to stop early.
 pub fn print(bytes: &[u8]) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = out.write_all(bytes).and_then(|()| out.flush()) {
-        // The first says most.
+        // Keep the first error, which is the most informative.
         let _ = UNPRINTED.set(error);
     }
 }
 
-/// Why not all could be printed.
+/// The first error from writing to standard output, if any.
 pub fn unprinted() -> Option<&'static std::io::Error> {
     UNPRINTED.get()
 }
 
-/// The exit status of what was done, if all that there was to print could be.
+/// The exit status of a successful command: 0 if all output was written, 141 after a broken pipe, and 1 after another
+/// write error.
 pub fn status() -> i32 {
     match unprinted() {
         None => 0,
@@ -61,7 +62,7 @@ pub fn json(value: &Value) {
     say!("{value:#}");
 }
 
-/// Says what was done: as a document, as a row, or in words.
+/// Prints a command's result in the chosen format: a JSON document, a row or a sentence.
 pub fn told(output: Output, document: &Value, row: &[impl AsRef<[u8]>], words: std::fmt::Arguments<'_>) {
     match output {
         Output::Json => json(document),
@@ -70,7 +71,7 @@ pub fn told(output: Output, document: &Value, row: &[impl AsRef<[u8]>], words: s
     }
 }
 
-/// Prints rows: below a heading in columns as wide as their widest cell, or simply, with a tab between one column and the next.
+/// Prints rows as aligned columns under a heading, or tab-separated with `-o simple`.
 pub fn table(output: Output, head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) {
     if output == Output::Simple {
         return rows.iter().for_each(|row| simple(row));
@@ -80,7 +81,7 @@ pub fn table(output: Output, head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) {
 
 /// The lines of a table.
 pub(super) fn columns(head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) -> Vec<String> {
-    // A row stays one line, and a column a column.
+    // Escape newlines and tabs, which would break the layout.
     let text = |cell: &dyn AsRef<[u8]>| printable(cell.as_ref()).replace('\n', r"\n").replace('\t', r"\t");
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| text(cell)).collect()).collect();
     let width = |column: usize| {
@@ -89,7 +90,7 @@ pub(super) fn columns(head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) -> Vec<Stri
     };
     let widths: Vec<usize> = (0..head.len()).map(width).collect();
     let line = |cells: &mut dyn Iterator<Item = &str>| {
-        // A width of the formatter's is a `u16`, and a value may be longer.
+        // Pad by hand: a format width is limited to `u16`, and a value may be longer.
         let pad = |(cell, width): (&str, &usize)| cell.to_string() + &" ".repeat(width - cell.chars().count());
         let padded: Vec<String> = cells.zip(&widths).map(pad).collect();
         padded.join("  ").trim_end().to_owned()
@@ -98,7 +99,7 @@ pub(super) fn columns(head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) -> Vec<Stri
     [line(&mut head.iter().copied())].into_iter().chain(body).collect()
 }
 
-/// Prints a row with a tab between one column and the next. What stands for another byte has a backslash before it, and so has a backslash.
+/// Prints a tab-separated row. Tabs, newlines, backslashes and invalid UTF-8 are escaped with a backslash.
 pub fn simple(row: &[impl AsRef<[u8]>]) {
     let cell = |cell: &dyn AsRef<[u8]>| match std::str::from_utf8(cell.as_ref()) {
         Ok(text) => text.replace('\\', r"\\").replace('\t', r"\t").replace('\n', r"\n"),
@@ -118,7 +119,7 @@ fn role_name(role: MemberRole) -> &'static str {
     }
 }
 
-/// What each member said of itself; `None` of one that did not answer.
+/// For each member: whether it is serving, and its own status; `None` if it did not answer.
 pub type Each = BTreeMap<NodeId, Option<(bool, StatusReply)>>;
 
 fn health_name(member: &Member, is_revoked: bool, answer: Option<&(bool, StatusReply)>) -> &'static str {
@@ -179,12 +180,13 @@ pub fn status_json(status: &StatusReply, each: &Each, troubles: &[String]) -> Va
     })
 }
 
-/// The newest format that a member says it takes part in: a worker says nothing of it, nor does who knows of no other than the first.
+/// The newest format that a member supports. Worker-only nodes, and versions that know only the first format, report
+/// none.
 fn newest_format(status: &StatusReply) -> Option<u32> {
     Some(status.newest_format).filter(|format| *format > 0)
 }
 
-/// The status of a cluster for people; simply, that of its members alone.
+/// Prints the cluster's status as text; with `-o simple`, only the members' rows.
 pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles: &[String]) {
     if output == Output::Table {
         print_cluster(status);
@@ -219,7 +221,7 @@ pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles:
             own(|own| own.version.clone()),
         ])
     };
-    // Scripts may count on those that are gone; people look for those that are there.
+    // The table hides removed members. Other formats keep them, because scripts may rely on them.
     let is_shown = |row: &&crate::proto::v1::MemberStatus| {
         output != Output::Table || row.member.as_ref().is_none_or(|member| member.role() != MemberRole::Removed)
     };
@@ -229,7 +231,7 @@ pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles:
 
 fn print_cluster(status: &StatusReply) {
     let leader = if status.leader == 0 { "none known".into() } else { format!("member {}", status.leader) };
-    // Who knows of no other says nothing of it.
+    // A version that knows only the first format reports 0.
     let (term, format) = (status.term, status.format.max(format::FIRST));
     say!("cluster {}  leader {leader}  term {term}  format {format}", ClusterId(status.cluster_id).hex());
     say!(
@@ -247,12 +249,12 @@ fn print_cluster(status: &StatusReply) {
     }
 }
 
-/// What keys may take at most, in bytes; null if anything.
+/// The quota for keys in bytes, or null if there is no limit.
 pub fn quota_json(status: &StatusReply) -> Value {
     json!((status.keys_quota < u64::MAX).then_some(status.keys_quota))
 }
 
-/// What keys take, and what they may.
+/// Describes the size of the keys and their quota.
 pub fn keys(status: &StatusReply) -> String {
     let most = match status.keys_quota {
         u64::MAX => "no bound".into(),
@@ -262,7 +264,7 @@ pub fn keys(status: &StatusReply) -> String {
     format!("keys and their history take {}{unit} ({most})", bytes_text(status.keys_bytes))
 }
 
-/// Bytes in a document: a string, where they are text; else an object, `{"base64": …}`.
+/// Encodes bytes as JSON: a string if they are UTF-8, otherwise `{"base64": …}`.
 pub fn bytes_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
@@ -270,7 +272,7 @@ pub fn bytes_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// Text where bytes are text, else an escaped form.
+/// Returns the bytes as text, escaped if they are not UTF-8.
 pub fn printable(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),

@@ -1,5 +1,5 @@
-//! The commands by which the binary starts itself for an attempt. They have a parser of their own: each attempt runs at
-//! least two of them, and building the users' parser takes longer than all else that they do to start a program.
+//! The internal commands with which the binary re-executes itself for an attempt. They have a separate parser: each
+//! attempt runs at least two of them, and building the full parser would dominate their startup time.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ enum Command {
         /// Directory of the attempt
         dir: PathBuf,
     },
-    /// Become the command of an attempt; started by a shim
+    /// Execute the command of an attempt; started by a shim
     ShimExec {
         /// Directory of the attempt
         dir: PathBuf,

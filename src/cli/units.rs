@@ -26,10 +26,10 @@ pub enum Amount {
 }
 
 impl Amount {
-    /// What stands under `key`, if anything does.
+    /// Parses an optional amount with `parse`. `key` names it in errors.
     ///
     /// # Errors
-    /// It is no such amount.
+    /// `parse` rejects the amount.
     pub fn read<T>(key: &str, amount: Option<&Self>, parse: fn(&str) -> Result<T, String>) -> Result<Option<T>, Fault> {
         let text = |amount: &Self| match amount {
             Self::Whole(number) => number.to_string(),
@@ -40,7 +40,7 @@ impl Amount {
     }
 }
 
-/// Processors: `2`, `0.5` or `500m`, in thousandths.
+/// Parses `2`, `0.5` or `500m` into thousandths of a CPU.
 pub fn cpu(text: &str) -> Result<u64, String> {
     let parsed = match text.strip_suffix('m') {
         Some(millis) => millis.parse().ok(),
@@ -67,7 +67,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is not a size: write 1048576, 64Mi or 1.5Gi"))
 }
 
-/// Memory, in bytes: [`bytes`], of which nobody means a few.
+/// Parses a memory size like [`bytes`], but rejects a bare number from 1 to below 1 MiB, which probably lacks its unit.
 pub fn memory(text: &str) -> Result<u64, String> {
     match text.parse::<u64>() {
         Ok(count @ 1..1_048_576) => Err(format!("{count} bytes of memory: write {count}Mi for mebibytes")),
@@ -100,7 +100,7 @@ pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
         .ok_or_else(|| format!("{text:?} is not a range of ports from 1 to 65535: write 20000-29999"))
 }
 
-/// A span that may be zero, which is also written `off`.
+/// A duration that may be zero, which is also written `off`.
 pub fn span_or_off(text: &str) -> Result<Duration, String> {
     match text {
         "off" | "0" | "0s" => Ok(Duration::ZERO),
@@ -108,7 +108,7 @@ pub fn span_or_off(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A span: `250ms`, `30s`, `5m`, `1h30m` or `1d`; a bare number is seconds.
+/// A positive duration: `250ms`, `30s`, `5m`, `1h30m` or `1d`; a bare number is seconds.
 pub fn span(text: &str) -> Result<Duration, String> {
     let units = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
     let wrong = || format!("{text:?} is not a positive duration: write 250ms, 30s, 5m, 1h30m or 1d");
@@ -122,7 +122,7 @@ pub fn span(text: &str) -> Result<Duration, String> {
         rest = &rest[digits..];
         let letters = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_alphabetic()).len();
         let unit = units.iter().find(|(unit, _)| *unit == &rest[..letters]).map(|(_, millis)| *millis);
-        // The largest first, each once.
+        // Units must be in descending order, without repeats.
         let unit = unit.filter(|unit| *unit < last).ok_or_else(wrong)?;
         millis = count.checked_mul(unit).and_then(|more| millis.checked_add(more)).ok_or_else(wrong)?;
         (rest, last) = (&rest[letters..], unit);
@@ -130,7 +130,7 @@ pub fn span(text: &str) -> Result<Duration, String> {
     if millis > 0 { Ok(Duration::from_millis(millis)) } else { Err(wrong()) }
 }
 
-/// A whole number of `what` within its bounds.
+/// Returns a parser for an integer within `bounds`. `what` names the value in errors.
 pub fn whole<T: TryFrom<u64>>(
     what: &'static str,
     bounds: RangeInclusive<u64>,
@@ -159,7 +159,7 @@ pub fn member(text: &str) -> Result<NodeId, String> {
     whole("member id", 1..=u64::MAX)(text).map(NodeId)
 }
 
-/// How long a lease lasts: a span of whole seconds, no shorter than `least`.
+/// Returns a parser for a lease TTL: whole seconds, from `least` to `LEASE_TTL_MAX`.
 pub fn ttl(least: Duration) -> impl Fn(&str) -> Result<Duration, String> + Clone + Send + Sync + 'static {
     move |text| {
         let given = span(text).ok().filter(|ttl| ttl.subsec_nanos() == 0 && (least..=LEASE_TTL_MAX).contains(ttl));
@@ -173,7 +173,7 @@ pub fn ttl(least: Duration) -> impl Fn(&str) -> Result<Duration, String> + Clone
     }
 }
 
-/// What keys may take: an amount of bytes above zero, or `none` for any.
+/// The quota for keys: a positive size, or `none` for no limit.
 pub fn quota(text: &str) -> Result<u64, String> {
     match (text, bytes(text)) {
         ("none", _) => Ok(u64::MAX),
@@ -182,9 +182,9 @@ pub fn quota(text: &str) -> Result<u64, String> {
     }
 }
 
-/// How much of the past is kept: `all`, `10000` revisions, or `24h`.
+/// The history retention: `all`, `10000` revisions, or `24h`.
 pub fn history(text: &str) -> Result<History, String> {
-    // None at all is more likely meant as etcd means it, as all.
+    // Reject 0: the user probably means "keep everything", as in etcd.
     let revisions = || text.parse().ok().filter(|count| *count > 0).map(History::Revisions);
     let age = || span(text).ok().map(History::Age);
     let all = (text == "all").then_some(History::All);
@@ -193,7 +193,7 @@ pub fn history(text: &str) -> Result<History, String> {
         .ok_or_else(|| format!("{text:?} is not a history retention: write all, 10000 (revisions) or 24h"))
 }
 
-/// Bytes for people to read.
+/// Formats a size with a binary unit, such as `64Mi`.
 pub fn bytes_text(bytes: u64) -> String {
     match bytes {
         0..1024 => format!("{bytes}"),
@@ -203,7 +203,7 @@ pub fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// A point of calendar time, in milliseconds since the Unix epoch, as clocks here show it; `-` for 0.
+/// Formats milliseconds since the Unix epoch in the local time zone; `-` for 0.
 pub fn time_text(millis: u64) -> String {
     let time = i64::try_from(millis)
         .ok()

@@ -33,7 +33,7 @@ pub enum Auth {
     Disable,
     /// Show whether authentication is enabled
     Status,
-    /// Show who the cluster takes you for, and your roles
+    /// Show your authenticated identity and your roles
     Whoami,
     /// Manage users
     User {

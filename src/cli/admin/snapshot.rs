@@ -23,7 +23,7 @@ use crate::state::etcd::{self, Contents, bolt};
 /// Bytes between two progress reports.
 const PROGRESS_BYTES: u64 = 64 << 20;
 
-/// How a file of gzip begins. A backup cannot: its first frame is shorter than these bytes would say.
+/// The gzip magic number. No backup starts with it: read as a length, it exceeds that of the first frame.
 const GZIP: &[u8] = b"\x1f\x8b";
 
 /// The commands for backups.

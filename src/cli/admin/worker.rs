@@ -20,7 +20,7 @@ use crate::state::task::current;
 
 /// Interval between polls of the instances left on a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long all of them must have nowhere to go before `drain --wait` gives up.
+/// How long all remaining instances must be unplaceable before `drain --wait` gives up.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 
 /// The commands for workers.
@@ -140,7 +140,7 @@ async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
 #[derive(Default)]
 struct Remaining {
     names: Vec<String>,
-    /// For each of them that cannot leave, why not.
+    /// The reason for each instance that cannot be moved.
     stuck: Vec<String>,
     /// How many belong to services on all workers, and leave after the others.
     last: usize,

@@ -14,7 +14,7 @@ use crate::ids::TaskId;
 use crate::proto::v1::{GetJobReply, Task};
 use crate::state::task::is_ended;
 
-/// Prints whole lines, each after the name of its instance.
+/// Prints complete lines, each prefixed with the instance's name.
 struct Lines {
     name: String,
     rest: [Vec<u8>; 2],
@@ -27,7 +27,7 @@ impl Lines {
         let whole = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         for line in rest.drain(..whole).as_slice().split_inclusive(|byte| *byte == b'\n') {
             let line = [self.name.as_bytes(), b" | ", line].concat();
-            // Its reader may have gone, and that must stop nothing.
+            // A closed standard error must not stop the command.
             if is_error { drop(std::io::stderr().lock().write_all(&line)) } else { output::print(&line) }
         }
     }
@@ -67,7 +67,7 @@ impl Follower for Lines {
     }
 }
 
-/// Prints what all instances write, each line with its instance.
+/// Prints the output of all instances, each line prefixed with the instance's name.
 pub(super) async fn logs(client: &Client, name: &str, reply: GetJobReply, follows: bool) -> Result<(), Failure> {
     let lines = |task: &Task| Lines { name: task::name(task).into(), rest: Default::default() };
     if !follows {
@@ -75,7 +75,7 @@ pub(super) async fn logs(client: &Client, name: &str, reply: GetJobReply, follow
         let (mut failures, mut has_printed) = (Vec::new(), false);
         for task in reply.hook.iter().chain(live).filter(|task| !task.attempts.is_empty()) {
             let mut lines = lines(task);
-            // One may be out of reach, and the others are not.
+            // An unreachable instance must not hide the output of the others.
             match print_once(client, task, &mut lines).await {
                 Ok(_) => has_printed = true,
                 Err(failure) => failures.push((task::name(task), failure)),

@@ -31,18 +31,19 @@ use crate::state::namespace;
 use crate::state::schedule::Schedule;
 use crate::state::service::{volume_names, wanted};
 
-/// Pause between two looks at a run, or at events.
+/// Interval between polls of a run or of events.
 const LOOK: Duration = Duration::from_millis(200);
-/// Moments of a schedule that are shown.
+/// The number of upcoming scheduled times to show.
 const MOMENTS: usize = 3;
 
 /// The commands for jobs.
 #[derive(Subcommand)]
 pub enum JobCommand {
-    /// Put a job: run it at once and wait, have it run by its schedule, or keep it running
+    /// Create or update a job: run it now and wait, run it on its schedule, or keep it running
     ///
-    /// A job with a schedule begins with its next moment. Without one it runs each time this is typed. A service is waited for until all
-    /// its instances are healthy; the exit status is 1 if it went back to its last good version. Ctrl-C leaves the job to itself.
+    /// A job with a schedule first runs at its next scheduled time. A job without one runs each time you give this
+    /// command. For a service, the command waits until all instances are healthy; the exit status is 1 if the service
+    /// rolled back to its last good version. Ctrl-C stops waiting and leaves the job running.
     Run {
         #[command(flatten)]
         file: JobFile,
@@ -54,12 +55,12 @@ pub enum JobCommand {
     },
     /// List jobs, with their newest run or their instances
     List,
-    /// Show a job's specification, its next moments and latest runs, or its instances
+    /// Show a job's specification, its next scheduled times and latest runs, or its instances
     Status {
         /// Name of the job
         job: String,
     },
-    /// List the runs that are remembered, the newest last; of a service, its versions
+    /// List a job's retained runs, the newest last, or a service's versions
     History {
         /// Name of the job
         job: String,
@@ -86,7 +87,7 @@ pub enum JobCommand {
         #[arg(value_parser = whole::<u32>("number of instances", 0..=INSTANCES_MAX.into()))]
         count: u32,
     },
-    /// Put an earlier version of a job again
+    /// Roll a job back to an earlier version
     Revert {
         /// Name of the job
         job: String,
@@ -117,26 +118,26 @@ pub enum JobCommand {
         /// Name of the job
         job: String,
     },
-    /// Skip the times of a schedule, or hold the update of a service; what runs goes on
+    /// Pause a job's schedule or a service's update; running tasks continue
     Pause {
         /// Name of the job
         job: String,
     },
-    /// End a pause
+    /// Resume a paused job
     Resume {
         /// Name of the job
         job: String,
     },
-    /// Let an update go on beyond its canaries
+    /// Continue an update beyond its canaries
     Promote {
         /// Name of the job
         job: String,
     },
-    /// Stop a job and what runs of it; nothing begins until it is run again
+    /// Stop a job and its tasks; it stays stopped until it is run or started again
     Stop {
         /// Name of the job
         job: String,
-        /// Forget the job and its runs, too, once nothing runs; the volumes of a service stay
+        /// Also delete the job and its runs once its tasks have ended; a service's volumes are kept
         #[arg(long)]
         remove: bool,
     },
@@ -155,7 +156,7 @@ async fn find(client: &Client, name: &str) -> Result<(Job, GetJobReply), Failure
 }
 
 impl JobCommand {
-    /// Runs the command and gives the exit status.
+    /// Runs the command and returns the exit status.
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         match self {
             Self::Run { file } => {
@@ -231,19 +232,19 @@ impl JobCommand {
     }
 }
 
-/// The specification that a job has.
+/// The job's newest specification.
 pub(super) fn newest(reply: &GetJobReply) -> JobSpec {
     reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
 }
 
-/// Gives a job's name its stored form, and returns a client in its namespace.
+/// Qualifies the job's name with its namespace, and returns a client in that namespace.
 fn client_for(connection: &Connection, spec: &mut JobSpec) -> Result<Client, Failure> {
     let client = connection.client()?;
     spec.name = client.qualified(&spec.name);
     Ok(client.in_namespace(namespace::of(&spec.name)))
 }
 
-/// Puts a job, and waits for what there is to be waited for.
+/// Creates or updates a job, waits for its rollout or immediate run if it has one, and returns the exit status.
 pub(super) async fn run(
     connection: &Connection,
     mut spec: JobSpec,
@@ -251,7 +252,7 @@ pub(super) async fn run(
     sources: &Sources,
 ) -> Result<i32, Failure> {
     let client = client_for(connection, &mut spec)?;
-    // Before anything is sent.
+    // Validate the job before uploading anything.
     check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
     if !sources.is_empty()
         && let Some(placed) = plan::placement(&client, &spec).await?.filter(|placed| !placed.refusal.is_empty())
@@ -370,7 +371,7 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Why nothing new begins, if that is so.
+/// The state that keeps the job from starting new work, if any.
 fn halt(job: &Job) -> Option<&'static str> {
     job.stopped.then_some("stopped").or(job.paused.then_some("paused"))
 }
@@ -409,7 +410,7 @@ fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
 }
 
 async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
-    /// Runs that are shown; `history` has all.
+    /// The number of runs to show; `history` shows all.
     const RUNS: usize = 5;
     let client = connection.client()?;
     let (job, reply) = find(&client, name).await?;

@@ -66,7 +66,7 @@ pub(super) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
     Ok(())
 }
 
-/// A specification as paths and values.
+/// Flattens a specification into dotted paths and their values.
 fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
     fn walk(path: &str, value: &Value, all: &mut BTreeMap<String, String>) {
         match value {
@@ -85,7 +85,7 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
             value => drop(all.insert(path.trim_start_matches('.').into(), value.to_string())),
         }
     }
-    // The rules for placement have the keys of the file.
+    // Placement rules are shown under the keys that the job's file uses.
     let (mut spec, mut rules) = (spec.clone(), Vec::new());
     for step in &mut spec.steps {
         let keys = step.options.as_mut().and_then(|options| options.scheduling.take()).map(|it| placement::json(&it));
@@ -98,7 +98,7 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
     let value = spec.serialize_with_options(serde_json::value::Serializer, &options).expect("a message becomes JSON");
     let mut all = BTreeMap::new();
     walk("", &value, &mut all);
-    // Where there is one step, its place says nothing.
+    // Drop uninformative prefixes, such as the index of a job's only step.
     let short = |path: String| {
         ["steps.0.task.", "steps.0.options.", "service."]
             .iter()
@@ -107,7 +107,7 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
     all.into_iter().map(|(path, value)| (short(path), value)).chain(rules).collect()
 }
 
-/// Says what would change if this specification were put.
+/// Prints what would change if this specification were put.
 pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(), Failure> {
     let client = super::client_for(connection, &mut spec)?;
     let spec = &spec;
@@ -195,7 +195,7 @@ fn print_tasks(tasks: &[PlannedTask]) {
     }
 }
 
-/// A table has no room for a template.
+/// Shortens long values, such as templates, to fit a table.
 fn shortened(text: &str, output: Output) -> String {
     const CHARS: usize = 160;
     match text.char_indices().nth(CHARS).filter(|_| output == Output::Table) {
@@ -204,7 +204,7 @@ fn shortened(text: &str, output: Output) -> String {
     }
 }
 
-/// What putting a specification does, in a sentence.
+/// Describes the effect of putting a specification, in one sentence.
 fn effect(before: Option<&JobSpec>, spec: &JobSpec, reply: &GetJobReply, placed: Option<&PlanJobReply>) -> String {
     let count = |spec: &JobSpec| spec.service.as_ref().map_or(0, |service| service.count);
     let is_stopped = reply.job.as_ref().is_some_and(|job| job.stopped);

@@ -18,7 +18,7 @@ use crate::state::task::{is_ended, progress};
 /// What a command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// The version that it has put, or has let go on.
+    /// A version that the command has put, or whose update it has continued.
     Update,
     /// A version that was in force before.
     Unchanged,
@@ -50,7 +50,7 @@ pub(super) async fn wait(
     mut after: u64,
 ) -> Result<i32, Failure> {
     let (mut told, mut looks) = (BTreeMap::new(), 0_u32);
-    // What failed before this was typed says nothing of now.
+    // Ignore the failures of attempts that predate this command.
     let instances = if goal == Goal::Update { Vec::new() } else { find(client, name).await?.1.instances };
     let before = instances.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token).max().unwrap_or(0);
     loop {
@@ -67,7 +67,7 @@ pub(super) async fn wait(
             output::told(connection.output, &document, &[name, &version.to_string(), result], format_args!("{words}"));
             return Ok(i32::from(!is_success));
         }
-        // A short wait is not worth a line.
+        // Count polls, so that only long waits are reported.
         looks += 1;
         let is_on_all_workers = newest(&reply).service.is_some_and(|service| service.on_all_workers);
         if looks == 10 && is_on_all_workers && wanted(&job, &newest(&reply)) == 0 {
@@ -188,7 +188,7 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
     failure("does not get healthy", &text)
 }
 
-/// Whether a task's attempts after this one have ended by themselves so often that an operator should look.
+/// Whether a task's attempts after the token `after` have failed often enough to need an operator's attention.
 fn fails(task: &Task, after: u64) -> bool {
     let by_itself =
         |reason| matches!(reason, Reason::Exited | Reason::TimedOut | Reason::NotStarted | Reason::Unhealthy);

@@ -1,4 +1,4 @@
-//! What `cairn job` shows of runs.
+//! Displays and follows runs for `cairn job`.
 
 use serde_json::{Value, json};
 
@@ -61,7 +61,7 @@ pub(super) fn run_row(run: &JobRun) -> Vec<String> {
 
 pub(super) const RUN_HEAD: [&str; 6] = ["RUN", "PHASE", "DUE", "BEGAN", "TOOK", "STEPS"];
 
-/// Waits until a run has ended, and tells how its steps go.
+/// Waits until a run has ended, and reports the progress of its steps.
 pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobRun, Failure> {
     let (mut told, mut progress, mut looks) = (Vec::new(), String::new(), 0_u32);
     loop {
@@ -83,7 +83,7 @@ pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobR
         looks += 1;
         let waits =
             |step: &&RunStep| step.task > 0 && [TaskPhase::Pending, TaskPhase::Assigned].contains(&step.phase());
-        // A short wait is not worth a line.
+        // Report only long waits.
         if let Some(step) = run.steps.iter().find(waits).filter(|_| looks.is_multiple_of(10)) {
             let why = client.get_task(By::Id(step.task)).await?.waiting_for;
             if !why.is_empty() && std::mem::replace(&mut progress, why) != progress {

@@ -1,4 +1,4 @@
-//! What `cairn job` shows of services.
+//! Displays services for `cairn job`.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use crate::state::publish::healthy_places;
 use crate::state::service::wanted;
 use crate::state::task::{current, is_ended, progress};
 
-/// For so many waiting instances, `status` asks why they wait.
+/// The maximum number of waiting instances for which `status` fetches the reason.
 const EXPLAINED_MAX: usize = 20;
 
-/// A service's part of its specification.
+/// A job's service settings as JSON.
 pub(super) fn json(service: &Service) -> Value {
     json!({
         "count": service.count,
@@ -30,7 +30,7 @@ pub(super) fn json(service: &Service) -> Value {
     })
 }
 
-/// In a word, how it stands with an instance.
+/// An instance's state in one word.
 pub(in crate::cli) fn health(task: &Task) -> &'static str {
     let instance = task.instance.clone().unwrap_or_default();
     match task.phase() {
@@ -46,7 +46,7 @@ pub(in crate::cli) fn health(task: &Task) -> &'static str {
     }
 }
 
-/// Why it is not healthy, as far as that is known.
+/// Why an instance is unhealthy, if known. For a healthy one, its template error.
 pub(in crate::cli) fn trouble(task: &Task) -> String {
     let instance = task.instance.clone().unwrap_or_default();
     let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref());
@@ -58,7 +58,7 @@ pub(in crate::cli) fn trouble(task: &Task) -> String {
     }
 }
 
-/// Where the workers are, by their ids.
+/// Maps worker ids to their hosts.
 pub(in crate::cli) async fn hosts(client: &Client) -> Result<BTreeMap<u64, String>, Failure> {
     let members = client.status().await?.members.into_iter().filter_map(|row| row.member);
     let host = |address: String| address.rsplit_once(':').map_or(address.clone(), |(host, _)| host.into());
@@ -181,7 +181,7 @@ pub(super) async fn status(
     Ok(())
 }
 
-/// The versions that are remembered.
+/// Prints a service's retained versions.
 pub(super) fn history(output: Output, reply: &GetJobReply) {
     let good = reply.job.as_ref().map_or(0, |job| job.good_version);
     let count =
@@ -220,7 +220,7 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
     output::table(output, &head, &reply.versions.iter().map(row).collect::<Vec<_>>());
 }
 
-/// Says what of a job that is stopped may run on, for nobody hears from its worker.
+/// Warns about instances of a stopped job that may keep running because their worker is unreachable.
 pub(in crate::cli) async fn tell_silent(client: &Client, name: &str) -> Result<(), Failure> {
     let silent = client.get_job(name).await?.instances.into_iter().filter(|task| health(task) == "silent");
     for (task, attempt) in silent.filter_map(|task| Some((task.clone(), current(&task)?.clone()))) {

@@ -143,7 +143,7 @@ pub(in crate::cli) async fn serve(
         node = builder.start() => node?,
     };
     options.remembered.iter().try_for_each(|remembered| remembered.store(data_dir))?;
-    // Not after `wait_ready`: the first member to return from an outage waits for the others for as long as it takes.
+    // Notify before `wait_ready`: the first member to return from an outage may wait indefinitely for a quorum.
     if let Err(error) = os::process::notify::notify_ready() {
         tracing::warn!(%error, "cannot notify the service manager");
     }

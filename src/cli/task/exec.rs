@@ -47,7 +47,7 @@ impl Exec {
         let receive = async {
             while let Some(ExecOutput { record, exit }) = replies.message().await? {
                 match record {
-                    // Its reader may have gone, and that must stop nothing.
+                    // A closed standard error must not stop the command.
                     Some(record) if record.stderr => drop(std::io::stderr().lock().write_all(&record.data)),
                     Some(record) => output::print(&record.data),
                     None => {}
@@ -80,7 +80,7 @@ impl Exec {
         }
     }
 
-    /// The task that the name means. During an update that is the instance which serves, not its successor.
+    /// Resolves the task's name. During an update it picks the serving instance, not its successor.
     async fn target(&self, client: &Client) -> Result<Task, Failure> {
         let (task, _) = find(client, &self.task).await?;
         if task.instance.is_none() || is_fit(&task) || self.task.parse::<u64>().is_ok() {

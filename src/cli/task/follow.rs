@@ -183,7 +183,7 @@ async fn follow_from(
         }
         let task =
             reply.found.ok_or_else(|| Failure::Refused(format!("task {id} is no longer in the task history")))?;
-        // A short wait is not worth a line.
+        // Report only long waits.
         waited = if reply.waiting_for.is_empty() { 0 } else { waited + 1 };
         if waited >= POLLS_BEFORE_REPORT && reply.waiting_for != told {
             tell!("task {} waits: {}", name(&task), reply.waiting_for);

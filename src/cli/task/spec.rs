@@ -194,7 +194,7 @@ impl SpecFile {
         let limits = (limits != Limits::default()).then_some(limits);
         let secrets = env::take_secrets(&mut self.env)?;
         let kill_signal = self.kill_signal.as_deref().map(signal).transpose().context(|| "read kill_signal".into())?;
-        // The default needs no new worker.
+        // Omit the default signal, so that older workers can run the task.
         let kill_signal = kill_signal.filter(|name| name != "TERM").unwrap_or_default();
         let options = TaskOptions {
             dir,

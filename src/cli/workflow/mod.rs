@@ -20,7 +20,7 @@ use crate::proto::v1::{
 use crate::state::workflow::object::parse_id;
 use crate::state::workflow::{is_ended, state_name};
 
-/// Which run.
+/// The argument that names a run.
 #[derive(Args)]
 pub struct Name {
     /// Workflow and id of the run, as in orders/4711
@@ -43,11 +43,11 @@ fn run_or_invocation(text: &str) -> Result<String, String> {
 /// The commands for workflows.
 #[derive(Subcommand)]
 pub enum WorkflowCommand {
-    /// Start a run; one of the same id with the same input is the same run
+    /// Start a run; repeating this with the same id and input has no effect
     Start {
         /// Workflow
         workflow: String,
-        /// Id of the run, which says what it is about, as the number of an order
+        /// Id of the run, such as an order number
         id: String,
         /// Input as JSON
         #[arg(default_value = "null")]
@@ -105,7 +105,7 @@ pub enum WorkflowCommand {
     Delete(Target),
     /// List runs
     List {
-        /// Only those of this workflow
+        /// Only runs of this workflow
         workflow: Option<String>,
         /// Only stuck runs; short for --state stuck
         #[arg(long, conflicts_with = "state")]
@@ -117,7 +117,7 @@ pub enum WorkflowCommand {
     Configure {
         /// Workflow
         workflow: String,
-        /// Runs that may be under way at once in the cluster, or "off"; further runs queue [default: off]
+        /// Maximum number of concurrent runs in the cluster, or "off"; further runs queue [default: off]
         #[arg(long, value_name = "COUNT", value_parser = max_runs)]
         max_runs: Option<u64>,
         /// How long ended runs are kept, such as 30d [default: 1d]
@@ -132,7 +132,7 @@ fn max_runs(text: &str) -> Result<u64, String> {
 }
 
 impl WorkflowCommand {
-    /// Runs the command and gives the exit status.
+    /// Runs the command and returns the exit status.
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let (client, out) = (connection.client()?, connection.output);
         let told = |(workflow, id): (&str, &str), what: &str, mut document: Value| {
@@ -165,7 +165,7 @@ impl WorkflowCommand {
                     return Ok(0);
                 };
                 let is_repeat = client.change_run(workflow, id, change).await?.is_repeat;
-                // A user may have the permission to cancel, and not to look.
+                // The user may be allowed to cancel the run but not to read it.
                 let run = client.get_run(workflow, id, u64::MAX - 1).await.ok().and_then(|found| found.run);
                 let what = after_cancel(run.as_ref(), *force, is_repeat);
                 told((workflow, id), &what, json!({ "forced": force, "changed": !is_repeat }));
@@ -247,7 +247,7 @@ async fn find(client: &Client, Name { run: (workflow, id) }: &Name, from: u64) -
     if reply.run.is_some() { Ok(reply) } else { Err(missing()) }
 }
 
-/// All of a run's journal.
+/// Reads a run's whole journal, page by page.
 async fn journal(client: &Client, name: &Name) -> Result<Vec<RunEntry>, Failure> {
     let (mut entries, mut identity) = (Vec::new(), None);
     loop {
@@ -255,7 +255,7 @@ async fn journal(client: &Client, name: &Name) -> Result<Vec<RunEntry>, Failure>
         let run = found.run.unwrap_or_default();
         let now = (run.number, run.generation, run.resets);
         if identity.replace(now).is_some_and(|before| before != now) {
-            // The pages so far are of another journal.
+            // The journal was replaced between two pages, so start over.
             entries.clear();
             continue;
         }

@@ -1,4 +1,4 @@
-//! The file of a job.
+//! Parses a job's TOML file.
 
 mod service;
 mod template;
@@ -33,11 +33,11 @@ pub struct JobFile {
     vars: Vec<(String, String)>,
 }
 
-/// What a job's file names on this machine, or outside the cluster.
+/// The local files and external packages that a job's file refers to.
 #[derive(Debug, Default)]
 struct Local {
     sources: Sources,
-    /// By the names of their steps.
+    /// Each package with the name of its step.
     packages: Vec<(String, PackageFile)>,
 }
 
@@ -45,7 +45,7 @@ impl JobFile {
     /// Reads the specification and pins its packages. Returns it with the files that are to be uploaded for it.
     ///
     /// # Errors
-    /// What in it makes no sense.
+    /// The file is unreadable or invalid, or a package cannot be pinned.
     pub(super) async fn read(&self, connection: &Connection) -> Result<(JobSpec, Sources), Failure> {
         let what = || format!("read the job {}", self.file.display());
         let text = os::read_text(&self.file).context(what)?;
@@ -155,7 +155,7 @@ fn json_of(value: toml::Value) -> Result<serde_json::Value, Fault> {
     })
 }
 
-/// Reads the specification of a job, from a file at this path.
+/// Parses a job's specification from `text`, which was read from `path`.
 fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobSpec, Local), Fault> {
     let mut local = Local::default();
     let mut table: Table = toml::from_str(text).context(|| "read it as TOML".into())?;

@@ -19,7 +19,7 @@ pub(super) fn take_ports(table: &mut Table, forwards: &mut Vec<GuestPort>) -> Re
     };
     let mut fixed = |table: &Table| -> Result<Vec<Port>, Fault> {
         let mut table = table.clone();
-        // Beside the port of a virtual machine, the one in it that is meant.
+        // For a VM, `guest` is the guest port to forward to.
         let inner = if is_guest { table.remove("guest") } else { None };
         for name in table.keys().filter(|_| inner.is_some()) {
             let number = inner.as_ref().and_then(toml::Value::as_integer).and_then(|number| u32::try_from(number).ok());
@@ -142,7 +142,7 @@ fn take_deployment(table: &mut Table) -> Result<String, Fault> {
     }
 }
 
-/// What only a service has; `None` if none of it is there.
+/// Takes the service settings out of the table; `None` if it has none.
 pub(super) fn take_service(table: &mut Table) -> Result<Option<Service>, Fault> {
     const KEYS: [&str; 7] = ["count", "spread", "publish", "rule", "exclusive", "update", "deployment"];
     if !KEYS.iter().any(|key| table.contains_key(*key)) {
