@@ -10,7 +10,7 @@ use crate::proto::v1::{self, query_reply, query_request, reply};
 use crate::state::namespace;
 
 impl Client {
-    /// Returns a clone for which the names of jobs and tasks are in a namespace, and whose lists show that alone.
+    /// Returns a clone that resolves job and task names in a namespace, and lists only that namespace.
     ///
     /// A name that is written as `NAMESPACE:NAME` needs none of this, and answers always have that form.
     #[must_use]
@@ -101,7 +101,7 @@ impl Client {
         }
     }
 
-    /// Who the cluster takes the caller for. Any member answers from its own state.
+    /// Returns the caller's authenticated identity. Any member answers from its local state.
     ///
     /// # Errors
     /// See [`ClientError`].

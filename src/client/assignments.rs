@@ -40,7 +40,7 @@ use crate::state::task;
 use crate::time::Monotonic;
 use crate::worker::{Desired, Look, Refusal, answer, transfer};
 
-/// What a worker says whose credential was revoked, or is from before a restore.
+/// The error of a worker whose credential was revoked or predates a restore.
 const REVOKED: &str = "the servers refuse this worker's credential; restart it with a join token that is newer than its \
     last (cairn token create --worker), after `cairn reset` if it was removed";
 /// Logs one warning per this many consecutive stream failures.

@@ -25,7 +25,7 @@ impl Client {
         }
     }
 
-    /// Refuses a command with settings of format 7 if the server is older: it would drop them without a word.
+    /// Refuses a command with settings of format 7 if the server is older, because it would silently drop them.
     pub(super) async fn check_understood(&self, kind: &Kind) -> Result<(), ClientError> {
         let needed = traits(kind).format;
         if needed < format::ROLLOUTS {

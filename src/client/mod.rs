@@ -338,7 +338,7 @@ impl Client {
             let answer = self.io.clock.timeout(ASK_TIMEOUT, ask(member));
             async move { (NodeId(member.id), crate::problems::members::explained(answer.await)) }
         });
-        // Each question takes a socket, and a cluster may have thousands of workers.
+        // Bound the concurrency: each probe takes a socket, and a cluster may have thousands of workers.
         futures_util::stream::iter(answers.collect::<Vec<_>>()).buffer_unordered(ASKED_AT_ONCE).collect().await
     }
 
@@ -529,7 +529,7 @@ impl Client {
     }
 
     async fn open_session(&self) -> Result<(), ClientError> {
-        // A session opened twice by a retry costs a row until it expires, nothing else.
+        // A retry may open a second session, which only costs a row until it expires.
         match self.execute_plain(Kind::OpenSession(v1::OpenSession::default())).await? {
             reply::Kind::OpenSession(reply) => {
                 // Another clone may have opened a session first; this one then idles until it expires.
@@ -624,7 +624,7 @@ impl Client {
                 Ok(Err(_)) => Failure::Unknown("no answer in time".into()),
             };
             match outcome {
-                // This attempt did nothing; an earlier one may have, or may yet.
+                // This attempt had no effect, but an earlier one may have taken effect, or may still do so.
                 Failure::Final(error) if *unsure => return Err(ClientError::Unknown(error.to_string())),
                 Failure::Final(error) => return Err(error),
                 Failure::NotDone(why) => drop(said.insert(turn, format!("{address}: {why}"))),

@@ -48,7 +48,7 @@ impl HandlerCall {
         self
     }
 
-    /// Has the call wait this long before it joins its object's queue.
+    /// Delays the call by this long before it joins its object's queue.
     pub fn delay(mut self, delay: Duration) -> Self {
         self.invoke.delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
         self
@@ -74,7 +74,7 @@ impl HandlerCall {
         self.client.attach(&self.send(input).await?).await
     }
 
-    /// Has an object refuse the call, instead of taking it for one of its empty key.
+    /// Marks the call as having no key, so that an object refuses it instead of using the empty key.
     pub(crate) fn without_key(mut self, has_no_key: bool) -> Self {
         self.invoke.has_no_key = has_no_key;
         self

@@ -282,8 +282,8 @@ impl Client {
         }
     }
 
-    /// Runs a command as part of a running attempt. Returns the way to its input, and its output, whose last message has
-    /// the exit. Dropping both kills the command.
+    /// Runs a command as part of a running attempt. Returns a sender for its input and a stream of its output, whose
+    /// last message has the exit. Dropping both kills the command.
     ///
     /// # Errors
     /// See [`ClientError`]. `Invalid` if the task has no such attempt. Errors of the worker arrive in the stream.

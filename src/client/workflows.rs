@@ -139,7 +139,7 @@ impl Client {
         .map_err(ClientError::of_read)
     }
 
-    /// The time of this machine.
+    /// This machine's wall-clock time.
     pub(crate) fn wall(&self) -> crate::time::WallTime {
         self.io.clock.wall()
     }
