@@ -8,10 +8,10 @@ use nix::time::{ClockId, clock_gettime};
 use crate::io::Clock;
 use crate::time::{Monotonic, WallTime};
 
-/// The longest that is waited without looking at the clock again: timers stand still while the machine is suspended.
+/// The longest sleep before the clock is read again, because timers do not advance while the machine is suspended.
 const UNWATCHED_MAX: Duration = Duration::from_secs(2);
 
-/// `CLOCK_BOOTTIME` for deadlines, because it runs through suspend; tokio's timers to wait.
+/// Reads `CLOCK_BOOTTIME` for deadlines, because it advances during suspend, and sleeps on tokio's timers.
 pub struct SystemClock;
 
 impl Clock for SystemClock {
@@ -38,7 +38,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// The time of day, in milliseconds since the Unix epoch.
+/// The wall-clock time, in milliseconds since the Unix epoch.
 pub fn wall_ms() -> u64 {
     SystemClock.wall().0
 }

@@ -25,7 +25,7 @@ pub(in crate::os) const STDERR: u8 = 2;
 
 const LOG_PREFIX: &str = "log-";
 const TIME_PREFIX: &str = "time-";
-/// The position of the client whose pace the program keeps to. Without this file, old output is dropped unread.
+/// The file with the position of the reader that applies backpressure. Without it, old output is dropped unread.
 const READER: &str = "reader";
 /// How long a program waits for its reader to connect or reconnect.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ const LAST_LINE_BYTES: usize = 400;
 /// The size at which the next segment starts.
 const SEGMENT_BYTES: u64 = OUTPUT_BYTES_KEPT / 4;
 
-/// The shim's end.
+/// The shim's writer of an attempt's output.
 pub(in crate::os) struct Writer {
     dir: PathBuf,
     file: File,
@@ -213,7 +213,7 @@ fn segments(dir: &Path) -> io::Result<Vec<u64>> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Reader {
-    /// Everything before it has been read.
+    /// The reader has consumed all output before this offset.
     offset: u64,
     is_connected: bool,
 }

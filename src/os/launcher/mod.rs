@@ -475,7 +475,7 @@ impl Launcher for Shims {
     }
 
     fn launch_requests(&self, requests: &[&LaunchRequest], deadline: Monotonic) -> Vec<io::Result<()>> {
-        // Most of a launch is waiting for the disk.
+        // Launch in parallel, because a launch mostly waits for the disk.
         std::thread::scope(|scope| {
             let mut started = Vec::new();
             for request in requests {

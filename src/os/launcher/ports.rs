@@ -19,7 +19,7 @@ const REUSE_DELAY: Duration = Duration::from_secs(60);
 /// The ports that attempts have, or had.
 pub(super) struct Ports {
     pub(super) range: RangeInclusive<u16>,
-    /// With the time at which each attempt was seen to have ended.
+    /// Each attempt's ports, and when its end was first observed.
     given: BTreeMap<Token, (Vec<NamedPort>, Option<Monotonic>)>,
 }
 

@@ -15,7 +15,7 @@ use crate::raft::log::LOG_FILE;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
-/// etcd's database, from its data directory and from the one below.
+/// The path of etcd's database, relative to its data directory and to the `member` subdirectory.
 const ETCD_DATABASES: [&str; 2] = ["member/snap/db", "snap/db"];
 /// Owner-only permissions for a new data directory and its files, which hold every key and the secret that signs users'
 /// tokens.

@@ -41,7 +41,8 @@ pub(crate) fn open_part(path: &Path, range: Range<u64>) -> io::Result<impl Read 
     Ok(file.take(range.end - range.start))
 }
 
-/// Where the first members of a tar archive are, by their names. Fails with `InvalidData` if it is none.
+/// The byte ranges of a tar archive's first members, by name. Fails with `InvalidData` if the file is not a tar
+/// archive.
 pub(crate) fn tar_members(path: &Path) -> io::Result<BTreeMap<String, Range<u64>>> {
     const MEMBERS_MAX: usize = 64;
     let mut archive = tar::Archive::new(File::open(path).map_err(at(path))?);

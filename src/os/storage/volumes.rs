@@ -232,7 +232,7 @@ impl VolumeDir {
         names.filter(|name| plain(name).is_ok()).collect()
     }
 
-    /// Removes what attempts have left that were killed while they created their volume.
+    /// Removes the unfinished volumes of attempts that were killed while creating them.
     pub(in crate::os) fn remove_unfinished(&self) {
         for dir in self.with_extension(NEW) {
             let age = fs::metadata(&dir).and_then(|dir| dir.modified()).ok().and_then(|at| at.elapsed().ok());

@@ -28,20 +28,20 @@ use crate::os::net::tls::{Shown, client_name};
 use crate::os::net::{KEEPALIVE, WINDOW_BYTES};
 use crate::server::parse_timeout;
 
-/// How long a server waits for a client's answer to a ping (etcd's value, too): clients may pause for longer than members.
+/// How long the server waits for a client to acknowledge a ping, as in etcd. Clients may pause for longer than members.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Calls that a client has started and cancelled while this node was paused: with more, the connection is closed, and all watches on it. h2's
-/// default is 20.
+/// The limit on calls that a client has cancelled before the server accepted them, as happens while the node is paused.
+/// Exceeding it closes the connection with all its watches. h2's default is 20.
 const CANCELLED_MAX: usize = 10_000;
-/// Streams that this server resets because of a client's errors before it closes the connection (hyper's default, which tonic replaces by
-/// none).
+/// The limit on streams that the server resets for a client's errors before it closes the connection. This is hyper's
+/// default, which tonic disables.
 const RESETS_MAX: usize = 1_024;
 /// The first byte that a TLS client sends (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 /// The call that carries Raft's messages.
 const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
 
-/// Where a connection runs.
+/// A connection's entry in the connection table, and its thread placement.
 pub(super) struct Place {
     pub(super) entry: Entry,
     pub(super) placement: Arc<Placement>,
@@ -96,7 +96,7 @@ fn probes_only(handler: Handler) -> Handler {
     })
 }
 
-/// Logs a handshake that TLS itself has ended. Checks of the port only connect, and are not logged.
+/// Logs a handshake that failed with a TLS error. Port checks only connect, and are not logged.
 fn note_handshake(from: &str, error: &io::Error) {
     static FAILURES: Repeats = Repeats::new();
     if error.kind() == io::ErrorKind::InvalidData && FAILURES.is_news(&error.to_string(), SystemClock.now()) {
@@ -124,7 +124,7 @@ where
         let call = counted.call();
         let long = placement.note_call(&request);
         let mut answer = handler(request.map(Body::new));
-        // A caller that is no member is refused at once. A member's stream is answered when it ends.
+        // An immediate response means that the caller was refused: a member's stream is answered only when it ends.
         match is_raft.then(|| (&mut answer).now_or_never()) {
             Some(Some(refusal)) => answer = std::future::ready(refusal).boxed(),
             Some(None) => placement.note_peer(),
@@ -140,7 +140,7 @@ where
         }
     });
     let mut builder = Builder::new(Executor(Arc::new(place)));
-    // With a timer, the head of a request must come within 30 s.
+    // The timer enables hyper's 30 s timeout for request headers.
     builder.http1().timer(TokioTimer::new());
     builder
         .http2()
@@ -160,7 +160,7 @@ where
         () = gathered.drive(connection.as_mut()) => return,
         () = state.told(Order::Finish) => {}
     }
-    // The client is told first (GOAWAY), so that it opens another connection for its next call.
+    // Send GOAWAY first, so that the client opens a new connection for its next call.
     connection.as_mut().graceful_shutdown();
     let closed = async {
         if !(state.is_told(Order::Yield) && state.is_idle()) {
@@ -184,7 +184,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
     }
 }
 
-/// The body of an answer: its call is under way until that has been sent.
+/// A response body that keeps its call counted as in flight until the body has been sent.
 struct Counted {
     body: Body,
     _call: Call,
@@ -211,12 +211,12 @@ impl http_body::Body for Counted {
     }
 }
 
-/// A socket that follows its connection to another runtime.
+/// A socket that re-registers itself when its connection moves to another runtime.
 struct Movable {
-    /// `None` if that failed.
+    /// `None` if re-registering failed.
     stream: Option<TcpStream>,
     placement: Arc<Placement>,
-    /// Where the socket is registered.
+    /// Whether the socket is registered with the node's runtime.
     is_home: bool,
 }
 

@@ -38,9 +38,9 @@ use crate::ids::Address;
 use crate::io::{BoxError, Clock as _, Handler, Listener, handler_of};
 use crate::os::SystemClock;
 
-/// Longest wait for a connection to close before another is tried.
+/// How long to wait for a connection to close before trying to evict another.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Descriptors that connections leave to files, tasks and calls to other members: half of all, and at most so many.
+/// File descriptors reserved for files, tasks and calls to other members: half of the limit, up to this many.
 const DESCRIPTORS_KEPT: u64 = 1_024;
 
 /// A bound address.
@@ -122,7 +122,7 @@ impl Socket {
     }
 }
 
-/// A connection that does not wait to send, and ends when the other machine is gone: HTTP/2 finds that out by itself, HTTP/1.1 does not.
+/// Enables `TCP_NODELAY` and TCP keepalive. HTTP/2 detects a dead peer by itself, but HTTP/1.1 does not.
 fn prepared(stream: TcpStream) -> io::Result<std::net::TcpStream> {
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;

@@ -22,7 +22,7 @@ thread_local! {
     static HOME: OnceCell<Handle> = const { OnceCell::new() };
 }
 
-/// Runs `open` so that its tasks belong to the node's runtime: a channel to another member is shared by all threads.
+/// Runs `open` in the context of the node's runtime, because all threads share a channel to another member.
 pub(in crate::os) fn at_home<T>(open: impl FnOnce() -> T) -> T {
     HOME.with(|home| {
         let _entered = home.get().map(Handle::enter);
@@ -30,10 +30,10 @@ pub(in crate::os) fn at_home<T>(open: impl FnOnce() -> T) -> T {
     })
 }
 
-/// A thread that serves connections. Each of them holds references to it, by which its load is known.
+/// A thread that serves connections. Each connection holds references to it, so the reference count measures its load.
 pub(super) struct Thread {
     pub(super) runtime: Handle,
-    /// Emptied in each round of the runtime: it holds no more than the connections have read in one.
+    /// Drained in every runtime iteration, so it holds only the calls that were read in one iteration.
     calls: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
     /// Dropped with the thread's last connection.
     _in_use: oneshot::Sender<()>,
@@ -50,7 +50,8 @@ impl Thread {
         let (_in_use, unused) = oneshot::channel();
         let (calls, mut arrived) = mpsc::unbounded_channel();
         let mut running = FuturesUnordered::new();
-        // The set yields by itself after one pass. tokio's budget is for one call, and would cut each batch short.
+        // Disable tokio's cooperative budget, which is sized for one call and would split each batch.
+        // `FuturesUnordered` yields by itself after one pass.
         let task = runtime.spawn(tokio::task::unconstrained(poll_fn(move |context| {
             while let Poll::Ready(Some(call)) = arrived.poll_recv(context) {
                 running.push(call);
@@ -83,7 +84,7 @@ impl Threads {
     fn add(&mut self) -> std::io::Result<()> {
         let home = self.home.runtime.clone();
         let (started, result) = std::sync::mpsc::channel();
-        // The runtime is made on its thread: it must not be dropped within another.
+        // Build the runtime on its own thread, because a runtime must not be dropped inside another.
         std::thread::Builder::new().name("connections".into()).spawn(move || {
             HOME.with(|cell| drop(cell.set(home)));
             match Builder::new_current_thread().enable_all().build() {
