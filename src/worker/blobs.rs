@@ -11,7 +11,7 @@ use super::offload::Offload;
 use crate::io::{Blobs, Io};
 use crate::proto::v1::{File, FilePiece};
 
-/// How the errors of this node's own disk begin.
+/// The prefix of errors that come from this node's own disk.
 pub(super) const CANNOT_STORE: &str = "cannot store the blob";
 
 /// A handle to this node's blobs. Cheap to clone.

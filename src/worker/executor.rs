@@ -19,81 +19,83 @@ use crate::proto::v1::{Exit, File, Snapshot, TemplateStatus, exit::Reason};
 use crate::state::task;
 use crate::time::Monotonic;
 
-/// How long a round starts attempts: what runs must be looked after again well before its deadline, however slow the disk is.
+/// The time budget for launches in one round. However slow the disk is, running attempts must be extended again well
+/// before their deadlines.
 const LAUNCHING_MAX: Duration = Duration::from_millis(500);
 
-/// Attempts that are started at once.
+/// The number of attempts that are launched in parallel.
 const LAUNCHES_AT_ONCE: usize = 8;
 
-/// An attempt that the state gives this worker.
+/// An attempt that the state assigns to this worker.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
     pub(super) request: LaunchRequest,
-    /// What it needs and cannot have; empty: something that is not known yet, and will be at the next look.
+    /// Why the attempt cannot start: an input is missing. An empty text means that the input is not known yet, and will
+    /// be in the next view.
     pub(super) lacks: Option<String>,
-    /// The state knows that it has been started.
+    /// The state has recorded the attempt's start.
     pub(super) begun: bool,
-    /// It is to end, and this is why.
+    /// The reason to stop the attempt, if it must stop.
     pub(super) stop: Option<Reason>,
-    /// It is to end without its grace.
+    /// Kill the attempt without its grace period.
     pub(super) kills: bool,
     /// It succeeds once its files are ready, and is not started.
     pub(super) only_prepares: bool,
 }
 
-/// What a round has found.
+/// The state that a round has observed.
 #[derive(Default)]
 pub(super) struct Observed {
     pub(super) attempts: Vec<Found>,
     pub(super) templates: BTreeMap<Token, TemplateStatus>,
     /// The blobs that attempts wait for.
     pub(super) lacking: BTreeMap<Token, Vec<File>>,
-    /// What is being prepared for others.
+    /// The preparation progress of attempts that have all their blobs.
     pub(super) progress: BTreeMap<Token, String>,
 }
 
-/// What a round is to bring about.
+/// The desired state for one round.
 pub(super) struct Goal {
     pub(super) wanted: Vec<Wanted>,
-    /// Without one, nothing is started or extended.
+    /// The end of the worker's lease. Without one, no attempt is started or extended.
     pub(super) deadline: Option<Monotonic>,
     pub(super) may_begin: bool,
     /// Why blobs could not be downloaded, by hash.
     pub(super) unfetched: BTreeMap<String, String>,
 }
 
-/// What came of an order, if anything has.
+/// The result of a snapshot order; `None` while it is pending.
 type Answer = Option<Result<Vec<Snapshot>, String>>;
 
 pub(super) enum Job {
-    /// What should be; the reply is what is.
+    /// Reconciles the attempts with `goal`, and replies with the observed state.
     Round { goal: Goal, reply: oneshot::Sender<Observed> },
-    /// Has everything that runs dead at a time, unless it is to be dead sooner; the reply is whether that is so.
+    /// Shortens the deadlines of all running attempts to at most `deadline`, and replies whether that succeeded.
     Hasten { deadline: Monotonic, reply: oneshot::Sender<bool> },
-    /// A piece of output; `None` if there is no such attempt here. The program waits for one that `holds` it.
+    /// Reads a piece of output; `None` if there is no such attempt here. With `holds`, the reader applies backpressure.
     Read { token: Token, offset: u64, holds: bool, reply: oneshot::Sender<Option<TimedPiece>> },
-    /// Types something at a console; the reply is whether there is one.
+    /// Sends keystrokes to a VM's console, and replies whether that succeeded.
     Type { token: Token, keys: Bytes, reply: oneshot::Sender<bool> },
-    /// Wants something of a virtual machine; the reply is the number of the answer, if it runs here.
+    /// Sends a snapshot order to a VM. Replies with the order's number, or `None` if the VM does not run here.
     Order { token: Token, order: SnapshotOrder, reply: oneshot::Sender<Option<u64>> },
-    /// Looks for that answer; nothing if the machine has ended.
+    /// Polls for the result of that order; `None` if the VM has ended.
     Answer { token: Token, number: u64, reply: oneshot::Sender<Option<Answer>> },
-    /// Somebody who held the program reads no more.
+    /// A reader that applied backpressure has disconnected.
     Release { token: Token },
 }
 
-/// A piece of output, after the [times](Launcher::log_times) of its records.
+/// The [times](Launcher::log_times) of the records in a piece of output, and that piece.
 pub(crate) type TimedPiece = (Vec<u32>, LogPiece);
 
-/// Owns the processes.
+/// Starts, extends and stops the worker's attempts.
 pub(super) struct Executor {
     launcher: Arc<dyn Launcher>,
     clock: Arc<dyn Clock>,
-    /// Attempts that were started in this life of the node.
+    /// Attempts that this incarnation of the node has started.
     started: BTreeSet<Token>,
-    /// Attempts that this machine could not start as yet, and since when.
+    /// Attempts whose launch is being retried, with the time of the first failure.
     failing: BTreeMap<Token, Monotonic>,
-    /// Attempts that could not be started: how they ended, until the state knows.
+    /// The exits of attempts that could not be started, kept until the state has recorded them.
     not_started: BTreeMap<Token, Found>,
     /// Running instances that have templates.
     followers: BTreeMap<Token, Follower>,
@@ -114,14 +116,15 @@ impl Executor {
         self.followers.retain(|token, _| tokens.contains(token));
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
-        // What runs comes first: to start something takes its time.
+        // Handle running attempts first, because launches are slow.
         for Wanted { request, stop, kills, .. } in wanted {
             let token = request.launch.token;
             let running = found.get(&token).map(|found| found.exit.is_none());
             match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline))) {
                 (Some(true), Some(reason), deadline) => {
                     let stopped = self.launcher.stop(token, *reason);
-                    // Its grace may be longer than what is left of the lease. A deadline in the past kills it.
+                    // Keep extending a stopping attempt: its grace period may outlast the lease. A past deadline kills
+                    // it.
                     let deadline = if *kills { Some(Monotonic::default()) } else { deadline };
                     if let (Ok(()), Some(deadline)) = (&stopped, deadline) {
                         note(token, "extend", self.launcher.extend(token, deadline));
@@ -133,7 +136,8 @@ impl Executor {
             }
         }
         let began = self.clock.now();
-        // What began shortly before the end of the lease would be ended at once, and lost each time it is given back here.
+        // Start nothing just before the lease ends. The attempt would be killed at once, and the task would count a
+        // loss each time it is reassigned here.
         let lasts = |deadline: Monotonic| deadline > began + 2 * LEASE_KILL_GRACE;
         let begins_until = deadline.filter(|deadline| goal.may_begin && lasts(*deadline));
         let (mut new, mut observed) = (Vec::new(), Observed::default());
@@ -178,7 +182,7 @@ impl Executor {
             }
         }
         for found in found.values().filter(|found| !tokens.contains(&found.token) && found.exit.is_none()) {
-            // It runs under a token that is over.
+            // The attempt is no longer assigned to this worker.
             note(found.token, "stop", self.launcher.stop(found.token, Reason::Lost));
         }
         let over = |found: &&Found| found.exit.is_some() && !tokens.contains(&found.token);
@@ -213,7 +217,8 @@ impl Executor {
         }
     }
 
-    /// Ended attempts whose output is to go: the oldest. Where bytes run out, those that ended well go first.
+    /// Selects the ended attempts whose output to delete, oldest first. Over the byte limit, successful attempts go
+    /// first.
     fn outdated(&self, over: &[&Found]) -> Vec<Token> {
         let is_well = |found: &&Found| found.exit.as_ref().is_some_and(|exit| exit.code == Some(0));
         let [well, other] = [true, false].map(|wanted| {
@@ -234,10 +239,10 @@ impl Executor {
         outdated
     }
 
-    /// Until when an attempt may run whose worker's lease ends then.
+    /// An attempt's deadline, given the end of the worker's lease.
     fn until(&self, launch: &Launch, lease: Monotonic) -> Monotonic {
         const MINUTE: u64 = 60_000_000_000;
-        // Not moved with each look.
+        // Round down to a minute, so that the deadline does not change in every round.
         let last = (self.clock.now() + SERVICE_LASTS).as_nanos() / MINUTE * MINUTE;
         if launch.lasts { Monotonic::from_nanos(last) } else { lease }
     }
@@ -255,7 +260,7 @@ impl Executor {
     fn note_started(&mut self, token: Token, now: Monotonic, started: io::Result<()>) {
         match started {
             Ok(()) => drop(self.started.insert(token)),
-            // This node was frozen: whether the attempt is still its to start, the next round will show.
+            // The node was paused past its lease. The next round shows whether the attempt is still assigned here.
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 sometimes!("the lease had ended before a task was started");
             }
@@ -265,7 +270,7 @@ impl Executor {
             Err(error) if now.since(*self.failing.entry(token).or_insert(now)) < LAUNCH_PATIENCE => {
                 tracing::warn!(%token, %error, "an attempt could not be started; it is tried again");
             }
-            // That says nothing of the task: another worker may have it.
+            // The failure is this worker's, not the task's, so report a loss and let another worker try.
             Err(error) => self.note_not_started(token, Reason::Lost, &error.to_string()),
         }
     }
@@ -293,12 +298,12 @@ impl Executor {
     }
 }
 
-/// As much of a message as the log takes.
+/// Truncates an exit message to the limit of the log.
 fn cut(message: &str) -> String {
     task::cut(message, EXIT_MESSAGE_BYTES_MAX).into()
 }
 
-/// What fails here is tried again in the next round; an attempt that cannot be stopped ends at its deadline.
+/// Logs a failed operation, which the next round retries. An attempt that cannot be stopped ends at its deadline.
 fn note(token: Token, verb: &str, result: io::Result<()>) {
     if let Err(error) = result {
         tracing::error!(%token, verb, %error, "an operation on an attempt failed");
@@ -310,7 +315,7 @@ impl Worker for Executor {
 
     fn run(&mut self, jobs: &mut Vec<Job>) {
         for job in jobs.drain(..) {
-            // Who asks hears of a failure by getting no answer.
+            // A dropped reply channel tells the caller that its job failed.
             match job {
                 Job::Round { goal, reply } => match self.round(&goal) {
                     Ok(observed) => drop(reply.send(observed)),

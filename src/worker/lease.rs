@@ -60,7 +60,8 @@ impl Shared {
         if looked.is_none_or(|at| clock.now().since(at) >= WORKER_LEASE / 2) {
             return Err(Refusal::Failed("this worker's attempts cannot be looked after".into()));
         }
-        // A registration gives instances their addresses back, and makes the reports of the old epoch void.
+        // Report ended instances first: registering republishes instances' addresses, and invalidates reports of the
+        // old epoch.
         if !self.has_reported.load(Ordering::Relaxed) {
             return Err(Refusal::Failed("this worker has not yet reported the instances that have ended".into()));
         }
@@ -118,7 +119,7 @@ impl Shared {
 
     /// Until when the tasks of `look` may run; `None` if none may start or be extended.
     pub(super) fn deadline(&self, look: &Look) -> Option<Monotonic> {
-        // What was seen before the lease's epoch may still have tasks that were given to others since.
+        // A view from an earlier epoch may still list tasks that have since been reassigned.
         let lease = self.lease().filter(|lease| Some(lease.epoch) == look.epoch && lease.ends > self.io.clock.now());
         lease.map(|lease| lease.ends)
     }
@@ -130,7 +131,7 @@ impl Shared {
             return Err(Refusal::Failed("this worker has no lease".into()));
         };
         let clock = &self.io.clock;
-        // A new cluster learns to keep tasks a moment after it was founded.
+        // Retry briefly: a new cluster supports kept tasks only after it has raised its format.
         let until = clock.now() + 4 * CONTROL_PERIOD;
         let (sent, lease) = loop {
             let sent = clock.now();

@@ -1,4 +1,4 @@
-//! The worker: runs what the replicated state gives it, and says what becomes of it.
+//! The worker: runs the tasks that the replicated state assigns to it, and reports their status.
 //!
 //! ```text
 //!   desired: the tasks of this worker ──► wanted ──► hands ──► shims
@@ -6,12 +6,14 @@
 //!   desired ◄── register, renew ──► lease: until when anything may run
 //! ```
 //!
-//! What the state wants it learns through [`Desired`]: from its own member's replica, or from a server. The rules are the
-//! same: what it sees may be old, so it acts by three of them.
+//! The worker reads its assignments through [`Desired`], from its own member's replica or from a server. Either view
+//! may be stale, so the worker follows three rules:
 //!
-//! It starts and keeps alive only what the state gives it *in the epoch of its lease*, and only while that lease lives.
-//! An attempt's deadline is the lease's: a worker that cannot reach the cluster, or is frozen, needs to do nothing for
-//! its attempts to end in time. And before it asks for a lease, what it sees must be up to date.
+//! 1. It starts and extends only attempts that are assigned *in the epoch of its lease*, and only while that lease is
+//!    valid.
+//! 2. An attempt's deadline is the end of the lease, so attempts end in time even if the worker is partitioned or
+//!    frozen. Instances with `TaskOptions.lasts` are the exception: they outlive the lease.
+//! 3. It brings its view up to date before it requests a lease.
 
 pub(crate) mod blobs;
 pub(crate) mod downloads;
@@ -58,7 +60,7 @@ use crate::proto::v1::{NetworkPeers, Reply, SetWorkerStatus, Task, VolumeWork, W
 use crate::state::{command, service, task};
 use crate::time::Monotonic;
 
-/// What workers of this version can do, if their launcher has a volume store.
+/// The capability level of this version's workers, if their launcher has a volume store.
 pub const UNDERSTANDS: u32 = task::VOLUMES;
 
 /// What a worker offers to tasks.
@@ -77,16 +79,16 @@ pub struct WorkerConfig {
 /// Why a command of a worker did not succeed.
 #[derive(Debug)]
 pub enum Refusal {
-    /// The cluster's answer.
+    /// The cluster rejected the command.
     Rejected(Reject),
-    /// It may or may not have taken effect; all of a worker's commands may be sent again.
+    /// The outcome is unknown. All of a worker's commands are safe to retry.
     Failed(String),
 }
 
-/// What a reply to a command of a worker says.
+/// Converts the reply to a worker's command into a result.
 ///
 /// # Errors
-/// It is a refusal.
+/// The reply is a rejection, or is of a kind that this version does not know.
 pub fn answer(reply: Reply) -> Result<reply::Kind, Refusal> {
     match reply.kind {
         Some(reply::Kind::Rejection(rejection)) => Err(match command::reject(&rejection) {
@@ -98,28 +100,28 @@ pub fn answer(reply: Reply) -> Result<reply::Kind, Refusal> {
     }
 }
 
-/// What the state wants of a worker, as of one point of the log.
+/// A view of a worker's desired state at one log index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Look {
-    /// The point. From one look to a later one it never goes back.
+    /// The log index, which never decreases from one view to the next.
     pub index: Index,
-    /// The worker's epoch at that point; `None` if it had never registered.
+    /// The worker's epoch at that index; `None` if it had never registered.
     pub epoch: Option<u64>,
-    /// The tasks that the worker had at that point.
+    /// The tasks assigned to the worker at that index.
     pub tasks: Arc<Vec<Task>>,
-    /// Whether word of changes gets through. While it does not, nothing may begin: this is what is known, not what is so.
+    /// Whether the worker is receiving updates. If not, the view may be stale and no attempt may start.
     pub live: bool,
 }
 
-/// The state, as far as it concerns one worker, and the way to its log.
+/// A worker's access to the cluster: reads its desired state, and executes its commands.
 pub trait Desired: Send + Sync + 'static {
-    /// What is known to be wanted; `None` if nothing is known yet, which is not the same as that nothing is wanted.
+    /// Returns the latest view. `None` means that there is no view yet, not that the worker has no tasks.
     ///
     /// # Errors
     /// This node's database failed.
     fn look(&self) -> Result<Option<Look>, Fault>;
 
-    /// What is known to be wanted of this worker's volumes; `None` before format 7.
+    /// The last known desired state of this worker's volumes; `None` before format 7.
     ///
     /// # Errors
     /// This node's database failed.
@@ -135,16 +137,16 @@ pub trait Desired: Send + Sync + 'static {
         Ok(NetworkPeers::default())
     }
 
-    /// Waits until there may be another look than the one at `seen`, and says where. Give it a deadline.
+    /// Waits until there may be a newer view than the one at `seen`, and returns its index. Call it with a timeout.
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index>;
 
-    /// Waits until [`Self::look`] shows everything that was committed when this was called. Give it a deadline.
+    /// Waits until [`Self::look`] reflects everything that was committed before this call. Call it with a timeout.
     ///
     /// # Errors
-    /// Why that cannot be had now.
+    /// The reason why the view cannot be confirmed now.
     fn up_to_date(&self) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Where files may be that this worker lacks.
+    /// The servers from which this worker can fetch missing blobs.
     fn servers(&self) -> Vec<Address> {
         Vec::new()
     }
@@ -155,7 +157,7 @@ pub trait Desired: Send + Sync + 'static {
         Some(io.network.connect(&address.parse().ok()?))
     }
 
-    /// Carries out a command, within `patience`.
+    /// Executes a command, with `patience` as its timeout.
     ///
     /// # Errors
     /// See [`Refusal`].
@@ -170,18 +172,18 @@ struct Shared {
     desired: Arc<dyn Desired>,
     hands: Outputs,
     lease: Mutex<Option<Lease>>,
-    /// When the attempts were last looked after, all of them.
+    /// When the last complete round over the attempts took place.
     looked: Mutex<Option<Monotonic>>,
     draining: AtomicBool,
-    /// The cluster has nothing to do with this worker any more.
+    /// The worker was removed from the cluster.
     removed: AtomicBool,
-    /// What an earlier life has left has no more time than a lease gives.
+    /// The deadlines of attempts from an earlier incarnation have been shortened to at most one lease.
     hastened: AtomicBool,
-    /// The cluster has been told of the instances that ended before this life.
+    /// The instances that ended before this incarnation have been reported to the cluster.
     has_reported: AtomicBool,
     /// A watchdog reports its instances while it is stopped.
     is_watched: AtomicBool,
-    /// What it is called in this life.
+    /// The id of this incarnation.
     life: u64,
     files: Option<BlobStore>,
     downloads: Mutex<Downloads>,
@@ -191,7 +193,7 @@ struct Shared {
     tracer: Option<Arc<Tracer>>,
 }
 
-/// A running worker. Dropping it ends its tasks; what it runs goes on until its deadline.
+/// A running worker. Dropping it cancels its background tasks; its attempts keep running until their deadlines.
 pub struct Worker {
     shared: Arc<Shared>,
     lease: TaskHandle,
@@ -200,7 +202,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts the worker that is member `id`, and is called `life` as long as it lives.
+    /// Starts the worker with the member id `id` and the incarnation id `life`.
     pub fn start(
         io: Io,
         (id, life): (NodeId, u64),
@@ -274,8 +276,9 @@ impl Worker {
         self.shared.is_watched.store(true, Ordering::Relaxed);
     }
 
-    /// Takes nothing new, and leaves what runs to the next life of this worker, which must come within [`KEPT_LEASE`](crate::limits::KEPT_LEASE): what it has not taken
-    /// over by then ends. Where that cannot be arranged, it [drains](Self::drain).
+    /// Stops accepting tasks, and leaves the running attempts to this worker's next incarnation. They end unless it
+    /// adopts them within [`KEPT_LEASE`](crate::limits::KEPT_LEASE). If the lease cannot be extended, the worker
+    /// [drains](Self::drain) instead.
     pub async fn leave(self, patience: Duration) {
         match self.shared.io.clock.timeout(patience, self.shared.extend_for_restart()).await {
             Ok(Ok(())) => {}
@@ -290,17 +293,19 @@ impl Worker {
         }
     }
 
-    /// Takes nothing new, ends what runs, and leaves; all of it within `patience`. What has not ended by then ends with
-    /// the lease. Of one whose node was `removed` nobody hears any more: it tells nobody.
+    /// Stops accepting tasks, stops the attempts that do not outlive the node, and goes offline, all within `patience`.
+    /// Those that have not stopped by then end with the lease. If the node was `removed`, the worker does not report
+    /// its status.
     pub async fn drain(self, patience: Duration, removed: bool) {
         let Self { shared, lease, _rounds, networks } = self;
         let clock = &shared.io.clock;
-        // First, for it needs nobody else: what runs is asked to end.
+        // Have the attempts stop first, because that does not depend on reaching the cluster.
         shared.removed.store(removed, Ordering::Relaxed);
         shared.draining.store(true, Ordering::Relaxed);
         let empty = async {
             if !removed {
-                // What is left on the way of an earlier life may make it look like that one: the next renewal is refused then.
+                // Retry on a conflict: a delayed command may have registered an earlier incarnation. The next renewal
+                // is then refused.
                 while let Err(Refusal::Rejected(Reject::Conflict(_))) = shared.set_status(WorkerStatus::Draining).await
                     && shared.lease().is_some()
                 {
@@ -314,7 +319,7 @@ impl Worker {
             {
                 clock.sleep(WORKER_PAUSE).await;
             }
-            // A renewal that crossed it would bring the worker back.
+            // Stop renewing first: a concurrent renewal would bring the worker back online.
             drop(lease);
             if !removed {
                 let _ = shared.set_status(WorkerStatus::Offline).await;
@@ -358,7 +363,7 @@ impl Shared {
         self.downloads.lock().expect("no code panics while it holds the downloads")
     }
 
-    /// Whether a task runs on when this worker leaves.
+    /// Whether a task keeps running after this worker stops.
     fn is_left(&self, task: &Task, is_removed: bool) -> bool {
         service::lasts(task) && !is_removed && !self.config.ends_services
     }

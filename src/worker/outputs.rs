@@ -40,7 +40,7 @@ impl Outputs {
     /// Gives a VM's shim a snapshot order, and waits for the result.
     ///
     /// # Errors
-    /// Why it was not done; `None`: it does not run here.
+    /// The reason for the failure, or `None` if the VM does not run here.
     pub async fn order(
         &self,
         clock: &dyn Clock,

@@ -34,7 +34,7 @@ pub(super) struct Round {
     templates: BTreeMap<Token, TemplateStatus>,
     /// Some attempt waits for its files.
     is_preparing: bool,
-    /// What the state does not know yet of those attempts.
+    /// The preparation progress that the state does not have yet.
     progress: Vec<FilesProgress>,
 }
 
@@ -166,7 +166,7 @@ impl Shared {
         if changes.is_empty() && templates.is_empty() && progress.is_empty() {
             return false;
         }
-        // What does not get through is told again.
+        // If the report fails, a later round repeats it.
         let report = ReportHealth { worker: self.id.0, epoch: *epoch, changes, templates, progress: progress.clone() };
         if let Err(refusal) = self.desired.execute(Kind::ReportHealth(report), WORKER_RENEWAL).await {
             tracing::info!(?refusal, "a change of health did not get through");
@@ -174,7 +174,7 @@ impl Shared {
         true
     }
 
-    /// Tells the cluster of an attempt that was seen in an epoch. True if it need not be told again.
+    /// Reports an attempt as observed in `epoch`. Returns true if the report needs no retry.
     async fn report(&self, epoch: u64, task: &Task, found: Found) -> bool {
         let ports = found.ports.into_iter().map(|(name, number)| Port { name, number: number.into() }).collect();
         let lacks_volume = found.exit.is_some() && volumes::is_uncreated(self, task).await;
@@ -183,9 +183,9 @@ impl Shared {
         let mask = |text: &str| task::cut(&masks.apply(text), EXIT_MESSAGE_BYTES_MAX).to_owned();
         let exit = found.exit.map(|exit| Exit { message: mask(&exit.message), ..exit });
         let report = ReportAttempt { task: task.id, token: found.token.0, exit, epoch, ports, lacks_volume };
-        // Briefly: meanwhile nothing is extended.
+        // Use a short timeout, because no deadlines are extended during the call.
         match self.desired.execute(Kind::ReportAttempt(report), WORKER_RENEWAL).await {
-            // It has another epoch since: what is seen in that is said again.
+            // The worker's epoch has changed. The attempt is observed and reported again in the new one.
             Err(Refusal::Rejected(Reject::Conflict(_))) => false,
             Ok(_) | Err(Refusal::Rejected(_)) => true,
             Err(Refusal::Failed(why)) => {

@@ -9,7 +9,8 @@ use crate::proto::v1::{Exit, Task, exit::Reason};
 use crate::state::task::{self, SUBMITTED_IN};
 use crate::time::WallTime;
 
-/// The context of a task's current attempt: below what its user has set, or else below the call that submitted it.
+/// The trace context of a task's current attempt. Its parent is the context that the user has set, or else the
+/// submitting call.
 pub(super) fn context(task: &Task) -> Option<Context> {
     let (spec, attempt) = (task.spec.as_ref()?, task::current(task)?);
     let set = |name| Context::parse(&spec.env.iter().rfind(|variable| variable.name == name)?.value);
