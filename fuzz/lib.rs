@@ -1,4 +1,4 @@
-//! What the fuzz targets share: a disk in memory.
+//! An in-memory disk for the fuzz targets.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! Whatever the log holds, applying it gives an answer or a fault, never a panic; the digest is always that of the rows,
-//! and another member that applies the same in one batch has the same.
+//! Applying arbitrary log entries returns a reply or a fault and never panics. The digest always matches the rows, and
+//! a second member that applies the same entries in one batch reaches the same digest.
 
 #![no_main]
 

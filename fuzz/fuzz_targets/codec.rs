@@ -1,5 +1,5 @@
-//! Whatever a peer sends, decoding gives a message or an error; what decodes comes back the same; and what passes the
-//! checks cannot make Raft panic, whether this member follows or leads.
+//! Decoding arbitrary bytes from a peer returns a message or an error. Decoded messages survive a round trip, and
+//! validated messages cannot make Raft panic, on a follower or a leader.
 
 #![no_main]
 
@@ -15,7 +15,7 @@ use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
-/// A member of three whose log holds ten entries of the first term.
+/// A member of a three-voter cluster, whose log ends at index 10 in term 1.
 fn core() -> Core {
     let mut conf_state = ConfState::default();
     conf_state.set_voters(vec![1, 2, 3]);
@@ -41,7 +41,7 @@ fn core() -> Core {
     Core::new(config, recovered, Index(8), conf_state, Rng::from_seed([7; 32])).unwrap()
 }
 
-/// Does at once whatever is to be done. False if this member must stop, which a committed entry may demand.
+/// Performs all pending effects at once. Returns false if the member must stop, which a committed entry can require.
 fn perform(core: &mut Core) -> bool {
     while let Ok(effects) = core.take_effects() {
         let Some(effects) = effects else { return true };
@@ -68,7 +68,7 @@ fuzz_target!(|input: (bool, Vec<(u8, Vec<u8>)>)| {
     let (lead, steps) = input;
     let mut core = core();
     if lead {
-        // Elected by whoever grants it: the fuzzer need not find out how.
+        // Win the election with fabricated votes, so that the fuzzer need not discover them.
         while core.status().term < Term(2) {
             core.tick();
             perform(&mut core);

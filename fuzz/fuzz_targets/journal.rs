@@ -1,4 +1,4 @@
-//! Whatever happens to the bytes of a log's journal, opening it says that it is damaged, or gives a journal that goes on.
+//! Opening an arbitrarily corrupted Raft journal either reports the damage or returns a usable journal.
 
 #![no_main]
 

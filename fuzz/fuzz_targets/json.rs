@@ -1,5 +1,5 @@
-//! Whatever a body holds, it is cut into objects, and these become messages or are refused; a message that came of one comes of what it is
-//! written as.
+//! An arbitrary request body is split into JSON objects, each of which decodes to a message or is refused. Decoded
+//! messages survive a round trip through JSON.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Whatever a peer sends as the body of a snapshot is refused or is a state whose digest is the one expected. Only an
-//! intact state in a newer format stops the node, which then needs an upgrade.
+//! An arbitrary snapshot body is either refused or imported as a state with the expected digest. Only an intact state
+//! in a newer format stops the node, which then needs an upgrade.
 
 #![no_main]
 
@@ -16,7 +16,7 @@ use libfuzzer_sys::fuzz_target;
 use prost::Message;
 
 fuzz_target!(|chunks: Vec<Vec<u8>>| {
-    // The digest that the chunks claim, so that some of them get past it.
+    // Expect the digest that the chunks claim, so that some inputs pass the digest check.
     let claimed = chunks.first().and_then(|chunk| SnapshotPart::decode(&**chunk).ok()?.head);
     let index = Index(claimed.as_ref().map_or(1, |head| head.applied_index));
     let expected = claimed.as_ref().map_or(0, head_digest);
