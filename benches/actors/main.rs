@@ -1,4 +1,4 @@
-//! Actors beside Erlang's `gen_server` and kameo, taking turns on one machine.
+//! Compares Cairn's actors with Erlang's `gen_server` and kameo, in alternating turns on one machine.
 //!
 //! `cargo bench --bench actors` needs `erl` and `erlc` of Erlang/OTP 26 or later on the `PATH`. Each turn is a process of
 //! its own, which prints one line for each figure: the name, a tab, and the value. The actor is a counter, and a message
@@ -21,7 +21,7 @@ use clap::{Parser, ValueEnum};
 /// Measures Cairn, kameo and Erlang in turns.
 #[derive(Parser)]
 struct Options {
-    /// How often each takes its turn
+    /// Number of turns for each system
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Idle actors whose memory is measured

@@ -1,4 +1,4 @@
-//! Three members as processes.
+//! Runs a three-member cluster of etcd or Cairn as child processes.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -40,16 +40,16 @@ impl Drop for Process {
     }
 }
 
-/// Three members.
+/// A three-member cluster.
 pub struct Cluster {
-    /// Whose.
+    /// The name of the system under test.
     pub name: &'static str,
-    /// Where they answer clients.
+    /// The members' client addresses.
     pub endpoints: Vec<String>,
     processes: Vec<Process>,
 }
 
-/// Starts one of our members, the founder if it is to join nobody.
+/// Starts a Cairn member. Without `join`, it bootstraps the cluster.
 pub fn member(dir: &Path, listen: &str, join: Option<&str>, options: &[String]) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_node"));
     command.args(["start", "--listen", listen, "--keys-quota", "8Gi", "--role", "server", "--data-dir"]).arg(dir);
@@ -61,9 +61,9 @@ pub fn member(dir: &Path, listen: &str, join: Option<&str>, options: &[String]) 
     Process::start(command)
 }
 
-/// So many addresses that nobody listens on.
+/// Returns `count` unused loopback addresses.
 pub fn free(count: usize) -> Vec<String> {
-    // All at once, else the same may come twice.
+    // Keep all listeners open together, or the same port may be returned twice.
     let listeners: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
 }
@@ -73,7 +73,7 @@ fn url(address: &str) -> String {
 }
 
 impl Cluster {
-    /// Of etcd.
+    /// Starts an etcd cluster.
     pub async fn etcd(dir: &Path) -> Self {
         let free = free(6);
         let member = |number: usize| [format!("e{number}"), free[number].clone(), free[number + 3].clone()];
@@ -103,7 +103,7 @@ impl Cluster {
         cluster
     }
 
-    /// Of ours.
+    /// Starts a Cairn cluster.
     pub async fn cairn(dir: &Path, options: &[String]) -> Self {
         let mut cluster = Self { name: "cairn", endpoints: free(3), processes: Vec::new() };
         for number in 0..3 {
@@ -142,7 +142,7 @@ impl Cluster {
         Endpoint::from_shared(url(&self.endpoints[number % self.endpoints.len()])).unwrap().connect_lazy()
     }
 
-    /// Kills a member and starts it again; how long it takes until it answers.
+    /// Kills and restarts a member. Returns the time until it answers a read.
     pub async fn restart(&mut self, number: usize) -> Duration {
         let process = &mut self.processes[number];
         process.kill();
@@ -152,19 +152,19 @@ impl Cluster {
         began.elapsed()
     }
 
-    /// Processor time of all members so far, in seconds.
+    /// Total CPU time of all members, in seconds.
     pub fn processor(&self) -> f64 {
         self.processes.iter().map(|process| seconds(Path::new(&format!("/proc/{}", process.child.id())))).sum()
     }
 
-    /// Processor time of each thread of all members so far, in seconds.
+    /// CPU time of each thread of all members, in seconds.
     pub fn threads(&self) -> BTreeMap<PathBuf, f64> {
         let listed =
             self.processes.iter().flat_map(|process| std::fs::read_dir(format!("/proc/{}/task", process.child.id())));
         listed.flatten().flatten().map(|thread| (thread.path(), seconds(&thread.path()))).collect()
     }
 
-    /// Bytes of memory that all members hold.
+    /// Total resident memory of all members, in bytes.
     pub fn memory(&self) -> u64 {
         let resident = |process: &Process| {
             let status = std::fs::read_to_string(format!("/proc/{}/status", process.child.id())).unwrap_or_default();
@@ -175,11 +175,11 @@ impl Cluster {
     }
 }
 
-/// Processor time of the process or thread with this directory under `/proc`.
+/// CPU time in seconds of the process or thread with this directory under `/proc`.
 fn seconds(dir: &Path) -> f64 {
     let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
     let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
-    // Ticks of a hundredth on every Linux there is.
+    // Linux reports these times in ticks of 1/100 s.
     after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
 }
 

@@ -1,4 +1,4 @@
-//! What clients do, over etcd's protocol.
+//! The client workloads, over etcd's protocol.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,35 +25,35 @@ use super::cluster::Cluster;
 const KEYS: usize = 10_000;
 /// Bytes of each value.
 pub const VALUE_BYTES: usize = 256;
-/// Connections that clients share, at most.
+/// The maximum number of connections, which the clients share.
 const CONNECTIONS: usize = 48;
-/// Clients that write while others watch.
+/// The number of writers in the watch workload.
 const WRITERS: usize = 8;
-/// Operations of a transaction that loads keys.
+/// Puts per transaction when preloading keys.
 const BATCH: usize = 100;
 
-/// What to measure.
+/// A workload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Sets keys.
     Put,
-    /// Reads keys, as of now.
+    /// Linearizable reads.
     Get,
-    /// Reads keys of whichever member is asked.
+    /// Serializable reads, from a member's local state.
     GetSerializable,
-    /// Sets a key with every fifth operation, else reads one.
+    /// One put for every four reads.
     Mixed,
-    /// Is told of what a few set; operations are events.
+    /// Watches the puts of a few writers. Each delivered event counts as an operation.
     Watch,
     /// Keeps a lease alive.
     KeepAlive,
 }
 
 impl Kind {
-    /// All.
+    /// All workloads.
     pub const ALL: [Self; 6] = [Self::Put, Self::Get, Self::GetSerializable, Self::Mixed, Self::Watch, Self::KeepAlive];
 
-    /// Its name.
+    /// The name on the command line and in the results.
     pub fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -66,25 +66,25 @@ impl Kind {
     }
 }
 
-/// What came of a turn.
+/// The results of one turn.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
     /// Operations a second.
     pub rate: f64,
-    /// How long one takes.
+    /// Median latency.
     pub p50: Duration,
-    /// The longest of 99 in 100.
+    /// 99th percentile latency.
     pub p99: Duration,
-    /// Processor time of the servers for one, in seconds.
+    /// The servers' CPU time per operation, in seconds.
     pub cost: f64,
-    /// The same of their busiest thread.
+    /// The CPU time per operation of their busiest thread, in seconds.
     pub busiest: f64,
-    /// How many failed.
+    /// The number of failed operations.
     pub failures: usize,
 }
 
 impl Measured {
-    /// The turn whose rate is in the middle.
+    /// The turn with the median rate.
     pub fn median(mut turns: Vec<Self>) -> Self {
         turns.sort_by(|a, b| a.rate.total_cmp(&b.rate));
         turns[turns.len() / 2].clone()
@@ -97,7 +97,7 @@ struct Tally {
     failures: usize,
 }
 
-/// One of the keys.
+/// The key for `number`, modulo the number of keys.
 pub fn key(number: usize) -> Bytes {
     format!("bench/{:05}", number % KEYS).into()
 }
@@ -106,14 +106,14 @@ fn value() -> Bytes {
     vec![b'x'; VALUE_BYTES].into()
 }
 
-/// Has all keys there that are read.
+/// Preloads the keys, if the workload uses them.
 pub async fn prepare(cluster: &Cluster, kind: Kind) {
     if !matches!(kind, Kind::Watch | Kind::KeepAlive) {
         fill(cluster, KEYS, key).await;
     }
 }
 
-/// Sets keys, many in a transaction.
+/// Writes `keys` keys in batched transactions.
 pub async fn fill(cluster: &Cluster, keys: usize, key: fn(usize) -> Bytes) {
     let mut under_way = JoinSet::new();
     for first in (0..keys).step_by(BATCH) {
@@ -135,7 +135,7 @@ pub async fn fill(cluster: &Cluster, keys: usize, key: fn(usize) -> Bytes) {
     }
 }
 
-/// Has so many clients work for so long.
+/// Runs a workload with `clients` concurrent clients for `seconds`.
 pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64) -> Measured {
     let channels: Vec<Channel> = (0..clients.min(CONNECTIONS)).map(|number| cluster.channel(number)).collect();
     let tally = Rc::new(RefCell::new(Tally::default()));
@@ -210,7 +210,7 @@ async fn keep_alive(channel: Channel, until: Instant, tally: &RefCell<Tally>) {
     let mut client = LeaseClient::new(channel);
     let granted = client.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap().into_inner();
     let (sender, requests) = mpsc::unbounded_channel();
-    // etcd answers when the first request is there.
+    // etcd does not answer the call until it has the first request.
     sender.send(LeaseKeepAliveRequest { id: granted.id }).unwrap();
     let mut answers = client.lease_keep_alive(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
     let mut began = Instant::now();
@@ -225,7 +225,7 @@ async fn keep_alive(channel: Channel, until: Instant, tally: &RefCell<Tally>) {
     }
 }
 
-/// Begins watches on a stream; gives it once all are there.
+/// Creates `count` watches on one stream, and returns the stream once all are confirmed.
 async fn watches(channel: Channel, count: usize) -> (mpsc::UnboundedSender<WatchRequest>, Streaming<WatchResponse>) {
     let (sender, requests) = mpsc::unbounded_channel();
     let create =
@@ -242,7 +242,7 @@ async fn watches(channel: Channel, count: usize) -> (mpsc::UnboundedSender<Watch
     (sender, answers)
 }
 
-/// Has so many watches note what they are told, as long as anyone listens to the tally.
+/// Starts `count` watches that record the delivery latency of each event in `tally`.
 async fn watch(channels: &[Channel], count: usize, origin: Instant, tally: &Rc<RefCell<Tally>>) {
     for (number, channel) in channels.iter().enumerate() {
         let share = count / channels.len() + usize::from(number < count % channels.len());
@@ -262,7 +262,7 @@ async fn watch(channels: &[Channel], count: usize, origin: Instant, tally: &Rc<R
     }
 }
 
-/// Sets keys that are watched, with the time in their values.
+/// Writes the watched key repeatedly, with a timestamp in each value.
 async fn write_watched(channel: Channel, until: Instant, origin: Instant, tally: &RefCell<Tally>) {
     let mut client = KvClient::new(channel);
     while Instant::now() < until {
@@ -275,7 +275,7 @@ async fn write_watched(channel: Channel, until: Instant, origin: Instant, tally:
     }
 }
 
-/// Many keys and many watchers: how long they take, what memory, and how long a member that is killed is away.
+/// Measures the setup time and memory of many keys and watchers, and the recovery time of a killed member.
 pub async fn large(cluster: &mut Cluster, keys: usize, watchers: usize) {
     let began = Instant::now();
     fill(cluster, keys, |number| format!("large/{number:08}").into()).await;

@@ -1,13 +1,14 @@
-//! Beside etcd: the same load over the same protocol, to three members of etcd's and to three of ours, taking turns on one machine.
+//! Compares Cairn with etcd: three members of each get the same load over the same protocol, in alternating turns on
+//! one machine.
 //!
-//! `cargo bench --bench etcd` measures everything; names of loads choose among them, as in `cargo bench --bench etcd -- put get
-//! --clients 1,256`. etcd is built first, which needs Go (see `tests/foreign/peer.rs`). Both write to disks under `target`, with every write
-//! synced.
+//! `cargo bench --bench etcd` runs the default loads. Select loads by name, as in
+//! `cargo bench --bench etcd -- put get --clients 1,256`. etcd is built first, which needs Go (see
+//! `tests/foreign/peer.rs`). Both systems store their data under `target` and sync every write.
 //!
-//! What is compared: operations a second, how long one takes (half of them, and 99 of 100), and how much processor time the servers
-//! spend for one. The last does not depend on the load generator, which runs on the same cores.
+//! The results are operations per second, latency (p50 and p99), and the servers' CPU time per operation. CPU time does
+//! not depend on the load generator, which runs on the same cores.
 //!
-//! `own` is what etcd's clients cannot do, many writes under way at once of one client, beside the disk alone.
+//! The load `own` compares pipelined writes from one Cairn client, which etcd's clients cannot do, with the raw disk.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 
@@ -25,12 +26,13 @@ use load::{Kind, Measured};
 /// Measures etcd and Cairn in turns.
 #[derive(Parser)]
 struct Options {
-    /// What to measure: put, get, get-serializable, mixed, watch, keep-alive, own, large, neighbours; all but the last two without a name
+    /// Loads to run: put, get, get-serializable, mixed, watch, keep-alive, own, large, neighbours; by default all but
+    /// the last two
     loads: Vec<String>,
-    /// Clients at once
+    /// Numbers of concurrent clients
     #[arg(long, value_delimiter = ',', default_value = "1,64,256,1000")]
     clients: Vec<usize>,
-    /// How often each takes its turn
+    /// Number of turns for each system
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Seconds of a turn
@@ -42,10 +44,10 @@ struct Options {
     /// Watchers of the load `large`
     #[arg(long, default_value_t = 10_000)]
     watchers: usize,
-    /// Have our leader answer reads under a lease
+    /// Enable lease reads on Cairn's leader
     #[arg(long)]
     lease_reads: bool,
-    /// Threads for connections of each of our members [default: one for each core]
+    /// Connection threads per Cairn member [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
     /// Passed by cargo
@@ -53,7 +55,7 @@ struct Options {
     bench: bool,
 }
 
-// The one that `node` has.
+// The same allocator as in the `node` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

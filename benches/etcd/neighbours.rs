@@ -1,4 +1,4 @@
-//! What one client's large request does to another, which puts one key after the other at the same member, the leader.
+//! Noisy neighbours: how one client's large request delays another's sequential puts. Both call the leader.
 
 use std::cell::Cell;
 use std::io::{Read as _, Write as _};
@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use super::cluster::Cluster;
 use super::load;
 
-/// Values of a million bytes.
+/// The number of 1 MB values.
 const LARGE_VALUES: usize = 800;
 
 /// Prints a line for each kind of request.
@@ -63,7 +63,7 @@ pub async fn measure(cluster: &Cluster, keys: usize) {
     beside(cluster, "compaction of 800 values of 1 MB", async { drop(kv.compact(compact).await.unwrap()) }).await;
 }
 
-/// The number of the member that leads, and its term.
+/// Returns the leader's index and term.
 async fn leader(cluster: &Cluster) -> (usize, u64) {
     for number in (0..3).cycle().take(30_000) {
         let status =
@@ -102,7 +102,7 @@ async fn beside(cluster: &Cluster, what: &str, request: impl Future<Output = ()>
     );
 }
 
-/// Asks for a range as JSON, and reads the answer after a pause. Says whether it was given.
+/// Requests a range as JSON and reads the response after `pause`. Returns whether it succeeded.
 async fn as_json(address: &str, key: &str, end: &str, pause: Duration) -> bool {
     let body = format!(r#"{{"key":"{}","range_end":"{}"}}"#, STANDARD.encode(key), STANDARD.encode(end));
     let mut socket = TcpStream::connect(address).unwrap();

@@ -1,5 +1,5 @@
-//! What etcd's clients cannot do: our own client with many writes under way, over sockets and within a member's process, beside what
-//! the disk does alone.
+//! Measures pipelined writes, which etcd's clients cannot do. Cairn's client runs over a socket and embedded in a
+//! member's process, with the raw disk as the baseline.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -14,13 +14,13 @@ use tokio::task::JoinSet;
 use super::cluster::{Process, free, member};
 use super::load::{VALUE_BYTES, key};
 
-/// Writes under way at once.
+/// The number of writes in flight.
 const UNDER_WAY: usize = 4_096;
-/// Writes that share a sync of the disk, where there is nothing else.
+/// Writes per sync in the raw disk baseline.
 const SHARE: usize = 1_024;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Measures all; `seconds` is how long each turn takes, of which there are `rounds`.
+/// Measures each configuration in `rounds` turns of `seconds` each.
 pub async fn measure(dir: &Path, rounds: usize, seconds: u64) {
     println!("writes of {VALUE_BYTES} bytes, {UNDER_WAY} under way        per second   of the disk   p50 ms   p99 ms");
     for members in [1, 3] {
@@ -46,7 +46,7 @@ pub async fn measure(dir: &Path, rounds: usize, seconds: u64) {
     }
 }
 
-/// A cluster of so many, of which the leader is in this process and the others are processes.
+/// Starts a cluster with the leader in this process and the other members as child processes.
 async fn start(dir: &Path, members: usize) -> (Node, Vec<Process>) {
     let io = cairn::os::io(&dir.join("n0"), None).unwrap();
     let builder = NodeBuilder::new(io, "127.0.0.1:0".parse().unwrap()).origin(Origin::Bootstrap);
@@ -62,7 +62,7 @@ async fn start(dir: &Path, members: usize) -> (Node, Vec<Process>) {
     (node, processes)
 }
 
-/// Writes that end within a time: how many a second, and how long half of them and 99 of 100 take.
+/// Writes for `span`. Returns writes per second, and the p50 and p99 latency.
 async fn write(client: &Client, span: Duration) -> (f64, Duration, Duration) {
     let (began, mut hands) = (Instant::now(), JoinSet::new());
     for number in 0..UNDER_WAY {
@@ -83,7 +83,7 @@ async fn write(client: &Client, span: Duration) -> (f64, Duration, Duration) {
     (rate, times[times.len() / 2], times[times.len() * 99 / 100])
 }
 
-/// The disk alone: writes that share a sync, a second.
+/// Returns the raw disk's writes per second, with `SHARE` writes per sync.
 fn disk(dir: &Path, span: Duration) -> f64 {
     let path = dir.join("floor");
     let (mut file, began, mut syncs) = (File::create(&path).unwrap(), Instant::now(), 0);

@@ -1,4 +1,4 @@
-//! Real processes on one node: the time from a submission to its process, and that for many short tasks.
+//! Measures real processes on one node: the latency from submission to start, and the time for many short tasks.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -76,7 +76,7 @@ async fn until_process(client: &Client, dir: &Path) -> Duration {
     opened.await.unwrap().unwrap() - began
 }
 
-/// One agent that is server and client, with its log on disk, and one batch job with so many allocations.
+/// Runs a batch job of `count` allocations on one Nomad agent, which is server and client and has its log on disk.
 async fn on_nomad(program: &Path, dir: &Path, count: usize) -> Duration {
     let ports: Vec<u16> = free(3).iter().map(|address| address.rsplit_once(':').unwrap().1.parse().unwrap()).collect();
     let config = json!({

@@ -1,11 +1,12 @@
-//! Beside Restate: runs of a few steps, on one node of each, taking turns on one machine.
+//! Compares Cairn with Restate on short workflows: one node of each, in alternating turns on one machine.
 //!
-//! `cargo bench --bench workflows` installs the server of Restate with npm (without its scripts, which report installations), and builds
-//! `restate/`, the same load as a service of Restate's, both below `target`. Both servers write to disks there, with every write synced.
+//! `cargo bench --bench workflows` installs Restate's server with npm (without its scripts, which report installations)
+//! and builds `restate/`, which implements the load as a Restate service. Both go under `target`. The servers store
+//! their data there too, and sync every write.
 //!
-//! What is compared: how long a run takes from its start to its result, steps a second, and how much processor time and memory the server
-//! needs. Handlers and clients are processes of their own, written in Rust for both. The first two loads are the same program
-//! on both servers: calls of durable objects, and runs of steps. In the third, Cairn's runs are in a workflow host.
+//! The results are a run's latency from start to result, steps per second, and the server's CPU time and memory.
+//! Handlers and clients run outside the servers, and are written in Rust for both. The first two loads use the same
+//! program on both servers: calls of durable objects, and runs of steps. In the third, Cairn uses a workflow host.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 
@@ -23,7 +24,7 @@ use cairn::workflow::{Host, Run, Stop};
 use clap::Parser;
 use futures_util::future::join_all;
 
-/// The version that is installed.
+/// The npm package of Restate's server.
 const RESTATE: &str = "@restatedev/restate-server@1.8.1";
 const PATIENCE: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(10);
@@ -31,19 +32,19 @@ const IDLE: Duration = Duration::from_secs(10);
 /// Measures Restate and Cairn in turns.
 #[derive(Parser)]
 struct Options {
-    /// Runs at once
+    /// Numbers of concurrent runs
     #[arg(long, value_delimiter = ',', default_value = "1,256")]
     clients: Vec<u64>,
     /// Steps of a run
     #[arg(long, default_value_t = 3)]
     steps: u64,
-    /// How often each takes its turn
+    /// Number of turns for each system
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Seconds of a turn
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Afterwards, create so many objects on Cairn, and measure what they cost when idle
+    /// Afterwards, create this many objects on Cairn and measure their idle cost
     #[arg(long, default_value_t = 0)]
     idle: usize,
     /// Passed by cargo
@@ -64,7 +65,7 @@ impl Process {
         std::fs::read_to_string(format!("/proc/{}/{file}", self.0.id())).unwrap()
     }
 
-    /// Processor time so far.
+    /// CPU time used so far.
     fn spent(&self) -> Duration {
         let stat = self.read("stat");
         let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
@@ -169,7 +170,7 @@ async fn work(run: Run, steps: u64) -> Result<u64, Stop> {
     Ok(steps)
 }
 
-/// Calls our node from so many clients at once, and gives how long each run took, in microseconds.
+/// Starts runs on Cairn from `clients` concurrent clients. Returns each run's latency in microseconds.
 async fn run(client: &Client, clients: u64, steps: u64, seconds: u64) -> Vec<u64> {
     static IDS: AtomicU64 = AtomicU64::new(0);
     let until = Instant::now() + Duration::from_secs(seconds);
@@ -188,7 +189,7 @@ async fn run(client: &Client, clients: u64, steps: u64, seconds: u64) -> Vec<u64
     join_all((0..clients).map(|_| call())).await.concat()
 }
 
-/// What a turn gave.
+/// The results of one turn.
 #[derive(Clone, Copy)]
 struct Measured {
     p50: f64,
@@ -209,7 +210,7 @@ fn median(turns: &[Measured], of: fn(&Measured) -> f64) -> f64 {
     values[values.len() / 2]
 }
 
-/// Prints a row for each number of clients. `ours` takes a turn with so many.
+/// Prints a row for each number of clients. `ours` runs Cairn's turn with that number.
 async fn compare(
     options: &Options,
     (restate, node): (&Restate, &Process),

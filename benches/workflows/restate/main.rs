@@ -1,6 +1,6 @@
-//! Serves a handler of so many steps, and calls it from so many clients at once for some seconds. Prints how long each call took, in
-//! microseconds, as JSON: `restate-load INGRESS SERVICE_ADDRESS CLIENTS STEPS SECONDS`. With 0 clients it only serves. With 0 steps, each
-//! call adds to another counter.
+//! `restate-load INGRESS SERVICE_ADDRESS CLIENTS STEPS SECONDS` serves a handler with `STEPS` steps and calls it from
+//! `CLIENTS` concurrent clients. It prints each call's latency in microseconds, as JSON. With 0 clients it only serves.
+//! With 0 steps, each call adds to a different counter.
 
 use std::time::{Duration, Instant};
 
