@@ -1,5 +1,5 @@
-//! Each host's own clock: it started at another moment and runs at another speed, which may change; it may stand still; and
-//! somebody may set the time of day.
+//! Per-host clocks, each with its own offset and drift. Faults can change a clock's speed, freeze it, or step its wall
+//! time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use crate::io::{Clock, RngStream};
 use crate::sim::host::timer::sleep;
 use crate::time::{Monotonic, WallTime};
 
-/// A clock of its own. What it shows is what it showed when its speed last changed, and what has passed since at that speed.
+/// A host's clock. It shows its reading at the last speed change, plus the time since then scaled by the current speed.
 #[derive(Clone)]
 pub struct SimClock(Arc<Inner>);
 
@@ -20,37 +20,37 @@ struct Inner {
     time: TimeHandle,
     offset: Duration,
     pace: Mutex<Pace>,
-    /// The time of day when the world began.
+    /// The wall time at the start of the simulation.
     wall_ms: AtomicU64,
 }
 
 /// How fast a clock runs.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
-    /// When the speed last changed, in the world's time.
+    /// When the speed last changed, in simulation time.
     since: Duration,
-    /// What the clock had run by then.
+    /// The clock's elapsed time at `since`.
     ran: Duration,
-    /// How many millionths fast it runs.
+    /// The current rate error in parts per million; positive is fast.
     ppm: i64,
-    /// How many it runs fast by itself.
+    /// The natural drift in parts per million, without faults.
     drift_ppm: i64,
 }
 
 impl Pace {
-    /// That of a clock that begins with the world and drifts by at most `drift_ppm_max` either way.
+    /// Draws the pace of a clock that starts with the simulation and drifts by at most `drift_ppm_max` either way.
     pub(crate) fn draw(rng: &mut RngStream, drift_ppm_max: u64) -> Self {
         let drift_ppm = rng.range(0, 2 * drift_ppm_max + 1) as i64 - drift_ppm_max as i64;
         Self { since: Duration::ZERO, ran: Duration::ZERO, ppm: drift_ppm, drift_ppm }
     }
 
-    /// What it has run by a time of the world.
+    /// The clock's elapsed time at the simulation time `world`.
     pub(crate) fn ran(&self, world: Duration) -> Duration {
         let passed = world.saturating_sub(self.since).as_nanos() * (MILLION + self.ppm) as u128 / MILLION as u128;
         self.ran + Duration::from_nanos(passed as u64)
     }
 
-    /// How long the world takes until the clock has run for this much longer; rounded up, so that no timer fires early.
+    /// The simulation time in which the clock advances by `own`; rounded up, so that no timer fires early.
     pub(crate) fn takes(&self, own: Duration) -> Duration {
         match (MILLION + self.ppm) as u128 {
             0 => LOOK,
@@ -58,7 +58,8 @@ impl Pace {
         }
     }
 
-    /// Has it run so many millionths fast from a time on, or as it does by itself. At [`FROZEN_PPM`] it stands still.
+    /// Sets the rate error from the time `world` on. `None` restores the natural drift; [`FROZEN_PPM`] freezes the
+    /// clock.
     pub(crate) fn set_speed(&mut self, world: Duration, ppm: Option<i64>) {
         (self.ran, self.since) = (self.ran(world), world);
         self.ppm = ppm.unwrap_or(self.drift_ppm).max(FROZEN_PPM);
@@ -67,10 +68,10 @@ impl Pace {
 
 const MILLION: i64 = 1_000_000;
 
-/// The speed, in millionths fast, of a clock that stands still.
+/// The rate error of a frozen clock, in parts per million.
 pub const FROZEN_PPM: i64 = -MILLION;
 
-/// How often a timer on a clock that stands still looks whether it goes on.
+/// How often a timer on a frozen clock checks whether the clock has resumed.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// 2026-01-01, where the wall clocks of simulated hosts start, give or take.
@@ -88,12 +89,12 @@ impl SimClock {
         }))
     }
 
-    /// Has it run so many millionths fast from now on, or as it does by itself. At [`FROZEN_PPM`] it stands still.
+    /// Sets the rate error, in parts per million. `None` restores the natural drift; [`FROZEN_PPM`] freezes the clock.
     pub fn set_speed(&self, ppm: Option<i64>) {
         self.0.pace.lock().unwrap().set_speed(self.0.time.elapsed(), ppm);
     }
 
-    /// Sets the time of day forward, or back if `millis` is negative. Time that passes is not touched.
+    /// Steps the wall time forward, or back if `millis` is negative. Monotonic time is unaffected.
     pub fn step_wall(&self, millis: i64) {
         self.0.wall_ms.fetch_add(millis.cast_unsigned(), Ordering::Relaxed);
     }
@@ -119,7 +120,7 @@ impl Clock for SimClock {
                 let left = at.since(clock.now());
                 let takes = clock.0.pace.lock().unwrap().takes(left);
                 sleep(takes).await;
-                // The clock may have gone slower meanwhile, or not at all.
+                // The clock may have slowed down or frozen meanwhile.
                 if clock.now() >= at {
                     return;
                 }

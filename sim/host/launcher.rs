@@ -43,13 +43,13 @@ use crate::supervisor::vm::Answer;
 use crate::time::Monotonic;
 use crate::worker::resolve::{Directories, resolve};
 
-/// What every simulated host has; what it says that it has may be less, but enough for any task, or twice as much.
+/// The resources of every simulated host. A host may advertise twice as much, or less, but always enough for any task.
 pub const RESOURCES: Resources = Resources { cpu_milli: 1_000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
 
-/// What a host says that it has.
+/// The resources that a host advertises.
 struct Claim {
     now: Resources,
-    /// The most that it ever said: what was placed on it then may be there still.
+    /// The most that it has ever advertised: tasks placed at that time may still run.
     most: Resources,
 }
 
@@ -68,7 +68,7 @@ pub struct SimLauncher {
     volumes: Arc<SimVolumes>,
     blobs: Option<Arc<SimBlobs>>,
     pub(super) overlay: Option<Arc<SimOverlay>>,
-    /// While its node is slow, what draws whether it stands still in the middle of a launch.
+    /// While the node is slow, decides which launches stall.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
     trace: Arc<Trace>,
@@ -108,7 +108,7 @@ impl SimLauncher {
         Self { overlay: rng.map(|rng| Arc::new(SimOverlay::new(rng))), ..self }
     }
 
-    /// Has it say from now on that it has so many quarters of what it has.
+    /// Makes the host advertise `of` quarters of its resources.
     pub fn set_claim(&self, of: u64) {
         let claim = &mut *self.claim.lock().unwrap();
         claim.now = quarters(of);
@@ -117,13 +117,13 @@ impl SimLauncher {
         }
     }
 
-    /// From now on its node stands still in the middle of some launches, for as long as a lease lasts; or no more. Nothing else sees
-    /// that time: what does not wait takes none here.
+    /// Makes some launches stall for the length of a worker lease; `None` ends that. Only the launch's deadline check
+    /// sees the delay, because synchronous code takes no simulated time.
     pub fn set_slow(&self, rng: Option<RngStream>) {
         *self.slow.lock().unwrap() = rng;
     }
 
-    /// The power goes: nothing runs any more, and what ran leaves no record. What is started from now on runs on `shims`.
+    /// Simulates a power cut: all running attempts end without an exit record. Later attempts run on `shims`.
     pub fn power_cut(&self, shims: NodeHandle) {
         *self.shims.lock().unwrap() = shims;
         self.volumes.power_cut();
@@ -134,7 +134,7 @@ impl SimLauncher {
         }
     }
 
-    /// Somebody removes what all attempts run in, and tells nobody. Their shims notice when they look.
+    /// Deletes all attempt directories without notice. The shims find out at their next check.
     pub fn tidy(&self) {
         let mut attempts = self.attempts.lock().unwrap();
         sometimes!(
@@ -144,8 +144,8 @@ impl SimLauncher {
         attempts.values_mut().for_each(|attempt| attempt.orders.is_listed = false);
     }
 
-    /// A node begins on the host: of attempts that are over, and whose directories are gone, it knows nothing. If nobody was told
-    /// that they began, they begin again; whether somebody was is not looked at here.
+    /// Called when a node starts. Forgets finished attempts whose directories are gone. Such an attempt runs again if
+    /// its start was never reported; that condition is not checked here.
     pub fn boot(&self) {
         self.blobs.iter().for_each(|blobs| blobs.boot(self.clock.now()));
         self.attempts.lock().unwrap().retain(|token, attempt| {
@@ -157,7 +157,7 @@ impl SimLauncher {
         });
     }
 
-    /// Another host is here: it knows of nothing that ran.
+    /// Clears all attempts, volumes and blobs, as if the host had been replaced.
     pub fn wipe(&self) {
         self.attempts.lock().unwrap().clear();
         self.volumes.wipe();
@@ -209,7 +209,7 @@ impl SimLauncher {
         networks::began(&request, self.overlay.as_deref(), &self.ledger);
         if launch.guest.is_some() {
             self.ledger.enter(&launch.volume, task);
-            // Formats before 7 take the volume of a started attempt for made.
+            // Formats before 7 assume that the volume of a started attempt exists.
             if request.placement.is_none() {
                 self.volumes.lock().entry(launch.volume.clone()).or_default();
             }
@@ -256,7 +256,7 @@ impl SimLauncher {
     }
 }
 
-/// The port that an attempt gets, if it asks for more than one of this number: each attempt has others.
+/// The dynamic port for an attempt's port request number `at`. Each attempt gets different ports.
 fn port_of(token: Token, at: usize) -> u16 {
     (20_000 + (token.0 * 4 + at as u64) % 10_000) as u16
 }

@@ -36,7 +36,7 @@ const TORN_READS_PERMILLE: u64 = 10;
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
 
-/// What a command does.
+/// The behaviour of a simulated program.
 #[derive(Clone, Copy)]
 pub struct Program {
     /// How long it runs if nothing stops it.
@@ -49,7 +49,7 @@ pub struct Program {
     is_wrapped: bool,
 }
 
-/// What this command does; `None` if there is no such program.
+/// Parses a command; `None` if there is no such program.
 pub fn program(command: &[String]) -> Option<Program> {
     match command {
         [sim, millis, code, rest @ ..] if sim == "sim" => Some(Program {

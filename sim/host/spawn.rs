@@ -18,23 +18,23 @@ use crate::sim::host::disk::Files;
 use crate::sim::host::timer::{Sleep, sleep};
 use crate::sim::record::cost;
 
-/// What a boot reports when it ends itself.
+/// The callback for a node's fail-stop.
 pub type FailStop = Arc<dyn Fn(Fault) + Send + Sync>;
 
-/// Blocking work that has begun but not happened yet: it waits out its simulated delay.
+/// Blocking work that is waiting out its simulated delay and has not run yet.
 type Pending = Arc<Mutex<Option<Box<dyn BlockingLoop>>>>;
 
-/// Which files of a host's disk are held up, for all its boots.
+/// The files of a host's disk whose I/O is stalled. The setting survives reboots.
 #[derive(Clone, Default)]
 pub struct Stall(Arc<Mutex<Option<Files>>>);
 
 impl Stall {
-    /// Blocking work on these files that begins from now on takes up to [`STALLED_MAX`] longer; none any more does without any.
+    /// Delays new blocking work on these files by up to [`STALLED_MAX`]. `None` ends the stall.
     pub fn set(&self, files: Option<Files>) {
         *self.0.lock().unwrap() = files;
     }
 
-    /// Whether the work of a thread takes longer.
+    /// Whether the stall affects this thread.
     fn holds_up(&self, thread: &str) -> bool {
         match *self.0.lock().unwrap() {
             None => false,
@@ -45,24 +45,24 @@ impl Stall {
     }
 }
 
-/// By how much a held-up disk delays blocking work at most.
+/// The longest delay that a stalled disk adds to blocking work.
 pub const STALLED_MAX: Duration = Duration::from_secs(4);
 
-/// Whether a host has too few processors for its tasks, for all its boots.
+/// Whether a host is starved of CPU. The setting survives reboots.
 #[derive(Clone, Default)]
 pub struct Crowd(Arc<AtomicBool>);
 
 impl Crowd {
-    /// Each task waits for its turn, up to [`TURN_MAX`] each time it has something to do, or no longer does.
+    /// While `crowded`, each wake-up of a task is delayed by up to [`TURN_MAX`].
     pub fn set(&self, crowded: bool) {
         self.0.store(crowded, Ordering::Relaxed);
     }
 }
 
-/// How long a task of a crowded host waits for its turn at most.
+/// The longest scheduling delay on a CPU-starved host.
 pub const TURN_MAX: Duration = Duration::from_millis(10);
 
-/// A task that may have to wait for its turn whenever it has something to do.
+/// A task whose wake-ups are delayed while its host is starved of CPU.
 struct Queued {
     task: BoxFuture<'static, ()>,
     crowd: Crowd,
@@ -102,12 +102,12 @@ pub struct SimSpawn {
     pending: Mutex<Vec<Pending>>,
 }
 
-/// A task of a host. When the host is killed its tasks are dropped, and the databases that they hold are closed; a damaged
-/// one may panic over that. The host is dead, and nobody is to notice.
+/// A task that ignores panics while it is dropped. Killing a host drops its tasks and closes their databases, and a
+/// corrupted database may panic then. That is not a finding, because the host is dead.
 pub struct Guarded<F>(Option<Pin<Box<F>>>);
 
 impl<F: Future> Guarded<F> {
-    /// The task.
+    /// Wraps a future.
     pub fn new(future: F) -> Self {
         Self(Some(Box::pin(future)))
     }
@@ -127,7 +127,7 @@ impl<F> Drop for Guarded<F> {
     }
 }
 
-/// Drops what a dead host held.
+/// Drops a value of a dead host, ignoring panics.
 pub fn drop_quietly<T>(held: T) {
     let _ = std::panic::catch_unwind(AssertUnwindSafe(|| drop(held)));
 }
@@ -148,7 +148,7 @@ fn delay(rng: &Rng, held_up: bool, lane: u64, counter: u64) -> Duration {
 }
 
 impl SimSpawn {
-    /// Spawns onto `node`; `fail_stop` is told when the boot ends itself, and ends it.
+    /// Spawns onto `node`. `fail_stop` is called on a fail-stop, and must take the host down.
     pub fn new(node: NodeHandle, rng: Rng, (stall, crowd): (Stall, Crowd), fail_stop: FailStop) -> Self {
         Self { node, rng, stall, crowd, tasks: AtomicU64::new(0), fail_stop, pending: Mutex::new(Vec::new()) }
     }

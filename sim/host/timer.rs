@@ -1,9 +1,9 @@
-//! The timers of a run: each wakes once whom it is for, and nobody who has let go of it.
+//! Timers that wake their task once, and not at all after they are dropped.
 //!
-//! madsim's own are registered anew whenever they are polled, and none can be taken back. Who waits for messages with a deadline was
-//! woken once more for each message that had come in time: half of all the turns that tasks took were for nothing.
+//! madsim's timers register again on every poll and cannot be cancelled. With them, a task that receives with a
+//! deadline gets a spurious wake-up for each message that came in time, which was half of all polls.
 
-#![allow(clippy::disallowed_methods)] // here they are made into better ones
+#![allow(clippy::disallowed_methods)] // this module wraps madsim's timers
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -22,12 +22,12 @@ pub fn sleep(span: Duration) -> Sleep {
     sleep_until(TimeHandle::current().now_instant() + span)
 }
 
-/// Waits until then, at least a millisecond.
+/// Waits until `at`, at least a millisecond.
 pub fn sleep_until(at: Instant) -> Sleep {
     Sleep { timer: madsim::time::sleep_until(at), bell: None }
 }
 
-/// What a future gives.
+/// Awaits a future with a timeout.
 ///
 /// # Errors
 /// [`Elapsed`] if it takes longer than `span`.
@@ -38,12 +38,12 @@ pub async fn timeout<F: Future>(span: Duration, future: F) -> Result<F::Output, 
     }
 }
 
-/// Wakes somebody at a time, at least a millisecond from now.
+/// Wakes `waker` at `at`, at least a millisecond from now.
 pub fn wake_at(at: Instant, waker: &Waker) {
     register(&mut madsim::time::sleep_until(at), waker);
 }
 
-/// A timer that is polled once is registered, and fires whatever becomes of it.
+/// Registers a madsim timer by polling it once. It then fires even if it is dropped.
 fn register(timer: &mut madsim::time::Sleep, waker: &Waker) {
     let _ = Pin::new(timer).poll(&mut Context::from_waker(waker));
 }
@@ -52,7 +52,7 @@ fn register(timer: &mut madsim::time::Sleep, waker: &Waker) {
 #[must_use = "it waits only when it is awaited"]
 pub struct Sleep {
     timer: madsim::time::Sleep,
-    /// Whom it wakes, once it was polled.
+    /// The waker, set by the first poll.
     bell: Option<Arc<Bell>>,
 }
 

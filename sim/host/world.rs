@@ -1,4 +1,4 @@
-//! A world: hosts on one network, and what happens to them.
+//! The simulated world: hosts on one network, and their boots, crashes and other faults.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -52,7 +52,7 @@ where
 /// Runs a seed on a fresh thread.
 ///
 /// # Errors
-/// It panicked, in these words.
+/// The panic message, if `body` panics.
 pub(crate) fn on_a_thread<T: Send + 'static>(
     seed: Seed,
     body: impl FnOnce() -> T + Send + 'static,
@@ -71,23 +71,23 @@ pub(crate) fn on_a_thread<T: Send + 'static>(
 pub enum Down {
     /// The process is killed; what it wrote stays written.
     Kill,
-    /// The process has ended in order: what it still holds is closed, on a disk that works.
+    /// The process exits cleanly: its open files are closed while the disk still works.
     Exit,
-    /// The power goes; what was not synced is at the disk's mercy.
+    /// A power cut: unsynced writes may be dropped or torn.
     Power(PowerCut),
 }
 
-/// A power cut that harms nothing.
+/// A power cut that keeps all unsynced writes.
 pub const CLEAN_CUT: PowerCut = PowerCut { drop_permille: 0, tear_permille: 0 };
 
-/// A boot that ended itself.
+/// A node's fail-stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailStop {
-    /// On which host.
+    /// The node's host.
     pub host: HostId,
-    /// In its own words.
+    /// The node's error message.
     pub why: String,
-    /// What had been done to its disk before.
+    /// The faults that had hit its disk.
     pub suffered: Suffered,
 }
 
@@ -131,7 +131,7 @@ impl World {
         self.has_blobs.get_or_init(|| ());
     }
 
-    /// The same for private networks.
+    /// Gives private networks to the hosts that are created from now on.
     pub(crate) fn add_overlays(&self) {
         self.has_overlays.get_or_init(|| ());
     }
@@ -141,7 +141,8 @@ impl World {
         let mut hosts = self.hosts.lock().unwrap();
         let id = hosts.len() as HostId + 1;
         let node = self.executor.create_node().name(format!("host-{id}")).build();
-        // What a seed does depends on the labels of its random streams, and on the bytes of addresses: these keep their old words.
+        // Do not rename "machine" here or in addresses: a seed's run depends on the labels of its random streams and on
+        // the bytes of addresses.
         let rng = self.rng.child(&format!("machine {id}"));
         let clock = SimClock::draw(&mut rng.stream("clock"), 500);
         let shims = self.executor.create_node().name(format!("shims-{id}")).build();
@@ -171,7 +172,7 @@ impl World {
         host
     }
 
-    /// The boots that have ended themselves so far.
+    /// The fail-stops so far.
     pub fn fail_stops(&self) -> Vec<FailStop> {
         self.fail_stops.lock().unwrap().clone()
     }
@@ -183,9 +184,9 @@ pub struct Host {
     pub id: HostId,
     /// Its disk.
     pub disk: SimDisk,
-    /// Whether that is held up.
+    /// Whether its disk is stalled.
     pub stall: Stall,
-    /// Whether its tasks wait for their turns.
+    /// Whether it is starved of CPU.
     pub crowd: Crowd,
     /// Its clock.
     pub clock: SimClock,
@@ -207,12 +208,12 @@ struct Boot {
     count: u64,
     /// The running boot's tasks; `None` while the host is off.
     spawn: Option<Arc<SimSpawn>>,
-    /// When it went off last, in the world's time.
+    /// When it last went down, in simulation time.
     off_since: Duration,
 }
 
 impl Host {
-    /// The address on which its node listens after it has moved so often.
+    /// The address on which its node listens after `moves` address changes.
     pub fn address(&self, moves: u16) -> Address {
         format!("machine-{}:{}", self.id, 7400 + moves).parse().expect("a plain host name and port")
     }
@@ -228,7 +229,7 @@ impl Host {
         boot.spawn.is_none().then(|| TimeHandle::current().elapsed().saturating_sub(boot.off_since))
     }
 
-    /// Switches it on and gives the seams of this boot and a handle to run things on it.
+    /// Boots the host. Returns this boot's `Io`, and a handle to spawn tasks on it.
     ///
     /// # Panics
     /// If it is on.
@@ -242,7 +243,7 @@ impl Host {
         self.executor.restart(self.node);
         let node = self.executor.get_node(self.node).expect("the node was created with the host");
         let rng = self.rng.child(&format!("boot {}", boot.count));
-        // A host may come back with another memory, or its operator may have miscounted.
+        // The host may come back with different hardware, or with misconfigured resources.
         if boot.count > 1 {
             self.launcher.set_claim(*rng.stream("claim").pick(&[4, 4, 4, 3, 8]));
         }
@@ -272,8 +273,8 @@ impl Host {
         (io, node)
     }
 
-    /// Switches it off in the given way, in the middle of whatever it does. A power cut also meets what a node that is off
-    /// has left: what it did not sync, and what it started.
+    /// Takes the host down in the middle of its work. A power cut has an effect even if the node is already down: it
+    /// hits unsynced writes and running attempts.
     pub fn down(&self, how: Down) {
         let (spawn, count) = {
             let mut boot = self.boot.lock().unwrap();
@@ -322,7 +323,8 @@ impl Host {
         self.watchdogs.lock().unwrap().push(process);
     }
 
-    /// Cuts its disk at the next of some marked places that it comes by, and says which: its power is to go then.
+    /// Fails the disk when the node next reaches one of `marks`, and sends that mark's name. The caller then cuts the
+    /// power.
     pub fn crash_at(&self, marks: Marks) -> oneshot::Receiver<&'static str> {
         let (sender, receiver) = oneshot::channel();
         let (disk, mut rng) = (self.disk.clone(), self.rng.stream(&format!("crash {marks:?}")));
@@ -334,33 +336,33 @@ impl Host {
         receiver
     }
 
-    /// It does not crash at marked places any more.
+    /// Cancels `crash_at`.
     pub fn crash_nowhere(&self) {
         mark::unset(self.node);
     }
 
-    /// What its disk holds is damaged. The power is off.
+    /// Corrupts the disk. The host must be off.
     pub fn rot(&self, damage: Damage, files: Files, permille: u64) {
         let rng = &mut self.rng.stream(&format!("rot {}", self.disk.counts().boots));
         self.disk.rot(damage, files, permille, rng);
         self.trace.event(format_args!("rot {}: {} pages", self.id, self.disk.counts().rotten));
     }
 
-    /// Its disk holds a copy of what was durable on another host's; gives what it held.
+    /// Powers the host off and installs a clone of another host's disk. Returns the previous contents.
     pub fn take_copy(&self, copy: Contents) -> Contents {
         self.down(Down::Power(CLEAN_CUT));
         self.trace.event(format_args!("host {} has a copy of another's disk", self.id));
         self.disk.swap(copy)
     }
 
-    /// Its disk holds its own again.
+    /// Powers the host off and restores its own disk contents.
     pub fn take_own(&self, own: Contents) {
         self.down(Down::Power(CLEAN_CUT));
         self.trace.event(format_args!("host {} has its own disk", self.id));
         self.disk.swap(own);
     }
 
-    /// Another host takes its place, with an empty disk and nothing that runs.
+    /// Simulates a replacement host: an empty disk, and no running attempts.
     pub fn replace(&self) {
         self.down(Down::Power(CLEAN_CUT));
         self.trace.event(format_args!("replace {}", self.id));
@@ -373,19 +375,19 @@ impl Host {
         self.launcher.overlay.clone()
     }
 
-    /// What its attempts run in is removed.
+    /// Deletes its attempt directories.
     pub fn tidy(&self) {
         self.trace.event(format_args!("tidy {}", self.id));
         self.launcher.tidy();
     }
 
-    /// Whether its node may stand still in the middle of a launch, too, until the deadline has passed.
+    /// Sets whether a launch may stall until its deadline has passed.
     pub fn set_slow(&self, slow: bool) {
         let boots = self.disk.counts().boots;
         self.launcher.set_slow(slow.then(|| self.rng.stream(&format!("slow {boots}"))));
     }
 
-    /// Stops its tasks without telling them; its clock runs on.
+    /// Freezes its tasks; its clock keeps running.
     pub fn pause(&self) {
         self.trace.event(format_args!("pause {}", self.id));
         self.trace.note(|| Note::Host(self.id, "pause"));

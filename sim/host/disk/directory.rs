@@ -1,4 +1,4 @@
-//! The names of a disk's files: changed at once, and durable when the directory is.
+//! A disk's directory entries. Changes are visible at once, and durable after a directory sync.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use crate::io::RngStream;
 /// Files by their names.
 pub(super) type Names = BTreeMap<String, Number>;
 
-/// Something that is done to a directory.
+/// A change to a directory.
 #[derive(Clone)]
 pub(super) enum Naming {
     Made(String, Number),
     Removed(String),
-    /// From one name to another.
+    /// The old name and the new one.
     Renamed(String, String),
 }
 
@@ -36,39 +36,39 @@ impl Naming {
 pub(super) struct Directory {
     live: Names,
     durable: Names,
-    /// What was done to it since, in order.
+    /// The changes since the last sync, in order.
     unsynced: Vec<Naming>,
 }
 
 impl Directory {
-    /// One whose names are all durable.
+    /// A directory whose entries are all durable.
     pub(super) fn of(names: Names) -> Self {
         Self { live: names.clone(), durable: names, unsynced: Vec::new() }
     }
 
-    /// What its host sees.
+    /// The entries that the host sees.
     pub(super) fn live(&self) -> &Names {
         &self.live
     }
 
-    /// What is left for certain when the power goes.
+    /// The entries as of the last sync.
     pub(super) fn durable(&self) -> &Names {
         &self.durable
     }
 
-    /// Does something to it.
+    /// Applies a change without syncing it.
     pub(super) fn change(&mut self, naming: Naming) {
         naming.clone().apply(&mut self.live);
         self.unsynced.push(naming);
     }
 
-    /// Makes all of it durable.
+    /// Makes all changes durable.
     pub(super) fn sync(&mut self) {
         self.durable = self.live.clone();
         self.unsynced.clear();
     }
 
-    /// The power goes: any part of what was done to it since it was durable may be left, but nothing is left in half.
+    /// Simulates a power cut: any subset of the unsynced changes may survive, and each is atomic.
     pub(super) fn power_cut(&mut self, drop_permille: u64, rng: &mut RngStream) {
         for naming in self.unsynced.drain(..) {
             let undone = rng.chance(drop_permille);

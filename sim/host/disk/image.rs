@@ -1,15 +1,15 @@
-//! What a file holds, in pages that images share until one of them changes its own.
+//! File contents, in copy-on-write pages.
 
 use std::io;
 use std::sync::Arc;
 
-/// Bytes of a page.
+/// The page size in bytes.
 pub const PAGE: usize = 4096;
 
-/// A page; nothing if it was never written to.
+/// A page; `None` if it was never written.
 pub type Page = Option<Arc<[u8; PAGE]>>;
 
-/// Pages that are copied together: a sync copies an image, and a log is many pages of which few change.
+/// Pages per copy-on-write group. Groups make syncs cheap: each copies an image, and few of a log's many pages change.
 const GROUP: usize = 32;
 
 /// A file's bytes in copy-on-write pages, so that an image is cheap to copy.
@@ -20,7 +20,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Bytes.
+    /// The length in bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
@@ -30,17 +30,17 @@ impl Image {
         (self.len as usize).div_ceil(PAGE)
     }
 
-    /// One of them.
+    /// The page with this number.
     pub fn page(&self, number: usize) -> &Page {
         &self.groups[number / GROUP][number % GROUP]
     }
 
-    /// One of them, to change it.
+    /// The page with this number, for writing.
     pub fn page_mut(&mut self, number: usize) -> &mut Page {
         &mut Arc::make_mut(&mut self.groups[number / GROUP])[number % GROUP]
     }
 
-    /// Cuts it off, or has zeros follow.
+    /// Truncates the image, or extends it with zeros.
     pub fn set_len(&mut self, len: u64) {
         if len < self.len {
             let kept = (len as usize).div_ceil(PAGE);
@@ -56,10 +56,10 @@ impl Image {
         self.groups.resize_with(self.pages().div_ceil(GROUP), Arc::default);
     }
 
-    /// Reads within it.
+    /// Fills `out` with the bytes at `offset`.
     ///
     /// # Errors
-    /// It ends before.
+    /// The range extends past the end of the image.
     pub fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if offset + out.len() as u64 > self.len {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "read past the end of the file"));
@@ -71,7 +71,7 @@ impl Image {
         Ok(())
     }
 
-    /// Writes, beyond its end, too.
+    /// Writes `data` at `offset`, extending the image if needed.
     pub fn write(&mut self, offset: u64, data: &[u8]) {
         let end = offset + data.len() as u64;
         if end > self.len {

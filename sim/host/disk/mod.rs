@@ -5,9 +5,9 @@
 //! write and keeping a later one is what reordering looks like. The kernel's file system keeps sizes and names apart
 //! from contents, so a length may lag, and a file whose directory entry was not synced may be gone.
 //!
-//! A disk may also fail one operation, rot, lose or misdirect writes, hold what is another host's, or be wiped. What is damaged
-//! was not written lately: damage in the very last commit is what a power cut does, and it is told apart from nothing else
-//! (ARCHITECTURE, known limits).
+//! A disk may also fail one operation, suffer bit rot, lose or misdirect writes, hold a clone of another host's disk,
+//! or be wiped. Recently written pages are never corrupted: damage to the last commit is indistinguishable from a power
+//! cut (ARCHITECTURE, known limits).
 
 mod directory;
 mod image;
@@ -33,7 +33,7 @@ enum Change {
     SetLen(u64),
 }
 
-/// The number of a file: it stays the same whatever the file is called.
+/// A file's inode number, which survives renames.
 type Number = u64;
 
 #[derive(Default)]
@@ -43,9 +43,9 @@ struct File {
     live: Image,
     durable: Image,
     unsynced: Vec<Change>,
-    /// Pages written since the last sync, between that and the one before, and once more so.
+    /// The pages written since the last sync, and in each of the two sync intervals before it.
     fresh: [BTreeSet<usize>; 3],
-    /// What durable pages held before they were last changed.
+    /// The previous contents of durable pages.
     before: BTreeMap<usize, Page>,
 }
 
@@ -65,7 +65,7 @@ impl File {
                 self.before.insert(*number, then.clone());
             }
         }
-        // Where nothing was written, what was written last is no older.
+        // A sync without writes does not age the fresh pages.
         if !self.unsynced.is_empty() {
             self.durable = self.live.clone();
             self.unsynced.clear();
@@ -74,7 +74,7 @@ impl File {
         }
     }
 
-    /// What a failed sync leaves.
+    /// Discards the unsynced writes, as a failed sync does.
     fn lose(&mut self) {
         self.unsynced.clear();
         self.live = self.durable.clone();
@@ -88,38 +88,38 @@ impl File {
 #[derive(Default)]
 struct State {
     files: BTreeMap<Number, File>,
-    /// Files made so far.
+    /// The number of files created so far.
     made: Number,
     directory: Directory,
     /// Operations until the disk stops answering; `None` while it works.
     cut_after: Option<u64>,
-    /// Counts boots: a handle of an earlier one is dead.
+    /// Counts boots. Handles from an earlier boot fail.
     boot: u64,
-    /// Bytes of all files together above which writes fail.
+    /// The limit on the total size of all files, in bytes.
     capacity: u64,
     /// The next operation of this kind fails.
     failing: Option<DiskOp>,
-    /// What `counts.failed` was when it was mounted last.
+    /// `counts.failed` at the last mount.
     failed_before: u64,
-    /// What `counts.rotten` was when it was emptied last, or its node had looked at all of its state.
+    /// `counts.rotten` when the disk was last wiped, or the node last verified its whole state.
     rotten_before: u64,
-    /// Some of that is in the log, of which a node looks at parts only when it needs them.
+    /// The log is corrupted. A node reads parts of its log only on demand, so it may notice late.
     rotten_log: bool,
     /// Its capacity was limited at some time.
     limited: bool,
     counts: DiskCounts,
 }
 
-/// What was done to a disk that may stop a node.
+/// The disk faults that can explain a node's fail-stop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Suffered {
-    /// An operation has failed since it was mounted, because it was told to.
+    /// An injected I/O error has occurred since the last mount.
     pub failed: bool,
-    /// Everything fails on it.
+    /// The disk is off: every operation fails.
     pub off: bool,
-    /// There was an end to its space at some time.
+    /// Its capacity was limited at some time.
     pub full: bool,
-    /// Pages of it were damaged since it was empty.
+    /// Pages were corrupted since the disk was last wiped or verified.
     pub rotten: bool,
 }
 
@@ -129,27 +129,27 @@ pub struct Contents {
     names: Names,
 }
 
-/// What becomes of a page that was durable.
+/// A kind of corruption of a durable page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Damage {
-    /// A bit of it is another.
+    /// One bit is flipped.
     Flipped,
-    /// The last write to it never reached the disk: it holds what it held before.
+    /// A lost write: the page has its previous contents.
     Lost,
-    /// A write that was for another page went there: it holds what that one holds.
+    /// A misdirected write: the page has another page's contents.
     Misdirected,
-    /// A row of a state is another, and its page was written with it: the page itself is whole, and so is its checksum.
+    /// A row of the state was corrupted before its page was written, so the page and its checksum are valid.
     Row,
 }
 
-/// Which files.
+/// The files that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Files {
-    /// All of them.
+    /// All files.
     All,
-    /// Those that hold states.
+    /// The state files.
     State,
-    /// The one that holds the log.
+    /// The log file.
     Log,
 }
 
@@ -166,33 +166,33 @@ pub enum DiskOp {
     Read,
     /// Writing, also of lengths and names.
     Write,
-    /// Making durable. What was written since the last time is gone, though the next sync succeeds.
+    /// Syncing. A failure discards the writes since the last sync, although the next sync succeeds.
     Sync,
 }
 
-/// What an operation that fails because it was told to says.
+/// The message of an injected I/O error.
 pub const DISK_ERROR: &str = "simulated disk error";
 
-/// How much a disk has done.
+/// A disk's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCounts {
-    /// Times that it was mounted.
+    /// Mounts.
     pub boots: u64,
-    /// Files made durable.
+    /// File syncs.
     pub syncs: u64,
     /// Writes.
     pub writes: u64,
-    /// Operations that failed because they were told to.
+    /// Injected I/O errors.
     pub failed: u64,
     /// Pages that were damaged.
     pub rotten: u64,
-    /// Writes of which a power cut left a part.
+    /// Writes torn by a power cut.
     pub torn: u64,
-    /// Writes of which a power cut left nothing.
+    /// Writes dropped by a power cut.
     pub dropped: u64,
 }
 
-/// What happens to a write that was not synced when the power goes, in thousandths; the rest is kept.
+/// The probabilities, in thousandths, that a power cut drops or tears an unsynced write. Other writes are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PowerCut {
     /// Lost whole.
@@ -230,32 +230,33 @@ impl SimDisk {
         self.state.lock().unwrap().cut_after = Some(operations);
     }
 
-    /// Whether everything fails on it.
+    /// Whether the disk is off, so that every operation fails.
     pub fn is_cut(&self) -> bool {
         self.state.lock().unwrap().cut_after == Some(0)
     }
 
-    /// The same from a place where the disk may be in the middle of something; then nothing happens.
+    /// Like `cut_after`, for callers that may be inside a disk operation. Does nothing if the disk is locked.
     pub fn try_cut_after(&self, operations: u64) {
         if let Ok(mut state) = self.state.try_lock() {
             state.cut_after = Some(operations);
         }
     }
 
-    /// Limits the bytes of all files together.
+    /// Limits the total size of all files.
     pub fn set_capacity(&self, bytes: u64) {
         let mut state = self.state.lock().unwrap();
         state.limited |= bytes < u64::MAX;
         state.capacity = bytes;
     }
 
-    /// Limits the bytes of all files together so that this many are left.
+    /// Sets the capacity so that `bytes` are free.
     pub fn set_free(&self, bytes: u64) {
         let used = self.state.lock().unwrap().used();
         self.set_capacity(used + bytes);
     }
 
-    /// The power goes: what was not synced meets its fate, by draws of `rng`. The disk is off until the next boot.
+    /// Simulates a power cut: `rng` decides which unsynced writes are kept, dropped or torn. The disk is off until the
+    /// next boot.
     pub fn power_cut(&self, fate: PowerCut, rng: &mut RngStream) {
         let mut state = self.state.lock().unwrap();
         state.cut_after = Some(0);
@@ -275,7 +276,7 @@ impl SimDisk {
                     _ if dropped => {}
                     Change::SetLen(len) => image.set_len(len),
                     Change::Write { offset, data } if torn => {
-                        // A sector is written or not, wherever in one the write begins.
+                        // Each sector is written atomically, even if the write is unaligned.
                         let (mut at, mut rest) = (offset, &*data);
                         while !rest.is_empty() {
                             let (part, after) = rest.split_at(rest.len().min(SECTOR - at as usize % SECTOR));
@@ -301,7 +302,7 @@ impl SimDisk {
         copy
     }
 
-    /// Brings such a second disk up to date. Whoever has the file open there sees the image of now.
+    /// Refreshes a copy made by `durable`. Open handles on the copy see the new image.
     pub fn copy_durable(&self, name: &str, copy: &Self) {
         let state = self.state.lock().unwrap();
         if let Some(number) = state.directory.durable().get(name) {
@@ -312,12 +313,12 @@ impl SimDisk {
         }
     }
 
-    /// How much the disk has done.
+    /// The disk's counters.
     pub fn counts(&self) -> DiskCounts {
         self.state.lock().unwrap().counts
     }
 
-    /// What was done to it.
+    /// The faults that have hit the disk.
     pub fn suffered(&self) -> Suffered {
         let state = self.state.lock().unwrap();
         Suffered {
@@ -328,7 +329,8 @@ impl SimDisk {
         }
     }
 
-    /// Its node has started: it has looked at all of its state, so what had rotted there excuses nothing from now on.
+    /// Called when the node has started, and so has verified its whole state. Earlier corruption of the state excuses
+    /// no later fail-stop.
     pub fn vouch(&self) {
         let state = &mut *self.state.lock().unwrap();
         if !state.rotten_log {
@@ -336,12 +338,12 @@ impl SimDisk {
         }
     }
 
-    /// Has the next operation of a kind fail, in whichever boot; with `None`, none any more.
+    /// Makes the next operation of this kind fail, even after a reboot. `None` cancels that.
     pub fn fail_next(&self, op: Option<DiskOp>) {
         self.state.lock().unwrap().failing = op;
     }
 
-    /// What it holds for certain.
+    /// A copy of the durable contents.
     pub fn copy(&self) -> Contents {
         let state = self.state.lock().unwrap();
         let named = |number: &Number| (*number, File::of(state.files[number].durable.clone()));
@@ -349,17 +351,17 @@ impl SimDisk {
         Contents { files: names.values().map(named).collect(), names }
     }
 
-    /// Puts something on this disk, which is off; gives back what was there.
+    /// Turns the disk off and replaces its contents. Returns the previous contents.
     pub fn swap(&self, contents: Contents) -> Contents {
         let state = &mut *self.state.lock().unwrap();
         state.cut_after = Some(0);
-        // Numbers of what is made on it from now on are those of nothing that was on either.
+        // New files must not reuse a number from either the old or the new contents.
         state.made = state.made.max(contents.files.keys().next_back().copied().unwrap_or_default());
         let directory = std::mem::replace(&mut state.directory, Directory::of(contents.names));
         Contents { files: std::mem::replace(&mut state.files, contents.files), names: directory.live().clone() }
     }
 
-    /// Empties the disk: another one is in its place.
+    /// Empties the disk, as if it had been replaced.
     pub fn wipe(&self) {
         let mut state = self.state.lock().unwrap();
         state.files.clear();
@@ -399,7 +401,7 @@ impl State {
         self.files.get_mut(&number).expect("a file is there while it has a name or is open")
     }
 
-    /// The number of a file, which is made if there is none.
+    /// Returns a file's number, creating the file if needed.
     fn make(&mut self, name: &str) -> Number {
         self.forget_orphans();
         if let Some(number) = self.directory.live().get(name) {
@@ -411,13 +413,14 @@ impl State {
         self.made
     }
 
-    /// Lets go of files that have no name any more, not even after a power cut, and are not open.
+    /// Frees the files that are not open and have no name, unless a power cut could restore the name.
     fn forget_orphans(&mut self) {
         let Self { files, directory, .. } = self;
         files.retain(|number, file| Arc::strong_count(&file.open) > 1 || directory.may_name(*number));
     }
 
-    /// Fails if the next operation of this kind is to fail; then `lose` says what that costs.
+    /// Returns the injected error, if one is pending for this kind of operation. `lose` applies the resulting data
+    /// loss.
     fn fail(&mut self, op: DiskOp, name: &str, lose: impl FnOnce(&mut Self)) -> io::Result<()> {
         if self.failing != Some(op) {
             return Ok(());
@@ -572,7 +575,7 @@ mod tests {
         assert!(!disk.suffered().rotten, "what is on an empty disk has not rotted");
     }
 
-    /// Four pages, each written twice, the last one lately.
+    /// Corrupts a file of four overwritten pages, of which the last was written recently.
     fn damaged(damage: Damage) -> [u8; 4] {
         let disk = SimDisk::new("disk".into());
         let mounted = disk.boot();

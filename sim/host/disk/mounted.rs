@@ -1,4 +1,4 @@
-//! The disk as one boot of its host sees it: the operations that succeed, fail, or are too late.
+//! The disk as one boot of its host sees it. Operations fail on an injected error, or once that boot has ended.
 
 use std::fmt;
 use std::io;
@@ -104,7 +104,7 @@ impl fmt::Debug for Handle {
 }
 
 impl Handle {
-    /// An operation, unless it is to fail.
+    /// Runs an operation, unless an injected error is pending for it.
     fn operate<T>(&self, op: DiskOp, body: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         self.mounted.with(|state| {
             state.fail(op, &self.name, |state| {

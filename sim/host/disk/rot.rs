@@ -1,5 +1,5 @@
-//! What becomes of what was durable, where nobody looks: pages that hold something else, and rows of a state that are others than
-//! were written under checksums that are right, for they had rotted before their page was written once more.
+//! Silent corruption of durable data: pages with wrong contents, and wrong rows of the state under valid checksums, as
+//! if a row had been corrupted before its page was rewritten.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use crate::io::{Disk, RngStream, open_for_database};
 use crate::raft::log::LOG_FILE;
 use crate::state::table::TABLES;
 
-/// What a page holds then, of what it holds, what it held before, and what another one holds.
+/// Computes a corrupted page from its current contents, its previous contents, and another page.
 type Now = fn(&mut RngStream, [Page; 3]) -> Page;
 
 impl SimDisk {
-    /// Damages each page among some files, or each row of the states among them, with this probability, in thousandths. Pages written
-    /// lately stay as they are. The disk is off, and stays so.
+    /// Corrupts each page of the selected files, or each row of the selected state files, with probability `permille`.
+    /// Recently written pages are spared. The disk is off, and stays off.
     pub fn rot(&self, damage: Damage, which: Files, permille: u64, rng: &mut RngStream) {
         let now: Now = match damage {
             Damage::Row => return self.rot_rows(which, permille, rng),
@@ -56,7 +56,7 @@ impl SimDisk {
         let disk = self.boot();
         let names = self.state.lock().unwrap().directory.live().keys().cloned().collect::<Vec<_>>();
         for name in names.iter().filter(|name| Files::State.has(name) && which.has(name)) {
-            // What is not a whole database has no rows, and of one that has no room none is written.
+            // Skips files that are not complete databases, or that cannot be written for lack of space.
             // redb may also panic while it opens a file whose pages an earlier fault has damaged.
             let damage = AssertUnwindSafe(|| damaged(&*disk, name, permille, rng).unwrap_or_default());
             let rotten = catch_unwind(damage).unwrap_or_default();
@@ -73,7 +73,7 @@ fn flipped(mut page: Page, rng: &mut RngStream) -> Page {
     page
 }
 
-/// How many rows of a state were damaged.
+/// Corrupts rows of a state file, and returns how many.
 fn damaged(disk: &dyn Disk, name: &str, permille: u64, rng: &mut RngStream) -> Result<u64, redb::Error> {
     let db = Builder::new().create_with_backend(open_for_database(disk, name, false)?)?;
     let txn = db.begin_write()?;

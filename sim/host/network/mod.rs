@@ -32,7 +32,7 @@ use crate::sim::record::trace::Trace;
 /// A host's number.
 pub type HostId = u64;
 
-/// What the network does to messages. Times are one-way.
+/// Network conditions: delays and fault rates. Times are one-way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weather {
     /// Shortest delay.
@@ -41,21 +41,20 @@ pub struct Weather {
     pub delay_max: Duration,
     /// Messages, in thousandths, that take up to ten times the longest usual delay.
     pub slow_permille: u64,
-    /// Ordinary calls and answers, in thousandths, that are held up for up to [`STALL_MAX`].
+    /// Ordinary calls and replies, in thousandths, that stall for up to [`STALL_MAX`].
     pub stall_permille: u64,
     /// Raft messages that are lost, in thousandths.
     pub lose_permille: u64,
     /// Raft messages that arrive twice, in thousandths.
     pub repeat_permille: u64,
-    /// Raft messages that arrive up to [`REPLAY_MAX`] later once more, perhaps on another connection between other lives of
-    /// the same hosts, in hundred thousandths.
+    /// Raft messages per 100,000 that are replayed up to [`REPLAY_MAX`] later, possibly on another connection between
+    /// later incarnations of the same hosts.
     pub replay_per_100k: u64,
-    /// Raft messages that arrive with a bit changed or without their end, in hundred thousandths.
+    /// Raft messages per 100,000 that arrive truncated or with a flipped bit.
     pub corrupt_per_100k: u64,
-    /// Frames of any kind at which the connection is reset, so that what is under way before them is lost, in hundred
-    /// thousandths.
+    /// Frames of any kind per 100,000 that reset their connection, which loses the earlier frames still in flight.
     pub reset_per_100k: u64,
-    /// What a link carries in each direction, in bytes a millisecond; 0 is without bound.
+    /// A link's bandwidth in each direction, in bytes per millisecond; 0 is unlimited.
     pub bytes_per_ms: u64,
 }
 
@@ -75,13 +74,13 @@ impl Weather {
     };
 }
 
-/// How long a call or an answer is held up at most: callers' patience is in this range.
+/// The longest stall of a call or a reply. It is in the range of callers' timeouts.
 pub const STALL_MAX: Duration = Duration::from_millis(2_500);
-/// After such a time a connection is given up on which nothing has come (as `os::network` has it: when a ping is due, and not answered).
+/// The time after which a silent connection is closed. As in `os::network`: the ping interval plus the ping timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How long after a Raft message its replay arrives at most: across restarts and changes of members.
+/// The longest delay of a replayed Raft message. It spans restarts and membership changes.
 pub const REPLAY_MAX: Duration = Duration::from_secs(180);
-/// How far a narrow link may lag behind before it drops Raft messages.
+/// The queueing delay above which a bandwidth-limited link drops Raft messages.
 pub const QUEUED_MAX: Duration = Duration::from_secs(3);
 /// How long an attempt to connect waits for an answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -90,17 +89,17 @@ const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
 
 /// The paths of commands.
 const COMMANDS: [&str; 2] = ["/cairn.v1.Store/Execute", "/cairn.v1.Store/PassOn"];
-/// Where a member says where it is.
+/// The path on which a member announces a new address.
 const MOVE: &str = "/cairn.v1.Cluster/Move";
-/// Messages of a life that are remembered at most.
+/// The maximum number of messages to one host that are recorded for replay.
 pub const REMEMBERED_MAX: usize = 4_000;
 
-/// What of a host may be held up.
+/// The kinds of a host's requests that can be held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Words {
-    /// What it wants to have done.
+    /// Commands for the state machine.
     Commands,
-    /// Where it says that it is.
+    /// Announcements of a new address.
     Moves,
 }
 
@@ -113,10 +112,10 @@ impl Words {
     }
 }
 
-/// Where they wait: one for each time that a host's are held up.
+/// Identifies where held requests wait. Each hold of a host's requests has its own gate.
 pub type Gate = u64;
 
-/// A Raft message as it leaves a host, for whoever watches the wire.
+/// A callback that sees each Raft message as it leaves a host.
 pub type Wiretap = Arc<dyn Fn(HostId, HostId, &[u8]) + Send + Sync>;
 
 /// The network that all hosts share.
@@ -130,34 +129,34 @@ pub struct SimNetwork {
 
 struct State {
     listeners: BTreeMap<Address, Endpoint>,
-    /// Hosts whose calls and answers are all held up.
+    /// Hosts to which all calls and replies are delayed.
     late: BTreeMap<HostId, RangeInclusive<Duration>>,
-    /// Hosts that are off without having let go of their calls: those whom they called do not hear of it.
+    /// Hosts that went down without closing their connections, so the servers that they called are not notified.
     silent: BTreeSet<HostId>,
-    /// Gates at which something waits of one that was.
+    /// Gates that hold requests from such a host.
     silent_gates: BTreeSet<Gate>,
-    /// By how much longer everything takes.
+    /// Extra latency on all links.
     far: Duration,
-    /// Hosts whose commands wait before whom they are for.
+    /// Hosts whose requests are held in front of the receiver.
     held: BTreeMap<(HostId, Words), Gate>,
-    /// The gates that are shut, and how many there were.
+    /// The closed gates, and the counter of gate ids.
     shut: BTreeSet<Gate>,
     gates: Gate,
-    /// Hosts that hear nothing new: Raft messages to them are lost, and streams of looks stand still.
+    /// Hosts that receive no updates: Raft messages to them are lost, and their `Work/Watch` streams stall.
     deaf: BTreeSet<HostId>,
-    /// Whose commands are carried out but not answered.
+    /// Selects the hosts whose commands are executed but get no reply.
     unanswered: Option<Unanswered>,
-    /// What was sent to a host, and by whom.
+    /// The recorded Raft messages to each host, with their senders.
     remembered: BTreeMap<HostId, Vec<(HostId, Bytes)>>,
     /// How many faults cut each link.
     cuts: BTreeMap<(HostId, HostId), u32>,
     weather: Weather,
-    /// What it is like on single links, where it is another there.
+    /// Per-link overrides of `weather`.
     links: BTreeMap<(HostId, HostId), Weather>,
     draws: BTreeMap<(HostId, HostId), RngStream>,
-    /// When each narrow link has sent what it was given.
+    /// When each bandwidth-limited link will have drained its queue.
     busy: BTreeMap<(HostId, HostId), Instant>,
-    /// Raft messages that come once more, from when on: on whatever connection there is then.
+    /// Raft messages to replay, each with its due time. They use whichever connection exists then.
     ghosts: BTreeMap<(HostId, HostId), Vec<(Instant, Bytes)>>,
     wiretap: Option<Wiretap>,
     ports: u16,
@@ -165,10 +164,10 @@ struct State {
     counts: NetworkCounts,
 }
 
-/// Whose commands are carried out but not answered.
+/// Selects the hosts whose commands are executed but get no reply.
 pub type Unanswered = Arc<dyn Fn(HostId) -> bool + Send + Sync>;
 
-/// How much the network has carried.
+/// The network's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetworkCounts {
     /// Calls begun.
@@ -179,17 +178,17 @@ pub struct NetworkCounts {
     pub lost: u64,
     /// Raft messages delivered twice in a row.
     pub repeated: u64,
-    /// Raft messages delivered once more long after.
+    /// Raft messages replayed much later.
     pub replayed: u64,
-    /// Raft messages that were changed on their way.
+    /// Raft messages corrupted in transit.
     pub corrupted: u64,
     /// Connections that were reset.
     pub resets: u64,
-    /// Commands that had to wait before whom they were for.
+    /// Commands held at a gate.
     pub held: u64,
-    /// How often that had to wait where a member is.
+    /// Address announcements held at a gate.
     pub moves_held: u64,
-    /// Commands that were carried out and not answered.
+    /// Commands that were executed but whose reply was dropped.
     pub unanswered: u64,
 }
 
@@ -198,7 +197,7 @@ impl State {
         self.links.get(&(from, to)).copied().unwrap_or(self.weather)
     }
 
-    /// The gate at which a word of a host waits, if it does.
+    /// Returns the gate at which a host's request must wait, if any, and counts the request as held.
     fn come_to_gate(&mut self, from: HostId, words: Words) -> Option<Gate> {
         let gate = self.held.get(&(from, words)).copied();
         let count = match words {
@@ -212,7 +211,7 @@ impl State {
 
 #[derive(Clone)]
 struct Endpoint {
-    /// Which of all there were.
+    /// A unique number for this listener.
     number: u64,
     host: HostId,
     node: NodeHandle,
@@ -254,7 +253,7 @@ impl SimNetwork {
         Arc::new(Port { network: self.clone(), host, node })
     }
 
-    /// Has a host that is about to lose its power let go of none of its calls.
+    /// Called before a host loses power, so that its calls are not closed.
     pub fn silence(&self, host: HostId) {
         let state = &mut *self.state.lock().unwrap();
         state.silent.insert(host);
@@ -279,7 +278,7 @@ impl SimNetwork {
         state.links.clear();
     }
 
-    /// Has one link have a weather of its own, or that of all others again; the other direction is another link.
+    /// Overrides the weather of one directed link. `None` removes the override.
     pub fn set_link(&self, from: HostId, to: HostId, weather: Option<Weather>) {
         let mut state = self.state.lock().unwrap();
         match weather {
@@ -288,7 +287,7 @@ impl SimNetwork {
         };
     }
 
-    /// Cuts the link from one host to another once more, or once less; the other direction is another link.
+    /// Adds or removes one cut of a directed link. Cuts are counted, so faults can overlap.
     pub fn set_cut(&self, from: HostId, to: HostId, cut: bool) {
         let mut state = self.state.lock().unwrap();
         let cuts = state.cuts.entry((from, to)).or_default();
@@ -297,7 +296,7 @@ impl SimNetwork {
         self.changed.notify_waiters();
     }
 
-    /// Has all that a host is asked and answered held up for about so long, or no longer.
+    /// Delays all calls and replies to a host by a time in this range. `None` ends that.
     pub fn set_late(&self, host: HostId, late: Option<RangeInclusive<Duration>>) {
         let mut state = self.state.lock().unwrap();
         match late {
@@ -306,12 +305,12 @@ impl SimNetwork {
         };
     }
 
-    /// Has everything between hosts take so much longer from now on.
+    /// Sets the extra latency on all links.
     pub fn set_far(&self, far: Duration) {
         self.state.lock().unwrap().far = far;
     }
 
-    /// Has the words of a host wait before whom they are for, or lets them in.
+    /// Holds a host's requests of one kind in front of the receiver, or releases them.
     pub fn set_held(&self, host: HostId, words: Words, held: bool) {
         if held {
             let state = &mut *self.state.lock().unwrap();
@@ -322,18 +321,18 @@ impl SimNetwork {
         }
     }
 
-    /// Lets in the words of a host that come from now on. Those that wait do so at a gate until it is opened.
+    /// Stops holding a host's new requests. Those already held wait until the returned gate is opened.
     pub fn let_pass(&self, host: HostId, words: Words) -> Option<Gate> {
         self.state.lock().unwrap().held.remove(&(host, words))
     }
 
-    /// Lets in what waits at a gate.
+    /// Releases the requests held at a gate.
     pub fn open(&self, gate: Gate) {
         self.state.lock().unwrap().shut.remove(&gate);
         self.changed.notify_waiters();
     }
 
-    /// Has a host hear nothing new, or hear again: Raft messages to it are lost, and streams of looks stand still.
+    /// While `deaf`, Raft messages to the host are lost, and its `Work/Watch` streams stall.
     pub fn set_deaf(&self, host: HostId, deaf: bool) {
         let mut state = self.state.lock().unwrap();
         if deaf {
@@ -345,17 +344,17 @@ impl SimNetwork {
         self.changed.notify_waiters();
     }
 
-    /// Has connections break when a command of some hosts was carried out, before it is answered; of nobody with `None`.
+    /// Breaks the selected hosts' connections between the execution of a command and its reply. `None` ends that.
     pub fn set_unanswered(&self, whose: Option<Unanswered>) {
         self.state.lock().unwrap().unanswered = whose;
     }
 
-    /// Remembers the Raft messages to a host from now on.
+    /// Starts recording the Raft messages to a host.
     pub fn remember(&self, host: HostId) {
         self.state.lock().unwrap().remembered.insert(host, Vec::new());
     }
 
-    /// Has what is remembered of a host come so often more within some time from now on, on whatever connection there is then.
+    /// Replays each recorded message to a host `times` times within `within`, on whichever connection exists then.
     pub fn echo(&self, host: HostId, times: u64, within: Duration) {
         let now = self.time.now_instant();
         let remembered = self.state.lock().unwrap().remembered.remove(&host).unwrap_or_default();
@@ -365,7 +364,7 @@ impl SimNetwork {
         }
     }
 
-    /// Mends every link.
+    /// Restores every link.
     pub fn mend(&self) {
         {
             let mut state = self.state.lock().unwrap();
@@ -381,8 +380,8 @@ impl SimNetwork {
         self.changed.notify_waiters();
     }
 
-    /// Has every Raft message shown to `wiretap` at the instant it leaves its host; to nobody with `None`. At the end it
-    /// must be let go: it may hold what holds the network.
+    /// Sets or removes the callback that sees each Raft message as it leaves its host. Remove it at the end of a run:
+    /// it may form a reference cycle with the network.
     pub fn set_wiretap(&self, wiretap: Option<Wiretap>) {
         self.state.lock().unwrap().wiretap = wiretap;
     }
@@ -393,7 +392,7 @@ impl SimNetwork {
         state.cuts.iter().filter(|(_, count)| **count > 0).map(|(link, _)| *link).collect()
     }
 
-    /// How much the network has carried.
+    /// The network's counters.
     pub fn counts(&self) -> NetworkCounts {
         self.state.lock().unwrap().counts
     }
@@ -426,7 +425,7 @@ impl SimNetwork {
         delay
     }
 
-    /// By how much a call or an answer is held up beyond its delay.
+    /// Draws how long a call or a reply stalls, on top of its normal delay.
     fn stall(&self, from: HostId, to: HostId, path: &str) -> Duration {
         let state = self.state.lock().unwrap();
         let late = state.late.get(&to).filter(|_| from != to && path != RAFT_STREAM).cloned();
@@ -442,7 +441,7 @@ impl SimNetwork {
         Duration::from_micros(self.draw(from, to, STALL_MAX.as_micros() as u64))
     }
 
-    /// How much longer `bytes` take because the link is narrow; `None` if it lags too far behind for more to queue up.
+    /// The queueing and transmission delay of `bytes` on a bandwidth-limited link; `None` if the queue is full.
     fn transfer(&self, from: HostId, to: HostId, bytes: usize) -> Option<Duration> {
         let state = &mut *self.state.lock().unwrap();
         let bytes_per_ms = state.weather(from, to).bytes_per_ms;
@@ -467,7 +466,7 @@ impl SimNetwork {
         reset
     }
 
-    /// The messages of long ago that come once more by now.
+    /// Takes the messages whose replay is due.
     fn risen(&self, from: HostId, to: HostId) -> Vec<Bytes> {
         let (now, mut risen) = (self.time.now_instant(), Vec::new());
         let state = &mut *self.state.lock().unwrap();
@@ -483,14 +482,14 @@ impl SimNetwork {
         risen
     }
 
-    /// A gRPC message as it arrives: in some weathers it may be damaged.
+    /// Corrupts a gRPC message with the link's probability.
     fn maybe_corrupt(&self, from: HostId, to: HostId, message: Bytes) -> Bytes {
         let per_100k = self.state.lock().unwrap().weather(from, to).corrupt_per_100k;
         let corrupt = per_100k > 0 && self.draw(from, to, 100_000) < per_100k;
         if corrupt { self.corrupt(from, to, &message) } else { message }
     }
 
-    /// A gRPC message with a bit changed, or without its end.
+    /// Flips a bit of a gRPC message, or truncates it.
     fn corrupt(&self, from: HostId, to: HostId, message: &[u8]) -> Bytes {
         self.state.lock().unwrap().counts.corrupted += 1;
         let body = message.len() - 5;
@@ -521,7 +520,7 @@ impl SimNetwork {
         matches!(select(std::pin::pin!(mended), std::pin::pin!(pause)).await, Either::Left(_))
     }
 
-    /// Waits while this holds of what is done to the network.
+    /// Waits while `holds` is true of the network's state.
     async fn wait_while(&self, holds: impl Fn(&State) -> bool) {
         loop {
             let changed = self.changed.notified();
@@ -532,7 +531,7 @@ impl SimNetwork {
         }
     }
 
-    /// Whether a command of a host that was carried out is not answered.
+    /// Whether to drop the reply to a host's executed command.
     fn is_unanswered(&self, from: HostId, path: &str) -> bool {
         let mut state = self.state.lock().unwrap();
         let unanswered = COMMANDS.contains(&path) && state.unanswered.as_ref().is_some_and(|whose| whose(from));

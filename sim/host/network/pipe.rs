@@ -1,4 +1,4 @@
-//! What a call's bodies travel through: in the frames that they are made in, or in messages that each meet a fate of their own.
+//! Transports a call's bodies, either as their original frames or as single messages that faults hit independently.
 
 use std::collections::BinaryHeap;
 use std::future::poll_fn;
@@ -18,11 +18,11 @@ use super::{HostId, QUEUED_MAX, RAFT_STREAM, REMEMBERED_MAX, REPLAY_MAX, SimNetw
 use crate::sim::host::timer::{sleep, wake_at};
 use crate::sim::record::trace::Note;
 
-/// Frames under way in one direction of one call, above which the sender waits.
+/// The maximum number of frames in flight in one direction of a call. Beyond it, the sender waits.
 const PIPE_FRAMES_MAX: usize = 256;
 /// How long after the end of a connection its last frames may arrive.
 const LINGER: Duration = Duration::from_millis(500);
-/// Where the bodies of snapshots travel.
+/// The path of snapshot transfers.
 const SNAPSHOT_STREAM: &str = "/cairn.v1.Peer/Snapshot";
 /// The path whose messages travel one by one: such a stream may break between any two of them.
 const WATCH_STREAM: &str = "/cairn.v1.Work/Watch";
@@ -37,7 +37,7 @@ pub(super) struct Sender {
     last: Instant,
 }
 
-/// What is between the two ends. Who receives is woken when something arrives, and not when it leaves.
+/// The state that both ends share. The receiver is woken when a parcel arrives, not when it is sent.
 #[derive(Default)]
 struct Line(Mutex<Traffic>);
 
@@ -45,17 +45,17 @@ struct Line(Mutex<Traffic>);
 struct Traffic {
     under_way: BinaryHeap<Parcel>,
     sent: u64,
-    /// Nothing more is sent.
+    /// The sending end is closed.
     cut_off: bool,
-    /// Nobody receives any more.
+    /// The receiving end is dropped.
     left: bool,
-    /// Who waits for something to arrive.
+    /// Woken when a parcel arrives.
     receiver: Option<Waker>,
-    /// Who waits for room.
+    /// Woken when the pipe has free capacity.
     sender: Option<Waker>,
 }
 
-/// Something on its way.
+/// An item in flight.
 struct Parcel {
     at: Instant,
     order: u64,
@@ -64,7 +64,7 @@ struct Parcel {
 
 enum Freight {
     Frame(Frame<Bytes>),
-    /// The stream ends in order.
+    /// The clean end of the stream.
     End,
 }
 
@@ -94,7 +94,7 @@ pub(super) struct Pipe {
     line: Arc<Line>,
     time: TimeHandle,
     ended: bool,
-    /// Stops the pump of the other direction when the caller lets go of the call.
+    /// Stops the pump of the other direction when the caller drops the call.
     pub(super) keep: Option<crate::io::TaskHandle>,
 }
 
@@ -112,7 +112,7 @@ impl Line {
 }
 
 impl Wake for Line {
-    /// Something arrives.
+    /// Called at a parcel's arrival time.
     fn wake(self: Arc<Self>) {
         let receiver = self.traffic().receiver.take();
         receiver.into_iter().for_each(Waker::wake);
@@ -122,13 +122,13 @@ impl Wake for Line {
 /// How a body travels.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Carriage {
-    /// In the frames that it is made in, in order.
+    /// In its original frames, in order.
     Frames,
     /// In messages, in order.
     Messages,
     /// In messages, in order, and any may be damaged.
     Bodies,
-    /// In messages, each of which meets a fate of its own.
+    /// In messages, each of which may be lost, duplicated, reordered or corrupted.
     Loose,
 }
 
@@ -201,7 +201,8 @@ impl Splitter {
 }
 
 impl Sender {
-    /// By how much a message of a stream is held up, and all after it: as calls are, but only some of them.
+    /// Draws how long a stream's message stalls, and with it all later ones. Messages stall like calls, but a quarter
+    /// as often.
     fn hold_up(&self) -> Duration {
         let Self { network, from, to, .. } = self;
         let held_up = network.stall(*from, *to, WATCH_STREAM);
@@ -228,7 +229,7 @@ impl Sender {
         self.post(self.last, freight).await
     }
 
-    /// Loses the connection with all that is under way, if that is its fate here.
+    /// Draws whether the connection is reset here. A reset drops everything in flight.
     fn reset(&self) -> bool {
         let reset = self.network.reset(self.from, self.to);
         if reset {
@@ -237,7 +238,7 @@ impl Sender {
         reset
     }
 
-    /// Nothing more is sent, and of what is under way arrives what does so within `linger`.
+    /// Closes the sending end. Parcels in flight are delivered only if they arrive within `linger`.
     fn cut_off(&self, linger: Duration) {
         let last = self.network.time.now_instant() + linger;
         let traffic = &mut *self.line.traffic();
@@ -246,7 +247,7 @@ impl Sender {
         traffic.receiver.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Sends one Raft message, which meets its fate alone; false if the connection is gone.
+    /// Sends one Raft message, drawing its faults independently; false if the connection is gone.
     async fn send_message(&mut self, message: Bytes) -> bool {
         let (network, from, to) = (self.network.clone(), self.from, self.to);
         network.wiretap(from, to, &message[5..]);
@@ -303,7 +304,7 @@ impl Sender {
         true
     }
 
-    /// Has something arrive at a time, when there is room for it; false if nobody receives any more.
+    /// Waits for capacity, and schedules a delivery for `at`; false if the receiver is gone.
     async fn post(&self, at: Instant, freight: Freight) -> bool {
         let mut freight = Some(freight);
         let posted = poll_fn(|cx| {

@@ -61,7 +61,8 @@ struct Bound {
 
 impl Drop for Bound {
     fn drop(&mut self) {
-        // A host that is killed lets go late: its next boot may be there already.
+        // Matches by number: a killed host's listener is dropped late, when its next boot may have bound the same
+        // address.
         self.network.state.lock().unwrap().listeners.retain(|_, endpoint| endpoint.number != self.number);
     }
 }
@@ -122,12 +123,12 @@ async fn call(
             let is_late = path == MOVE && is_silent(&network.state.lock().unwrap());
             sometimes!(is_late, "where a member was in an earlier life was heard in the next");
         }
-        // Whoever calls may let go of it: then the server drops what it was about to answer, as soon as it hears that.
+        // If the caller cancels the call, the server drops the handler as soon as the cancellation reaches it.
         let response = {
             let called = std::pin::pin!(routes.call(request));
             let left = std::pin::pin!(async {
                 answer.closed().await;
-                // A connection that nobody closed is given up when nothing has come for long.
+                // A connection that was never closed times out after a long silence.
                 let silent = {
                     let state = network.state.lock().unwrap();
                     state.silent.contains(&from) || is_silent(&state)
