@@ -1,4 +1,4 @@
-//! What each [`Fault`] does to the cluster, and how it ends. Those that wait for a situation are in [`stage`](super::stage).
+//! Injects each [`Fault`] into the cluster, and ends it. Multi-step faults are in [`stage`](super::stage).
 
 use std::future::Future;
 use std::ops::RangeInclusive;
@@ -21,19 +21,21 @@ use crate::sim::plan::draw::CRASH_PATIENCE;
 use crate::sim::plan::fault::{Fault, Place};
 use crate::sim::record::trace::Note;
 
-/// How long a node may take to notice that its disk is not full any more: it looks every second, but its clock may stand still.
+/// How long a node may take to notice that its disk has free space again. It checks every second, but its clock may be
+/// frozen.
 const ROOM_NOTICED: Duration = Duration::from_secs(60);
-/// How long a host is given to come by as many disk operations as it is to go after.
+/// How long to wait for a host to perform the disk operations that precede its power cut.
 const CUT_PATIENCE: Duration = Duration::from_secs(3);
-/// How often the power goes while a host starts for the first time.
+/// The maximum number of power cuts during a host's first start.
 const BIRTHS_MAX: u64 = 4;
-/// How late a member is asked and answered, if it is: not so late that it would not hear it.
+/// The extra delay of calls and replies to a delayed member. It is short enough that they still arrive in time.
 const LATE: RangeInclusive<Duration> = Duration::from_secs(1)..=STALL_MAX;
-/// The same of a worker without state, which asks another server soon.
+/// The extra delay for a worker-only node, which fails over to another server sooner.
 const LATE_FOR_WORKERS: RangeInclusive<Duration> = Duration::from_millis(300)..=Duration::from_millis(900);
 
 impl Cluster {
-    /// Has the disk of a host that is up go after so many operations, or some time, and then its power.
+    /// Fails a running host's disk after `operations` operations or a timeout, cuts its power, and reboots it after
+    /// `down`.
     async fn cut_after(self: &Arc<Self>, place: Place, operations: u64, cut: PowerCut, down: Duration) {
         let host = &self.members[place].host;
         if !host.is_up() {
@@ -41,13 +43,13 @@ impl Cluster {
         }
         host.disk.cut_after(operations);
         wait(CUT_PATIENCE, || host.disk.is_cut()).await;
-        // Its node may have noticed by now, and stopped.
+        // The node may already have noticed the failure and stopped.
         host.down(Down::Power(cut));
         sleep(down).await;
         self.boot(place);
     }
 
-    /// Power for all at once; one may stay off until everything is healed.
+    /// Cuts the power of all hosts at once. The host `gone` stays off until all faults are healed.
     async fn black_out(self: &Arc<Self>, cut: PowerCut, gone: Option<Place>, down: Duration) {
         sometimes!(self.members.iter().all(|member| member.host.is_up()), "the power went for all at once");
         for member in &self.members {
@@ -60,7 +62,7 @@ impl Cluster {
         (0..self.members.len()).for_each(|place| self.boot(place));
     }
 
-    /// One fault and its end.
+    /// Injects one fault, and ends it.
     pub fn inflict(self: &Arc<Self>, fault: Fault) -> impl Future<Output = ()> + Send + 'static + use<> {
         let cluster = self.clone();
         async move {
@@ -130,7 +132,7 @@ impl Cluster {
             Fault::Cut { links, span } => self.cut(links, span).await,
             Fault::Strand { node, span } => {
                 let network = &self.world.network;
-                // Longer than a worker waits between two renewals, so that it is late with one.
+                // The delay lasts longer than the renewal interval, so at least one renewal is late.
                 network.set_late(self.id(node), Some(if node < self.plan.nodes { LATE } else { LATE_FOR_WORKERS }));
                 sleep(2 * WORKER_RENEWAL).await;
                 self.set_isolated(node, true);
@@ -181,7 +183,7 @@ impl Cluster {
                 if !there || !self.affords_soon(node).await {
                     return;
                 }
-                // From here on, for nothing else may be lost meanwhile.
+                // Set before the damage, so that no other member is lost meanwhile.
                 self.members[node].rotten.store(true, Ordering::Relaxed);
                 self.members[node].doubtful.store(true, Ordering::Relaxed);
                 if stopped {
@@ -256,7 +258,7 @@ impl Cluster {
             Fault::Join { node, birth, removed, expected } => {
                 let awaited = self.expect(node, expected).await;
                 self.bring(node);
-                // It tries again as long as it is nobody yet.
+                // Repeats the power cut while the node has no member id.
                 for turn in 0..if birth.is_some() { BIRTHS_MAX } else { 0 } {
                     if let Some((operations, cut)) = birth.filter(|_| turn == 0 || self.members[node].id().is_none()) {
                         self.cut_after(node, operations + 3 * turn, cut, Duration::from_millis(500)).await;

@@ -1,4 +1,4 @@
-//! Links between hosts that are cut and mended.
+//! Network partitions: cuts and restores links between hosts.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::sim::host::timer::sleep;
 use crate::sim::plan::fault::{Links, Place, Places};
 
 impl Cluster {
-    /// Who campaigns, as far as anyone said.
+    /// A running member that last reported being a candidate.
     fn candidate(&self) -> Option<Place> {
         let watched = self.watch.state();
         let campaigns = |id| watched.statuses.get(&id).is_some_and(|status| status.role == Role::Candidate);
@@ -19,7 +19,7 @@ impl Cluster {
         self.world.network.set_cut(self.id(from), self.id(to), cut && from != to);
     }
 
-    /// Cuts or mends both ways between some and the others.
+    /// Cuts or restores the links between two groups, in both directions.
     pub(super) fn set_between(&self, these: impl Fn(Place) -> bool, those: impl Fn(Place) -> bool, cut: bool) {
         let places = 0..self.members.len();
         for from in places.clone().filter(|place| these(*place)) {
@@ -30,7 +30,7 @@ impl Cluster {
         }
     }
 
-    /// Cuts a member off from all others, or mends that.
+    /// Isolates a member from all others, or reconnects it.
     pub fn set_isolated(&self, place: Place, cut: bool) {
         self.set_between(|from| from == place, |to| to != place, cut);
     }

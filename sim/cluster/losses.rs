@@ -1,4 +1,4 @@
-//! What is lost for good: disks that rot, are gone, or are another's, and whether the cluster can do without.
+//! Permanent losses: corrupted, lost and cloned disks, and whether the cluster can tolerate them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,21 +12,22 @@ use crate::sim::oracle::budget::Budget;
 use crate::sim::oracle::canonical::Canonical;
 use crate::sim::plan::fault::Place;
 
-/// How long a loss waits for a moment at which it does no harm.
+/// How long a fault waits until the cluster can tolerate the loss.
 const LOSS_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a node whose disk has rotted may take to find out.
+/// How long a node may take to detect that its disk is corrupted.
 const ROT_FOUND: Duration = Duration::from_secs(3);
-/// How long a host with another's disk may take to notice.
+/// How long a node may take to detect that it runs on a clone of another member's disk.
 const MISLED_MAX: Duration = Duration::from_secs(20);
-/// How long after that nobody else's is mistaken.
+/// The minimum pause before the next disk is cloned.
 const MISLED_PAUSE: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Has a host start from a copy of another's disk, of such an age, until it ends itself, or for too long.
+    /// Boots a host from a clone of another member's disk, taken `age` earlier. Restores its own disk after a fail-stop
+    /// or a timeout.
     pub(super) async fn mislead(self: &Arc<Self>, place: Place, other: Place, age: Duration) {
         let member = &self.members[place];
         let is_there = |member: &Member| member.id().is_some() && member.host.is_up();
-        // While the cluster forms, of whoever is the first to be taken in: never is less known of anyone.
+        // While the cluster forms, clone the first member that has joined: its peers know least about it then.
         let others = if self.plan.early { 0..self.members.len() } else { other..other + 1 };
         let others: Vec<_> = others.filter(|other| *other != place).map(|other| &self.members[other]).collect();
         let whose = || others.iter().find(|other| is_there(member) && is_there(other));
@@ -39,7 +40,7 @@ impl Cluster {
         let Some(from) = whose() else { return self.misleading.store(false, Ordering::Relaxed) };
         let copy = from.host.disk.copy();
         sleep(age).await;
-        // Nothing that is asked of its disk is true of it until it has its own again.
+        // The oracles' disk checks do not apply to this host until it has its own disk back.
         self.watch.on_lost(&member.host);
         let own = member.host.take_copy(copy);
         member.misled.store(true, Ordering::Relaxed);
@@ -50,12 +51,12 @@ impl Cluster {
         member.misled.store(false, Ordering::Relaxed);
         self.watch.on_own(&member.host, member.id());
         self.boot(place);
-        // Its own frames must be heard again before anyone may have its disk.
+        // Its peers must receive its own frames again before its disk may be cloned.
         sleep(MISLED_PAUSE).await;
         self.misleading.store(false, Ordering::Relaxed);
     }
 
-    /// Puts a host with an empty disk in a member's place, once the old member is removed.
+    /// Replaces a member by a host with an empty disk, which joins once the old member is removed.
     pub(super) async fn replace(self: &Arc<Self>, place: Place, down: Duration) {
         let member = &self.members[place];
         sometimes!("a machine was replaced");
@@ -76,24 +77,24 @@ impl Cluster {
         self.boot(place);
     }
 
-    /// The id that a lost member had is removed: the host in its place may join.
+    /// Lets a replacement host join, after the lost member's id was removed.
     pub fn admit_replacement(self: &Arc<Self>, place: Place) {
         self.members[place].waiting.store(false, Ordering::Relaxed);
         self.boot(place);
     }
 
-    /// Replaces the hosts that do not start because their disks have rotted.
+    /// Replaces the hosts that fail to start because their disks are corrupted.
     pub async fn replace_rotten(self: &Arc<Self>) {
         for (place, _) in self.members.iter().enumerate().filter(|(_, member)| member.is_rotten()) {
             self.judge_rotten(place).await;
         }
     }
 
-    /// Starts a host whose disk has rotted, and replaces it if that fails, and fails again.
+    /// Boots a host whose disk is corrupted, and replaces it if it fails to start twice.
     pub(super) async fn judge_rotten(self: &Arc<Self>, place: Place) {
         let member = &self.members[place];
         for _ in 0..2 {
-            // Something else may have taken it down.
+            // Two attempts, because another fault may have taken the host down.
             self.boot(place);
             sleep(ROT_FOUND).await;
             if member.host.is_up() {
@@ -104,7 +105,7 @@ impl Cluster {
         let has_rotted = member.host.disk.counts().rotten > 0;
         sometimes!(has_rotted && member.host.is_up(), "a rotten disk did no harm");
         if member.host.is_up() {
-            // What it promises is looked at again.
+            // The oracles resume checking its disk.
             self.watch.on_own(&member.host, member.id());
         } else {
             self.replace(place, Duration::ZERO).await;
@@ -112,14 +113,14 @@ impl Cluster {
         member.doubtful.store(false, Ordering::Relaxed);
     }
 
-    /// Whether a member may be lost, at some moment within [`LOSS_PATIENCE`]: while clients write, only now and then do enough of the
-    /// others have all that is committed.
+    /// Waits up to [`LOSS_PATIENCE`] until the cluster can tolerate a member's loss, and returns whether it can. While
+    /// clients write, it is only briefly that enough other members hold all committed entries.
     pub(super) async fn affords_soon(&self, place: Place) -> bool {
         wait_closely(LOSS_PATIENCE, Duration::from_millis(50), || self.is_affordable(place, false)).await;
         self.affords(place, false)
     }
 
-    /// Whether a member may be lost, or leave.
+    /// Whether the cluster can tolerate a member's loss or, with `leaves`, its removal.
     pub(super) fn affords(&self, place: Place, leaves: bool) -> bool {
         let affords = self.is_affordable(place, leaves);
         sometimes!(!affords, "a loss was spared: it would have been one too many");
@@ -135,7 +136,7 @@ impl Cluster {
         }
         let (member, watched) = (&self.members[place], self.watch.state());
         let Some(id) = member.id() else { return true };
-        // All that are known to be members agree on who has a vote, and nobody who is to go is still among them.
+        // The membership is settled if all known members agree on the voters, and no removal is pending.
         let is_known = |id: &NodeId| self.members.iter().any(|member| member.id() == Some(*id) && !member.is_removed());
         let known = || watched.statuses.iter().filter(|(id, _)| is_known(id));
         let Some(newest) = known().map(|(_, status)| status).max_by_key(|status| status.applied) else { return true };
@@ -152,12 +153,12 @@ impl Cluster {
         self.plan.beyond_budget || within
     }
 
-    /// Whether a member's disk holds a record, and with it all before it.
+    /// Whether a member's disk holds a log record, and therefore all earlier ones.
     fn holds(&self, id: NodeId, (index, term): (Index, Term)) -> bool {
         let Some(member) = self.members.iter().find(|member| member.id() == Some(id)) else { return false };
         let copy = member.host.disk.durable(LOG_FILE);
         let journal = log::open_journal(&*copy.boot());
-        // What it no longer has as a record it has in its state.
+        // A compacted record is covered by the member's state.
         journal.is_ok_and(|journal| match log::term_at(&journal, index) {
             Ok(Some(found)) => found == term,
             Ok(None) => log::promised(&journal).is_ok_and(|(_, (last, _))| last > index),

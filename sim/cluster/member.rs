@@ -1,4 +1,4 @@
-//! A member of the cluster: its host, and what has become of it.
+//! A member of the cluster: its host, and the effects of faults on it.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,34 +11,34 @@ use crate::io::{Channel, ChannelError};
 use crate::sim::host::world::Host;
 use crate::sim::plan::draw::MOVES_MAX;
 
-/// One member's host, and how to stop the node on it in order.
+/// One member's host, and the handle for a graceful stop of its node.
 pub struct Member {
     /// Its host.
     pub host: Arc<Host>,
     pub(super) stop: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
     /// Its id in the cluster, once it has one.
     pub(super) id: Mutex<Option<NodeId>>,
-    /// Whether it is there yet.
+    /// Whether the host may boot: false before a late join, or while a fault keeps it off.
     pub(super) present: AtomicBool,
     /// Whether it has belonged to the cluster before, perhaps with another disk.
     pub(super) founded: AtomicBool,
-    /// Its disk has rotted.
+    /// Its disk was corrupted.
     pub(super) rotten: AtomicBool,
-    /// It has, and nobody knows yet what came of it.
+    /// Its disk was corrupted, and it is not yet known whether the node survives that.
     pub(super) doubtful: AtomicBool,
-    /// It has another disk, and must not join before its old id is removed.
+    /// Its disk was replaced. It must not join before its old id is removed.
     pub(super) waiting: AtomicBool,
     /// How often it has moved to another address.
     pub(super) moves: AtomicU16,
-    /// Its node said that it was removed, and ended.
+    /// Its node reported its removal, and stopped.
     pub(super) removed: AtomicBool,
-    /// Its disk is another's.
+    /// It runs on a clone of another member's disk.
     pub(super) misled: AtomicBool,
-    /// It is an older version, which takes part in the first format alone.
+    /// It runs an older version, which supports formats up to the plan's `old_format`.
     pub(super) old: AtomicBool,
     /// Whether its host has booted before.
     pub(super) has_booted: AtomicBool,
-    /// The way into its node from within its process, since it last started.
+    /// The in-process channel to the node's latest incarnation.
     pub(super) inside: Mutex<Option<Channel>>,
 }
 
@@ -63,7 +63,7 @@ impl Member {
         })
     }
 
-    /// A way into its node that needs no network, wherever it listens and however often it starts.
+    /// An in-process channel to its node, which survives restarts and address changes.
     pub fn within(self: &Arc<Self>) -> Channel {
         let member = self.clone();
         Channel::new(service_fn(move |request| {
@@ -77,27 +77,27 @@ impl Member {
         }))
     }
 
-    /// Where it is now.
+    /// Its current address.
     pub fn address(&self) -> Address {
         self.host.address(self.moves.load(Ordering::Relaxed))
     }
 
-    /// Where its ingress is, if the plan has objects.
+    /// Its ingress address, if the plan has objects.
     pub fn ingress(&self) -> Address {
         self.address().with_port(8080)
     }
 
-    /// Wherever it may ever be.
+    /// All addresses that it can have during a run.
     pub fn addresses(&self) -> impl Iterator<Item = Address> {
         (0..=MOVES_MAX).map(|moves| self.host.address(moves))
     }
 
-    /// Whether its disk is damaged, and nobody has replaced it.
+    /// Whether its disk is corrupted and has not been replaced.
     pub fn is_rotten(&self) -> bool {
         self.rotten.load(Ordering::Relaxed)
     }
 
-    /// Whether its node said that it was removed.
+    /// Whether its node has reported its removal.
     pub fn is_removed(&self) -> bool {
         self.removed.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The members of a simulated cluster and everything that is done to them.
+//! The members of a simulated cluster, and the faults and operator actions that are applied to them.
 
 mod credentials;
 mod inflict;
@@ -42,48 +42,49 @@ use crate::sim::record::history::Interval;
 
 /// How long a client tries one operation.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an operator waits for a change of members to transfer leadership in the middle of.
+/// How long a fault waits for a step of a membership change, such as the joint configuration.
 pub(super) const JOINT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A member that is to be removed.
 #[derive(Clone, Copy, Debug)]
 pub struct Condemned {
-    /// Which.
+    /// Its member id.
     pub id: NodeId,
-    /// Where it is, or was.
+    /// Its current or former place.
     pub place: Place,
-    /// Its disk is lost: another host takes its place once it is removed. Otherwise it must say itself that it was.
+    /// Its disk is lost, and a new host replaces it after the removal. Otherwise its node must report the removal.
     pub lost: bool,
 }
 
-/// The members, and who operates them.
+/// The members, and the operator's client.
 pub struct Cluster {
-    /// What is to happen.
+    /// The plan of the run.
     pub plan: Plan,
-    /// Where.
+    /// The hosts and their network.
     pub world: Arc<World>,
-    /// By their places.
+    /// The members, indexed by place.
     pub members: Vec<Arc<Member>>,
-    /// Wherever any of those that keep the state may ever be.
+    /// All addresses that the servers can have during the run.
     pub endpoints: Vec<Address>,
-    /// Who changes the membership.
+    /// The client that changes the membership.
     pub operator: Client,
     /// The oracles.
     pub watch: Arc<Watch>,
     condemned: Mutex<Vec<Condemned>>,
-    /// A host has another's disk, or had lately.
+    /// A host runs on a cloned disk, or did recently.
     pub(super) misleading: AtomicBool,
     full_disks: Mutex<Vec<Interval>>,
     /// The join token in the token file of each worker that has no cluster's token.
     join_tokens: Mutex<BTreeMap<Place, String>>,
-    /// The host of the client that counts on having a lock.
+    /// The host of the client that believes it holds the lock.
     pub(super) holding: Mutex<Option<HostId>>,
-    /// Members are upgraded, many at once, or one goes back, alone.
+    /// Upgrades share this lock; a downgrade takes it exclusively.
     pub(super) upgrading: RwLock<()>,
 }
 
 impl Cluster {
-    /// Hosts that are off, with empty disks. The oracles see what leaves them until the network's wiretap is let go.
+    /// Creates the hosts, powered off and with empty disks. The oracles see their outgoing Raft messages until the
+    /// network's wiretap is removed.
     pub fn new(world: Arc<World>, plan: Plan, watch: Arc<Watch>) -> Arc<Self> {
         if plan.has_networks {
             world.add_overlays();
@@ -123,22 +124,22 @@ impl Cluster {
         })
     }
 
-    /// Those that keep the state.
+    /// The members that replicate the state.
     pub fn servers(&self) -> &[Arc<Member>] {
         &self.members[..self.plan.nodes]
     }
 
-    /// The ids of the workers that keep none.
+    /// The ids of the worker-only nodes.
     pub fn workers(&self) -> Vec<NodeId> {
         self.members[self.plan.nodes..].iter().filter_map(|member| member.id()).collect()
     }
 
-    /// Those that keep the state and belong to the cluster, or are to.
+    /// The servers that have not been removed, including those yet to join.
     pub fn staying(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.servers().iter().filter(|member| !member.is_removed())
     }
 
-    /// When disks were full, with the time that their nodes may need to notice that they are not any more.
+    /// The intervals in which disks were full, extended by the time that a node may need to notice free space.
     pub fn full_disks(&self) -> Vec<Interval> {
         self.full_disks.lock().unwrap().clone()
     }
@@ -148,19 +149,20 @@ impl Cluster {
         self.condemned.lock().unwrap().clone()
     }
 
-    /// One that was to say that it was removed, and whose disk is lost since, cannot any more.
+    /// Records a pending removal. It replaces an earlier record: a member that has since lost its disk cannot report
+    /// its removal.
     pub(super) fn condemn(&self, member: Condemned) {
         let mut condemned = self.condemned.lock().unwrap();
         condemned.retain(|other| other.id != member.id);
         condemned.push(member);
     }
 
-    /// Boots every host whose place is not empty any more; all of them are there from now on.
+    /// Marks all hosts as present, and boots them.
     pub fn boot_all(self: &Arc<Self>) {
         (0..self.members.len()).for_each(|place| self.bring(place));
     }
 
-    /// Has a host there from now on, and boots it.
+    /// Marks a host as present, and boots it.
     pub fn bring(self: &Arc<Self>, place: Place) {
         self.members[place].present.store(true, Ordering::Relaxed);
         self.boot(place);
@@ -180,7 +182,7 @@ impl Cluster {
         let io = self.admit(place, member.host.boot().0);
         let address = member.address();
         let founder = place == 0 && !member.founded.load(Ordering::Relaxed);
-        // Who starts a copy may say where others are, or leave it to what the copy knows.
+        // An operator who starts a clone may pass the peers' addresses, or rely on those stored on the disk.
         let untold = misled && self.world.rng.stream(&format!("untold {place}")).chance(750);
         let origin = match (founder, untold) {
             (true, _) => Origin::Bootstrap,
@@ -204,8 +206,9 @@ impl Cluster {
             .keep_tasks(self.plan.keeps_tasks)
             .election_timeout(self.plan.election_timeout_of(place))
             .voters_max(self.plan.voters_max);
-        // There a few keys make a large answer, which is weighed, read after other entries were applied, and sent in pieces.
-        // One loud write fills that budget, and a second at the same time loses its answer, which `oracle/far` forbids.
+        // With this small budget, a few keys count as a large reply, which is sized, read after other entries were
+        // applied, and sent in chunks. One `Loud` write fills the budget, and a concurrent one loses its reply, which
+        // `oracle/far` forbids.
         let needs_room = self.plan.loud_permille > 0 && self.plan.is_only_far();
         let builder = if place.is_multiple_of(2) && !needs_room { builder.answer_budget(1 << 20) } else { builder };
         let builder =
@@ -244,7 +247,7 @@ impl Cluster {
                     });
                     let told = async {
                         if stopping.await.is_err() {
-                            // Nobody will stop it in order: it lives until its host goes down.
+                            // No graceful stop can come: the node runs until its host goes down.
                             std::future::pending::<()>().await;
                         }
                     };
@@ -257,7 +260,7 @@ impl Cluster {
                         });
                     }
                     node.stop().await;
-                    // What is held of a node keeps its files open.
+                    // The channel would keep the node's files open.
                     drop(member.inside.lock().unwrap().take());
                     member.removed.fetch_or(removed, Ordering::Relaxed);
                     let _ = ended.send(());
@@ -268,7 +271,7 @@ impl Cluster {
         spawn.spawn("node", Box::pin(life)).detach();
     }
 
-    /// Takes a member down and starts it elsewhere.
+    /// Takes a member down and restarts it at a new address.
     pub(super) async fn move_away(self: &Arc<Self>, place: Place, how: Down, down: Duration) {
         self.members[place].host.down(how);
         self.members[place].moves.fetch_add(1, Ordering::Relaxed);
@@ -276,7 +279,7 @@ impl Cluster {
         self.boot(place);
     }
 
-    /// Who leads, as far as anyone said.
+    /// The leader's place, according to the members' last reports.
     pub(super) fn leader(&self) -> Option<Place> {
         let leader = self.watch.leader()?;
         self.members.iter().position(|member| member.id() == Some(leader))
@@ -286,7 +289,7 @@ impl Cluster {
         self.members[place].host.id
     }
 
-    /// What every member's host is like, for whoever looks at a run that was stopped.
+    /// Describes every member's host, for debugging a run that was stopped.
     pub fn describe(&self) -> String {
         let watched = self.watch.state();
         let line = |(place, member): (Place, &Arc<Member>)| {
@@ -321,19 +324,19 @@ impl Cluster {
         format!("{}\ncut: {}\nrunning: {:?}", lines.join("\n"), cuts.join(" "), self.world.ledger.live())
     }
 
-    /// The first boot that has ended itself without a reason that the plan gives.
+    /// The first fail-stop that the plan's faults do not explain.
     pub fn unexcused(&self) -> Option<FailStop> {
         let is_excused = |stop: &FailStop| fail_stops::is_excused(&self.plan, stop, |place| self.id(place));
         self.world.fail_stops().into_iter().find(|stop| !is_excused(stop))
     }
 }
 
-/// Waits until something holds, but not for longer than this; says how much of that is left.
+/// Waits until `holds` is true, for at most `patience`. Returns the remaining time.
 pub(super) async fn wait(patience: Duration, holds: impl Fn() -> bool) -> Duration {
     wait_closely(patience, Duration::from_millis(10), holds).await
 }
 
-/// The same, looking this often.
+/// Like `wait`, with the polling interval `look`.
 pub(super) async fn wait_closely(patience: Duration, look: Duration, holds: impl Fn() -> bool) -> Duration {
     let mut left = patience;
     while !holds() && !left.is_zero() {

@@ -1,4 +1,5 @@
-//! What operators do, besides [upgrades](crate::sim::cluster::upgrade): they add and remove members, stop nodes, move leadership, drain workers.
+//! Operator actions other than [upgrades](crate::sim::cluster::upgrade): adding and removing members, stopping nodes,
+//! transferring leadership, draining workers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,37 +19,37 @@ use crate::sim::oracle::promise::Promised;
 use crate::sim::plan::fault::Place;
 use crate::state::{format, member};
 
-/// How long a member may take to hear that it was removed before nobody waits to start it again.
+/// How long to wait for a member to learn of its removal. After that it is not restarted.
 const REMOVAL_TOLD: Duration = Duration::from_secs(20);
-/// How long a process that ends takes to close what it holds.
+/// How long an exiting process takes to close its files and connections.
 const CLOSED: Duration = Duration::from_millis(20);
-/// How long an operator waits for a node to stop in order.
+/// How long an operator waits for a node to stop gracefully.
 const STOP_MAX: Duration = Duration::from_secs(15);
-/// How long an operator waits for a state to be written anew.
+/// How long an operator waits for a defragmentation.
 const DEFRAGMENT_PATIENCE: Duration = Duration::from_secs(10);
-/// How long for a member to serve, and how often it is asked.
+/// How long an operator waits for a member to serve, and the polling interval.
 const SERVES_PATIENCE: Duration = Duration::from_secs(20);
 const SERVES_LOOK: Duration = Duration::from_millis(100);
 
 impl Cluster {
-    /// Has an operator announce a host that is yet to join: the id that is ready for it, and where.
+    /// Reserves a member id for a host that is yet to join. Returns the id and the address.
     pub(super) async fn expect(&self, place: Place, expected: Option<bool>) -> Option<(NodeId, Address)> {
         let (address, standby) = (self.members[place].address(), expected?);
         let id = self.operator.expect_member(&address, standby).await.ok()?;
         Some((id, address))
     }
 
-    /// Who was announced comes to be who it was to be; who stands by is promoted.
+    /// Checks that a joining host gets its reserved id, and promotes it if it is a standby.
     pub(super) async fn arrive(&self, place: Place, (awaited, at): (NodeId, Address), was_cut: bool) {
         let member = &self.members[place];
         wait(JOINT_PATIENCE, || member.id().is_some()).await;
         let Some(id) = member.id() else { return };
-        // Where its power was cut, it may have been taken in twice.
+        // After a power cut, the host may have joined twice.
         if id != awaited && member.address() == at && !was_cut {
             let what = format!("host {} was awaited as member {awaited}, and is {id}", member.host.id);
             self.watch.violations.add("who is awaited is known", what);
         }
-        // Long enough for a leader that forgets that it stands by.
+        // Long enough to expose a leader that wrongly promotes a standby.
         sleep(Duration::from_secs(3)).await;
         for _ in 0..10 {
             sleep(Duration::from_millis(500)).await;
@@ -58,7 +59,7 @@ impl Cluster {
         }
     }
 
-    /// An operator removes a member, if it can be spared. Says whether that was done.
+    /// Removes a member, if the cluster can tolerate that. Returns whether it was removed.
     pub(super) async fn remove(self: &Arc<Self>, place: Place) -> bool {
         let Some(id) = self.members[place].id() else { return false };
         let again = self.condemned().iter().any(|condemned| condemned.id == id);
@@ -70,17 +71,17 @@ impl Cluster {
         if !again {
             self.condemn(Condemned { id, place, lost: false });
         }
-        // Nothing while they are about to change.
+        // `None` while the voters are changing.
         let voters = self.watch.voters();
         let left: Vec<NodeId> = voters.iter().flatten().copied().filter(|voter| *voter != id).collect();
-        // Others know of one that is off when it has not answered for an election timeout.
+        // Peers know that a member is down once it has been silent for an election timeout.
         let long = 3 * self.plan.election_timeout_max();
         let is_long_off = |member: &&Arc<Member>| member.host.off_for().is_some_and(|span| span > long);
         let long_off = self.members.iter().filter(is_long_off).filter_map(|member| member.id());
         let long_off: Vec<NodeId> = long_off.filter(|member| left.contains(member)).collect();
         let done = self.operator.remove_member(id).await;
         self.world.trace.event(format_args!("remove {id}: {done:?}"));
-        // They may have come back while the operator tried.
+        // These members may have come back during the request.
         let still_off = self.members.iter().filter(is_long_off).filter_map(|member| member.id());
         let long_off: Vec<NodeId> = still_off.filter(|member| long_off.contains(member)).collect();
         if done.is_ok() && !again && place < self.plan.nodes && voters.is_some() {
@@ -89,8 +90,8 @@ impl Cluster {
         done.is_ok()
     }
 
-    /// Starts a member again that was removed, once it says so, perhaps where it reaches nobody: then it must say so by itself, if
-    /// it has learned it from the log.
+    /// Restarts a member once it has reported its removal. With `alone`, a member that learned of the removal from the
+    /// log is restarted in isolation, and must report it again without its peers.
     pub(super) async fn return_removed(self: &Arc<Self>, place: Place, alone: bool) {
         let member = &self.members[place];
         wait(REMOVAL_TOLD, || member.is_removed()).await;
@@ -116,7 +117,8 @@ impl Cluster {
         self.set_isolated(place, false);
     }
 
-    /// Stops a node in order; its host stays on. If it `exits`, its process ends when it has stopped, and closes what it holds.
+    /// Stops a node gracefully; its host stays on. With `exits`, the process then exits and closes its files and
+    /// connections.
     pub(super) async fn stop(&self, place: Place, exits: bool) {
         let Member { stop, host, .. } = &*self.members[place];
         let Some((stop, stopped)) = stop.lock().unwrap().take() else { return };
@@ -127,7 +129,7 @@ impl Cluster {
         }
     }
 
-    /// Has a member lead.
+    /// Transfers leadership to a member.
     pub(super) async fn transfer(&self, to: Place) {
         sometimes!(self.watch.is_joint(), "leadership was to be transferred in a joint configuration");
         if let Some(id) = self.members[to].id() {
@@ -136,7 +138,7 @@ impl Cluster {
         }
     }
 
-    /// Has a member write its state anew.
+    /// Defragments a member's state.
     pub(super) async fn defragment(&self, place: Place) {
         if let Some(member) = self.row(place).await {
             let done = timeout(DEFRAGMENT_PATIENCE, self.operator.defragment(&member)).await;
@@ -144,14 +146,14 @@ impl Cluster {
         }
     }
 
-    /// What the cluster says of a member; nothing if it says nothing.
+    /// A member's row in the cluster's status; `None` if it is not listed or the request fails.
     async fn row(&self, place: Place) -> Option<v1::Member> {
         let id = self.members[place].id()?;
         let members = self.operator.status().await.ok()?.members;
         members.into_iter().filter_map(|row| row.member).find(|member| NodeId(member.id) == id)
     }
 
-    /// Waits until a member serves, but not for ever.
+    /// Waits until a member serves, for at most `SERVES_PATIENCE`.
     pub(super) async fn await_serving(&self, place: Place) {
         let serves = async {
             while !self.serves(place).await {
@@ -167,22 +169,22 @@ impl Cluster {
         self.operator.ask_each(&[row]).await.into_values().any(|said| said.is_some_and(|(serving, _)| serving))
     }
 
-    /// Has a worker take nothing new for a while.
+    /// Drains a worker, and resumes it after `span`.
     pub(super) async fn drain(&self, place: Place, span: Duration) {
         let Some(id) = self.members[place].id() else { return };
         let done = self.operator.set_worker_status(id, WorkerStatus::Draining).await;
         self.world.trace.event(format_args!("drain {id}: {done:?}"));
         sometimes!(done.is_ok(), "a worker was drained");
         sleep(span).await;
-        // It may be offline just then; at the end all are looked at.
+        // This may fail if the worker is offline. `resume_workers` retries at the end of the run.
         let done = self.operator.set_worker_status(id, WorkerStatus::Online).await;
         self.world.trace.event(format_args!("resume {id}: {done:?}"));
     }
 
-    /// Has all workers that stay take tasks again.
+    /// Resumes all drained workers that have not been removed.
     ///
     /// # Errors
-    /// How many do not, after so long.
+    /// After `patience`: the workers that are still drained, or why they could not be listed.
     pub(crate) async fn resume_workers(&self, patience: Duration) -> Result<(), String> {
         let deadline = TimeHandle::current().elapsed() + patience;
         loop {
@@ -208,7 +210,8 @@ impl Cluster {
     }
 }
 
-/// Whether the state on a host's disk has it that a member was removed. Who may have led then waits for others to say so.
+/// Whether the state on a host's disk records the member's removal. False if the member may have been the leader: it
+/// then waits for its peers to confirm the removal.
 fn knows_removed(host: &Host, id: NodeId) -> bool {
     if Promised::of(&host.disk).is_ok_and(|promised| promised.vote() == id.0) {
         return false;

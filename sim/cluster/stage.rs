@@ -1,5 +1,5 @@
-//! Faults that take several steps, each of which waits for what the one before has brought about: situations that nothing else
-//! brings about but by a rare coincidence. Each is something that happens to real machines.
+//! Multi-step faults, in which each step waits for the effect of the previous one. They create situations that happen
+//! to real machines, but that random faults reach only rarely.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,31 +26,31 @@ use crate::sim::oracle::worker_leases::{LEASE_OVER, WorkerLeases};
 use crate::sim::plan::fault::{Fault, Place};
 use crate::sim::record::history::Seen;
 
-/// How often is looked for what lasts for a moment only.
+/// The polling interval for short-lived conditions.
 const CLOSELY: Duration = Duration::from_millis(1);
-/// How long a step waits for the one before.
+/// How long a step waits for the effect of the previous one.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long it waits for the end of a lease.
+/// How long a step waits for a lease to expire.
 const LEASE_PATIENCE: Duration = Duration::from_secs(25);
-/// How long a command waits for its answer, where that is what is looked at.
+/// The timeout of commands whose replies a fault checks.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
-/// Entries that a leader appends in vain, and that the next one appends meanwhile.
+/// The number of writes sent to a partitioned leader, and to its successor in the meantime.
 const IN_VAIN: u64 = 30;
 const MEANWHILE: u64 = 4;
-/// Commands that are sent where they may be left unanswered.
+/// The number of commands sent while replies are dropped.
 const ASKED: u64 = 8;
-/// How often an echo comes.
+/// How often `echo` replays each message.
 const ECHOES: u64 = 5;
-/// Sessions that are used late, and how long after each other.
+/// The number of sessions that are used as they expire, and the interval between those uses.
 const USED_LATE: u64 = 5;
 const USES_APART: Duration = Duration::from_millis(90);
-/// How long after its first word a worker that has come back has registered, if it is heard.
+/// The time from a restarted worker's first command to its registration, if its commands are delivered.
 const REGISTERED: Duration = Duration::from_millis(250);
 /// How often an operator tries to remove all voters but one.
 const REMOVALS_MAX: usize = 10;
 
 impl Cluster {
-    /// One of the faults that take several steps.
+    /// Performs a multi-step fault.
     pub(super) async fn stage(self: &Arc<Self>, fault: Fault) {
         let network = &self.world.network;
         match fault {
@@ -107,13 +107,13 @@ impl Cluster {
         }
     }
 
-    /// The member at a place, or the next if it leads.
+    /// Returns `place`, or the next place if that is the leader's.
     fn other_than_leader(&self, place: Place) -> Place {
         if self.leader() == Some(place) { (place + 1) % self.plan.nodes } else { place }
     }
 
-    /// Has commands carried out and not answered, and kills all members with the first. What a client takes for not done then must not
-    /// be.
+    /// Drops the replies to applied commands. After the first, kills all members, or only the leader if the client uses
+    /// etcd's protocol. Checks that no write reported as not applied took effect.
     async fn leave_unanswered(self: &Arc<Self>, (direct, foreign): (bool, bool), after: Duration, down: Duration) {
         let network = &self.world.network;
         let Some(leader) = self.leader() else { return };
@@ -151,7 +151,7 @@ impl Cluster {
         }
     }
 
-    /// Those of some keys that are there, or are not, as far as can be had.
+    /// The keys that exist or, if `wanted` is false, do not exist. Keys that cannot be read are left out.
     async fn there(&self, keys: Vec<String>, wanted: bool) -> Vec<String> {
         let (client, node, _) = self.client_of(|_| true);
         let all = node.spawn(async move {
@@ -166,14 +166,14 @@ impl Cluster {
         all.await.unwrap_or_default()
     }
 
-    /// A client on a host of its own that asks some members alone.
+    /// A client on a new host that contacts only the selected members.
     fn client_of(&self, places: impl Fn(Place) -> bool) -> (Client, NodeHandle, HostId) {
         let (io, at, node, host) = self.caller_of(places);
         let client = Client::new(io, &at, ANSWER_PATIENCE).with_attempt_timeout(ANSWER_PATIENCE);
         (client, node, host)
     }
 
-    /// The seams of a host of its own, and where some members are.
+    /// Boots a new host for a client, and returns its `Io` and the selected members' addresses.
     fn caller_of(&self, places: impl Fn(Place) -> bool) -> (Io, Vec<Address>, NodeHandle, HostId) {
         let host = self.world.host();
         let (io, node) = host.boot();
@@ -181,18 +181,18 @@ impl Cluster {
         (self.plan.admit(io), at.collect(), node, host.id)
     }
 
-    /// Has a leader append in vain, and its power go when another's entries have replaced its own. What it acknowledges all the
-    /// same must be there.
+    /// Partitions the leader so that it appends entries that it cannot commit, and cuts its power once its successor
+    /// has overwritten them. Checks that every write that it acknowledged exists.
     async fn diverge(self: &Arc<Self>, cut: PowerCut, down: Duration) {
         let Some(old) = self.leader() else { return };
         let member = &self.members[old];
         let Some(id) = member.id() else { return };
-        // Of our own clients' commands few are under way at once; of etcd's, all.
+        // Cairn's client limits its commands in flight; the etcd client sends all at once.
         let (io, at, node, _) = self.caller_of(|place| place == old);
         let for_padding = Protocol::Etcd(EtcdClient::new(io.clone(), &at, ANSWER_PATIENCE));
         let of_old = Protocol::Etcd(EtcdClient::new(io, &at, ANSWER_PATIENCE));
         let (of_others, others, _) = self.client_of(|place| place != old);
-        // The session that it needs can be had as yet.
+        // Opens the client's session before the partition.
         let client = of_others.clone();
         let opened = others.spawn(async move { client.put(b"diverge", b"", None).await.is_ok() });
         if !opened.await.unwrap_or(false) || self.leader() != Some(old) {
@@ -214,7 +214,7 @@ impl Cluster {
         wait_closely(PATIENCE / 4, CLOSELY, is_replaced).await;
         if is_replaced() {
             sometimes!("a longer end of a log was replaced by a shorter one");
-            // Until that is durable, and for what it answers to be on its way.
+            // Gives the node time to sync the new entries and send its reply.
             sleep(Duration::from_millis(6)).await;
             member.host.down(Down::Power(cut));
             sleep(down).await;
@@ -227,7 +227,7 @@ impl Cluster {
         }
     }
 
-    /// The places of the voters, whoever leads last.
+    /// The voters' places, with the leader's last.
     fn voters_by_place(&self) -> Vec<Place> {
         let voters = self.watch.voters().unwrap_or_default();
         let is_voter = |place: &Place| self.members[*place].id().is_some_and(|id| voters.contains(&id));
@@ -236,7 +236,7 @@ impl Cluster {
         places
     }
 
-    /// Removes a voter while as many are off as a majority can do without.
+    /// Tries to remove a running voter while only a bare quorum is up.
     async fn remove_in_minority(self: &Arc<Self>, down: Duration) {
         let voters = self.voters_by_place();
         if voters.len() < 3 || voters.len().is_multiple_of(2) {
@@ -250,7 +250,8 @@ impl Cluster {
         off.iter().for_each(|place| self.boot(*place));
     }
 
-    /// Removes all voters but one, and has the power go for the last as soon as the last but one knows that it was removed.
+    /// Removes all voters but one. Cuts the remaining voter's power as soon as the last removed one learns of its
+    /// removal.
     async fn remove_to_last(
         self: &Arc<Self>,
         (stalled, again, leads): (bool, bool, bool),
@@ -271,7 +272,8 @@ impl Cluster {
             let cluster = self.clone();
             let removal = madsim::task::spawn(async move { cluster.remove(removed).await });
             if is_last && leads {
-                // Who has proposed it cannot write it, and so not commit it either; to help another to lead it must write.
+                // The stalled leader cannot persist the removal, so it cannot commit it. The stall must then end,
+                // because voting for a successor needs a write.
                 wait_closely(PATIENCE, CLOSELY, || log_of_removed() > before).await;
                 let cluster = self.clone();
                 drop(madsim::task::spawn(async move { cluster.transfer(removed).await }));
@@ -286,7 +288,7 @@ impl Cluster {
                 sleep(down / 2).await;
                 if again {
                     if leads {
-                        // Its state has it then, too.
+                        // A graceful stop also persists the removal in the state.
                         self.stop(removed, true).await;
                     }
                     self.members[removed].host.down(Down::Kill);
@@ -303,7 +305,7 @@ impl Cluster {
         }
     }
 
-    /// Has what is said to a member in one life come once more in the next.
+    /// Replays the Raft messages sent to one incarnation of a member to its next incarnation.
     async fn echo(self: &Arc<Self>, node: Place, span: Duration, down: Duration) {
         let (network, place) = (&self.world.network, self.other_than_leader(node));
         let host = &self.members[place].host;
@@ -325,9 +327,9 @@ impl Cluster {
         self.watch.state().oracles.get::<WorkerLeases>().age(id)
     }
 
-    /// Has a worker's renewals come when its lease is just over for the cluster.
+    /// Delays a worker's renewals until its lease has just expired in the cluster.
     async fn delay_renewals(self: &Arc<Self>, node: Place, delay: Duration) {
-        // Who leads has its own commands in hand.
+        // The leader's own commands bypass the network, so they cannot be delayed.
         let node = if node < self.plan.nodes { self.other_than_leader(node) } else { node };
         let (network, host) = (&self.world.network, &self.members[node].host);
         let Some(id) = self.members[node].id() else { return };
@@ -344,7 +346,7 @@ impl Cluster {
         network.set_far(Duration::ZERO);
     }
 
-    /// Has sessions used when they have just been idle for as long as they live.
+    /// Uses sessions just as their idle time reaches the TTL.
     async fn use_late(self: &Arc<Self>, delay: Duration) {
         let network = &self.world.network;
         let Some(leader) = self.leader() else { return };
@@ -363,12 +365,12 @@ impl Cluster {
         let idle = || self.watch.state().oracles.get::<Sessions>().idle(*last);
         let soon = SESSION_TTL.saturating_sub(Duration::from_secs(1));
         wait(SESSION_TTL, || idle().is_none_or(|idle| idle >= soon)).await;
-        // What they send waits before the leader, to whom all others are far.
+        // The commands are held in front of the leader, and all links get a high latency.
         let uses = sessions.iter().map(|(_, client, node, host)| {
             let client = client.clone();
             network.set_held(*host, Words::Commands, true);
             node.spawn(async move {
-                // The first may cross the end of the session; the second tells whether that has come all the same.
+                // The first put races with the session's expiry; the second shows whether the session expired anyway.
                 let _ = client.put(b"late", b"", None).await;
                 let _ = client.put(b"late", b"", None).await;
             })
@@ -384,7 +386,7 @@ impl Cluster {
         network.set_far(Duration::ZERO);
     }
 
-    /// Has a worker come back just before its lease is over, and hear and be heard late.
+    /// Restarts a worker just before its lease expires, and delays its traffic in both directions.
     async fn return_late(self: &Arc<Self>, node: Place, before: Duration, after: Duration) {
         let (network, host) = (&self.world.network, &self.members[node].host);
         let Some(id) = self.members[node].id() else { return };
@@ -394,7 +396,7 @@ impl Cluster {
         let (held, expired) = (network.counts().held, self.watch.state().oracles.get::<WorkerLeases>().expired(id));
         self.boot(node);
         wait(PATIENCE / 4, || network.counts().held > held).await;
-        // It says first what became of its attempts, and hears something before it registers.
+        // The worker first reports its attempts' outcomes, and must receive an update before it registers.
         sleep(REGISTERED).await;
         network.set_deaf(host.id, true);
         let is_over = || self.watch.state().oracles.get::<WorkerLeases>().expired(id) != expired;
@@ -406,19 +408,19 @@ impl Cluster {
         );
         sleep(after).await;
         network.set_held(host.id, Words::Commands, false);
-        // For longer than a worker without attempts looks.
+        // Longer than the polling interval of an idle worker.
         sleep(Duration::from_millis(2_500)).await;
         network.set_deaf(host.id, false);
     }
 
-    /// Has a member move twice, and what it said of the first place come after what it says of the second.
+    /// Changes a member's address twice, and delivers its first `Move` request after the second.
     async fn move_twice(self: &Arc<Self>, node: Place, down: Duration, after: Duration) {
         let (network, host) = (&self.world.network, &self.members[node].host);
         let held = network.counts().moves_held;
         network.set_held(host.id, Words::Moves, true);
         self.move_away(node, Down::Kill, down).await;
         wait_closely(PATIENCE, CLOSELY, || network.counts().moves_held > held).await;
-        // Who closes its connections takes back what has not been read.
+        // A power cut, because closing the connection would cancel the held request.
         self.move_away(node, Down::Power(PowerCut { drop_permille: 0, tear_permille: 0 }), down).await;
         let gate = network.let_pass(host.id, Words::Moves);
         sleep(after).await;
@@ -427,9 +429,9 @@ impl Cluster {
         }
     }
 
-    /// Has what a worker said last in one life come in the next.
+    /// Delivers a worker's last commands of one incarnation during its next.
     async fn speak_late(self: &Arc<Self>, node: Place, down: Duration, span: Duration) {
-        // Who leads has its own commands in hand.
+        // The leader's own commands bypass the network, so they cannot be delayed.
         let node = if node < self.plan.nodes { self.other_than_leader(node) } else { node };
         let (network, host) = (&self.world.network, &self.members[node].host);
         let Some(id) = self.members[node].id() else { return };
@@ -439,7 +441,7 @@ impl Cluster {
         let cluster = self.clone();
         let stopping = madsim::task::spawn(async move { cluster.stop(node, false).await });
         wait_closely(PATIENCE, CLOSELY, || network.counts().held > held).await;
-        // Nobody knows that it leaves: it is given tasks, and gives them back.
+        // The cluster does not know that the worker is stopping: it assigns tasks, which the worker hands back.
         sleep(span).await;
         host.down(Down::Kill);
         let _ = stopping.await;
@@ -472,7 +474,8 @@ async fn pad_log(protocol: Protocol) {
     join_all((0..IN_VAIN / 2).map(send)).await;
 }
 
-/// Sets one key after another, without waiting for the answers; gives those whose answer is as wanted.
+/// Puts `count` keys at short intervals, without waiting for replies. Returns the keys whose outcome satisfies
+/// `wanted`.
 async fn put_one_by_one(
     protocol: Protocol,
     what: String,

@@ -1,4 +1,4 @@
-//! Versions of members: who is older, and how operators go from one version to another.
+//! Mixed versions: which members run the older one, and how operators upgrade and downgrade them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,12 +12,13 @@ use crate::sim::oracle::membership::Membership;
 use crate::sim::plan::fault::Place;
 use crate::state::format;
 
-/// For how long others are not upgraded after a member went back: by then the leader has heard of it, or hears it no more.
+/// How long upgrades are blocked after a downgrade. By then the leader has learned the member's version, or considers
+/// it unreachable.
 const HEARD: Duration = Duration::from_secs(8);
 
 impl Cluster {
-    /// The newest format that a member takes part in when it starts now. Who has a newcomer join that is too old sees why it is refused,
-    /// and takes the newer version; with members, operators are more careful.
+    /// The newest format that a member supports if it starts now. A new node that is too old tries to join once, is
+    /// refused, and is then upgraded. An existing member is never started with a version that is too old.
     pub(super) fn newest_format(&self, member: &Member) -> u32 {
         let behind = self.watch.state().oracles.get::<Formats>().now() > self.plan.old_format;
         let old = member.old.load(Ordering::Relaxed);
@@ -26,8 +27,9 @@ impl Cluster {
         if old && !(behind && is_member) { self.plan.old_format } else { format::NEWEST }
     }
 
-    /// Stops a member in order, to start another version of it. It goes back only while another is older, and stays that until it is
-    /// heard of: else the cluster may be about to begin the format that it leaves.
+    /// Stops a member gracefully, and restarts it with another version. A downgrade (`back`) needs another old member,
+    /// which stays old until the leader knows of the downgrade. Otherwise the cluster might be about to switch to a
+    /// format that the downgraded member does not support.
     pub(super) async fn upgrade(self: &Arc<Self>, place: Place, (back, exits): (bool, bool), down: Duration) {
         let _alone = if back { Some(self.upgrading.write().await) } else { None };
         let _among = if back { None } else { Some(self.upgrading.read().await) };
@@ -39,7 +41,7 @@ impl Cluster {
         self.stop(place, exits).await;
         member.host.down(Down::Kill);
         sleep(down).await;
-        // Others may have left meanwhile.
+        // The other old members may have been removed meanwhile.
         let back = back && self.is_another_older(place);
         sometimes!(back, "a member went back to an older version");
         member.host.down(Down::Kill);
@@ -50,7 +52,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a member at another place keeps the state and is older, so that the cluster begins no format.
+    /// Whether another server runs the older version, which keeps the cluster from switching formats.
     fn is_another_older(&self, than: Place) -> bool {
         let servers = self.watch.state().oracles.get::<Membership>().servers();
         let is_older = |(place, member): (Place, &Arc<Member>)| {
@@ -60,7 +62,7 @@ impl Cluster {
         self.members.iter().enumerate().any(is_older)
     }
 
-    /// Upgrades the members that are still older, one after another: the next when the one before serves again.
+    /// Rolling upgrade of the remaining old members: each waits until the previous one serves again.
     pub async fn upgrade_all(self: &Arc<Self>) {
         for place in (0..self.members.len()).filter(|place| self.members[*place].old.load(Ordering::Relaxed)) {
             self.upgrade(place, (false, true), Duration::from_millis(100)).await;
