@@ -1,5 +1,5 @@
-//! Load: an operator that compares the members' hashes of all keys, backs the cluster up, and begins a new one with the backup. What was
-//! there is there.
+//! Load: an operator that compares the members' key hashes, takes a backup, and restores it into a new cluster. The
+//! restored data must match.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ async fn save(client: &Client) -> Result<Vec<u8>, ClientError> {
     Ok(bytes)
 }
 
-/// What sessions are called that are opened now.
+/// Opens `SESSIONS` sessions, and returns their ids.
 async fn sessions(client: &Client) -> Result<BTreeSet<u64>, ClientError> {
     let mut ids = BTreeSet::new();
     for _ in 0..SESSIONS {
@@ -71,8 +71,8 @@ async fn sessions(client: &Client) -> Result<BTreeSet<u64>, ClientError> {
     Ok(ids)
 }
 
-/// Backs up a cluster through `client`, begins a new one on a host of its own, and compares what is in both. `spoil` says which
-/// byte of a copy is damaged: that must be noticed.
+/// Backs up a cluster through `client`, restores it on a new host, and compares the two. `spoil` selects a byte to
+/// corrupt in a copy of the backup, which the restore must reject.
 ///
 /// # Errors
 /// The cluster, or the new one, did not answer.
@@ -85,12 +85,12 @@ async fn restore(world: &Arc<World>, client: Client, spoil: u64, violations: &Vi
     if node::restore(&new, &damaged[..], &address, 0).is_ok() {
         violations.add(ORACLE, format!("nobody noticed that byte {} of {} is damaged", spoil, bytes.len()));
     }
-    // What came of that is no member: the host will do.
+    // The failed restore has left no member behind, so the host can be reused.
     let (_, head) =
         node::restore(&new, &bytes[..], &address, 0).map_err(|fault| format!("it is not restored: {fault}"))?;
     let running = place.spawn(async move {
         match NodeBuilder::new(new, address).executor(Journal::<1>).executor(Journal::<2>).start().await {
-            // It goes on until it is dropped with its host.
+            // The node runs until it is dropped with its host.
             Ok(node) => {
                 node.wait_ready().await;
                 Ok(node)
@@ -99,7 +99,7 @@ async fn restore(world: &Arc<World>, client: Client, spoil: u64, violations: &Vi
         }
     });
     let node = running.await.map_err(|_| "the new cluster has died".to_owned())??;
-    // Who is in its process needs no token, whoever the users are that were restored.
+    // An in-process client needs no token, regardless of the restored users.
     let restored = node.client(RECOVERY_MAX);
     let found = all(&restored, 0).await.map_err(|error| format!("the new cluster does not answer: {error}"))?;
     if client.status().await.is_ok_and(|status| !status.executors.is_empty()) {
@@ -109,14 +109,15 @@ async fn restore(world: &Arc<World>, client: Client, spoil: u64, violations: &Vi
             violations.add(ORACLE, format!("the executor had {before:?}, and {after:?} is restored"));
         }
     }
-    // A client of the old one may find the new one in its place: who goes on with a session there would be told what another asked.
+    // Session ids must not collide: a client of the old cluster may reach the new one, and would get another client's
+    // cached replies.
     let new_sessions =
         sessions(&restored).await.map_err(|error| format!("the new cluster opens no session: {error}"))?;
     let old_sessions = sessions(&client).await.map_err(|error| format!("the cluster opens no session: {error}"))?;
     for session in old_sessions.intersection(&new_sessions) {
         violations.add(ORACLE, format!("a session of the new cluster is called {session}, as one of the old"));
     }
-    // Leases may have ended since.
+    // Leases may have expired since the backup.
     let revision = head.revision.cast_signed();
     let expected = match all(&client, revision).await {
         Ok(expected) => expected,

@@ -35,15 +35,16 @@ impl Load for Compaction {
 }
 
 impl Compaction {
-    /// When an alarm was certainly raised: from the answer that said so until the request that disarmed it.
+    /// The intervals in which an alarm was certainly active: from the reply that listed it to the request that disarmed
+    /// it.
     pub fn alarms(&self) -> Vec<Interval> {
         self.alarms.lock().unwrap().clone()
     }
 
-    /// Looks for alarms for ever. Each stays for a while; then what was superseded is compacted, and it is disarmed.
+    /// Polls for alarms forever. Leaves each active for a while, then compacts and disarms it.
     async fn watch(&self, client: &Client, mut rng: RngStream, notes: Notes) {
         let protocol = Protocol::Cairn(client.clone());
-        // Something that was asked for may be done at any time.
+        // A disarm request with an unknown outcome may take effect at any later time.
         let mut doubtful = false;
         loop {
             client.pause(Duration::from_millis(rng.range(200, 1_500))).await;
@@ -61,7 +62,7 @@ impl Compaction {
                 self.alarms.lock().unwrap().push((raised, (notes.elapsed)()));
             }
             for alarm in alarms {
-                // What fails is seen to when it looks again.
+                // A failed request is retried in the next round.
                 doubtful |= matches!(client.disarm(alarm).await, Err(ClientError::Unknown(_)));
             }
         }

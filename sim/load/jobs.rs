@@ -1,5 +1,5 @@
-//! Load: in some runs, a client that has jobs run every minute and every hour, and others once, in steps that depend on each other. `oracle/jobs` says
-//! what must be true of their runs.
+//! Load: in some runs, a client that puts jobs scheduled every minute or hour, and one-off jobs with dependent steps.
+//! `oracle/jobs` checks their runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use crate::sim::oracle::served::UNTRIGGERED;
 use crate::sim::plan::fault::Class;
 use crate::sim::run::{Run, Verdict};
 
-/// The client, and whether there is one.
+/// The load; the flag is set if its client was started.
 #[derive(Default)]
 pub struct Jobs(AtomicBool);
 
@@ -50,7 +50,7 @@ impl Load for Jobs {
                     5..8 => often(&client, &mut rng).await,
                     _ => in_steps(&mut rng),
                 };
-                // While members of an older version are there, it is refused, and while a run of it is under way.
+                // The put is rejected while members run an older version, and while a run of the job is in progress.
                 let put = client.put_job(spec.clone(), None).await;
                 world.trace.event(format_args!("job {} is put: {put:?}", spec.name));
                 client.pause(Duration::from_millis(rng.range(1, 8_000))).await;
@@ -65,7 +65,7 @@ impl Load for Jobs {
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let watch = run.cluster.watch.clone();
         let plan = &run.cluster.plan;
-        // A clock that jumps passes times over, as does an outage that is longer than the schedule's period.
+        // Scheduled times are skipped by a clock jump, or by an outage longer than the schedule's period.
         let misses_none = plan.has_schedule && plan.faults.iter().all(|(_, fault)| fault.class() != Class::Clock);
         run.ask(node.spawn(async move { jobs::check(&client, misses_none, &watch.violations).await })).await
     }
@@ -101,7 +101,8 @@ async fn change_while_due(client: &Client, rng: &mut RngStream) {
     }
 }
 
-/// Uses a verb on a schedule, and returns a version of one that comes every few seconds. Some fit on no worker.
+/// Sends a control command for a schedule, and returns a version of a job that runs every few seconds. Some versions
+/// fit on no worker.
 async fn often(client: &Client, rng: &mut RngStream) -> JobSpec {
     let (name, verb) =
         *rng.pick(&[("hour", Verb::Trigger), ("often", Verb::Pause), ("often", Verb::Resume), ("often", Verb::Resume)]);

@@ -24,7 +24,7 @@ use crate::io::{Channel, ChannelError, Io, Listener, Network};
 
 type Answers = BoxStream<'static, Result<DynamicMessage, Status>>;
 
-/// Every other client calls as JSON what can be called so.
+/// Makes clients with an even number use the JSON gateway for the calls that it supports.
 pub fn every_other(number: u64, io: Io) -> Io {
     match number % 2 {
         0 => Io { network: Arc::new(AsJson(io.network)), ..io },
@@ -69,7 +69,7 @@ fn over(channel: Channel) -> Channel {
 struct Call {
     channel: Channel,
     method: Method,
-    /// What became of the call itself.
+    /// The call's transport error, if any.
     failed: Arc<Mutex<Option<ChannelError>>>,
 }
 
@@ -125,7 +125,7 @@ impl StreamingService<DynamicMessage> for Call {
     }
 }
 
-/// What an error says.
+/// Converts a JSON error to a gRPC status.
 fn status(error: &Value, code: &str) -> Status {
     let code = error[code].as_i64().map_or(Code::Unknown, |code| Code::from_i32(code as i32));
     Status::new(code, error["message"].as_str().unwrap_or("nothing was said"))

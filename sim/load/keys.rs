@@ -1,4 +1,5 @@
-//! Load: clients that read, write and compact keys, and note what they saw: the same in simulation and against real processes.
+//! Load: clients that read, write and compact keys, and record a history. It runs both in simulation and against real
+//! processes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::sim::cluster::CLIENT_TIMEOUT;
 use crate::sim::record::history::{Op, Record, Seen};
 use crate::sim::run::Run;
 
-/// Clients of keys.
+/// The key-value load.
 pub struct Keys;
 
 impl Load for Keys {
@@ -30,7 +31,7 @@ impl Load for Keys {
     }
 }
 
-/// Starts a client that does its share of the plan, in the way that its number means.
+/// Starts one client. Its id determines its protocol and how it connects.
 fn start_client(run: &Run, id: u64) {
     let (io, node) = run.caller();
     let plan = &run.cluster.plan;
@@ -56,63 +57,63 @@ fn start_client(run: &Run, id: u64) {
 /// What each client does.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyLoad {
-    /// How many operations, at most.
+    /// The maximum number of operations.
     pub operations: u64,
-    /// How long it pauses between two of them, at most.
+    /// The longest pause between two operations.
     pub pause: Duration,
     /// Keys that all clients share.
     pub keys: u64,
     /// Whether it compacts.
     pub compacts: bool,
-    /// How often, in thousandths, it pauses for about as long as a session lives.
+    /// How often, in thousandths, it pauses for about the session TTL.
     pub idle_permille: u64,
-    /// How often, in thousandths, it asks for more than a session keeps of an answer.
+    /// How often, in thousandths, it requests a reply too large for the session's reply cache.
     pub loud_permille: u64,
 }
 
-/// What a client asks for at once.
+/// One request of a client.
 #[derive(Clone, Copy, Debug)]
 pub enum Ask {
-    /// One thing, on one key.
+    /// One operation on one key.
     One(u64, Op),
-    /// A transaction that sets two keys to the same value, if the first is at a revision where that is given.
+    /// A transaction that sets two keys to the same value, optionally conditional on the first key's revision.
     Pair(u64, u64, Op),
-    /// All of the first keys, this many.
+    /// A range read of this many keys, starting at key 0.
     All(u64),
-    /// The same in a transaction that only reads, and that tells whether one of them is at a revision.
+    /// Like `All`, in a read-only transaction that also compares one key's revision.
     Look {
-        /// How many.
+        /// The number of keys to read.
         keys: u64,
-        /// Which of them.
+        /// The key to compare.
         key: u64,
-        /// At which revision.
+        /// Its expected revision.
         expected: u64,
     },
-    /// A transaction that sets a key to a large value and reads it so often that no session keeps the answer.
+    /// A transaction that puts a large value and reads it so often that the reply is too large to cache in a session.
     Loud(u64, u64),
 }
 
 /// Bytes of a large value.
 const LOUD_BYTES: usize = 24 * 1024;
-/// How often it is read at once.
+/// How often a `Loud` transaction reads its key.
 const LOUD_LOOKS: usize = SESSION_ANSWER_BYTES_MAX / LOUD_BYTES + 1;
-/// About what it reads: what it asks for, as it was and as it puts it.
+/// Roughly the bytes that a `Loud` transaction reads: the old and the new value for each operation.
 pub const LOUD_READS: u64 = (2 * LOUD_BYTES * (LOUD_LOOKS + 1)) as u64;
 
-/// A client, and where it writes down what it saw.
+/// Records one client's operations.
 pub struct Notes {
-    /// Its number.
+    /// The client's number.
     pub client: u64,
-    /// Bytes of the values that it puts; at least those of a number.
+    /// The size of the values that it puts, in bytes; values have at least 8.
     pub value_bytes: usize,
     /// A clock that all clients share.
     pub elapsed: Box<dyn Fn() -> Duration + Send + Sync>,
-    /// Told of each operation that has ended.
+    /// Called for each completed operation.
     pub ended: Box<dyn Fn(Record) + Send + Sync>,
 }
 
 impl Notes {
-    /// Asks for something and notes what was seen, of each key for itself. Gives that, too.
+    /// Sends a request, records its outcome for each key, and returns those records.
     pub async fn perform(&self, protocol: &Protocol, ask: Ask) -> Vec<Record> {
         let from = (self.elapsed)();
         let sights = ask.of(protocol, self.value_bytes).await;
@@ -124,7 +125,7 @@ impl Notes {
     }
 }
 
-/// One client's share of a load, or what of it begins before `goes_on` says no more.
+/// Runs one client's operations, until all are done or `goes_on` returns false.
 pub async fn run(
     protocol: &Protocol,
     load: &KeyLoad,
@@ -136,7 +137,7 @@ pub async fn run(
     for count in (0..load.operations).take_while(|_| goes_on()) {
         protocol.pause(Duration::from_millis(rng.range(1, load.pause.as_millis() as u64))).await;
         if rng.chance(load.idle_permille) {
-            // About as long as a session lives, so that its end and its use cross.
+            // Idles for about the session TTL, so that the next request races with the expiry.
             let (before, most) = *rng.pick(&[(2_000, 8_000), (300, 1_200), (300, 1_200)]);
             let span = SESSION_TTL - Duration::from_millis(before) + Duration::from_millis(rng.range(0, most));
             protocol.pause(span).await;
@@ -152,7 +153,7 @@ pub async fn run(
     }
 }
 
-/// What a client knows from what it saw.
+/// The revisions that a client has observed.
 #[derive(Default)]
 struct Known {
     /// Revisions of keys.
@@ -177,7 +178,7 @@ fn draw(rng: &mut RngStream, load: &KeyLoad, value: u64, known: &Known) -> Ask {
     let key = rng.range(0, keys);
     let last = known.keys.get(&key).copied().unwrap_or(0);
     let expected = Some(last);
-    // A revision that was, not long ago.
+    // A recent past revision.
     let past = |rng: &mut RngStream| known.newest.saturating_sub(rng.range(0, 12));
     match rng.range(0, 20) {
         0..6 => Ask::One(key, Op::Get),
@@ -199,25 +200,26 @@ fn name(key: u64) -> Bytes {
     key.to_be_bytes().to_vec().into()
 }
 
-/// The number that a key's name is; 0 of what is none.
+/// Decodes a key's number; 0 if it is malformed.
 pub(super) fn number(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(bytes.try_into().unwrap_or_default())
 }
 
-/// A value of so many bytes: a number, and before it what follows from it, so that the beginning of a value is none.
+/// Encodes a number as a value of `bytes` bytes. Padding derived from the number comes first, so a truncated value is
+/// invalid.
 fn value(number: u64, bytes: usize) -> Bytes {
     let number = number.to_be_bytes();
     let before = (number.len()..bytes).map(|at| !number[at % number.len()]);
     before.chain(number).collect()
 }
 
-/// The number that a value is, if every byte is as it was written; 0 of what is none.
+/// Decodes a value's number; 0 if any byte differs from what `value` writes.
 pub(super) fn number_of_value(bytes: &[u8]) -> u64 {
     let number = bytes.last_chunk().map_or(0, |last| u64::from_be_bytes(*last));
     if value(number, bytes.len()) == bytes { number } else { 0 }
 }
 
-/// At which revision an answer is; 0 if it does not say.
+/// A reply's revision; 0 if it has no header.
 fn revision(header: Option<&ResponseHeader>) -> u64 {
     client::revision(header).0
 }
@@ -227,7 +229,7 @@ fn found(rows: &[KeyValue], key: u64) -> Option<(u64, u64)> {
     Some((number_of_value(&row.value), row.mod_revision.cast_unsigned()))
 }
 
-/// What was seen of a key: which, what was done, what came of it, and at which revision of the store.
+/// An observation: the key, the operation, its outcome, and the store's revision.
 type Sight = (u64, Op, Seen, u64);
 
 impl Ask {
@@ -270,7 +272,7 @@ impl Ask {
                         let at = revision(reply.header.as_ref());
                         (0..keys).map(|key| (key, Op::Get, Seen::Got(found(&reply.kvs, key)), at)).collect()
                     }
-                    // Which of the keys it was that may not be read, nobody says.
+                    // The error does not say which key was denied.
                     Err(Seen::Denied) => Vec::new(),
                     Err(seen) => vec![(0, Op::Get, seen, 0)],
                 }
@@ -288,10 +290,10 @@ async fn range(protocol: &Protocol, key: u64, op: Op, asked: u64) -> Sight {
     }
 }
 
-/// More keys than this are not looked at one by one.
+/// Up to this many keys are read individually; more are read as one range.
 const LOOKS_MAX: u64 = 4;
 
-/// Reads all keys at once, and whether one of them is at a revision.
+/// Reads all keys and compares one key's revision, in one transaction.
 async fn look(protocol: &Protocol, keys: u64, (key, expected): (u64, u64)) -> Vec<Sight> {
     let ranges = match keys {
         ..=LOOKS_MAX => (0..keys).map(|key| RangeRequest { key: name(key), ..RangeRequest::default() }).collect(),
@@ -309,17 +311,18 @@ async fn look(protocol: &Protocol, keys: u64, (key, expected): (u64, u64)) -> Ve
             });
             let rows: Vec<KeyValue> = rows.flatten().collect();
             let is_there = found(&rows, key).map_or(0, |(_, revision)| revision) == expected;
-            // Of one instant: an answer that contradicts itself is none that was given.
+            // The comparison and the reads must agree. Otherwise record an impossible outcome, which the oracle
+            // rejects.
             let seen = |found| if is_there == reply.succeeded { Seen::Got(found) } else { Seen::Put(0) };
             (0..keys).map(|key| (key, Op::Get, seen(found(&rows, key)), at)).collect()
         }
-        // Which of the keys it was that may not be read, nobody says.
+        // The error does not say which key was denied.
         Err(Seen::Denied) => Vec::new(),
         Err(seen) => vec![(0, Op::Get, seen, 0)],
     }
 }
 
-/// Sets a key to a large value and reads it many times, at once.
+/// Puts a large value and reads it many times, in one transaction.
 async fn loud(protocol: &Protocol, key: u64, number: u64) -> Sight {
     let put = PutRequest { key: name(key), value: value(number, LOUD_BYTES), ..PutRequest::default() };
     let look = || Request::RequestRange(RangeRequest { key: name(key), ..RangeRequest::default() });
@@ -333,14 +336,14 @@ async fn loud(protocol: &Protocol, key: u64, number: u64) -> Sight {
                 Some(Response::ResponseRange(range)) => found(&range.kvs, key) == Some((number, at)),
                 _ => false,
             });
-            // An answer that lacks something is none that was given.
+            // An incomplete reply is recorded as an impossible outcome, which the oracle rejects.
             if looks.count() == LOUD_LOOKS { (key, op, Seen::Put(at), at) } else { (key, op, Seen::Put(0), 0) }
         }
         Err(seen) => (key, op, seen, 0),
     }
 }
 
-/// Sets keys in a transaction, if the first is at the revision that is given.
+/// Sets keys in a transaction, optionally conditional on the first key's revision.
 async fn put(protocol: &Protocol, keys: &[u64], op: Op, value_bytes: usize) -> Vec<Sight> {
     let Op::Put { value: number, expected } = op else { unreachable!("what is put is a put") };
     let first = keys[0];
@@ -370,9 +373,9 @@ async fn put(protocol: &Protocol, keys: &[u64], op: Op, value_bytes: usize) -> V
             };
             vec![(first, op, Seen::Mismatch(actual), at)]
         }
-        // Which of the keys it was that may not be set, nobody says.
+        // The error does not say which key was denied.
         Err(Seen::Denied) if keys.len() > 1 => Vec::new(),
-        // Each of them may have been set, or none; if the first has a condition, so have the others.
+        // Either all keys were set or none: the first key's condition also guards the others.
         Err(Seen::Unknown) => keys.iter().map(|key| (*key, of(*key), Seen::Unknown, 0)).collect(),
         Err(seen) => vec![(first, op, seen, 0)],
     }

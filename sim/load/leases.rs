@@ -24,51 +24,51 @@ use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::record::history::Seen;
 use crate::sim::run::{Run, Verdict};
 
-/// The lock that all of them want at times.
+/// The lock that the holders contend for.
 const LOCK: &str = "wanted";
-/// What the names of their keys begin with: none that others use do.
+/// The prefix of the holders' keys, which no other load uses.
 pub const PREFIX: &str = "held ";
 
-/// What a holder did, and what came of it.
+/// An action of a lease holder, with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
-    /// The lease was granted, or lasts again, for so long from when that was asked for.
+    /// The lease is valid for this long, counted from when the request was sent.
     Lasts(LeaseId, Duration),
-    /// The lease is not there any more.
+    /// The lease does not exist.
     Gone(LeaseId),
-    /// It may end from now on: it is revoked.
+    /// A revocation was sent, so the lease may end from now on.
     Revoked(LeaseId),
     /// The key has this value now, and is under this lease (0: none).
     Put(u64, LeaseId),
-    /// The key may have this value under this lease, or may come to have it: whether that was carried out, or will be, is not known.
+    /// A put of this value under this lease had an unknown outcome. It may have been applied, or may be applied later.
     MayPut(u64, LeaseId),
-    /// The key has this value, or is not there.
+    /// A read returned this value, or found no key.
     Found(Option<u64>),
-    /// The lock is held by this lease, with a key that came into being then.
+    /// The lock was acquired under this lease; the number is the lock key's create revision.
     Locked(LeaseId, u64),
-    /// The same, and the holder counted on it all this time.
+    /// Like `Locked`, and the holder relied on the lock for the note's whole interval.
     Held(LeaseId, u64),
 }
 
-/// One of them, with the virtual times at which it began and ended.
+/// An action, with its start and end in virtual time.
 #[derive(Clone, Debug)]
 pub struct Note {
-    /// Began.
+    /// The start time.
     pub from: Duration,
-    /// Ended.
+    /// The end time.
     pub to: Duration,
-    /// What.
+    /// The action and its outcome.
     pub what: What,
 }
 
-/// What all holders of a run have noted, each for itself, in order.
+/// The notes of each lease holder of a run, in order.
 #[derive(Default)]
 pub struct LeaseHolders {
     notes: Mutex<Vec<Vec<Note>>>,
     has_long_leases: AtomicBool,
 }
 
-/// One of them at work.
+/// One running lease holder.
 struct Holder<'a> {
     protocol: &'a Protocol,
     number: usize,
@@ -87,7 +87,7 @@ impl Load for LeaseHolders {
             let (io, node) = host.boot();
             let io = run.cluster.plan.admit(io);
             let mut rng = run.rng(&format!("holder {number}"));
-            // Each asks another member first.
+            // Each holder starts with a different member.
             let mut endpoints = run.cluster.endpoints.clone();
             endpoints.rotate_left((number + 1) % run.cluster.endpoints.len());
             let protocol = match rng.chance(500) {
@@ -105,7 +105,7 @@ impl Load for LeaseHolders {
         }
     }
 
-    /// Every lease that no client keeps alive any more ends, and the keys with it.
+    /// Checks that every abandoned lease expires, and that its keys are deleted.
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
         if run.cluster.plan.lease_holders == 0 {
             return Ok(());
@@ -117,13 +117,13 @@ impl Load for LeaseHolders {
 }
 
 impl LeaseHolders {
-    /// What each has noted.
+    /// The notes of each holder.
     pub fn notes(&self) -> Vec<Vec<Note>> {
         self.notes.lock().unwrap().clone()
     }
 
-    /// Has the holder of a number take and lose leases until `goes_on` says no more. `tell` is told when it counts on having the lock,
-    /// and when no more.
+    /// Runs one holder, which acquires and loses leases until `goes_on` returns false. Calls `tell` when the holder
+    /// starts and stops relying on the lock.
     async fn hold(
         &self,
         protocol: &Protocol,
@@ -158,7 +158,7 @@ impl LeaseHolders {
             value += 1;
             let is_put = holder.put(value, lease).await;
             let renewals = *rng.pick(&[0, 1, 3, 6]);
-            // Most in good time, some just about when it ends.
+            // Most renewals are early; some race with the expiry.
             let pauses: [u64; 4] = [ttl * 150, ttl * 350, ttl * 600, ttl * 1_000 - 100];
             for _ in 0..renewals {
                 protocol.pause(Duration::from_millis(*rng.pick(&pauses))).await;
@@ -172,7 +172,7 @@ impl LeaseHolders {
                     holder.ask(lease, false).await;
                     holder.keep_alive(lease).await;
                 }
-                // It ends, and the key with it, and no sooner than its holder is told, who asks again and again.
+                // Polls the lease until it expires. Neither it nor its key may vanish before the reported TTL is over.
                 1 | 3 => {
                     let pause = Duration::from_millis(rng.range(200, 4_000));
                     while goes_on() && holder.ask(lease, is_put).await {
@@ -180,7 +180,7 @@ impl LeaseHolders {
                     }
                     holder.keep_alive(lease).await;
                 }
-                // It ends, and the key is under none, or soon under the next.
+                // Detaches the key and lets the lease expire. The key may be attached to the next lease by then.
                 2 => {
                     value += 1;
                     holder.put(value, LeaseId(0)).await;
@@ -211,7 +211,7 @@ impl Holder<'_> {
         Some(lease)
     }
 
-    /// Puts the key. Says if that was certainly done.
+    /// Puts the key. Returns whether the put was acknowledged.
     async fn put(&self, value: u64, lease: LeaseId) -> bool {
         let from = (self.elapsed)();
         let put = PutRequest {
@@ -229,7 +229,8 @@ impl Holder<'_> {
         done.is_ok()
     }
 
-    /// Asks what is left of the lease under which the key was put, if it was. Says whether it is there.
+    /// Queries a lease's remaining TTL, and returns true if the reply shows that it exists. With `is_put`, the key
+    /// should be attached to it.
     async fn ask(&self, lease: LeaseId, is_put: bool) -> bool {
         let from = (self.elapsed)();
         match self.protocol.time_to_live(lease).await {
@@ -270,11 +271,11 @@ impl Holder<'_> {
         self.revoke(lease).await;
     }
 
-    /// Takes the lock, and keeps it for a while. Whoever waits in vain keeps the lease until it ends, or not.
+    /// Acquires the lock, and holds it for a while. If acquiring fails, the lease is not revoked here.
     async fn lock(&self, lease: LeaseId, ttl: u64, renewals: u64) {
         let from = (self.elapsed)();
         let mut locked = Err(Seen::Unknown);
-        // Who loses patience asks again, under the same lease.
+        // Retries after a timeout, under the same lease.
         for _ in 0..4 {
             locked = self.protocol.lock(LOCK, lease.0, Duration::from_millis(ttl * 250)).await;
             if !matches!(locked, Err(Seen::Unknown | Seen::NotDone)) {
@@ -283,7 +284,7 @@ impl Holder<'_> {
         }
         match locked {
             Ok((_, token)) => self.note(from, What::Locked(lease, token)),
-            // While the lease lasts, nobody takes away a place that was not left.
+            // A waiter's key in the lock queue vanishes only if its lease has ended.
             Err(Seen::Got(None)) => return self.note(from, What::Gone(lease)),
             Err(_) => return,
         }
@@ -308,7 +309,7 @@ impl Holder<'_> {
             let is_lost = matches!(select(pin!(lease.keep()), pin!(client.pause(span))).await, Either::Left(_));
             sometimes!(is_lost, "a client gave up a lock under a lease that it could not keep");
             if is_lost {
-                lease.end().await; // so long it may take to stop what ran under it
+                lease.end().await; // stopping the guarded work may take so long
             }
             (self.tell)(false);
             self.note(from, What::Held(id, turn.token.0));
@@ -317,7 +318,7 @@ impl Holder<'_> {
     }
 
     async fn revoke(&self, lease: LeaseId) {
-        // Whatever comes of it, it may have been done as soon as it was asked for.
+        // Noted first: whatever the reply, the revocation may take effect as soon as it is sent.
         self.note((self.elapsed)(), What::Revoked(lease));
         let _ = self.protocol.revoke(LeaseRevokeRequest { id: lease.0 }).await;
     }

@@ -1,6 +1,7 @@
-//! Loads: clients of the cluster, which note what they asked for and what came of it. Oracles judge those notes.
+//! Loads: clients of the cluster, which record their requests and the outcomes for the oracles to check.
 //!
-//! A load implements [`Load`] and has a line in [`Loads::all`]. How many clients it has says the [plan](crate::sim::plan::Plan).
+//! A load implements [`Load`] and has a line in [`Loads::all`]. The [plan](crate::sim::plan::Plan) sets its number of
+//! clients.
 
 pub mod actors;
 pub mod backup;
@@ -36,27 +37,27 @@ use async_trait::async_trait;
 
 use crate::sim::run::{Run, Verdict};
 
-/// Clients of one kind. A run calls the methods in this order, each of all loads before the next.
+/// Clients of one kind. A run calls the methods in this order, and finishes each phase for all loads before the next.
 #[async_trait(?Send)]
 #[allow(unused_variables)] // by default it does nothing
 pub trait Load: Any + Send + Sync {
-    /// The cluster has formed, and no fault has begun: writes what is to be there before.
+    /// Writes initial data, after the cluster has formed and before faults begin.
     async fn prepare(self: Arc<Self>, run: &Run) {}
 
-    /// Faults begin: starts the clients, each on a host of its own.
+    /// Starts the clients, each on its own host, when faults begin.
     fn start(self: Arc<Self>, run: &Run) {}
 
-    /// The cluster serves again, perhaps by a majority of its voters alone: waits until the clients have what they must have by then.
+    /// Waits for the progress that clients must make once the cluster serves again, possibly with only a quorum.
     async fn served(&self, run: &Run) -> Result<(), Verdict> {
         Ok(())
     }
 
-    /// All faults have ended, and operators have done what they had begun: waits until the load has come to its end.
+    /// Waits for the load to finish, after all faults have ended and operators have completed their actions.
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
         Ok(())
     }
 
-    /// All members have the same log and the same state.
+    /// Runs final checks, once all members have the same log and the same state.
     async fn converged(&self, run: &Run) -> Result<(), Verdict> {
         Ok(())
     }
@@ -67,7 +68,7 @@ pub trait Load: Any + Send + Sync {
 pub struct Loads(Vec<Arc<dyn Load>>);
 
 impl Loads {
-    /// All there are.
+    /// Creates all loads.
     pub fn all() -> Self {
         Self(vec![
             Arc::new(backup::Backup),
@@ -75,7 +76,7 @@ impl Loads {
             Arc::<stock::Stock>::default(),
             Arc::new(unauthenticated::Unauthenticated),
             Arc::new(keys::Keys),
-            // These end before the next one waits until all tasks have.
+            // These loads must finish before `Submissions` waits for all tasks to end.
             Arc::<objects::Objects>::default(),
             Arc::<services::Services>::default(),
             Arc::<vms::Vms>::default(),
@@ -89,7 +90,7 @@ impl Loads {
             Arc::new(output::OutputReader),
             Arc::<tuples::Tuples>::default(),
             Arc::<executors::Executors>::default(),
-            // Its nodes end before the next one waits until all leases have.
+            // The actor nodes must stop before `LeaseHolders` waits for all leases to end.
             Arc::<actors::Actors>::default(),
             Arc::<leases::LeaseHolders>::default(),
             Arc::<watchers::Watchers>::default(),
@@ -99,7 +100,7 @@ impl Loads {
         ])
     }
 
-    /// One of them.
+    /// The load of type `T`.
     ///
     /// # Panics
     /// It is not in the list.
@@ -108,7 +109,7 @@ impl Loads {
         all.find_map(|load| load.downcast_ref()).expect("the load is in the list")
     }
 
-    /// Each of them.
+    /// Iterates over the loads in order.
     pub fn each(&self) -> impl Iterator<Item = &Arc<dyn Load>> {
         self.0.iter()
     }

@@ -16,7 +16,7 @@ use crate::sim::oracle::Violations;
 use crate::sim::run::Run;
 use crate::state::task;
 
-/// How long the first piece of an output, or the word that there is none, is waited for.
+/// How long to wait for the first chunk of output, or for `NotFound`.
 const OUTPUT_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The client.
@@ -36,8 +36,8 @@ impl Load for OutputReader {
     }
 }
 
-/// Asks for the output of the newest attempt under way, again and again while this is true: as long as it is under way, nobody
-/// may say that there is no output. `gone` are workers whose disks are lost.
+/// Repeatedly requests the output of the newest running attempt, while `goes_on` returns true. No member may reply
+/// `NotFound` while the attempt runs. `gone` lists the workers whose disks are lost.
 async fn follow(
     client: &Client,
     goes_on: &(dyn Fn() -> bool + Sync),

@@ -44,31 +44,32 @@ pub struct EtcdClient {
     /// How many ranges of several keys it has read.
     ranges: AtomicUsize,
     timeout: Duration,
-    /// Who looks at changes that were answered.
+    /// Checks acknowledged writes.
     witness: Option<Arc<dyn Witness>>,
 }
 
-/// Who looks at changes that were answered, and at what the same member reads right afterwards, for its own view alone.
+/// Compares an acknowledged write with a serializable read from the same member right afterwards.
 pub trait Witness: Send + Sync {
-    /// Looks at both.
+    /// Checks the headers of the write and the read.
     fn look(&self, changed: &ResponseHeader, read: &ResponseHeader);
 }
 
-/// How long a look at what was changed may take: it counts to the change, whose time others are ordered by.
+/// The timeout of the witness's read. It is short because it extends the write's interval in the history, which weakens
+/// the ordering checks.
 const WITNESS_PATIENCE: Duration = Duration::from_millis(200);
-/// Keys in a page of what is read of several.
+/// The page size of range reads, in keys.
 const PAGE_KEYS: i64 = 2;
 
 type Call<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
 impl EtcdClient {
-    /// A client of these members that gives each so long to answer.
+    /// A client of these members, with a timeout for each call.
     pub fn new(io: Io, members: &[Address], timeout: Duration) -> Self {
         let channels = members.iter().map(|address| io.network.connect(address)).collect();
         Self { io, channels, turn: AtomicUsize::new(0), ranges: AtomicUsize::new(0), timeout, witness: None }
     }
 
-    /// With somebody who looks at the changes that are answered.
+    /// Adds a witness that checks acknowledged writes.
     pub fn witnessed(self, witness: Arc<dyn Witness>) -> Self {
         Self { witness: Some(witness), ..self }
     }
@@ -78,7 +79,7 @@ impl EtcdClient {
         self.ranges.fetch_add(1, Ordering::Relaxed) % 2 == 1
     }
 
-    /// Changes something.
+    /// Sends a write, followed by the witness's read.
     async fn change<T>(
         &self,
         header: fn(&T) -> Option<&ResponseHeader>,
@@ -96,7 +97,8 @@ impl EtcdClient {
             let at = self.channels[self.turn.load(Ordering::Relaxed) % self.channels.len()].clone();
             let read = self.io.clock.timeout(WITNESS_PATIENCE, KvClient::new(at).range(range)).await;
             let read = read.ok().and_then(|answer| answer.ok()).map(Response::into_inner);
-            // The member may have started anew in between: then it answers only when it has what it had.
+            // This holds even if the member has restarted in between: it serves only after it has caught up with its
+            // earlier state.
             if let Some(RangeResponse { header: Some(read), .. }) = read {
                 witness.look(changed, &read);
             }
@@ -138,16 +140,16 @@ async fn stream_range(at: Channel, range: RangeRequest) -> Result<Response<Range
     Ok(Response::new(whole))
 }
 
-/// What an error of etcd's says of the outcome.
+/// Maps an etcd error to an outcome.
 fn told(status: &Status) -> Seen {
     match (status.code(), status.message()) {
         (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted") => Seen::Compacted,
         (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded") => Seen::Full,
-        // Locks say it by its text alone.
+        // The lock service returns this message with the code `Unknown`.
         (Code::PermissionDenied | Code::Unknown, "etcdserver: permission denied") => Seen::Denied,
-        // No answer to anybody, see below.
+        // An impossible outcome; see `failed`.
         (Code::Aborted, "etcdserver: others of the entry have read too much") => Seen::Put(0),
-        // The key that stands for a place in a line is gone.
+        // The waiter's key in the lock queue is gone.
         (Code::Unknown, "mutex: session is expired") => Seen::Got(None),
         (Code::Unavailable, "etcdserver: no leader")
         | (Code::ResourceExhausted, "etcdserver: too many requests")
@@ -163,7 +165,7 @@ fn failed(error: ClientError) -> Seen {
         ClientError::Rejected(Reject::Kv(KvReject::LeaseNotFound(_))) => Seen::Got(None),
         ClientError::Rejected(Reject::Kv(KvReject::NoSpace)) => Seen::Full,
         ClientError::Rejected(Reject::Auth(AuthReject::Denied)) => Seen::Denied,
-        // What others read that came in the same entry is no answer to anybody.
+        // An impossible outcome: a client must never be rejected for what other commands in the same entry have read.
         ClientError::Rejected(Reject::Kv(KvReject::EntryFull)) => Seen::Put(0),
         ClientError::Unavailable(_) | ClientError::Invalid(_) => Seen::NotDone,
         _ => Seen::Unknown,
@@ -171,13 +173,13 @@ fn failed(error: ClientError) -> Seen {
 }
 
 impl Protocol {
-    /// Reads keys, several of them in pages, as far as they can be.
+    /// Reads keys. Ranges are read in pages where possible.
     pub async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Seen> {
         match self {
             Self::Cairn(client) if !range.range_end.is_empty() => {
                 let newest = range.revision == 0;
                 client.range_in_pages(range, PAGE_KEYS).await.map_err(|error| match failed(error) {
-                    // The newest when it was begun: it may be compacted before the last page.
+                    // The read is pinned to the revision of its first page, which may be compacted before the last.
                     Seen::Compacted if newest => Seen::NotDone,
                     seen => seen,
                 })
@@ -225,7 +227,7 @@ impl Protocol {
         }
     }
 
-    /// Forgets what was superseded.
+    /// Compacts the key history.
     pub async fn compact(&self, compact: CompactionRequest) -> Result<CompactionResponse, Seen> {
         match self {
             Self::Cairn(client) => client.compact(compact).await.map_err(failed),
@@ -248,7 +250,7 @@ impl Protocol {
         }
     }
 
-    /// Keeps a lease alive. Says for how many seconds; 0 if there is no such lease.
+    /// Renews a lease. Returns its TTL in seconds; 0 if there is no such lease.
     pub async fn keep_alive(&self, keep: LeaseKeepAliveRequest) -> Result<u64, Seen> {
         match self {
             Self::Cairn(client) => match client.keep_lease_alive(LeaseId(keep.id)).await {
@@ -269,7 +271,7 @@ impl Protocol {
         }
     }
 
-    /// Asks what is left of a lease, and which keys are under it; nothing if there is no such lease.
+    /// Returns a lease's remaining TTL and its keys; `None` if there is no such lease.
     pub async fn time_to_live(&self, lease: LeaseId) -> Result<Option<LeaseTimeToLiveResponse>, Seen> {
         match self {
             Self::Cairn(client) => client.lease(lease, true).await.map_err(failed),
@@ -282,7 +284,7 @@ impl Protocol {
         }
     }
 
-    /// Ends a lease.
+    /// Revokes a lease.
     pub async fn revoke(&self, revoke: LeaseRevokeRequest) -> Result<(), Seen> {
         match self {
             Self::Cairn(client) => client.revoke_lease(LeaseId(revoke.id)).await.map(|_| ()).map_err(failed),
@@ -293,7 +295,8 @@ impl Protocol {
         }
     }
 
-    /// Waits for a lock, for so long at most; gives its key, and when that came into being. It may be told that the key is gone.
+    /// Waits up to `patience` for a lock. Returns the lock key and its create revision. Fails with `Seen::Got(None)` if
+    /// the key is gone.
     pub async fn lock(&self, name: &str, lease: i64, patience: Duration) -> Result<(Bytes, u64), Seen> {
         match self {
             Self::Cairn(client) => {
@@ -307,7 +310,7 @@ impl Protocol {
                 let request = LockRequest { name: Bytes::copy_from_slice(name.as_bytes()), lease };
                 let one = |at| -> Call<_> { Box::pin(async move { LockClient::new(at).lock(request).await }) };
                 let key = etcd.call_within(patience, one).await?.key;
-                // Its own lease names the key, so that nobody else can have made it.
+                // The key is named after this client's lease, so no other client can have created it.
                 let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };
                 let found = self.range(range).await?.kvs.into_iter().next().ok_or(Seen::Unknown)?;
                 Ok((key, found.create_revision.cast_unsigned()))

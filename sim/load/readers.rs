@@ -1,4 +1,4 @@
-//! Load: clients that only read, each from one member alone, whatever the others know.
+//! Load: read-only clients, each pinned to one member, to expose stale reads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::io::RngStream;
 use crate::sim::record::history::Op;
 use crate::sim::run::Run;
 
-/// How long such a client waits for an answer: not long, for the next question may be the one that matters.
+/// A reader's timeout. It is short because the next read may be the one that exposes a bug.
 pub const READER_TIMEOUT: Duration = Duration::from_millis(400);
-/// The number of the first in histories.
+/// The first reader's client number in histories.
 pub const FIRST_READER: u64 = 201;
 
 /// The clients.
@@ -36,8 +36,8 @@ impl Load for Readers {
     }
 }
 
-/// Reads until `goes_on` says no more. Meant for a client of one member alone, whatever the others know, that gives up soon: one
-/// that also writes would wait for its write, just while a member that was left behind may still take itself for the leader.
+/// Reads until `goes_on` returns false. Meant for a client that is pinned to one member and has a short timeout. A
+/// client that also wrote would block on its write just when a deposed leader may still believe that it leads.
 pub async fn read(
     protocol: &Protocol,
     (keys, pause): (u64, Duration),

@@ -32,7 +32,7 @@ impl Load for Stock {
     }
 }
 
-/// Writes the values, or reads them: those that were acknowledged, or are there.
+/// Writes or reads the values. Returns the numbers of those that were acknowledged or found.
 async fn visit(run: &Run, write: bool) -> Vec<u64> {
     let (client, node) = run.client(RECOVERY_MAX);
     let numbers = 0..run.cluster.plan.stock;

@@ -20,28 +20,28 @@ use crate::sim::oracle::recovery::TASKS_MAX;
 use crate::sim::plan::fault::Fault;
 use crate::sim::run::{Run, Verdict};
 
-/// The variable that marks a task as one submission's.
+/// The environment variable that identifies a task's submission.
 pub const MARK: &str = "MARK";
 
-/// What a client heard of a submission.
+/// The outcome of a submission, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// It is this task.
+    /// This task was created.
     Taken(TaskId),
-    /// It is certainly none.
+    /// No task was created.
     NotDone,
-    /// It may be one.
+    /// A task may have been created.
     Unknown,
 }
 
-/// A task that a client wanted.
+/// A task that a client submitted.
 #[derive(Clone, Debug)]
 pub struct Submission {
-    /// What was to run.
+    /// The submitted spec.
     pub spec: TaskSpec,
-    /// What the client heard of it.
+    /// The outcome that the client saw.
     pub heard: Heard,
-    /// The client wanted it stopped, at some time.
+    /// The client chose to stop the task at some time.
     pub stopped: bool,
 }
 
@@ -64,7 +64,7 @@ impl Load for Submissions {
         }
     }
 
-    /// Every task that was taken ends, as its program does.
+    /// Checks that every accepted task ends, with its program's outcome.
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
         let cluster = &run.cluster;
         if cluster.plan.submitters == 0 {
@@ -97,19 +97,19 @@ impl Submissions {
         self.0.lock().unwrap().insert(mark, submission);
     }
 
-    /// All of them, by their marks.
+    /// All submissions, by mark.
     pub fn all(&self) -> BTreeMap<u64, Submission> {
         self.0.lock().unwrap().clone()
     }
 }
 
 fn draw_spec(rng: &mut RngStream, mark: u64, (stubborn_permille, brief_permille): (u64, u64)) -> TaskSpec {
-    // What does not let itself be ended counts only if it would run for long.
+    // Ignoring the kill signal matters only for a long-running program.
     let lengths: &[u64] = if stubborn_permille > 500 { &[3_000, 40_000] } else { &[50, 500, 3_000, 15_000, 40_000] };
     let millis = *rng.pick(lengths);
     let millis = rng.range(millis / 2, millis);
     let code = u64::from(rng.chance(300));
-    // What fails at once is given away again and again.
+    // A task that fails at once is reassigned in quick succession.
     let is_brief = brief_permille > 0 && rng.chance(brief_permille);
     let (millis, code) = if is_brief { (rng.range(1, 60), 1) } else { (millis, code) };
     let mut command = vec!["sim".to_string(), millis.to_string(), code.to_string()];
@@ -134,7 +134,7 @@ fn draw_spec(rng: &mut RngStream, mark: u64, (stubborn_permille, brief_permille)
     }
 }
 
-/// Submits tasks that the simulator's hosts can run, while `goes_on` says so, and wants some of them stopped.
+/// Submits simulated programs as tasks while `goes_on` returns true, and stops some of them.
 async fn submit(
     client: Client,
     id: u64,
@@ -154,21 +154,21 @@ async fn submit(
     submit_each(&client, submitter, rng, submissions).await;
 }
 
-/// Who submits what, and for how long.
+/// The configuration of a client that submits tasks.
 pub struct Submitter<'a> {
     /// Unique in a run.
     pub id: u64,
-    /// Whether there is to be a task of this number.
+    /// Whether to submit the task with this sequence number.
     pub goes_on: &'a (dyn Fn(u64) -> bool + Sync),
     /// Draws the task of a mark.
     pub draw: &'a (dyn Fn(&mut RngStream, u64) -> TaskSpec + Sync),
-    /// Told of everything that is done.
+    /// Logs each action.
     pub tell: &'a (dyn Fn(fmt::Arguments<'_>) + Sync),
-    /// Told of every task of which it was heard that it will be stopped.
+    /// Called for each task whose stop request was acknowledged.
     pub stopped: &'a (dyn Fn(TaskId) + Sync),
 }
 
-/// Submits tasks, and wants some of them stopped.
+/// Submits tasks, and stops some of them.
 pub async fn submit_each(client: &Client, submitter: Submitter<'_>, mut rng: RngStream, submissions: &Submissions) {
     let Submitter { id, goes_on, draw, tell, stopped: is_stopped } = submitter;
     for number in (0..).take_while(|number| goes_on(*number)) {

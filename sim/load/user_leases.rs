@@ -1,4 +1,5 @@
-//! Load: a user puts keys under its leases, and another user, who has no right to those keys, tries to use the leases.
+//! Load: a user puts keys under its leases, and another user, who has no permission for those keys, tries to use the
+//! leases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,7 +66,8 @@ async fn add(client: &Client) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// The life of one lease. Returns what the stranger did, and must not; errors are the owner's.
+/// Tests one lease. Returns the forbidden action that the stranger succeeded in, if any. Errors are from the owner's
+/// requests.
 async fn round(
     owner: &Client,
     stranger: &Client,

@@ -33,7 +33,7 @@ pub const FIRST_USER: u64 = 301;
 /// How long a user waits after it was refused a watch.
 const REFUSED_PAUSE: Duration = Duration::from_millis(700);
 
-/// What may be done with keys.
+/// Access permissions for keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct May {
     /// They may be read.
@@ -42,23 +42,23 @@ pub struct May {
     pub write: bool,
 }
 
-/// What a user may do: with one key each, and with all of them.
+/// The model of one user's permissions, for single keys and for the whole range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// Its password is another than the user knows, or there is no user of its name.
+    /// The user was deleted, or its password differs from the one that the client knows.
     pub is_locked_out: bool,
-    /// There is no user of its name.
+    /// The user was deleted.
     pub is_removed: bool,
-    /// There is no role of its name.
+    /// The user's role was deleted.
     pub is_role_removed: bool,
     /// The user has its role.
     pub has_role: bool,
-    /// What the role says of a key, or of all.
+    /// The role's permissions by key; `None` stands for all keys.
     pub says: BTreeMap<Option<u64>, May>,
 }
 
 impl Permissions {
-    /// What may be done with a key.
+    /// The effective permissions for a key.
     pub fn may(&self, key: u64) -> May {
         let says = |keys| self.says.get(&keys).copied().filter(|_| self.has_role && !self.is_locked_out);
         let any = |what: fn(May) -> bool| says(None).is_some_and(what) || says(Some(key)).is_some_and(what);
@@ -66,33 +66,34 @@ impl Permissions {
     }
 }
 
-/// A change of what a user may do.
+/// A change of a user's permissions.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// Whose.
+    /// The user's number.
     pub user: u64,
-    /// Asked for.
+    /// When the request was sent.
     pub from: Duration,
-    /// Done.
+    /// When the request ended.
     pub to: Duration,
-    /// What it may do then, and the revision of the keys when that was so; nothing, if nobody knows what came of it, ever after.
+    /// The resulting permissions, and the store's revision at the change. `None` if the outcome is unknown: the
+    /// permissions are then unknown for the rest of the run.
     pub then: Option<(Permissions, u64)>,
 }
 
-/// A change that a user was told of, as it watched.
+/// A watch event that a user received.
 #[derive(Clone, Copy, Debug)]
 pub struct Told {
-    /// Who.
+    /// The user's number.
     pub user: u64,
-    /// When.
+    /// When the event arrived.
     pub at: Duration,
-    /// Of which key.
+    /// The changed key.
     pub key: u64,
-    /// At which revision.
+    /// The revision of the change.
     pub revision: u64,
 }
 
-/// The users, what the administrator did, and what users were told.
+/// The users, the administrator's changes, and the users' watch events.
 #[derive(Default)]
 pub struct Users {
     numbers: Mutex<Vec<u64>>,
@@ -154,7 +155,7 @@ pub(super) fn grant_role(user: &str, role: &str) -> Change {
 
 #[async_trait(?Send)]
 impl Load for Users {
-    /// Adds users who may do nothing yet. There are none if that fails.
+    /// Adds users without permissions. If that fails, the run has no users.
     async fn prepare(self: Arc<Self>, run: &Run) {
         let users = run.cluster.plan.users as u64;
         if users > 0 {
@@ -185,7 +186,7 @@ impl Users {
         let (io, node) = run.cluster.world.host().boot();
         let client = Client::new(io, &run.endpoints_of(user), CLIENT_TIMEOUT).as_user(&name(user), &name(user));
         let mut rng = run.rng(&format!("guest {user}"));
-        // Who may put a key may not be one who reads it.
+        // No `Loud` transactions: a user who may write a key may lack permission to read it.
         let load = KeyLoad { loud_permille: 0, ..run.cluster.plan.key_load() };
         let key = rng.range(0, load.keys);
         let notes = Notes { value_bytes: run.cluster.plan.value_bytes, ..run.notes(user) };
@@ -211,12 +212,12 @@ impl Users {
         self.steps.lock().unwrap().clone()
     }
 
-    /// What users were told.
+    /// The watch events that users received.
     pub fn told(&self) -> Vec<Told> {
         self.told.lock().unwrap().clone()
     }
 
-    /// Gives and takes until `goes_on` says no more.
+    /// Grants and revokes permissions until `goes_on` returns false.
     async fn administer(
         &self,
         client: &Client,
@@ -236,7 +237,7 @@ impl Users {
             let done = client.change_auth(change).await;
             let then = match done {
                 Ok(Revision(revision)) => Some((then, revision)),
-                // It was not done, and never will be.
+                // The change was not applied, and never will be.
                 Err(ClientError::Unavailable(_)) => continue,
                 Err(_) => None,
             };
@@ -248,7 +249,8 @@ impl Users {
         }
     }
 
-    /// Watches a key as a user, for as long as it is polled, from now on, and from then on again where that ends.
+    /// Watches a key as a user until the future is dropped. When a watch ends, starts a new one at the current
+    /// revision.
     async fn watch(&self, client: &Client, user: u64, key: u64, elapsed: &(dyn Fn() -> Duration + Sync)) {
         loop {
             let (range_start, range_end) = range(Some(key), 0);
@@ -269,14 +271,14 @@ impl Users {
     }
 }
 
-/// Adds all users, who may do nothing yet. False if that could not be done.
+/// Enables authentication and adds all users, without permissions. Returns false on failure.
 async fn add(client: &Client, users: u64) -> bool {
     let mut changes = vec![add_user(ROOT), grant_role(ROOT, ROOT), Change::Enable(AuthEnableRequest {})];
     for user in (0..users).map(|user| name(FIRST_USER + user)) {
         changes.extend([add_user(&user), add_role(&user)]);
     }
     for change in changes {
-        // Doing it again does no harm.
+        // An "already exists" error from a repeated change is harmless.
         if client.change_auth(change).await.is_err_and(|error| !is_there(&error)) {
             return false;
         }
@@ -284,11 +286,11 @@ async fn add(client: &Client, users: u64) -> bool {
     true
 }
 
-/// The next thing that the administrator does for a user, and what that may do then.
+/// Draws the administrator's next change for a user, with the resulting permissions.
 fn step(rng: &mut RngStream, user: u64, now: &Permissions, keys: u64) -> (Change, Permissions) {
     let (user, mut then) = (name(user), now.clone());
     if now.is_removed {
-        // Somebody else has its name then, and none of its roles.
+        // The new user has the same name, but none of the old roles.
         (then.is_removed, then.is_locked_out) = (false, false);
         return (add_user(&user), then);
     }

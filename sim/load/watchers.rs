@@ -23,43 +23,43 @@ use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::watches;
 use crate::sim::run::{Run, Verdict};
 
-/// A change that a watcher was told of.
+/// An event that a watcher received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// At which revision of the store.
+    /// The revision of the change.
     pub revision: u64,
-    /// Of which key.
+    /// The changed key.
     pub key: u64,
-    /// What it is now; nothing, if it was removed.
+    /// The new value; `None` for a deletion.
     pub now: Option<u64>,
-    /// The value and revision that it had before, if that was told.
+    /// The previous value and revision, if the event includes them.
     pub before: Option<(u64, u64)>,
 }
 
-/// What one watcher was told, in order.
+/// The events that one watcher received, in order.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// From which revision on.
+    /// The start revision.
     pub from: u64,
     /// The messages.
     pub messages: Vec<Vec<Told>>,
-    /// Where it came too late: before the message of this number, up to this revision, without it, it was told nothing.
+    /// Gaps caused by compaction: the index of the next message, and the revision at which the watch resumed.
     pub gaps: Vec<(usize, u64)>,
 }
 
 impl Log {
-    /// The last revision that was told.
+    /// The last revision that the log covers.
     pub fn last(&self) -> u64 {
         let told = self.messages.last().and_then(|message| message.last()).map_or(0, |told| told.revision);
         told.max(self.gaps.last().map_or(0, |(_, upto)| upto.saturating_sub(1))).max(self.from.saturating_sub(1))
     }
 }
 
-/// What all watchers of a run were told.
+/// The logs of all watchers of a run.
 #[derive(Default)]
 pub struct Watchers {
     logs: Mutex<Vec<Log>>,
-    /// Of watches that share a stream, by stream and id. They are not resumed.
+    /// The logs of watches that share a stream, by stream and watch id. These watches are not resumed.
     shared: Mutex<BTreeMap<(usize, i64), Log>>,
 }
 
@@ -106,7 +106,7 @@ impl Load for Watchers {
         }
     }
 
-    /// Every watcher is told of all that is known to have changed.
+    /// Waits until every watcher has received all known changes.
     async fn served(&self, run: &Run) -> Result<(), Verdict> {
         let last = watches::last_change(&run.history.records());
         let told = || {
@@ -118,12 +118,12 @@ impl Load for Watchers {
 }
 
 impl Watchers {
-    /// All of them.
+    /// The log of each watcher.
     pub fn logs(&self) -> Vec<Log> {
         self.logs.lock().unwrap().clone()
     }
 
-    /// What the watches that shared a stream were told.
+    /// The logs of the watches that shared a stream.
     pub fn shared_logs(&self) -> Vec<Log> {
         self.shared.lock().unwrap().values().cloned().collect()
     }
@@ -154,7 +154,7 @@ impl Watchers {
         self.watch_stalling(client, keys, from, None).await;
     }
 
-    /// With `stalls`, the client may stop reading once, for longer than a member's patience or for less.
+    /// With `stalls`, the client may stop reading once, for more or less than the server's timeout.
     async fn watch_stalling(&self, client: &Client, keys: u64, from: u64, mut stalls: Option<RngStream>) {
         let create = |from| all_keys(keys, from);
         let mut watch = client.watch(create(from));
@@ -181,7 +181,7 @@ impl Watchers {
                     number.into_iter().for_each(|(place, number)| logs[place].gaps.push((number, compacted)));
                     watch = client.watch(create(compacted));
                 }
-                // Whoever has no token, or a broken one, is told nothing.
+                // A client with a missing or invalid token gets no events.
                 Err(_) => return,
             }
         }

@@ -29,14 +29,15 @@ use crate::sim::oracle::services::{STALE_MAX, address, call};
 use crate::sim::plan::fault::{Fault, Place};
 use crate::state::task;
 
-/// Old instances end, new ones begin one by one, and a worker may be silent first.
+/// The time limit for all services to become healthy. Old instances stop, new ones start one by one, and a worker may
+/// have to time out first.
 const HEALTHY_MAX: Duration = Duration::from_secs(240);
-/// Any one operation, on a cluster in which nothing else happens.
+/// The time limit for one operation on an otherwise idle cluster.
 pub(super) const OPERATION_MAX: Duration = Duration::from_secs(90);
 /// The successor of an exclusive instance is published after this. It starts only after the lost worker's lease (11 s),
 /// and then needs two passed checks.
 const EXCLUSIVE_REPLACED_MAX: Duration = Duration::from_secs(18);
-/// Nothing is decided for so long when all is quiet.
+/// How long a settled cluster must make no decisions.
 const QUIET: Duration = Duration::from_secs(20);
 /// How long the client uses addresses before it looks them up again.
 const CACHED: Duration = Duration::from_secs(1);
@@ -206,7 +207,7 @@ impl Exercises {
         if job.paused {
             self.client.control_job(name, Verb::Resume).await?;
         }
-        // What is on a machine that is gone for good cannot be ended, and its volume cannot be used.
+        // An instance on a permanently lost machine cannot be stopped, and its volume cannot be used.
         let workers = self.client.list_workers().await?;
         let is_online = |id: u64| workers.iter().any(|one| one.id == id && one.status() == WorkerStatus::Online);
         let is_lost = |task: &Task| task::current(task).is_some_and(|attempt| !is_online(attempt.worker));
@@ -227,7 +228,7 @@ impl Exercises {
         Ok((!is_over).then(|| format!("{job:?} has {live:?} on {workers:?}")))
     }
 
-    /// Gives up volumes that are gone. Returns true if the database is on a machine that is, and must stay down.
+    /// Gives up lost volumes. Returns true if the database is on a lost machine, and must stay down.
     async fn tend_volumes(&self, reply: &GetJobReply, is_online: impl Fn(u64) -> bool) -> Result<bool, ClientError> {
         let all = self.client.list_volumes().await?;
         let is_used = |name: &String| {
@@ -434,7 +435,8 @@ impl Exercises {
         self.client.set_worker_status(NodeId(id), WorkerStatus::Online).await.map_err(failed)
     }
 
-    /// A worker that keeps no state, and is not the only one. A plan without faults promises more than a lost one allows.
+    /// A worker-only node that is not the only worker. None for a plan without faults, whose stricter checks allow no
+    /// lost worker.
     async fn spare_worker(&self) -> Result<Option<Place>, String> {
         let plan = &self.cluster.plan;
         let workers = self.client.list_workers().await.map_err(failed)?;

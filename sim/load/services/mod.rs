@@ -29,7 +29,7 @@ use crate::sim::oracle::recovery::RECOVERY_MAX;
 use crate::sim::oracle::services::Addresses;
 use crate::sim::run::{Run, Verdict};
 
-/// Between two looks at the published addresses.
+/// The polling interval for published addresses.
 const LOOK: Duration = Duration::from_secs(1);
 const USER: &str = "user without permissions";
 
@@ -79,7 +79,7 @@ const VERBS: [&[Verb]; 3] = {
     ]
 };
 
-/// The clients, and whether there are any.
+/// The load, and whether its clients were started.
 #[derive(Default)]
 pub struct Services {
     is_active: AtomicBool,
@@ -109,7 +109,7 @@ impl Load for Services {
             start_user(run);
         }
         let has_packages = run.cluster.plan.has_packages;
-        // In most runs the operators keep to one service, so that their commands meet.
+        // In most runs the operators keep to one service, so that their commands conflict.
         let favourite = *run.rng("favourite service").pick(&NAMES);
         for (id, verbs) in VERBS.into_iter().enumerate() {
             let (client, node) = run.client(CLIENT_TIMEOUT);

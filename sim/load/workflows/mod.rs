@@ -52,7 +52,7 @@ pub struct Workflows {
     checked: Notify,
 }
 
-/// A process that serves workflows, again and again.
+/// A workflow host process, which is restarted repeatedly.
 struct Process {
     io: Io,
     client: Client,
@@ -212,15 +212,15 @@ impl Operator {
         if run == 0 && self.features.is_modern && self.client.configure_workflow(limit).await.is_err() {
             return;
         }
-        // A cancellation is likely to meet one of its writes in flight.
+        // A cancellation is likely to race with one of the run's writes.
         let is_interrupted = self.features.is_modern && !self.features.has_quota && self.rng.chance(100);
         let ops = match self.may_poison && self.rng.chance(300) {
             _ if is_interrupted => vec![Op::Put; 30],
             true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
             false => program::draw(&mut self.rng, self.features, 0),
         };
-        // It is refused while members of an older version are there, and before a host was. Otherwise it may have been
-        // started; if not, the oracle starts it.
+        // The start is rejected while members run an older version, and before any host has registered. Otherwise the
+        // run may have started; if not, the oracle starts it.
         if let Err(ClientError::Rejected(_)) = self.client.change_run(NAME, &run.to_string(), start(&ops)).await {
             return;
         }

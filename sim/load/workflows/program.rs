@@ -18,12 +18,12 @@ use crate::sim::host::timer::sleep;
 use crate::sim::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 use crate::workflow::{Run, Step, Stop};
 
-/// What a run does.
+/// One operation of a run's program.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Op {
     /// A step of so many milliseconds, which sometimes fails after its effect.
     Step(u64),
-    /// So many steps side by side.
+    /// This many concurrent steps.
     Steps(u64),
     /// A step that always fails; with `true`, by an error that is not retried.
     Fail(bool),
@@ -59,8 +59,8 @@ pub enum Op {
     Restart(bool),
 }
 
-/// What came of an [`Op`].
-#[allow(missing_docs)] // each is what came of the operation of that name
+/// The outcome of an [`Op`].
+#[allow(missing_docs)] // named after the operations
 #[derive(Clone, Debug, PartialEq)]
 pub enum Came {
     /// The key of each step, and the token of the attempt that counted.
@@ -97,7 +97,7 @@ pub fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
                 Op::Count
             }
             4 | 5 => {
-                // A cancellation is likely to meet one of these in flight.
+                // A cancellation is likely to race with one of these puts.
                 ops.extend(vec![Op::Put; *rng.pick(&[0, 0, 12])]);
                 Op::Put
             }
@@ -237,7 +237,7 @@ impl std::fmt::Display for Refused {
     }
 }
 
-/// Whether a program may see this come of an operation, cancellations apart.
+/// Whether this is a valid outcome of the operation, apart from cancellations.
 pub fn may_come(op: &Op, came: &Came, features: Features) -> bool {
     match (op, came) {
         (Op::Step(_) | Op::Steps(_), Came::Steps(_)) | (Op::Draw, Came::Drawn(..)) => true,
@@ -303,7 +303,7 @@ pub(super) async fn help(run: Run, life: Arc<Life>) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Asks for what its host's user may not do.
+/// Requests actions for which its host's user lacks permission.
 pub(super) async fn intrude(run: Run, (): ()) -> Result<(), Stop> {
     let (child, started, put) =
         tokio::join!(run.run::<()>(VAULT, "child", &()), run.start(VAULT, "started", &()), run.put("/vault", ""));
