@@ -1,10 +1,10 @@
-//! Oracle: a member that answers a change has carried it out itself, so who asks it next, and for its own view alone, finds it
-//! (etcd's server: a proposal is answered when the member that took it has applied it), also if the member was started anew in between.
+//! Oracle: a member that acknowledges a write has applied it, so a following serializable read from that member sees
+//! it, even after a restart (etcd's server: a proposal is answered when the member that took it has applied it).
 
 use super::Violations;
 use crate::proto::etcdserverpb::ResponseHeader;
 
-/// Looks at the answer to a change, and at what was read right after it from whoever answers at the same address.
+/// Compares a write's reply with a read from the same address right after it.
 pub fn check(changed: &ResponseHeader, read: &ResponseHeader, violations: &Violations) {
     if changed.member_id == read.member_id && read.revision < changed.revision {
         let what = format!(

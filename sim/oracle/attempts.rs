@@ -1,6 +1,6 @@
-//! Oracle 8: at most one live attempt per task, and a worker never runs more than it has. Compared is what really ran: the
-//! processes of all hosts keep a ledger that no node can see (Gray & Cheriton, "Leases", 1989: a lease holder acts only
-//! while nobody else may; Kleppmann's fencing tokens: later holders have greater ones).
+//! Oracle 8: a task has at most one live attempt, and a worker never exceeds its capacity. The oracle checks what
+//! really ran: the processes of all hosts keep a ledger that no node can see (Gray & Cheriton, "Leases", 1989: a lease
+//! holder acts only while nobody else may; Kleppmann's fencing tokens: later holders have greater ones).
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -21,16 +21,16 @@ const TOKENS: &str = "tokens grow";
 const CAPACITY: &str = "capacity";
 const EXCLUSIVE: &str = "one instance in an exclusive place";
 
-/// What holds only as long as leases do: while clocks run evenly.
+/// The properties that rely on leases, and so hold only while clock drift is bounded.
 pub const BY_LEASE: [&str; 4] = [ONE_LIVE, TOKENS, CAPACITY, EXCLUSIVE];
 
-/// What ran, and runs, on all hosts.
+/// The record of past and running attempts on all hosts.
 #[derive(Default)]
 pub struct Ledger {
     inner: Mutex<Inner>,
     guests: Notes,
     served: served::Notes,
-    /// What it found.
+    /// The violations found.
     pub violations: Violations,
 }
 
@@ -39,15 +39,15 @@ struct Inner {
     live: BTreeMap<TaskId, (Token, HostId, Resources)>,
     newest: BTreeMap<TaskId, Token>,
     ended: BTreeMap<TaskId, Vec<(Token, Option<i32>)>>,
-    /// Since when it is known that it is to end.
+    /// When each task's stop request was acknowledged.
     stops: BTreeMap<TaskId, Duration>,
-    /// How long something of it ran then.
+    /// How long each task kept running after that.
     ran_on: BTreeMap<TaskId, Duration>,
-    /// Who is in a place that only one may have.
+    /// The latest task in each exclusive place.
     places: BTreeMap<String, TaskId>,
     /// The attempt that has last got each GPU.
     units: BTreeMap<(HostId, u32), (TaskId, Token)>,
-    /// The same for each address of a private network.
+    /// The attempt that last got each address of a private network.
     addresses: BTreeMap<(NetworkId, Ipv4Addr), Token>,
     /// Where each attempt began.
     hosts: BTreeMap<Token, HostId>,
@@ -66,7 +66,7 @@ impl Ledger {
         Served { notes: &self.served, violations: &self.violations }
     }
 
-    /// An attempt begins to have effects on a host that says that it has so much.
+    /// Records the start of an attempt on a host that advertises the resources `has`.
     pub fn begin(&self, task: TaskId, token: Token, (host, has): (HostId, &Resources), wants: Resources, again: bool) {
         let inner = &mut *self.inner.lock().unwrap();
         inner.began += 1;
@@ -103,7 +103,7 @@ impl Ledger {
         hosts.range(token..).filter(|(other, host)| **other != token && hosts.get(&token) == Some(*host)).count()
     }
 
-    /// What began is an instance of an exclusive service, in this place; or a virtual machine, on this disk.
+    /// Records that a starting task occupies an exclusive place: an exclusive service's slot, or a VM's disk.
     pub fn enter(&self, place: &str, task: TaskId) {
         let inner = &mut *self.inner.lock().unwrap();
         let before = inner.places.insert(place.into(), task).filter(|before| *before != task);
@@ -112,7 +112,7 @@ impl Ledger {
         }
     }
 
-    /// What began has got this GPU of a host.
+    /// Records that a starting attempt uses this GPU of a host.
     pub(crate) fn take_unit(&self, unit: (HostId, u32), task: TaskId, token: Token) {
         let inner = &mut *self.inner.lock().unwrap();
         let is_live = |(task, token): &(TaskId, Token)| inner.live.get(task).is_some_and(|(live, ..)| live == token);
@@ -122,7 +122,7 @@ impl Ledger {
         }
     }
 
-    /// What began has got this address.
+    /// Records that a starting attempt uses this address.
     pub(crate) fn take_address(&self, address: (NetworkId, Ipv4Addr), token: Token) {
         self.inner.lock().unwrap().addresses.insert(address, token);
     }
@@ -134,12 +134,12 @@ impl Ledger {
         inner.live.values().find(|(token, ..)| token == last).map(|(token, host, _)| (*token, *host))
     }
 
-    /// The disk of a virtual machine was removed while that ran.
+    /// Reports that the disk of a running VM was removed.
     pub fn lose_disk(&self, volume: &str) {
         self.violations.add(EXCLUSIVE, format!("the disk {volume} was removed under its machine"));
     }
 
-    /// Nothing of an attempt that is over is left where it ran: it may begin again.
+    /// Allows a finished attempt to start again, because its host has lost all record of it.
     pub fn forget(&self, task: TaskId, token: Token) {
         let newest = &mut self.inner.lock().unwrap().newest;
         if newest.get(&task) == Some(&token) {
@@ -147,7 +147,7 @@ impl Ledger {
         }
     }
 
-    /// It has no effects any more; `code` is its exit status if it ended by itself.
+    /// Records the end of an attempt. `code` is its exit status if it exited by itself.
     pub fn end(&self, task: TaskId, token: Token, code: Option<i32>) {
         self.served().ended(token, code);
         let inner = &mut *self.inner.lock().unwrap();
@@ -161,23 +161,23 @@ impl Ledger {
         inner.ended.entry(task).or_default().push((token, code));
     }
 
-    /// Its client was told that what runs of it will be ended, and nothing more of it begins.
+    /// Records an acknowledged stop request: the task's running attempt must end, and no other may start.
     pub fn stop(&self, task: TaskId) {
         self.inner.lock().unwrap().stops.insert(task, TimeHandle::current().elapsed());
     }
 
-    /// How long the last attempt at the task ran after that.
+    /// How long the task's last attempt ran after the stop was acknowledged.
     pub fn ran_on(&self, task: TaskId) -> Duration {
         self.inner.lock().unwrap().ran_on.get(&task).copied().unwrap_or_default()
     }
 
-    /// Whether an attempt at the task ended by itself with this status.
+    /// How many of the task's attempts exited by themselves with this status.
     pub fn ended_with(&self, task: TaskId, code: i32) -> usize {
         let inner = self.inner.lock().unwrap();
         inner.ended.get(&task).map_or(0, |ended| ended.iter().filter(|(_, found)| *found == Some(code)).count())
     }
 
-    /// What runs: task, attempt and host.
+    /// The running attempts: task, token and host.
     pub fn live(&self) -> Vec<(TaskId, Token, HostId)> {
         let inner = self.inner.lock().unwrap();
         inner.live.iter().map(|(task, (token, host, _))| (*task, *token, *host)).collect()

@@ -1,5 +1,5 @@
-//! Oracle 21: users do what they may, and nothing else, from the answer that says so on (etcd's documentation, "Role-based access
-//! control").
+//! Oracle 21: users can do exactly what their permissions allow, from the moment a permission change is acknowledged
+//! (etcd's documentation, "Role-based access control").
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::sim::record::history::{Op, Record, Seen};
 
 const ORACLE: &str = "users do what they may";
 
-/// Looks at what users did, and what they were told as they watched.
+/// Checks the users' operations and watch events.
 pub struct Authorization;
 
 impl Oracle for Authorization {
@@ -22,7 +22,7 @@ impl Oracle for Authorization {
     }
 }
 
-/// What a user may do, from when on that may have been so, until when, and the revision of the keys when it came to be.
+/// A user's permissions, the interval in which they may have applied, and the store's revision when they took effect.
 struct Interval {
     rights: Permissions,
     from: Duration,
@@ -30,7 +30,7 @@ struct Interval {
     since: u64,
 }
 
-/// What a user may do, one after the other, and from when on nobody knows.
+/// A user's successive permissions, and the time from which they are unknown.
 fn intervals(steps: &[Step], user: u64) -> (Vec<Interval>, Duration) {
     let first = Interval { rights: Permissions::default(), from: Duration::ZERO, until: Duration::MAX, since: 0 };
     let mut intervals = vec![first];
@@ -42,19 +42,19 @@ fn intervals(steps: &[Step], user: u64) -> (Vec<Interval>, Duration) {
     (intervals, Duration::MAX)
 }
 
-/// What an operation needs of its key.
+/// The permissions that an operation needs for its key.
 fn needs(op: Op) -> Option<May> {
     match op {
         Op::Get | Op::GetAt { .. } => Some(May { read: true, write: false }),
         Op::Put { expected: None, .. } | Op::Delete => Some(May { read: false, write: true }),
         Op::Put { expected: Some(_), .. } => Some(May { read: true, write: true }),
-        // It is about no key.
+        // A compaction has no key.
         Op::Compact { .. } => None,
     }
 }
 
-/// Checks what users did, and what they were told as they watched. Whoever is locked out is answered nothing, from when on all members
-/// look at tokens.
+/// Checks the users' operations and watch events. From `tokens_since` on, all members validate tokens, so no request of
+/// a locked-out user may succeed.
 fn check(
     records: &[Record],
     users: &[u64],
@@ -90,7 +90,7 @@ fn check(
             }
         }
         for told in told.iter().filter(|told| told.user == *user && told.at < unknown) {
-            // As of the change or later, for who may see a key may see its past.
+            // Read permission at the change or later suffices, because it also covers the key's history.
             let first = intervals.iter().rposition(|interval| interval.since < told.revision).unwrap_or(0);
             let mut since = intervals[first..].iter().filter(|interval| interval.from <= told.at);
             if !since.any(|interval| interval.rights.may(told.key).read) {

@@ -1,5 +1,5 @@
-//! Oracle 20: where a leader compacts by itself, what is to be kept of the past is kept, and no more than that for long (etcd's
-//! documentation, "History compaction").
+//! Oracle 20: automatic compaction keeps the configured history, and soon drops anything older (etcd's documentation,
+//! "History compaction").
 
 use std::time::Duration;
 
@@ -13,37 +13,37 @@ use crate::proto::v1::command::Kind;
 use crate::proto::v1::{self, reply};
 
 const ORACLE: &str = "the past is kept for as long as it is to be";
-/// How long what is so old must have been kept at least by a clock that runs as it should, in hundredths, however fast the
-/// leader's runs.
+/// The share of the retention period, in percent, that must pass on an accurate clock before a compaction. The rest
+/// allows for a fast clock on the leader.
 const LEAST_PERCENT: u32 = 80;
 
-/// What was compacted where clients never do.
+/// Tracks automatic compactions, in runs whose clients never compact.
 #[derive(Default)]
 pub struct AutoCompaction {
     keeps: History,
-    /// The last entry that was looked at.
+    /// The index of the last entry processed.
     last: Index,
     /// When the store was first known to be at each revision.
     reached: Vec<(u64, Duration)>,
-    /// What was compacted, and when.
+    /// The revision and time of each compaction.
     compactions: Vec<(u64, Duration)>,
 }
 
 impl AutoCompaction {
-    /// What is to be kept.
+    /// Sets the retention policy.
     pub fn keeps(&mut self, keeps: History) {
         self.keeps = keeps;
     }
 
-    /// A member's store is at a revision. Replies would not do: services, workflows, actors and expired leases change
-    /// keys without one.
+    /// Records a member's current revision. Replies would not suffice: services, workflows, actors and expired leases
+    /// change keys without one.
     pub fn on_revision(&mut self, revision: u64, now: Duration) {
         if revision > self.newest() {
             self.reached.push((revision, now));
         }
     }
 
-    /// The revisions that were compacted at, and when, where a leader does it by itself.
+    /// The revision and time of each automatic compaction.
     pub fn compactions(&self) -> &[(u64, Duration)] {
         &self.compactions
     }
@@ -85,7 +85,8 @@ impl AutoCompaction {
         }
     }
 
-    /// The oldest revision that may still be readable when nothing has changed for longer than anything is to be kept.
+    /// The oldest revision that may still be readable once the store has been idle for longer than the retention
+    /// period.
     pub fn oldest(&self) -> u64 {
         match self.keeps {
             History::All => 0,
@@ -95,7 +96,7 @@ impl AutoCompaction {
     }
 }
 
-/// What an entry compacted: at which revision, and the newest then.
+/// An entry's compactions: the compacted revision, and the store's revision at the time.
 fn compactions(entry: &Entry, outcome: &Outcome) -> Vec<(u64, u64)> {
     let crate::entry::Body::Commands { commands, .. } = &entry.body else { return Vec::new() };
     let done = commands.iter().zip(&outcome.replies).filter_map(|(command, reply)| {

@@ -1,5 +1,5 @@
-//! Oracle 13: what grows has a bound, and what is counted is there (`src/limits.rs`; the counters of the state's head are
-//! sums over its tables).
+//! Oracle 13: growing structures stay within their bounds (`src/limits.rs`), and the counters in the state's head match
+//! its tables.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -19,12 +19,13 @@ use crate::state::table::{self, ALL, Read, Table};
 use crate::state::workflow::object;
 use crate::state::{format, task, worker, workflow};
 
-/// How many times the retention the log may hold: four behind a snapshot on its way, and one that is being forgotten.
+/// The log's maximum length in multiples of the retention: four during a snapshot transfer, and one awaiting
+/// compaction.
 const RETENTIONS_MAX: u64 = 5;
-/// Entries that may be there besides: what came since the log was last looked at.
+/// Extra entries allowed, for those appended since the log's length was last checked.
 const ENTRIES_SLACK: u64 = 1_000;
 
-/// Looks at disks when the run has ended.
+/// Checks the disks at the end of a run.
 pub struct Bounds;
 
 impl Oracle for Bounds {
@@ -93,7 +94,8 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
     Ok(workers.iter().find_map(|worker| over_reserved(worker, &tasks)))
 }
 
-/// Each counter of the head, with what the rows say of it. The pattern has no `..`: a new field needs a decision here.
+/// Each counter of the head, with the value computed from the rows. The pattern has no `..`, so a new field must be
+/// handled here.
 fn counters(
     head: &Head,
     rows: &impl Read,
@@ -118,7 +120,7 @@ fn counters(
         Ok::<_, Fault>(sum)
     };
     let (count, bytes) = (|table| sum(table, |_, _| 1), |table| sum(table, |_, value| value.len()));
-    // A counter that gives out numbers is at least the greatest that a row has.
+    // A counter that allocates ids is at least the greatest id in any row.
     let gives = |name, counter: u64, given: Vec<u64>| (name, counter, given.into_iter().fold(counter, u64::max));
     let tokens = tasks.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token);
     let ended: u64 = column(rows, Table::Runs, |row: v1::Run| workflow::is_ended(&row).into())?.iter().sum();
@@ -214,7 +216,7 @@ fn counters(
     ])
 }
 
-/// One number of each row of a table.
+/// Extracts one number from each row of a table.
 fn column<M: Message + Default>(rows: &impl Read, table: Table, of: fn(M) -> u64) -> Result<Vec<u64>, Fault> {
     let mut numbers = Vec::new();
     table::each(rows, table, ALL, |row| {
@@ -228,7 +230,7 @@ fn numbered(units: &v1::Units) -> impl Iterator<Item = (&str, u32)> {
     units.numbers.iter().map(|number| (&*units.name, *number))
 }
 
-/// What is reserved of a worker is what its tasks have.
+/// Checks that a worker's reserved resources match its tasks; returns the mismatch, if any.
 fn over_reserved(worker: &Worker, tasks: &[Task]) -> Option<String> {
     let here = tasks.iter().filter(|task| task::current(task).is_some_and(|attempt| attempt.worker == worker.id));
     let has = here.map(task::wanted).fold(Resources::default(), |sum, wanted| Resources {

@@ -1,23 +1,24 @@
-//! What may be lost: a fault that takes a member's disk, or the member, is within the budget if of every committed record a good
-//! copy is left in each majority that can form without it, and if a majority is left to take the lost member out (Raft paper,
-//! §5.4.1 and §6; TigerBeetle's fault atlas does this by block). What is not is spared, unless the plan says otherwise: then
-//! nobody need serve any more, but what is answered must still be true.
+//! The fault budget. Losing a member or its disk is within the budget if every quorum without it has a good copy of
+//! every committed record, and a quorum remains to remove it (Raft paper, §5.4.1 and §6; TigerBeetle's fault atlas does
+//! this by block). Other losses are skipped, unless the plan sets `beyond_budget`: such a run checks safety, but not
+//! liveness.
 
 use super::Violations;
 use crate::ids::{Index, NodeId, Term};
 
-/// What is known of the cluster when something is to be lost.
+/// The cluster's condition just before a loss.
 pub struct Budget<'a> {
     /// The voters.
     pub voters: &'a [NodeId],
-    /// Whether their configuration is changing, or some member is lost and not yet taken out.
+    /// Whether the configuration is changing, or a lost member has not been removed yet.
     pub unsettled: bool,
     /// The last record known to be committed.
     pub committed: (Index, Term),
 }
 
 impl Budget<'_> {
-    /// Whether a member may leave, which goes on with the others until it is out; `holds` as for a loss.
+    /// Whether a member may be removed. Unlike a lost one, it participates until its removal. See `affords` for
+    /// `holds`.
     pub fn affords_leaving(&self, leaves: NodeId, holds: impl Fn(NodeId, (Index, Term)) -> bool) -> bool {
         let others: Vec<NodeId> = self.voters.iter().copied().filter(|id| *id != leaves).collect();
         let lacking = others.iter().filter(|id| !holds(**id, self.committed)).count();
@@ -25,7 +26,8 @@ impl Budget<'_> {
         !self.unsettled && (others.len() == self.voters.len() || enough)
     }
 
-    /// Whether a member may be lost; `holds` tells of a voter whether it holds a record durably, and with it all before it.
+    /// Whether a member may be lost. `holds` returns whether a voter durably holds a record, and therefore all earlier
+    /// ones.
     pub fn affords(&self, lost: NodeId, holds: impl Fn(NodeId, (Index, Term)) -> bool) -> bool {
         let (count, quorum) = (self.voters.len(), self.voters.len() / 2 + 1);
         if self.unsettled {
@@ -36,14 +38,14 @@ impl Budget<'_> {
         }
         let others = || self.voters.iter().filter(|id| **id != lost);
         let copies = others().filter(|id| holds(**id, self.committed)).count();
-        // So few of the others lack it that no majority consists of them.
+        // The other voters that lack the record must not form a quorum.
         let lacking = others().count() - copies;
         count > quorum && lacking < quorum
     }
 }
 
-/// The cluster took a member out: of those who then have a vote a majority must not have been off for long before, for the
-/// cluster is to refuse what leaves no majority within reach.
+/// Checks a successful removal: the remaining voters must have a quorum without those that had long been down. The
+/// cluster must reject a removal that leaves no reachable quorum.
 pub fn check_removal(removed: NodeId, left: &[NodeId], long_off: &[NodeId], violations: &Violations) {
     let quorum = left.len() / 2 + 1;
     if left.len() - long_off.len() < quorum {

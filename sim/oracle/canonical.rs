@@ -1,7 +1,8 @@
-//! Oracle 2: one canonical entry per index, for ever, and one answer to it (Raft paper, §5.4, State Machine Safety).
+//! Oracle 2: every index has one canonical entry and one set of replies, forever (Raft paper, §5.4, State Machine
+//! Safety).
 //!
-//! Every member, in every life, is compared with the first that applied the index. That is as strong as a chain of hashes:
-//! members that agree at every index agree on every prefix.
+//! Every incarnation of every member is compared with the first that applied the index. That is as strong as a hash
+//! chain: members that agree at every index agree on every prefix.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::{Applied, Disks, Oracle, Violations};
 use crate::entry::{Body, Entry, Outcome};
 use crate::ids::{Index, NodeId, Term};
 
-/// What the first member to apply each index applied there.
+/// For each index, the first member that applied it and the hash of its entry and replies.
 #[derive(Default)]
 pub struct Canonical {
     applied: BTreeMap<Index, (NodeId, u64)>,
@@ -33,13 +34,13 @@ impl Oracle for Canonical {
 }
 
 impl Canonical {
-    /// The last index that anyone applied, and its term.
+    /// The highest index that any member has applied, and its term.
     pub fn last(&self) -> (Index, Term) {
         self.last
     }
 }
 
-/// Of all that an entry says, and of the answers to it.
+/// Hashes an entry and its replies.
 fn hash(entry: &Entry, outcome: &Outcome) -> u64 {
     let (kind, stamp, parts): (u64, u64, Vec<&Bytes>) = match &entry.body {
         Body::Empty => (0, 0, Vec::new()),

@@ -10,11 +10,10 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{HashKvRequest, HashKvResponse};
 use crate::sim::oracle::recovery::RECOVERY_MAX;
 
-/// Compares what members have of the keys as operators of etcd do: by the hash that each gives of them up to the revision where the
-/// first is.
+/// Compares the members' keys as etcd's operators do: with `HashKV`, at the first member's revision.
 ///
 /// # Errors
-/// One does not answer.
+/// A member does not answer.
 pub(crate) async fn compare_hashes(io: &Io, members: &[Address], violations: &Violations) -> Result<(), String> {
     let mut first: Option<HashKvResponse> = None;
     for address in members {
@@ -24,7 +23,7 @@ pub(crate) async fn compare_hashes(io: &Io, members: &[Address], violations: &Vi
         let answer = answer.map_err(|_| format!("{address} gives no hash within {RECOVERY_MAX:?}"))?;
         let hash = answer.map_err(|status| format!("{address} gives no hash: {}", status.message()))?.into_inner();
         let first = first.get_or_insert(hash);
-        // Else they are not of the same.
+        // Hashes are comparable only at the same compaction revision.
         if first.compact_revision == hash.compact_revision && first.hash != hash.hash {
             let what = format!("{} has {first:?}, and {address} {hash:?}", members[0]);
             violations.add("equal hashes", what);
@@ -37,12 +36,12 @@ pub(crate) async fn compare_hashes(io: &Io, members: &[Address], violations: &Vi
 #[derive(Default)]
 pub struct Digests {
     applied: BTreeMap<Index, (NodeId, u64)>,
-    /// How often a member went over to a snapshot.
+    /// The number of snapshots installed.
     pub installed: u64,
 }
 
 impl Digests {
-    /// A member's state has this digest after it applied an index.
+    /// Compares a member's digest after applying `index` with the first one recorded.
     pub fn compare(&mut self, member: NodeId, index: Index, digest: u64, violations: &Violations) {
         let (first, expected) = *self.applied.entry(index).or_insert((member, digest));
         if expected != digest {

@@ -1,6 +1,6 @@
-//! Oracle 12: what a disk gives back after a crash is what was last made durable, or something that was on its way; and
-//! what has rotted is found, or does no harm (Pillai et al., "All file systems are not created equal", 2014; Alagappan et
-//! al., "Protocol-aware recovery for consensus-based storage", 2018).
+//! Oracle 12: after a crash, a disk holds the last synced data or data that was being written. Corruption is detected
+//! or harmless (Pillai et al., "All file systems are not created equal", 2014; Alagappan et al., "Protocol-aware
+//! recovery for consensus-based storage", 2018).
 
 use super::promise::Promised;
 use super::{Evidence, Oracle, Violations};
@@ -10,7 +10,7 @@ use crate::sim::host::network::HostId;
 use crate::sim::host::world::Host;
 use crate::state::format;
 
-/// A host boots: its log must still promise what it was last seen to promise.
+/// Checks that a booting host's log has not lost the term, vote or entries last seen on it.
 pub fn on_boot(host: HostId, before: &Promised, now: &Result<Promised, String>, violations: &Violations) {
     let why = match now {
         Err(why) => why.clone(),
@@ -20,7 +20,7 @@ pub fn on_boot(host: HostId, before: &Promised, now: &Result<Promised, String>, 
     violations.add("disks keep what was durable", format!("host {host}: {why}"));
 }
 
-/// A host's disk was damaged: either the log is not read any more, or it still promises what it did.
+/// Checks that after corruption the log either fails to open or has lost nothing.
 pub fn on_damage(host: &Host, before: &Result<Promised, String>, violations: &Violations) {
     if let (Ok(before), Ok(now)) = (before, Promised::of(&host.disk))
         && !now.keeps(before)
@@ -30,11 +30,11 @@ pub fn on_damage(host: &Host, before: &Result<Promised, String>, violations: &Vi
     }
 }
 
-/// Looks at disks when the run has ended.
+/// Checks the disks at the end of a run.
 pub struct Durability;
 
 impl Oracle for Durability {
-    /// The state opens, and its rows are those that its digest counts.
+    /// Checks that the state opens, and that its stored digest matches its rows.
     fn on_disk(&self, host: &Host, _: &Evidence<'_>, violations: &Violations) {
         let disk = host.disk.boot();
         let checked = Log::open(&*disk)

@@ -1,5 +1,5 @@
-//! Oracle 1: one vote per member and term, at most one leader per term (Raft paper, §5.2, Election Safety), and none in a later term
-//! while reads are answered under the lease of one (Raft dissertation, §6.4.1).
+//! Oracle 1: a member votes once per term, and a term has at most one leader (Raft paper, §5.2, Election Safety). While
+//! a leader serves lease reads, no later term has a leader (Raft dissertation, §6.4.1).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{Disks, Oracle, Violations};
 use crate::ids::{Incarnation, NodeId, Term};
 use crate::raft::core::{Role, Status};
 
-/// What was seen of elections, over all lives of all members.
+/// The votes and leaders seen, across all incarnations of all members.
 #[derive(Default)]
 pub struct Elections {
     votes: BTreeMap<(NodeId, Term), NodeId>,
@@ -17,7 +17,7 @@ pub struct Elections {
 }
 
 impl Oracle for Elections {
-    /// A candidate that asks for votes has given itself its own.
+    /// A vote request counts as the candidate's vote for itself.
     fn on_message(&mut self, message: &Message, _: &mut dyn Disks, violations: &Violations) {
         let candidate = match message.get_msg_type() {
             MessageType::MsgRequestVote => Some(message.from),
@@ -52,7 +52,7 @@ impl Elections {
         }
     }
 
-    /// A member says that it leads.
+    /// Records a term's leader, and checks that the term has no other.
     pub fn on_leader(&mut self, leader: NodeId, term: Term, violations: &Violations) {
         let first = *self.leaders.entry(term).or_insert(leader);
         if first != leader {

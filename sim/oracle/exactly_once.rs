@@ -1,14 +1,15 @@
 //! Oracle 6: a command sent under a session takes effect once (Raft dissertation, §6.3).
 //!
-//! Seen from outside: every written value is unique and every change has a revision of its own, so a value that is
-//! ever seen at two revisions was written twice, and two answers with one revision were given for one effect.
+//! A black-box check: every written value is unique, and every change has its own revision. So a value seen at two
+//! revisions was written twice, and two values with the same revision mean that two writes were acknowledged for one
+//! effect.
 
 use std::collections::BTreeMap;
 
 use super::{Evidence, Oracle, Violations};
 use crate::sim::record::history::Record;
 
-/// Looks at what clients saw of values and revisions.
+/// Checks the values and revisions that clients saw.
 pub struct ExactlyOnce;
 
 impl Oracle for ExactlyOnce {
@@ -17,7 +18,7 @@ impl Oracle for ExactlyOnce {
     }
 }
 
-/// Checks a history, or the beginning of one.
+/// Checks a history, or a prefix of one.
 pub fn check(records: &[Record], violations: &Violations) {
     let mut revision_of: BTreeMap<u64, u64> = BTreeMap::new();
     let mut value_at: BTreeMap<u64, u64> = BTreeMap::new();

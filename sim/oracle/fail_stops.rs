@@ -1,4 +1,4 @@
-//! Oracle 14: no node ends itself, or panics, but for what was done to it (Schneider, "Fail-stop processors", 1983).
+//! Oracle 14: a node fail-stops or panics only because of an injected fault (Schneider, "Fail-stop processors", 1983).
 
 use crate::raft::manager;
 use crate::sim::host::disk::{DISK_ERROR, Suffered};
@@ -7,25 +7,24 @@ use crate::sim::host::world::FailStop;
 use crate::sim::plan::Plan;
 use crate::sim::plan::fault::{Fault, Place};
 
-/// Whether what was done to this boot's disk, or the plan, gives a reason why it ended itself; `host` tells which host is at a
-/// place.
+/// Whether a disk fault or the plan explains a fail-stop. `host` maps a place to its host.
 pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) -> bool {
     let is_misled = |fault: &Fault| matches!(fault, Fault::WrongDisk { node, .. } if host(*node) == stop.host);
     let misled = plan.faults.iter().any(|(_, fault)| is_misled(fault));
     let old = (0..plan.nodes).any(|place| plan.old >> place & 1 == 1 && host(place) == stop.host);
     let Suffered { failed, off, full, rotten } = stop.suffered;
     let says = |text: &str| stop.why.contains(text);
-    // What first met the error may have been a question; after it redb takes no more writes.
+    // A read may have hit the error first; redb rejects all writes after that.
     let after_error = says("Previous I/O error");
     full && says("no space left")
         || failed && (says(DISK_ERROR) || after_error)
         || off && (says("the disk is off") || after_error)
         || misled && says("is a copy of its data")
-        // All others were upgraded before it had joined.
+        // All other members were upgraded before this node joined.
         || old && says("this node supports formats up to")
-        // Its operator tries again.
+        // The operator restarts a node whose join timed out.
         || says("could not join the cluster within")
-        // Whatever a disk has lost, Raft sees nothing that makes no sense to it.
+        // Corruption must be detected before it reaches Raft, so it never excuses a panic there.
         || rotten && !says(&format!("the task {} panicked", manager::TASK))
 }
 

@@ -1,10 +1,10 @@
-//! Oracle: where hosts are only far from each other, every client is answered, once a member has answered it for the first time.
+//! Oracle: if high latency is the only fault, a client gets a reply to every request after its first reply.
 
 use super::{Evidence, Oracle, Violations};
 use crate::sim::load::readers::FIRST_READER;
 use crate::sim::record::history::{Record, Seen};
 
-/// Looks at the answers that clients did not get.
+/// Checks for requests that got no reply.
 pub struct Far;
 
 impl Oracle for Far {
@@ -14,7 +14,7 @@ impl Oracle for Far {
         let was_answered = |record: &Record| {
             records.iter().any(|other| other.client == record.client && other.to <= record.from && !is_open(other))
         };
-        // Those that read from one member alone lose patience soon.
+        // Readers are exempt, because their timeout is short.
         let of_clients = records.iter().filter(|record| record.client < FIRST_READER);
         if evidence.plan.is_only_far()
             && let Some(open) = of_clients.filter(|record| is_open(record)).find(|record| was_answered(record))

@@ -1,5 +1,5 @@
-//! Oracle 22: a format of the state is begun when all that keep the state take part in it, and never left again (etcd's documentation,
-//! "Upgrading etcd clusters": the version of a cluster is the lowest of its members').
+//! Oracle 22: the state's format is raised only when all servers support it, and is never lowered (etcd's
+//! documentation, "Upgrading etcd clusters": the version of a cluster is the lowest of its members').
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::proto::v1::{self, command, reply};
 use crate::state::format;
 use crate::time::ClusterTime;
 
-/// In which format the cluster is, as the committed entries tell.
+/// Tracks the cluster's format from the committed entries.
 #[derive(Debug)]
 pub struct Formats {
     now: u32,
@@ -27,12 +27,12 @@ impl Default for Formats {
 }
 
 impl Formats {
-    /// What it is.
+    /// The current format.
     pub fn now(&self) -> u32 {
         self.now
     }
 
-    /// After which time the newest was begun, and when that was seen; nothing, if it is not.
+    /// When the cluster switched to the newest format, in cluster time and in simulation time; `None` if it has not.
     pub fn newest_since(&self) -> Option<(ClusterTime, Duration)> {
         (self.now == format::NEWEST).then_some(self.began)
     }
@@ -55,7 +55,7 @@ impl Oracle for Formats {
                 violations.add("a format is begun by all", format!("{raise:?} was answered with something else"));
                 continue;
             };
-            // The founder may have lost its power when its disk had how the cluster began, and before it could be seen.
+            // The founder may have lost power after persisting the bootstrap entry, but before the oracles saw it.
             let are_known = !servers.is_empty();
             if reply.format != self.now && (reply.format != raise.to || are_known && raise.members != servers) {
                 let what = format!(
@@ -82,7 +82,8 @@ mod tests {
     use crate::ids::{NodeId, Term};
     use crate::state::auth::ROOT;
 
-    /// Whether it holds that such commands, given as what they raise to and who was asked, have such answers.
+    /// Whether the oracle accepts these `RaiseFormat` commands: target format, consulted members, and format in the
+    /// reply.
     fn holds(raised: &[(u32, &[u64], u32)], servers: &[u64]) -> bool {
         let (mut formats, violations) = (Formats::default(), Violations::default());
         for (number, (to, members, format)) in raised.iter().enumerate() {

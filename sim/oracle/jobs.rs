@@ -1,5 +1,5 @@
-//! Oracle: a schedule has at most one run for each of its moments, and goes on once all is healed; each step of a run began after
-//! those before it had ended as it wants them to (promised in docs/jobs.md).
+//! Oracle: a schedule starts at most one run per scheduled time, and continues after healing. A step starts only after
+//! its dependencies have ended with the outcome that it requires (promised in docs/jobs.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,22 +13,22 @@ use crate::sim::host::timer::sleep;
 use crate::sim::oracle::recovery::TASKS_MAX;
 use crate::sim::record::mark;
 
-/// Between two moments of a schedule that runs every minute: calendar time may run at half speed.
+/// The longest gap between two runs of an every-minute schedule: calendar time may run at half speed.
 const MINUTE_MAX: Duration = Duration::from_secs(150);
 
 /// The job that is put once, and runs every three minutes.
 pub const SPARSE: &str = "sparse";
 const SPARSE_MS: u64 = 180_000;
 
-/// Waits for the next run of what is scheduled, stops all jobs, waits until their runs have ended, and looks at those. With
-/// `misses_none`, [`SPARSE`] must have run at each of its times.
+/// Waits for the next scheduled run, stops all jobs, waits until their runs have ended, and checks those. With
+/// `misses_none`, [`SPARSE`] must have run at each of its scheduled times.
 ///
 /// # Errors
-/// That takes too long.
+/// One of the waits times out, or the jobs cannot be read.
 pub async fn check(client: &Client, misses_none: bool, violations: &Violations) -> Result<(), String> {
     let told = |error: ClientError| format!("no member told of its jobs: {error}");
     let jobs = all(client).await.map_err(told)?.into_iter().filter_map(|reply| reply.job);
-    // What goes when nothing of it runs may be gone by then.
+    // Skips removed jobs, which vanish as soon as their tasks have ended.
     let jobs: Vec<Job> = jobs.filter(|job| !job.removed).collect();
     if let Some(before) = jobs.iter().find(|job| job.name == "minute") {
         let patience = Patience::begin(MINUTE_MAX);
@@ -74,14 +74,14 @@ async fn check_sparse(client: &Client, violations: &Violations) -> Result<(), Cl
     Ok(())
 }
 
-/// How long something may take.
+/// A deadline for a polling loop.
 pub struct Patience {
     until: Instant,
     span: Duration,
 }
 
 impl Patience {
-    /// From now on.
+    /// Sets the deadline to `span` from now.
     pub fn begin(span: Duration) -> Self {
         Self { until: TimeHandle::current().now_instant() + span, span }
     }
@@ -94,7 +94,7 @@ impl Patience {
     /// Waits a little, if there is time left.
     ///
     /// # Errors
-    /// There is none; `what` takes too long.
+    /// The deadline has passed. The message begins with `what`.
     pub async fn pause(&self, what: &str) -> Result<(), String> {
         if TimeHandle::current().now_instant() >= self.until {
             return Err(format!("{what} within {:?}", self.span));
@@ -122,7 +122,7 @@ fn look(reply: &GetJobReply, tasks: &BTreeMap<u64, Task>, violations: &Violation
     }
     for run in &reply.runs {
         let version = reply.versions.iter().find(|version| version.version == run.version);
-        // A version is forgotten when ten others have come.
+        // A version is dropped once there are ten newer ones.
         if let Some(spec) = version.and_then(|version| version.spec.as_ref())
             && let Some(why) = wrong(run, spec, tasks)
         {

@@ -1,5 +1,5 @@
-//! Oracle 18: a lease on keys lasts its time, counted from when its holder asked for it, and its keys last as long as it does and no
-//! longer, whatever is decided by whom (Gray & Cheriton, "Leases", 1989; etcd's documentation, "Lease API").
+//! Oracle 18: a lease on keys lasts at least its TTL, counted from its holder's request, and its keys exist exactly as
+//! long as it does, under any leader (Gray & Cheriton, "Leases", 1989; etcd's documentation, "Lease API").
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::proto::v1::{self, command, reply};
 use crate::sim::load::leases::{LeaseHolders, Note, PREFIX, What};
 use crate::time::ClusterTime;
 
-/// What holds only while clocks run evenly.
+/// The property of lease durations. It holds only while clock drift is bounded.
 pub const LASTS: &str = "a lease on keys lasts its time";
-/// The same of locks.
+/// The property of mutual exclusion. It holds only while clock drift is bounded.
 pub const LOCK: &str = "a lock has one holder";
 const KEYS: &str = "keys go with their lease";
-/// How long it may take until nothing is left of leases that last no longer than a dozen seconds, by any clock that leases allow.
+/// The time within which all leases with a TTL of up to 12 s must expire, at any permitted clock drift.
 const ALL_ENDED_MAX: Duration = Duration::from_secs(30);
 
 /// Checks what each holder has noted.
@@ -38,7 +38,7 @@ fn check(notes: &[Vec<Note>], violations: &Violations) {
     }
 }
 
-/// How long a lease lasts at least by a clock that runs as it should, if the leader's is as fast as it may be.
+/// A lease's minimum duration on an accurate clock, if the leader's clock runs as fast as permitted.
 fn least(ttl: Duration) -> Duration {
     let millionths = 1_000_000 + u32::try_from(CLOCK_DRIFT_PPM_MAX).expect("it is a few hundred thousand at most");
     // Stamps are in whole milliseconds.
@@ -49,7 +49,8 @@ fn check_holder(notes: &[Note]) -> Result<(), (&'static str, String)> {
     let mut lasts: BTreeMap<LeaseId, Duration> = BTreeMap::new();
     let mut gone: Vec<LeaseId> = Vec::new();
     let mut key: Option<(u64, LeaseId)> = None;
-    // What may have been put, or may come to be, however late: until its lease is gone. Then it must not be there any more.
+    // `doubtful` has the puts of unknown outcome, which may take effect until their lease ends. Their values then move
+    // to `dead`, and must not be read.
     let (mut doubtful, mut dead): (Vec<(u64, LeaseId)>, Vec<u64>) = Default::default();
     for note in notes {
         let is_due = |lease: &LeaseId, lasts: &BTreeMap<LeaseId, Duration>| {
@@ -69,7 +70,7 @@ fn check_holder(notes: &[Note]) -> Result<(), (&'static str, String)> {
             What::Gone(lease) => {
                 gone.push(*lease);
                 if doubtful.iter().any(|(_, under)| under == lease) {
-                    // It may have come, and gone again.
+                    // The put may have overwritten the key, which was then deleted with the lease.
                     key = None;
                     dead.extend(doubtful.extract_if(.., |(_, under)| under == lease).map(|(value, _)| value));
                 }
@@ -83,7 +84,7 @@ fn check_holder(notes: &[Note]) -> Result<(), (&'static str, String)> {
             What::Found(Some(found)) if dead.contains(found) => {
                 return Err((KEYS, format!("{note:?}, and its lease is gone")));
             }
-            // One of them came, and has gone with its lease.
+            // A doubtful put took effect, and its lease has expired.
             What::Found(None) if doubtful.iter().any(|(_, under)| under.0 != 0 && !is_due(under, &lasts)) => key = None,
             What::Found(Some(found)) if doubtful.iter().any(|(value, _)| value == found) => {
                 key = doubtful.iter().find(|(value, _)| value == found).copied();
@@ -107,16 +108,17 @@ fn check_holder(notes: &[Note]) -> Result<(), (&'static str, String)> {
                 }
                 _ => {}
             },
-            // Between all holders, not here.
+            // `check_locks` checks these across all holders.
             What::Locked(..) | What::Held(..) => {}
         }
     }
     Ok(())
 }
 
-/// Two hold a lock at once only if the lease of one has ended, and whoever comes later has the greater token.
+/// Checks that two holders overlap only if the lease of one has ended, and that later holders have greater fencing
+/// tokens.
 fn check_locks(notes: &[Vec<Note>]) -> Result<(), (&'static str, String)> {
-    // From when it was held for certain, and until when: the lease lasts at least that long, or it was revoked.
+    // The intervals in which the lock was certainly held: until the lease's earliest expiry, or its revocation.
     let mut held: Vec<(Duration, Duration, LeaseId, u64)> = Vec::new();
     for notes in notes {
         let mut lasts: BTreeMap<LeaseId, Duration> = BTreeMap::new();
@@ -155,10 +157,10 @@ fn check_locks(notes: &[Vec<Note>]) -> Result<(), (&'static str, String)> {
     Ok(())
 }
 
-/// Waits until no lease is left, which nobody keeps alive: then no key is under one.
+/// Waits until all abandoned leases have expired, and checks that no key is still attached to one.
 ///
 /// # Errors
-/// What did not end in time.
+/// A lease did not expire in time, or a request failed.
 pub(crate) async fn all_ended(client: &Client, time: &TimeHandle, violations: &Violations) -> Result<(), String> {
     let began = time.now_instant();
     loop {
@@ -180,10 +182,10 @@ pub(crate) async fn all_ended(client: &Client, time: &TimeHandle, violations: &V
     Ok(())
 }
 
-/// When each lease is over, as the committed entries tell.
+/// Tracks each lease's expiry from the committed entries.
 #[derive(Default)]
 pub struct KeyLeases {
-    /// The time that each lasts, and when it was asked for last.
+    /// Each lease's TTL, and the time of its grant or last renewal.
     leases: BTreeMap<i64, (Duration, ClusterTime)>,
     now: ClusterTime,
     term: Term,
@@ -215,7 +217,7 @@ impl Oracle for KeyLeases {
             match (command.kind, reply.kind) {
                 (Some(command::Kind::LeaseGrant(_)), Some(reply::Kind::LeaseGrant(granted))) => {
                     let ttl = Duration::from_secs(granted.ttl.cast_unsigned());
-                    // Whoever asks again gets the first answer.
+                    // A retried grant gets the cached reply, and does not renew the lease.
                     self.leases.entry(granted.id).or_insert((ttl, self.now));
                 }
                 (Some(command::Kind::LeaseKeepAlive(keep)), Some(reply::Kind::LeaseKeepAlive(kept)))
@@ -237,7 +239,7 @@ impl KeyLeases {
     fn check_over(&self, lease: i64, violations: &Violations) {
         let Some((ttl, asked)) = self.leases.get(&lease) else { return };
         let (age, term_age) = (self.now.since(*asked), self.now.since(self.term_began));
-        // A new term gives a lease its grace. From format 7 on, all terms together give it once.
+        // A new term gives each lease a grace period. From format 7 on, a lease gets it only once across terms.
         let grace = LEASE_GRACE.min(*ttl);
         if age < *ttl || term_age < grace && (self.format < 7 || age < *ttl + grace) {
             let what = format!("lease {lease} of {ttl:?} was over after {age:?}, {term_age:?} into the term");

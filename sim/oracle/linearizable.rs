@@ -1,12 +1,12 @@
-//! Oracle 5: what clients saw is what one store would have given, had each operation happened at one instant between
-//! its beginning and its end (Herlihy and Wing, 1990). Checked key by key, which is complete for what is about one key, because
-//! linearizability is local; what a transaction on several adds, oracle 16 sees by its revision. An operation of unknown outcome may
-//! have happened at any time after its beginning, or never.
+//! Oracle 5: the history is linearizable: each operation appears to take effect at one instant between its start and
+//! its end (Herlihy and Wing, 1990). Keys are checked separately, which is complete for single-key operations because
+//! linearizability is local. Oracle 16 checks multi-key transactions by their revisions. An operation of unknown
+//! outcome may take effect at any time after its start, or never.
 //!
-//! The search is Wing and Gong's with Lowe's memory of visited configurations (2017), led by what the revisions tell: an answer
-//! names the revision of the store that it is of, and the store never goes back. Operations of unknown outcome are tried only
-//! where one is needed: else each of them would double the search. Those that ask for the same, of what nobody read, are as good
-//! as each other: once they have begun they may happen at any time, so of each such kind only the oldest is tried.
+//! The search is Wing and Gong's, with Lowe's cache of visited configurations (2017). Revisions guide it: each reply
+//! carries the store's revision, which never decreases. Operations of unknown outcome are tried only where one is
+//! needed, since each would otherwise double the search. Those that differ only in a value that was never read are
+//! interchangeable once they have started, so only the oldest of them is tried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,15 +14,16 @@ use std::time::Duration;
 use super::{Evidence, Oracle, Violations};
 use crate::sim::record::history::{Op, Record, Seen};
 
-/// Configurations after which a key is given up as undecided, which counts as a violation: such a history is too wild
-/// to be evidence, and the load should be changed.
+/// The number of configurations after which the search gives up on a key. That counts as a violation: such a history is
+/// too ambiguous to be evidence, and the load should be changed.
 const CONFIGURATIONS_MAX: usize = 500_000;
 
 /// A key in the model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Cell {
     value: Option<u64>,
-    /// Of the value; 0 where it is absent, `None` where a write of unknown outcome set it and nobody was told since.
+    /// The value's revision; 0 if the key is absent, `None` if a write of unknown outcome set it and no reply has
+    /// revealed it.
     revision: Option<u64>,
     /// The last revision of the key that is known: later ones are greater.
     last: u64,
@@ -31,7 +32,7 @@ struct Cell {
 impl Cell {
     const ABSENT: Self = Self { value: None, revision: Some(0), last: 0 };
 
-    /// The cell, if its value can be at this revision: from here on it is.
+    /// Fixes the value's revision to `seen`; `None` if that is impossible.
     fn at(self, seen: u64) -> Option<Self> {
         match self.revision {
             Some(known) => (known == seen).then_some(self),
@@ -63,7 +64,7 @@ fn step(cell: Cell, op: Op, seen: Seen) -> Option<Cell> {
             }
         }
         (Op::Put { value, expected: None }, Seen::Unknown) => Some(cell.holding(value, None)),
-        // If it did nothing, it need not have happened.
+        // Only success is modelled: a failed precondition is equivalent to the put never happening.
         (Op::Put { value, expected: Some(expected) }, Seen::Unknown) => {
             cell.at(expected).map(|cell| cell.holding(value, None))
         }
@@ -79,7 +80,7 @@ fn is_conditional(op: Op) -> bool {
     matches!(op, Op::Put { expected: Some(_), .. })
 }
 
-/// Looks at what clients saw of each key.
+/// Checks each key's history.
 pub struct Linearizable;
 
 impl Oracle for Linearizable {
@@ -109,11 +110,11 @@ fn end(record: &Record) -> Duration {
     if record.seen == Seen::Unknown { Duration::MAX } else { record.to }
 }
 
-/// The value of every write of unknown outcome that nobody read.
+/// Replaces the value of every write of unknown outcome that was never read.
 const UNREAD: u64 = u64::MAX;
 
-/// What is certain of the operations of a key, before any search: a write of unknown outcome whose value was read
-/// happened, at the revision that was read with it. What the others wrote does not matter.
+/// Resolves writes of unknown outcome before the search. One whose value was read took effect, at the revision that was
+/// read. The values of the others do not matter.
 fn resolved(records: Vec<&Record>) -> Vec<Record> {
     let read = |record: &&Record| match (record.op, record.seen) {
         (Op::Get, Seen::Got(Some(found))) => Some(found),
@@ -135,13 +136,14 @@ fn resolved(records: Vec<&Record>) -> Vec<Record> {
     resolved
 }
 
-/// Where an answer puts itself in the order of all operations: by the revision of the store that it names, and there what made
-/// the revision before what only saw it. Nothing where it names none.
+/// An operation's sort key in the linearization: its reply's revision, with the write of that revision before its
+/// readers. `None` if there is no revision.
 fn place(record: &Record) -> Option<(u64, bool)> {
     (record.at > 0).then_some((record.at, !record.changed()))
 }
 
-/// A point of the search: which operations have happened, how many of them had to, and the cell after.
+/// A configuration of the search: the linearized operations, how many of them have a known outcome, and the resulting
+/// cell.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Point {
     done: Vec<u64>,
@@ -154,7 +156,7 @@ impl Point {
         self.done[i / 64] >> (i % 64) & 1 == 1
     }
 
-    /// After an operation, if it is possible here.
+    /// The configuration after an operation; `None` if its outcome is impossible here.
     fn after(&self, i: usize, record: &Record) -> Option<Self> {
         let mut next = self.clone();
         next.cell = step(self.cell, record.op, record.seen)?;
@@ -184,7 +186,7 @@ fn check_key(records: Vec<&Record>) -> Result<(), String> {
             deepest = (point.count, point.cell);
         }
         let left = || records.iter().enumerate().filter(|(i, _)| !point.is_done(*i));
-        // Whatever ended first must have happened before anything that began later.
+        // Only operations that began by the earliest remaining end can come next.
         let horizon = left().map(|(_, record)| end(record)).min().unwrap_or(Duration::MAX);
         let now = || left().filter(|(_, record)| record.from <= horizon);
         // Revisions grow, so among the writes whose revision is known only the one with the least can be next.
@@ -209,11 +211,11 @@ fn check_key(records: Vec<&Record>) -> Result<(), String> {
                 stack.push(next);
             }
         };
-        // The last one pushed is tried first: what is known, oldest first, and without any that is not.
+        // The last one pushed is tried first: the oldest known operation, without any of unknown outcome before it.
         for (i, record) in now().filter(|(_, record)| record.seen != Seen::Unknown && is_next(record)).rev() {
             let plain = point.after(i, record);
-            // One of unknown outcome matters only just before an operation that is impossible without it; two, only if
-            // the second depends on the first.
+            // An operation of unknown outcome is tried only just before one that is impossible without it. Two are
+            // tried only if the second depends on the first.
             if plain.is_none() {
                 for (u, first) in &unknown {
                     let Some(one) = point.after(*u, first).filter(|one| one.cell != point.cell) else { continue };
@@ -297,7 +299,7 @@ mod tests {
         assert!(!holds(&[cas(1, 0, Seen::Put(5)), record(2, 3, 4, PUT2, Seen::Put(4))]), "revisions grow");
     }
 
-    /// Every order, without any of the shortcuts.
+    /// The reference checker: tries every order, without pruning.
     fn exhaustive(records: &[Record], done: u32, cell: Cell, now: u64) -> bool {
         let left = || records.iter().enumerate().filter(|(i, _)| done >> i & 1 == 0);
         if left().all(|(_, record)| record.seen == Seen::Unknown) {
@@ -313,8 +315,8 @@ mod tests {
         })
     }
 
-    /// A history that a store gave: each operation happens at its time, within its span, and its answer may name the store's
-    /// revision. Some outcomes are then lost, and one may be changed.
+    /// Generates a history from a model store: each operation takes effect within its interval, and its reply may carry
+    /// the store's revision. Some outcomes are then made unknown, and one may be corrupted.
     fn history(draws: &[(u64, u64, u64, u64)], spoil: usize, named: bool) -> Vec<Record> {
         let mut order: Vec<usize> = (0..draws.len()).collect();
         order.sort_by_key(|i| draws[*i].0);
@@ -371,7 +373,7 @@ mod tests {
             named in proptest::bool::ANY,
         ) {
             let records = history(&draws, spoil, named);
-            // Where revisions are named, that of a write of unknown outcome which was read is known, too.
+            // If replies carry revisions, a read also reveals the revision of a write of unknown outcome.
             let all = if named { resolved(records.iter().collect()) } else { records.clone() };
             proptest::prop_assert_eq!(holds(&records), exhaustive(&all, 0, Cell::ABSENT, 0), "{:#?}", records);
         }

@@ -1,8 +1,8 @@
-//! What the disks of hosts hold of the log, for the oracles that ask.
+//! Gives the oracles access to the durable Raft log on each host's disk.
 //!
-//! A disk is asked the way a restart would ask: its durable image is opened as a log's journal, once in each boot. After that only what
-//! was added is read, and nothing where the last look says enough already: within a boot a disk takes nothing back. A reboot reads all
-//! of it again, and must find what was promised.
+//! A disk is read as a restart would read it: its durable image is opened as a log's journal, once per boot. Later
+//! queries read only the additions, or nothing if the cached result suffices, because durable data is not lost within a
+//! boot. After a reboot the whole log is read again, and must contain what was promised.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::sim::host::world::Host;
 #[derive(Default)]
 pub struct Logs {
     looks: BTreeMap<HostId, Look>,
-    /// Where each member that has spoken is; none for one whose disk is lost.
+    /// The host of each member that has sent a message; `None` if its disk is lost.
     hosts: BTreeMap<NodeId, Option<Arc<Host>>>,
-    /// Of which term the entries are that leaders sent, by the terms that they led in.
+    /// The term of each entry that a leader has sent, by the leader's term and the entry's index.
     sent: BTreeMap<(Term, Index), Term>,
 }
 
 impl Logs {
-    /// A member was heard from a host.
+    /// Records the host from which a member first sent a message.
     pub fn heard(&mut self, member: NodeId, host: &Arc<Host>) {
         self.hosts.entry(member).or_insert_with(|| Some(host.clone()));
     }
@@ -49,12 +49,12 @@ impl Logs {
         }
     }
 
-    /// What a host's disk was last seen to promise, in whichever boot.
+    /// The durable Raft state last seen on a host's disk, in any boot.
     pub fn last_seen(&self, host: HostId) -> Option<Promised> {
         self.looks.get(&host).map(|look| look.promised.clone())
     }
 
-    /// What a message promises beyond what the disk that it comes from holds.
+    /// Describes what a message promises that is not durable on its sender's disk, if anything.
     fn broken(&mut self, host: HostId, disk: &SimDisk, message: &Message) -> Option<String> {
         if message.get_msg_type() == MessageType::MsgAppend {
             let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
@@ -68,13 +68,13 @@ impl Logs {
         }
     }
 
-    /// Of which term an entry is that was sent by the leader of a term.
+    /// The term of the entry that the leader of the term `leader` sent at `index`.
     fn sent(&self, leader: Term, index: Index) -> Option<Term> {
         self.sent.get(&(leader, index)).copied()
     }
 
-    /// What a disk says, as it was last seen in this boot if that `will_do`: within a boot it takes back neither term nor vote,
-    /// nor within a term what its leader sent.
+    /// Reads a disk's log, or returns this boot's cached result if it satisfies `will_do`. That is safe because within
+    /// a boot a disk never reverts its term or vote, nor within a term the entries from that term's leader.
     fn look(&mut self, host: HostId, disk: &SimDisk, will_do: impl Fn(&Look) -> bool) -> Result<&Look, String> {
         match self.looks.get_mut(&host).filter(|look| look.at.boots == disk.counts().boots) {
             Some(look) if will_do(look) => {}
@@ -90,16 +90,16 @@ impl Logs {
     }
 }
 
-/// The logs of members, while something happens.
+/// The members' logs, as the oracles see them during one event.
 pub struct LogsOfMembers<'a> {
     /// All logs.
     pub logs: &'a mut Logs,
-    /// The host that a message leaves. Its disk may be a copy of another member's.
+    /// The host that is sending a message. Its disk may be a clone of another member's.
     pub sender: Option<&'a Arc<Host>>,
 }
 
 impl LogsOfMembers<'_> {
-    /// Where a member is: nothing of one that has not spoken yet, and no host of one whose disk is lost.
+    /// A member's host: `None` if it has sent no message yet, `Some(None)` if its disk is lost.
     fn host(&self, member: NodeId) -> Option<Option<Arc<Host>>> {
         self.sender.map_or_else(|| self.logs.hosts.get(&member).cloned(), |sender| Some(Some(sender.clone())))
     }
@@ -132,17 +132,17 @@ impl Disks for LogsOfMembers<'_> {
         let term = self.logs.sent(leader.term, leader.commit);
         match self.host(member) {
             Some(Some(host)) => self.logs.holds(host.id, &host.disk, leader.commit, term),
-            // It may have held it.
+            // The disk cannot be checked, so assume that it held the entry.
             Some(None) | None => true,
         }
     }
 }
 
-/// What a disk promised when it was last asked.
+/// A cached reading of a disk's durable log.
 pub(super) struct Look {
-    /// How much it had done.
+    /// The disk's counters at the time of the reading.
     at: DiskCounts,
-    /// Its log on a second disk.
+    /// A copy of the durable log file.
     copy: SimDisk,
     journal: Journal,
     pub(super) promised: Promised,
@@ -155,7 +155,7 @@ impl Look {
         Ok(Self { at: disk.counts(), copy, promised: Promised::in_journal(&journal)?, journal })
     }
 
-    /// Asks again, in the same boot.
+    /// Refreshes the reading, within the same boot.
     fn again(&mut self, disk: &SimDisk) -> Result<(), String> {
         let now = disk.counts();
         if now.syncs > self.at.syncs {
@@ -169,7 +169,7 @@ impl Look {
         Ok(())
     }
 
-    /// Of which term an entry is; `None` if there is none, or it is compacted.
+    /// An entry's term; `None` if the entry is absent or compacted.
     fn term_at(&self, index: Index) -> Result<Option<Term>, Fault> {
         match self.promised.last {
             (last, term) if last == index => Ok(Some(term)),
@@ -177,7 +177,8 @@ impl Look {
         }
     }
 
-    /// How a message promises more than this; `sent` is of which term the entry is that it acknowledges.
+    /// Describes what a message promises beyond this log, if anything. `sent` is the term of the entry that it
+    /// acknowledges.
     fn broken(&self, message: &Message, sent: Option<Term>) -> Option<String> {
         let (from, index) = (message.from, Index(message.index));
         let lacks = || {
@@ -207,8 +208,8 @@ mod tests {
         Message { msg_type: kind, from, to, term, ..Message::default() }
     }
 
-    /// What is said of a message that member 2 sends in term 3, when its disk has voted for 2 and holds an entry of each of the terms 1
-    /// and 2, of which the leader of term 3 has sent another at the index 2.
+    /// Whether a message from member 2 in term 3 is a violation. Its disk has a vote for 2, and entries of terms 1 and
+    /// 2; the leader of term 3 has sent a different entry at index 2.
     fn said_of(sent: impl Fn(&mut Message), kind: MessageType) -> bool {
         let disk = SimDisk::new("disk".into());
         let mut log = log::Log::open(&*disk.boot()).unwrap();

@@ -1,5 +1,6 @@
-//! Oracle 11: membership is equal at equal index, changes so that old and new majorities meet, and what a leader counts as
-//! committed is durable on a majority of its configuration (Raft paper, §6; dissertation, §4.1).
+//! Oracle 11: members agree on the membership at each index, the quorums of successive configurations overlap, and an
+//! entry that a leader counts as committed is durable on a quorum of its configuration (Raft paper, §6; dissertation,
+//! §4.1).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use crate::proto::v1::{self, MemberRole};
 use crate::raft::codec;
 use crate::raft::core::{Role, Status};
 
-/// Entries before its promotion that a new voter may lack. One more stands for the promotion itself.
+/// How many entries a learner may lag behind when it is promoted, plus one for the promotion itself.
 const LACKS_MAX: u64 = 101;
 
 /// Configurations by index, and how far a majority was seen to hold the log.
@@ -22,24 +23,24 @@ const LACKS_MAX: u64 = 101;
 pub struct Membership {
     configurations: BTreeMap<Index, (NodeId, ConfState)>,
     rows: BTreeMap<u64, v1::Member>,
-    /// By term.
+    /// The highest commit index checked in each term.
     counted: BTreeMap<Term, Index>,
-    /// Changes of members that were sent, and that nobody has applied.
+    /// Membership changes that were sent, but that no member has applied.
     sent: BTreeSet<Index>,
-    /// Who said that an entry is committed when its own disk did not know it.
+    /// Membership changes that a leader announced as committed before that commit index was durable on its disk.
     said: BTreeSet<(Index, NodeId)>,
-    /// Commits whose majority was counted on the disks.
+    /// The number of commits whose quorum was verified on the disks.
     pub checked: u64,
 }
 
 impl Membership {
-    /// Who keeps the state, as of the last entry that any member has applied, in the order of their ids.
+    /// The sorted ids of voters and learners, as of the last entry that any member has applied.
     pub fn servers(&self) -> Vec<u64> {
         let is_server = |row: &&v1::Member| matches!(row.role(), MemberRole::Learner | MemberRole::Voter);
         self.rows.values().filter(is_server).map(|row| row.id).collect()
     }
 
-    /// Notes the configuration that begins with an entry, and what was said of that entry before a member applied it.
+    /// Records the configuration that an entry introduces, and reports premature announcements of its commit.
     fn note(&mut self, member: NodeId, entry: &Entry, violations: &Violations) {
         let later = self.said.split_off(&(entry.index.next(), NodeId(0)));
         let said = std::mem::replace(&mut self.said, later);
@@ -74,8 +75,8 @@ impl Membership {
         }
     }
 
-    /// An entry may give members a vote. None gets one that has acknowledged nothing, or not almost all: else a majority could be
-    /// counted on that is none (Raft dissertation, §4.2.1).
+    /// Checks that each promoted learner has a non-empty and almost complete log. Otherwise the cluster could depend on
+    /// a quorum that is not available (Raft dissertation, §4.2.1).
     fn check_promotion(&self, entry: &Entry, disks: &mut dyn Disks, violations: &Violations) {
         let Body::Members { conf_state, .. } = &entry.body else { return };
         let before = self.configurations.range(..entry.index).next_back();
@@ -94,8 +95,8 @@ impl Membership {
         }
     }
 
-    /// A member applies an entry. A change of members that only memory knows to be committed is taken back by a crash, when those it
-    /// has removed have gone for good.
+    /// Checks that a membership change's commit index is durable before the change is applied. Otherwise a crash could
+    /// revert the change after the removed members have left for good.
     pub fn check_durable(member: NodeId, entry: &Entry, disks: &mut dyn Disks, violations: &Violations) {
         if matches!(entry.body, Body::Members { .. })
             && let Some(commit) = disks.commit(member, entry.index).filter(|commit| *commit < entry.index)
@@ -106,13 +107,13 @@ impl Membership {
         }
     }
 
-    /// A row changes. One that was decided on rows that have changed since takes that change back.
+    /// Checks a change of a member's row. A change that was based on stale rows would revert an intervening one.
     fn on_row(&mut self, at: Index, row: v1::Member, violations: &Violations) {
         if let Some(before) = self.rows.get(&row.id) {
             let mut changes = vec![before.uuid != row.uuid, before.address != row.address, before.role != row.role];
             changes.retain(|changed| *changed);
             let returns = before.role() == MemberRole::Removed && row.role() != MemberRole::Removed;
-            // Who was expected comes with a uuid of its own, once.
+            // A row with a reserved id changes its uuid once, when the member joins.
             let arrives = (before.role(), row.role()) == (MemberRole::Expected, MemberRole::Learner);
             let one = changes.len() <= 1 && before.uuid == row.uuid;
             if arrives && before.standby && !row.standby {
@@ -133,11 +134,12 @@ impl Membership {
 }
 
 impl Oracle for Membership {
-    /// What a leader says to be committed others apply, and whom a change removes goes for good: a leader that has the change and
-    /// forgot that it is committed could not do without.
+    /// Tracks when leaders announce membership changes as committed. Followers then apply them, and removed members
+    /// leave for good. A leader that kept the entry but lost the commit index would still need those members for a
+    /// quorum.
     fn on_message(&mut self, message: &Message, disks: &mut dyn Disks, _: &Violations) {
         let from = NodeId(message.from);
-        // What its disk does not have others must: a majority without it.
+        // If the leader's disk lacks the entry, a quorum without the leader must have it.
         let mut knows = |index: Index| {
             disks.commit(from, index).is_some_and(|commit| commit >= index)
                 || disks.last(from, index).is_some_and(|last| last < index)
@@ -170,11 +172,11 @@ impl Oracle for Membership {
         let of_both = |state: &ConfState| {
             majority(&state.voters) && (state.voters_outgoing.is_empty() || majority(&state.voters_outgoing))
         };
-        // What made a change of members committed was counted before that took effect.
+        // A membership change is committed by a quorum of the previous configuration.
         let states = self.configurations.range(..=status.applied.max(commit)).rev().map(|(_, (_, state))| state);
         let (newest, voters) = (states.clone().next(), status.voters.iter().map(|id| id.0).collect::<Vec<_>>());
         if status.joint && newest.is_none_or(|state| state.voters_outgoing.is_empty()) {
-            return; // the one in force is not known: nobody has applied it yet
+            return; // no member has applied the joint configuration yet
         }
         self.checked += 1;
         let is_held = !status.joint && majority(&voters) || states.take(2).any(of_both);
@@ -188,7 +190,7 @@ impl Oracle for Membership {
     }
 }
 
-/// Workers that keep no state are in no configuration.
+/// Checks that worker-only nodes are in no Raft configuration.
 pub fn check_workers(workers: &[NodeId], statuses: &BTreeMap<NodeId, Status>, violations: &Violations) {
     for status in statuses.values() {
         let counted = status.voters.iter().chain(&status.learners).find(|id| workers.contains(id));
@@ -199,8 +201,8 @@ pub fn check_workers(workers: &[NodeId], statuses: &BTreeMap<NodeId, Status>, vi
     }
 }
 
-/// Whether every majority of one configuration has a member in common with every majority of the next: by a joint one, or
-/// because at most one voter came or went.
+/// Whether all quorums of two successive configurations overlap: through joint consensus, or because at most one voter
+/// changed.
 fn meets(before: &ConfState, after: &ConfState) -> bool {
     let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<u64>>();
     let (old, new) = (set(&before.voters), set(&after.voters));
@@ -254,7 +256,7 @@ mod tests {
             membership.on_status((status.id, Incarnation(1)), status, &mut HeldBy(holders), &violations);
             violations.all().is_empty()
         };
-        // Whoever takes part only in what was before, or in what is to be, is no majority of both.
+        // A joint configuration needs a quorum of both the old and the new voters.
         let both = |commit| leader(2, commit, &[4, 5], true);
         assert!(!holds(&both(10), &[4, 5, 1]));
         assert!(holds(&both(11), &[4, 5, 1, 2]));

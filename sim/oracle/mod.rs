@@ -1,11 +1,12 @@
-//! What must be true, one property a file, each with its source.
+//! The properties that must hold: one per file, each with its source.
 //!
-//! An oracle implements [`Oracle`] and has a line in [`Oracles::all`]. It sees what leaves a host, what a member says that it applied,
-//! what is durable on a disk, and, at the end, what clients noted. It shares no code with what it checks, but for reading formats.
+//! An oracle implements [`Oracle`] and has a line in [`Oracles::all`]. It sees outgoing messages, applied entries,
+//! durable disk contents and, at the end, the clients' records. It shares no code with what it checks, except for
+//! decoding formats.
 //!
-//! Some properties are checked where only one place can see them, and have no line in the list: [`attempts`] is told by the simulated
-//! processes, [`answered`] by a client, [`fail_stops`] and [`budget`] by the cluster, [`outcomes`],
-//! [`jobs`], [`objects`], `placement`, `problems`, [`services`], `teams` and [`workflows`] by their loads.
+//! Some properties are visible to only one component, and are not in that list: [`attempts`] is called by the simulated
+//! processes, [`answered`] by a client, [`fail_stops`] and [`budget`] by the cluster, [`outcomes`], [`jobs`],
+//! [`objects`], `placement`, `problems`, [`services`], `teams` and [`workflows`] by their loads.
 
 pub mod actors;
 pub mod answered;
@@ -67,10 +68,10 @@ use crate::sim::load::Loads;
 use crate::sim::plan::Plan;
 use crate::sim::record::history::{Interval, Record};
 
-/// A property that must hold. An oracle implements the methods for what it looks at, and adds what it finds to the violations.
-#[allow(unused_variables)] // by default it looks at nothing
+/// A property that must hold. An oracle implements the hooks that it needs, and reports to `violations`.
+#[allow(unused_variables)] // the default hooks do nothing
 pub trait Oracle: Any + Send {
-    /// What it is called where time is measured.
+    /// The oracle's name in CPU time measurements.
     fn name(&self) -> &'static str {
         std::any::type_name::<Self>()
     }
@@ -81,13 +82,13 @@ pub trait Oracle: Any + Send {
     /// A member has applied an entry. Most oracles count only the first that does.
     fn on_applied(&mut self, applied: &Applied<'_>, disks: &mut dyn Disks, violations: &Violations) {}
 
-    /// A member has gone over to the state of a snapshot.
+    /// A member has installed a snapshot.
     fn on_installed(&mut self, member: NodeId, index: Index, digest: u64, violations: &Violations) {}
 
     /// A leader answers reads under the lease that it has in a term.
     fn on_lease(&mut self, leader: NodeId, term: Term, violations: &Violations) {}
 
-    /// A member says where it is.
+    /// A member reports its Raft status.
     fn on_status(
         &mut self,
         life: (NodeId, Incarnation),
@@ -103,7 +104,7 @@ pub trait Oracle: Any + Send {
     /// The run has ended.
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {}
 
-    /// The run has ended and all hosts are off: this is one whose member keeps the state.
+    /// Called for each server's host, after the run has ended and all hosts are off.
     fn on_disk(&self, host: &Host, evidence: &Evidence<'_>, violations: &Violations) {}
 }
 
@@ -113,48 +114,50 @@ pub struct Applied<'a> {
     pub member: NodeId,
     /// The entry.
     pub entry: &'a Entry,
-    /// The answers to it, and the digest of the state after it.
+    /// The entry's replies, and the state's digest after it.
     pub outcome: &'a Outcome,
-    /// When, in the time of the run.
+    /// When it was applied, in simulation time.
     pub at: Duration,
-    /// The members that keep the state, as of the entry before, in the order of their ids.
+    /// The sorted ids of voters and learners, as of the previous entry.
     pub servers: &'a [u64],
 }
 
-/// What the disks of members hold of the log: what a restart would find there.
+/// The members' durable logs, as a restart would find them.
 pub trait Disks {
-    /// What a message promises beyond what the disk of its sender holds, in words.
+    /// Describes what a message promises that is not durable on its sender's disk, if anything.
     fn broken(&mut self, message: &Message) -> Option<String>;
 
-    /// Up to where a member's disk knows the log to be committed, or `enough` of that; `None` where that does not count.
+    /// A member's durable commit index, possibly stale if it is at least `enough`; `None` if the disk cannot be
+    /// checked.
     fn commit(&mut self, member: NodeId, enough: Index) -> Option<Index>;
 
-    /// Where a member's log ends on its disk, or `enough` of that; `None` where that does not count.
+    /// A member's last durable log index, possibly stale if it is at least `enough`; `None` if the disk cannot be
+    /// checked.
     fn last(&mut self, member: NodeId, enough: Index) -> Option<Index>;
 
-    /// Whether a member's disk has the log up to what this leader says to be committed.
+    /// Whether a member's disk has the log up to this leader's commit index.
     fn holds(&mut self, member: NodeId, leader: &Status) -> bool;
 }
 
-/// What there is to judge when the load, or the run, has ended.
+/// The data that oracles check when the load or the run has ended.
 pub struct Evidence<'a> {
-    /// What the run was to do.
+    /// The run's plan.
     pub plan: &'a Plan,
-    /// What clients did with keys, and saw.
+    /// The history of key operations.
     pub records: &'a [Record],
-    /// The loads, with what else their clients noted.
+    /// The loads, with their clients' other records.
     pub loads: &'a Loads,
-    /// The oracles, with what they learned while the run went on.
+    /// The oracles, with the state that they collected during the run.
     pub oracles: &'a Oracles,
     /// When disks were full.
     pub full_disks: &'a [Interval],
 }
 
-/// The oracles of a run, in the order in which they look.
+/// The oracles of a run, in the order in which they are called.
 pub struct Oracles(Vec<Box<dyn Oracle>>);
 
 impl Oracles {
-    /// All there are.
+    /// Creates all oracles.
     pub fn all() -> Self {
         let mut all = Self::of_consensus();
         all.0.extend([
@@ -179,7 +182,7 @@ impl Oracles {
         all
     }
 
-    /// Those that need nothing but the consensus core.
+    /// Creates the oracles that need only the consensus core.
     pub fn of_consensus() -> Self {
         Self(vec![
             Box::<promise::Promises>::default(),
@@ -191,7 +194,7 @@ impl Oracles {
         ])
     }
 
-    /// One of them.
+    /// The oracle of type `T`.
     ///
     /// # Panics
     /// It is not in the list.
@@ -200,7 +203,7 @@ impl Oracles {
         all.find_map(|oracle| oracle.downcast_ref()).expect("the oracle is in the list")
     }
 
-    /// One of them, to tell it something that only it is to know.
+    /// The oracle of type `T`, for passing it input that has no hook.
     ///
     /// # Panics
     /// It is not in the list.
@@ -209,12 +212,12 @@ impl Oracles {
         all.find_map(|oracle| oracle.downcast_mut()).expect("the oracle is in the list")
     }
 
-    /// Each of them.
+    /// Iterates over the oracles.
     pub fn each(&self) -> impl Iterator<Item = &dyn Oracle> {
         self.0.iter().map(|oracle| &**oracle)
     }
 
-    /// Each of them, to tell it what happens.
+    /// Iterates over the oracles mutably, to deliver events.
     pub fn each_mut(&mut self) -> impl Iterator<Item = &mut Box<dyn Oracle>> {
         self.0.iter_mut()
     }
@@ -223,7 +226,7 @@ impl Oracles {
 /// A property that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
+    /// The property's name.
     pub oracle: &'static str,
     /// What was seen.
     pub what: String,
@@ -240,18 +243,18 @@ impl fmt::Display for Violation {
 pub struct Violations(Mutex<Vec<Violation>>);
 
 impl Violations {
-    /// Adds one.
+    /// Records a violation.
     pub fn add(&self, oracle: &'static str, what: String) {
         self.0.lock().unwrap().push(Violation { oracle, what });
     }
 
-    /// All of them.
+    /// The violations so far.
     pub fn all(&self) -> Vec<Violation> {
         self.0.lock().unwrap().clone()
     }
 }
 
-/// For tests: disks of which only these members' hold anything.
+/// Test disks on which only the listed members hold the log.
 #[cfg(test)]
 pub(crate) struct HeldBy<'a>(pub(crate) &'a [u64]);
 

@@ -1,5 +1,5 @@
-//! Oracle 7: a member's term never goes back, over all its lives; commit and applied never go back within one
-//! (Raft paper, figure 2: what is persistent and what is volatile).
+//! Oracle 7: a member's term never decreases, even across restarts. Its commit and applied indexes never decrease
+//! within one incarnation (Raft paper, figure 2: persistent and volatile state).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{Disks, Oracle, Violations};
 use crate::ids::{Incarnation, Index, NodeId, Term};
 use crate::raft::core::Status;
 
-/// The highest that was seen of each member.
+/// The highest term and indexes seen for each member.
 #[derive(Default)]
 pub struct Monotonic {
     terms: BTreeMap<NodeId, Term>,
@@ -17,8 +17,8 @@ pub struct Monotonic {
 }
 
 impl Oracle for Monotonic {
-    /// A message of a term left a member: it can never be in an earlier one again. (Who asks whether it could win a vote is not in that
-    /// term yet.)
+    /// A member that has sent a message in a term must never return to an earlier one. Pre-vote messages are exempt:
+    /// they carry a term that the sender has not entered.
     fn on_message(&mut self, message: &Message, _: &mut dyn Disks, _: &Violations) {
         use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse};
         if !matches!(message.get_msg_type(), MsgRequestPreVote | MsgRequestPreVoteResponse) {

@@ -1,5 +1,5 @@
-//! Oracle 9: after healing every admitted task ends, once, as its program ends, and its output can be had (promised in
-//! docs/tasks.md; exactly once per submission as in oracle 6).
+//! Oracle 9: after healing, every admitted task ends exactly once with its program's outcome, and its output is
+//! available (promised in docs/tasks.md; exactly once per submission as in oracle 6).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,17 +21,17 @@ use crate::sim::load::tasks::{Heard, MARK, Submission, Submissions};
 use crate::state::task;
 use crate::time::ClusterTime;
 
-/// How long it may take until a worker that nothing hinders knows that a task is to be stopped.
+/// How long a stop request may take to reach the worker, in a run without faults.
 const STOP_MAX: Duration = Duration::from_secs(2);
 
-/// How long all programs of the submissions run one after another, as on a worker with room for one, and with every retry.
+/// The total run time of all submitted programs with all retries, as on a worker that runs one at a time.
 pub fn work(submissions: &Submissions) -> Duration {
     let submissions = submissions.all();
     let of_one = |Submission { spec, .. }: &Submission| program(&spec.command).map(|it| it.runs * (spec.retries + 1));
     submissions.values().filter_map(of_one).sum()
 }
 
-/// Every task there is, once none is live any more; what is live still if that takes too long.
+/// Waits until all tasks have ended, and returns them. After `patience`, the error describes a task that is still live.
 pub(crate) async fn all_ended(client: &Client, patience: Duration) -> Result<Vec<Task>, String> {
     let mut last = String::from("nobody answered");
     let time = TimeHandle::current();
@@ -39,7 +39,8 @@ pub(crate) async fn all_ended(client: &Client, patience: Duration) -> Result<Vec
     while time.now_instant() < deadline {
         match all(client).await {
             Ok(mut tasks) => {
-                // An instance of a service may stay for long where nobody hears from its worker, and goes with its job.
+                // Service instances are exempt: one may linger while its worker is unreachable, and is removed with its
+                // job.
                 tasks.retain(|task| task.instance.is_none());
                 match tasks.iter().find(|task| !task::is_ended(task)) {
                     None => return Ok(tasks),
@@ -53,7 +54,7 @@ pub(crate) async fn all_ended(client: &Client, patience: Duration) -> Result<Vec
     Err(last)
 }
 
-/// Every task there is.
+/// Lists all tasks.
 ///
 /// # Errors
 /// See [`ClientError`].
@@ -72,9 +73,9 @@ fn mark(task: &Task) -> Option<u64> {
     task.spec.as_ref()?.env.iter().find(|var| var.name == MARK)?.value.parse().ok()
 }
 
-/// What was taken exists once and ended as its program ends; what was not taken does not exist; what is unknown
-/// exists at most once. Where nothing disturbed the run, no attempt was lost, and what was stopped ended. What was lost again has waited
-/// if that was after `spaced_since`.
+/// Checks tasks against submissions. An accepted submission has one task, which ended with its program's outcome; a
+/// rejected one has none; one of unknown outcome has at most one. In a run without faults, no attempt is lost and
+/// stopped tasks end promptly. After `spaced_since`, repeated losses are retried with backoff.
 pub fn check(
     submissions: &Submissions,
     tasks: &[Task],
@@ -106,7 +107,7 @@ pub fn check(
         }
         let is_spaced =
             |attempt: &Attempt| was_lost(attempt) && spaced_since.is_some_and(|since| attempt.ended_ms > since.0);
-        // The first is made good at once.
+        // The first loss is retried without backoff.
         if let Some(token) = too_early(task, is_spaced, task.losses.saturating_sub(1)) {
             let what = format!("attempt {token} came before the pause after one that was lost again: {task:?}");
             violations.add("what was lost again is tried after a pause", what);
@@ -139,7 +140,8 @@ pub fn check(
     }
 }
 
-/// A worker ends what it no longer has, and then nobody asks it how that ended. (A power cut ends without a signal.)
+/// Whether a worker reported killing an attempt that was no longer assigned to it; such an exit must not be recorded.
+/// (A power cut ends an attempt without a signal.)
 fn was_stopped_as_lost(attempt: &Attempt) -> bool {
     attempt.exit.as_ref().is_some_and(|exit| exit.reason() == Reason::Lost && exit.signal.is_some())
 }
@@ -165,11 +167,11 @@ fn was_lost(attempt: &Attempt) -> bool {
     attempt.exit.as_ref().is_some_and(|exit| of(exit.reason()))
 }
 
-/// An attempt that was given to a worker before the pause after the one before, which had ended `badly`, was over: twice as long after
-/// each of so many.
+/// Finds an attempt that was assigned before the backoff was over that follows a predecessor which ended `badly`. The
+/// backoff doubles with each of the `times` bad ends.
 fn too_early(task: &Task, badly: impl Fn(&Attempt) -> bool, mut times: u32) -> Option<u64> {
     for (back, pair) in task.attempts.windows(2).rev().enumerate() {
-        // What ended by itself when it was to be stopped is not counted; no other comes after it.
+        // An attempt that exited by itself while it was being stopped does not count, and has no successor.
         let is_counted = badly(&pair[1]) && (back > 0 || task.not_before_ms > pair[1].ended_ms);
         times = times.saturating_sub(u32::from(is_counted));
         let pause = RETRY_PAUSE_MIN.saturating_mul(1 << times.saturating_sub(1).min(16)).min(RETRY_PAUSE_MAX);
@@ -198,8 +200,8 @@ fn wrong_end(submission: &Submission, task: &Task, ledger: &Ledger) -> Option<&'
     }
 }
 
-/// The output of the last attempt of every task can be had from any member, if its worker, and what it kept, is not gone: soon, for
-/// a member may have to catch up first.
+/// Checks that any member serves the output of each task's last attempt, unless the worker or its files are gone.
+/// Retries for a while, because a member may have to catch up first.
 pub(crate) async fn check_output(
     client: &Client,
     tasks: &[Task],
@@ -212,7 +214,7 @@ pub(crate) async fn check_output(
         let Some(attempt) = task.attempts.last() else { continue };
         let reason = attempt.exit.as_ref().map(crate::proto::v1::Exit::reason);
         let ran = attempt.started_ms > 0 && reason != Some(Reason::Lost);
-        // Only of the last of a worker's attempts the output is kept.
+        // A worker keeps the output of its most recent attempts only.
         let later = ledger.began_after(Token(attempt.token));
         if gone.contains(&NodeId(attempt.worker)) || !ran || later >= OUTPUTS_KEPT {
             continue;

@@ -1,8 +1,8 @@
 //! Oracle 3: at the instant a message leaves, what it promises is already on the sender's disk (Raft paper, figure 2:
 //! "updated on stable storage before responding to RPCs").
 //!
-//! A term is promised by any message sent in it, a vote by its grant and by asking for others, entries by their acknowledgement: those
-//! that the leader of the term sent, and no others of the same length. Pre-votes promise nothing.
+//! Any message promises its term. A vote request or a granted vote promises that vote. An acknowledgement promises the
+//! entries that the term's leader sent, not just a log of the same length. Pre-votes promise nothing.
 
 use std::fmt;
 
@@ -33,7 +33,7 @@ impl Oracle for Promises {
     }
 }
 
-/// What a disk has promised.
+/// The durable Raft state on a disk: the hard state and the last log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Promised {
     pub(super) hard_state: HardState,
@@ -54,14 +54,14 @@ impl Promised {
         Ok(Self::new(hard_state, last))
     }
 
-    /// A log that has this hard state and ends there.
+    /// The state of a log with this hard state and last entry.
     pub fn new(hard_state: HardState, last: (Index, Term)) -> Self {
         Self { hard_state, last }
     }
 
-    /// Whether this takes nothing back of what was promised before. In a later term its leader may have replaced entries, and
-    /// in the same one those that are older than it, by some that may be older, too; but what remains of the entries of a term
-    /// when their end is gone are no others. What was known to be committed stays so.
+    /// Whether this state keeps every promise of `before`. In a later term, the leader may have replaced entries. In
+    /// the same term it may have replaced those of older terms, possibly by other old ones; but a shorter log that ends
+    /// in the same term has lost entries. The commit index never decreases.
     pub fn keeps(&self, before: &Self) -> bool {
         let (now, then) = (&self.hard_state, &before.hard_state);
         let replaced = self.last.1 != before.last.1 && before.last.1.0 < now.term;
@@ -70,22 +70,22 @@ impl Promised {
         (now.term > then.term || same_term) && now.commit >= then.commit
     }
 
-    /// Whom it voted for last, in the last term that it knows; 0 for nobody.
+    /// The vote in the current term; 0 for none.
     pub fn vote(&self) -> u64 {
         self.hard_state.vote
     }
 
-    /// Up to where the log is known to be committed.
+    /// The commit index.
     pub fn commit(&self) -> Index {
         Index(self.hard_state.commit)
     }
 
-    /// Where the log ends.
+    /// The last log index.
     pub fn last(&self) -> Index {
         self.last.0
     }
 
-    /// How a message promises more than this.
+    /// Describes what a message promises beyond this state, if anything.
     pub fn broken(&self, message: &Message) -> Option<String> {
         let (state, last) = (&self.hard_state, self.last.0);
         let (from, kind) = (message.from, message.get_msg_type());
@@ -103,8 +103,8 @@ impl Promised {
             let (term, vote) = (message.term, state.vote);
             return Some(format!("member {from} voted for {candidate} in term {term}, its disk says {vote}"));
         }
-        // Once the disk knows a later term, that term's leader may have replaced what was acknowledged; one sync can
-        // make both durable, and then the acknowledgement leaves after what it speaks of has come and gone.
+        // If the disk has a later term, that term's leader may have replaced the acknowledged entries. One sync can
+        // cover both writes, so the acknowledgement may be sent after its entries were overwritten.
         let beyond = accepts(message) && state.term == message.term && last.0 < message.index;
         beyond.then(|| format!("member {from} acknowledged index {}, its disk ends at {last}", message.index))
     }

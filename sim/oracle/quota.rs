@@ -1,4 +1,4 @@
-//! Oracle 19: keys and their history take no more than they may, and while an alarm says that they do nothing is added to them
+//! Oracle 19: keys and their history stay within the quota, and no put succeeds while the `NOSPACE` alarm is active
 //! (etcd's documentation, "Space quota").
 
 use super::{Evidence, Oracle, Violations};
@@ -7,13 +7,13 @@ use crate::sim::plan::ACTOR_KEY_BYTES;
 use crate::sim::record::history::{Interval, Op, Record, Seen};
 
 const ORACLE: &str = "keys take what they may";
-/// Bytes of a client's row, at most. What was under way at once may add so many beyond what keys may take, and a removal may at any
-/// time.
+/// The maximum size of a client's row, in bytes. Each write in flight may exceed the quota by this much, as may any
+/// deletion.
 const ROW_BYTES: u64 = 64;
-/// Bytes of all rows that one who holds leases may leave when they end.
+/// The total size of the rows that one holder's leases may leave when they end, in bytes.
 const HOLDER_BYTES: u64 = 12_000;
 
-/// Looks at what clients were refused for want of space, and what they were not.
+/// Checks which requests were rejected for lack of space.
 pub struct Quota;
 
 impl Oracle for Quota {
@@ -23,8 +23,8 @@ impl Oracle for Quota {
     }
 }
 
-/// Checks what clients saw: nobody was refused for want of space where there is no bound, unless it was while disks were `full`, and
-/// nothing was added while an alarm was `raised` for certain.
+/// Checks that a put is rejected for lack of space only under a quota or while disks were `full`, and that no put
+/// succeeds while an alarm was certainly `raised`.
 fn check(records: &[Record], raised: &[Interval], full: &[Interval], quota: Option<u64>, violations: &Violations) {
     for record in records {
         let within = |(from, to): &Interval| *from <= record.from && record.to <= *to;
@@ -39,10 +39,11 @@ fn check(records: &[Record], raised: &[Interval], full: &[Interval], quota: Opti
     }
 }
 
-/// How many bytes keys and their history may take at the end of a run; any number where there is no quota.
+/// The maximum size of keys and their history at the end of a run, in bytes; `None` without a quota.
 pub fn most(evidence: &Evidence<'_>) -> Option<u64> {
     let (records, holders) = (evidence.records, evidence.plan.lease_holders);
-    // What takes no space away at once, and what may be done long after it was asked for. Lease holders' keys and locks are few.
+    // Deletions free no space at once, and requests of unknown outcome may be applied much later. Lease holders have
+    // few keys and locks.
     let is_extra = |seen| matches!(seen, Seen::Deleted(true) | Seen::Unknown);
     let extra = records.iter().filter(|record| is_extra(record.seen)).count();
     let mut clients: Vec<u64> = records.iter().map(|record| record.client).collect();

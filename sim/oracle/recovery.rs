@@ -8,10 +8,10 @@ use crate::sim::plan::fault::Place;
 
 /// How long a healed cluster, or a new one, may take for anything it must do.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(60);
-/// How long all tasks together may take to end once nothing hinders them, beyond what their programs run.
+/// How long all tasks together may take to end after healing, beyond their programs' run time.
 pub const TASKS_MAX: Duration = Duration::from_secs(600);
 
-/// As few of the voters as make a majority of `count`; `None` if there are not so many.
+/// Draws a minimal quorum of a cluster of `count` voters from `voters`; `None` if there are too few.
 pub fn core(mut voters: Vec<Place>, count: usize, rng: &mut RngStream) -> Option<Vec<Place>> {
     let quorum = count / 2 + 1;
     while voters.len() > quorum {

@@ -1,9 +1,10 @@
-//! Oracle 16: revisions tell one story over all keys. What etcd promises of them (its documentation, "KV API guarantees"): each
-//! change has a revision of its own, a transaction one for all it changes; they never go back; an answer shows the store
-//! exactly as of the revision that it names; and what was compacted cannot be read, nor anything else be refused as compacted.
+//! Oracle 16: revisions are consistent across all keys, as etcd guarantees (its documentation, "KV API guarantees").
+//! Each change has its own revision, and a transaction has one for all its changes. Revisions never decrease. A reply
+//! shows the store exactly as of its revision. A read is rejected as compacted if and only if its revision is
+//! compacted.
 //!
-//! Linearizability is checked key by key. This sees what several keys, and past revisions, add to that, without a search: what
-//! clients were told of changes is a list in the order of revisions, and every read must agree with it.
+//! Linearizability is checked key by key. This oracle adds multi-key operations and historical reads, without a search:
+//! it orders the changes that clients saw by revision, and every read must agree with that list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::sim::record::history::{Op, Record, Seen};
 
 const ORACLE: &str = "revisions tell one story";
 
-/// Looks at what clients saw of revisions.
+/// Checks the revisions that clients saw.
 pub struct Revisions;
 
 impl Oracle for Revisions {
@@ -23,7 +24,7 @@ impl Oracle for Revisions {
     }
 }
 
-/// Checks a whole history. What was compacted by nobody who stands in it is given with its time.
+/// Checks a whole history. `by_itself` lists the automatic compactions, with their times.
 fn check(records: &[Record], by_itself: &[(u64, Duration)], violations: &Violations) {
     let changes = changes(records, violations);
     for record in records {
@@ -35,8 +36,7 @@ fn check(records: &[Record], by_itself: &[(u64, Duration)], violations: &Violati
     compacted(records, by_itself, violations);
 }
 
-/// What is known of a key: at which revisions it was set, and to what, or removed; and whether there may be removals that nobody
-/// was told of.
+/// A key's known puts and deletions by revision, and whether there may be unacknowledged deletions.
 #[derive(Default)]
 struct Changes {
     known: BTreeMap<u64, Option<u64>>,
@@ -67,7 +67,7 @@ fn changes(records: &[Record], violations: &Violations) -> BTreeMap<u64, Changes
             }
         }
     }
-    // Whoever saw one key of a transaction tells of the others, too, though nobody was told that it was carried out.
+    // Reading one key of a transaction proves its writes to the other keys, even if it was never acknowledged.
     let mut together: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     for record in records {
         if let Op::Put { value, .. } = record.op {
@@ -87,7 +87,7 @@ fn changes(records: &[Record], violations: &Violations) -> BTreeMap<u64, Changes
     keys
 }
 
-/// What a read says that is not so.
+/// Describes how a read contradicts the known changes, if it does.
 fn contradiction(record: &Record, changes: &BTreeMap<u64, Changes>) -> Option<String> {
     let (Op::Get | Op::GetAt { .. }, Seen::Got(found)) = (record.op, record.seen) else { return None };
     let shown = if let Op::GetAt { revision } = record.op { revision } else { record.at };
@@ -105,7 +105,8 @@ fn contradiction(record: &Record, changes: &BTreeMap<u64, Changes>) -> Option<St
     }
 }
 
-/// An answer names no revision before one that was named before it was asked for; and what changed something, a later one.
+/// Checks that a reply's revision is at least that of every reply received before its request, and greater if it
+/// changed a key.
 fn goes_on(records: &[Record], violations: &Violations) {
     let answered = || records.iter().filter(|record| record.at > 0 && record.is_of_now());
     let mut ends: Vec<(Duration, u64)> = answered().map(|record| (record.to, record.at)).collect();
@@ -123,7 +124,7 @@ fn goes_on(records: &[Record], violations: &Violations) {
     }
 }
 
-/// Who is refused as too late is so, and who is not, is not.
+/// Checks that a request is rejected as compacted if and only if its revision was compacted.
 fn compacted(records: &[Record], by_itself: &[(u64, Duration)], violations: &Violations) {
     let compactions: Vec<(u64, &Record)> = records
         .iter()

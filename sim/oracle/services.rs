@@ -18,7 +18,7 @@ const STALE: &str = "no published address is stale for long";
 
 /// An instance that has ended is no longer published after this.
 pub const STALE_MAX: Duration = Duration::from_secs(15);
-/// One that hangs first has to fail three checks.
+/// The limit for a hung instance, which must first fail three health checks.
 const HUNG_MAX: Duration = Duration::from_secs(23);
 
 /// The host and the port that a published value names.
@@ -33,25 +33,25 @@ pub(crate) fn call(row: &KeyValue, ledger: &Ledger) -> Option<Answer> {
     ledger.served().call(address(row)?)
 }
 
-/// What was published when the client looked.
+/// Tracks the published addresses across the client's polls.
 #[derive(Default)]
 pub struct Addresses {
     /// Since when an address has not answered, and since when nothing has listened there, by its key and revision.
     dead: BTreeMap<(Vec<u8>, i64), [Option<Duration>; 2]>,
-    /// When the cluster last decided something for this client.
+    /// When the cluster last applied a command of this client.
     answered: Duration,
     /// The bound counts from the end of an outage.
     patient_until: Duration,
 }
 
 impl Addresses {
-    /// Calls all that is published, if the cluster can say what that is, and could change it.
+    /// Calls all published addresses, provided that the cluster serves both reads and writes.
     pub async fn look(&mut self, client: &Client, ledger: &Ledger, violations: &Violations) {
         // A follower may answer reads while no leader applies anything. For workers that is an outage, too.
         let decides = matches!(client.stop_job("absent", false).await, Err(ClientError::Rejected(_)));
         let Some(found) = client.list("/services/").await.ok().filter(|_| decides) else { return };
         let now = TimeHandle::current().elapsed();
-        // The leader that answers this client is not always one that workers have, too.
+        // Workers cannot always reach the leader that answers this client.
         if now - self.answered >= OUTAGE_MIN / 2 {
             self.patient_until = now + STALE_MAX;
         }

@@ -1,6 +1,6 @@
-//! Oracle 6, from within: a session that is used lives on for its time, in the time of the cluster (Raft dissertation, §6.3:
-//! servers must agree on when to expire a session, and not do so too early, for then a command may be executed twice); and what is
-//! sent again is answered as it was the first time, or not at all.
+//! Oracle 6, checked on the log: a session lives for its TTL after each use, in cluster time (Raft dissertation, §6.3:
+//! servers must agree on when to expire a session, and an early expiry may execute a command twice). A retried command
+//! gets its first reply, or none.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::proto::v1::{self, command, rejection, reply};
 use crate::state::command::{is_put_off, refused};
 use crate::time::ClusterTime;
 
-/// An answer that is not longer, in bytes, is kept.
+/// Replies of up to this many bytes must be cached.
 const SHORT: usize = 1024 * 1024;
-/// What is longer is told by its hash.
+/// Replies longer than this are compared by hash.
 const SHOWN: usize = 4 * 1024;
 
-/// What a command was answered: how many bytes, and which, or their hash.
+/// A command's reply: its length, and its bytes or their hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Answer {
     len: usize,
@@ -43,13 +43,13 @@ impl Answer {
     }
 }
 
-/// When each session was used last, as the committed entries tell.
+/// Tracks each session's last use from the committed entries.
 #[derive(Default)]
 pub struct Sessions {
     used: BTreeMap<u64, ClusterTime>,
-    /// The one that was opened last.
+    /// The most recently opened session.
     newest: Option<u64>,
-    /// What the commands of sessions were answered.
+    /// The first reply to each command, by session and sequence number.
     answers: BTreeMap<(u64, u64), Answer>,
     now: ClusterTime,
     last: Index,
@@ -84,7 +84,7 @@ impl Sessions {
         self.newest.filter(|session| self.used.contains_key(session))
     }
 
-    /// How long a session has been idle; `None` of one that is not there.
+    /// How long a session has been idle; `None` if it does not exist.
     pub fn idle(&self, session: u64) -> Option<Duration> {
         self.used.get(&session).map(|used| self.now.since(*used))
     }
@@ -92,7 +92,7 @@ impl Sessions {
     fn on_answer(&mut self, whose: (u64, u64), answer: &Bytes, reply: &v1::Reply, violations: &Violations) {
         use rejection::Kind as Refused;
         match (refused(reply), self.answers.get(&whose)) {
-            // It was not looked up, or its user may not see what it gave.
+            // The reply cache was not consulted, or the user may not see the cached reply.
             (Some(Refused::SessionExpired(_) | Refused::Stale(_) | Refused::WindowFull(_) | Refused::Auth(_)), _) => {}
             _ if is_put_off(reply) => {}
             (Some(Refused::AnswerNotKept(bytes)), Some(first)) if first.len as u64 == *bytes && first.len > SHORT => {}
@@ -128,7 +128,7 @@ impl Sessions {
                     violations.add("a session lives its time", what);
                 }
             }
-            // Whoever asks for what cannot be, or not any more, is not counted as using it.
+            // A stale, out-of-window or invalid command does not count as a use of the session.
             Some(Refused::Stale(_) | Refused::WindowFull(_) | Refused::Invalid(_)) => {}
             Some(Refused::Auth(why)) if *why == i32::from(rejection::Auth::TokenInvalid) => {}
             Some(_) | None => {
@@ -149,7 +149,7 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
     use crate::state::command::refusal;
 
-    /// Whether a command may be answered so, and when it is sent again so.
+    /// Whether the oracle accepts the reply `first` to a command, and `again` to its retry.
     fn holds(first: &v1::Reply, again: &v1::Reply) -> bool {
         let (mut sessions, violations) = (Sessions::default(), Violations::default());
         for (index, reply) in [(1, first), (2, again)] {

@@ -1,4 +1,4 @@
-//! Shows the [oracles](super::Oracle) what happens while a run goes on: what members say of themselves, and what they say to each other.
+//! Feeds the [oracles](super::Oracle) with a run's events: the members' own reports, and the messages between them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,7 +21,7 @@ use crate::sim::host::world::Host;
 use crate::sim::record::cost;
 use crate::sim::record::trace::{Note, Trace};
 
-/// What was seen of the members of a run.
+/// Observes the members of a run.
 pub struct Watch {
     trace: Arc<Trace>,
     inner: Mutex<Watched>,
@@ -29,11 +29,11 @@ pub struct Watch {
     pub violations: Violations,
 }
 
-/// What is known so far.
+/// The state collected so far.
 pub struct Watched {
     /// All oracles.
     pub oracles: Oracles,
-    /// What each member said last of itself.
+    /// Each member's last reported status.
     pub statuses: BTreeMap<NodeId, Status>,
     logs: Logs,
 }
@@ -74,69 +74,69 @@ impl Observer for Watch {
 }
 
 impl Watch {
-    /// Oracles that have seen nothing.
+    /// Creates an observer with fresh oracles.
     pub fn new(trace: Arc<Trace>) -> Arc<Self> {
         let watched = Watched { oracles: Oracles::all(), statuses: BTreeMap::new(), logs: Logs::default() };
         Arc::new(Self { trace, inner: Mutex::new(watched), violations: Violations::default() })
     }
 
-    /// What is known so far.
+    /// Locks the collected state.
     pub fn state(&self) -> MutexGuard<'_, Watched> {
         self.inner.lock().unwrap()
     }
 
-    /// Who said last that it leads, in the latest term.
+    /// The member with the highest term among those that last reported being the leader.
     pub fn leader(&self) -> Option<NodeId> {
         let watched = self.state();
         let leading = watched.statuses.iter().filter(|(_, status)| status.role == Role::Leader);
         leading.max_by_key(|(_, status)| status.term).map(|(id, _)| *id)
     }
 
-    /// The voters of whoever has applied most; nothing while they are about to change.
+    /// The voters according to the member with the highest applied index; `None` in a joint configuration.
     pub fn voters(&self) -> Option<Vec<NodeId>> {
         self.of_last(|last| (!last.joint).then(|| last.voters.clone())).flatten()
     }
 
-    /// Whether two configurations are in force at once.
+    /// Whether the configuration is joint.
     pub fn is_joint(&self) -> bool {
         self.of_last(|last| last.joint).unwrap_or(false)
     }
 
-    /// Who votes, and those who are to while they are about to change.
+    /// The voters; in a joint configuration, the incoming ones.
     pub fn voters_to_be(&self) -> Vec<NodeId> {
         self.of_last(|last| last.voters.clone()).unwrap_or_default()
     }
 
-    /// Who votes, as far as some members know.
+    /// The voters according to the selected member with the highest applied index.
     pub fn voters_known_to(&self, some: &dyn Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let state = self.state();
         let known = state.statuses.iter().filter(|(id, _)| some(id)).map(|(_, status)| status);
         known.max_by_key(|status| status.applied).map(|status| status.voters.clone()).unwrap_or_default()
     }
 
-    /// What the member says of itself that has applied most.
+    /// Reads the status of the member with the highest applied index.
     fn of_last<T>(&self, look: impl FnOnce(&Status) -> T) -> Option<T> {
         self.state().statuses.values().max_by_key(|status| status.applied).map(look)
     }
 
-    /// A member's store is at a revision.
+    /// Records a member's current revision.
     pub fn on_revision(&self, revision: u64) {
         self.state().oracles.get_mut::<AutoCompaction>().on_revision(revision, TimeHandle::current().elapsed());
     }
 
-    /// A host is about to boot: its disk must still promise what it was seen to promise.
+    /// Checks before a boot that the host's log has not lost the term, vote or entries last seen on it.
     pub fn on_boot(&self, host: &Host) {
         if let Some(before) = self.state().logs.last_seen(host.id) {
             disks::on_boot(host.id, &before, &Promised::of(&host.disk), &self.violations);
         }
     }
 
-    /// A host's disk was lost, or is not to be trusted any more.
+    /// Stops checking a host's disk, which is lost or cannot be trusted.
     pub fn on_lost(&self, host: &Host) {
         self.state().logs.forget(host.id);
     }
 
-    /// A host has its own disk again: it holds what it held.
+    /// Resumes checking a host's disk, which has its own contents again.
     pub fn on_own(&self, host: &Arc<Host>, id: Option<NodeId>) {
         if let Some(id) = id {
             self.state().logs.own(id, host);

@@ -1,5 +1,6 @@
-//! Oracle 17: a watch tells of every change from its first revision on, once, in the order of revisions, each revision whole
-//! (etcd's documentation, "Watch APIs": ordered, unique, reliable, atomic, resumable), whoever it was told by.
+//! Oracle 17: a watch delivers every change from its start revision on, exactly once, in revision order and without
+//! splitting a revision, whichever members serve it (etcd's documentation, "Watch APIs": ordered, unique, reliable,
+//! atomic, resumable).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,7 @@ use crate::sim::record::history::Record;
 
 const ORACLE: &str = "watches tell everything once";
 
-/// Looks at what watchers were told.
+/// Checks the events that watchers received.
 pub struct Watches;
 
 impl Oracle for Watches {
@@ -19,7 +20,7 @@ impl Oracle for Watches {
     }
 }
 
-/// Checks what watchers were told against each other, and against what clients were told of their own changes.
+/// Checks the watchers' events against each other, and against the clients' history.
 fn check(logs: &[Log], records: &[Record], violations: &Violations) {
     let known = changes(records);
     let mut story: BTreeMap<(u64, u64), Option<u64>> = BTreeMap::new();
@@ -42,7 +43,7 @@ fn check(logs: &[Log], records: &[Record], violations: &Violations) {
     }
 }
 
-/// The changes that clients know to have happened: by revision and key, what the key is then.
+/// The changes that clients have observed: the new value, by revision and key.
 fn changes(records: &[Record]) -> BTreeMap<(u64, u64), Option<u64>> {
     let change = |record: &Record| record.change().map(|(revision, now)| ((revision, record.key), now));
     records.iter().filter_map(change).collect()
@@ -82,7 +83,7 @@ fn check_log(log: &Log, all: &BTreeSet<(u64, u64)>) -> Result<(), String> {
         for Told { revision, key, now, before } in message {
             let known = keys.insert(*key, (*now, *revision));
             let expected = known.map(|(value, at)| value.map(|value| (value, at)));
-            // What was compacted meanwhile is not told.
+            // The previous value is omitted if it has been compacted.
             if expected.is_some_and(|expected| before.is_some() && *before != expected) {
                 return Err(format!(
                     "{before:?} is said to be what {key} was before {revision}, but it was {expected:?}"

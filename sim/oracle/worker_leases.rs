@@ -1,5 +1,6 @@
-//! Oracle 8, from within: a lease that a worker was given or has renewed lasts its time, in the time of the cluster, whatever was
-//! decided on an older one, and who has none, or takes nothing new, is given nothing (Gray & Cheriton, "Leases", 1989).
+//! Oracle 8, checked on the log: a granted or renewed worker lease lasts its full duration in cluster time, regardless
+//! of decisions based on an older lease. A worker that has no lease or is draining gets no tasks (Gray & Cheriton,
+//! "Leases", 1989).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,37 +17,37 @@ use crate::state::command::refused;
 use crate::state::format::BOUNDED;
 use crate::time::ClusterTime;
 
-/// After a renewal a lease is over for the cluster when so much of its time has passed.
+/// The cluster time after a renewal at which the cluster considers the lease expired.
 pub const LEASE_OVER: Duration = WORKER_LEASE.saturating_add(WORKER_LEASE_MARGIN);
 
-/// Which workers there are, and until when they have their leases, as the committed entries tell.
+/// Tracks the workers and their leases from the committed entries.
 #[derive(Default)]
 pub struct WorkerLeases {
     workers: BTreeMap<NodeId, Known>,
     expired: BTreeMap<NodeId, ClusterTime>,
-    /// What was carried out under sessions: what comes again is not.
+    /// The session commands already applied. Their retries have no effect.
     done: BTreeSet<(u64, u64)>,
     now: ClusterTime,
     last: Index,
-    /// In which format the state is, as far as anyone has said.
+    /// The state's format, as last seen in a reply.
     format: u32,
 }
 
-/// What the entries tell of a worker.
+/// A worker's state, derived from the entries.
 #[derive(Default)]
 struct Known {
     renewed: ClusterTime,
     epoch: u64,
-    /// How long it has asked its lease to be for a restart. Such a lease may outlast what `status` says.
+    /// The lease duration that the worker requested for a restart. Such a lease may outlast what `status` says.
     lease_ms: u64,
     status: WorkerStatus,
     drain_wanted: bool,
-    /// What it is called since it began last; 0: nobody has said.
+    /// The id of its latest incarnation; 0 if unknown.
     life: u64,
 }
 
 impl Known {
-    /// Whether it has a lease, as far as anyone has said.
+    /// Whether its last known status implies a lease.
     fn is_there(&self) -> bool {
         matches!(self.status, WorkerStatus::Online | WorkerStatus::Draining)
     }
@@ -126,7 +127,7 @@ impl WorkerLeases {
                 for id in expire.workers.iter().copied().map(NodeId) {
                     self.expired.insert(id, now);
                     let worker = self.workers.entry(id).or_default();
-                    // One that was over too early is noticed when its worker wants to renew it.
+                    // A premature expiry is detected when the worker tries to renew.
                     if now.since(worker.renewed) >= LEASE_OVER {
                         worker.status = WorkerStatus::Offline;
                     }
@@ -146,7 +147,7 @@ impl WorkerLeases {
         }
     }
 
-    /// Whether the worker of an assignment may be given something.
+    /// Whether the assignment's worker is eligible for tasks.
     fn may_have(&self, assignment: &Assignment) -> bool {
         self.workers.get(&NodeId(assignment.worker)).is_some_and(|worker| {
             let is_held = self.now.since(worker.renewed) < WORKER_LEASE;
@@ -154,18 +155,18 @@ impl WorkerLeases {
         })
     }
 
-    /// How long ago a worker renewed its lease; `None` of one that has none.
+    /// How long ago a worker renewed its lease; `None` if it has none.
     pub fn age(&self, worker: NodeId) -> Option<Duration> {
         let worker = self.workers.get(&worker).filter(|worker| worker.is_there())?;
         Some(self.now.since(worker.renewed))
     }
 
-    /// What a worker is called since it began last.
+    /// The id of a worker's latest incarnation.
     pub fn life(&self, worker: NodeId) -> Option<u64> {
         self.workers.get(&worker).map(|worker| worker.life)
     }
 
-    /// When a worker was last to lose its lease.
+    /// When a command last tried to expire a worker's lease.
     pub fn expired(&self, worker: NodeId) -> Option<ClusterTime> {
         self.expired.get(&worker).copied()
     }

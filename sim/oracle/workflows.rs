@@ -51,7 +51,7 @@ struct Seen {
     struck: Vec<String>,
     /// The tokens of all attempts of each step, by its key.
     attempts: BTreeMap<String, Vec<u64>>,
-    /// What came of each operation, by run and number.
+    /// The outcome of each operation, by run and number.
     came: BTreeMap<(String, usize), (Op, Came)>,
     /// The runs whose handlers have begun and not returned, with their latest operation.
     under_way: BTreeMap<String, Option<Op>>,
@@ -227,7 +227,7 @@ pub(super) async fn list(client: &Client, mut asked: ListRuns) -> Result<Vec<Run
     }
 }
 
-/// Brings all runs to their end on a healed cluster, and checks what came of them.
+/// Drives all runs to their end on a healed cluster, and checks their outcomes.
 #[allow(missing_docs)] // the load's records, as it leaves them
 pub struct Check<'a> {
     pub client: Client,
