@@ -1,7 +1,7 @@
-//! Where the real time of a run goes: what each part takes of the processor, on the thread of the run. Nothing in the run can
-//! see it.
+//! Profiles a run: the CPU time that each part uses on the run's thread. The simulation cannot observe the
+//! measurements.
 //!
-//! The kernel's account of the thread is asked, because within a run the executor answers for all clocks.
+//! They come from `getrusage`, because within a run the executor intercepts all clocks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::sys::resource::{UsageWho, getrusage};
 
-/// Processor time by part. What is in no part is the rest: nodes, network and executor.
+/// CPU time by part. The remainder is spent in the nodes, the network and the executor.
 pub type Costs = BTreeMap<&'static str, Duration>;
 
 thread_local! {
@@ -21,12 +21,12 @@ pub fn measure() {
     COSTS.set(Some(Costs::new()));
 }
 
-/// What was measured; nothing if nobody asked for it.
+/// Takes the measurements; empty unless `measure` was called.
 pub fn take() -> Costs {
     COSTS.take().unwrap_or_default()
 }
 
-/// Does something that belongs to a part. A part within a part counts for both.
+/// Runs `body` and charges its CPU time to `part`. Time in nested parts counts for both.
 pub fn of<T>(part: &'static str, body: impl FnOnce() -> T) -> T {
     if COSTS.with_borrow(Option::is_none) {
         return body();
@@ -41,7 +41,7 @@ pub fn of<T>(part: &'static str, body: impl FnOnce() -> T) -> T {
     done
 }
 
-/// What this thread, or the process, has taken of the processor.
+/// The CPU time used by this thread, or by the process.
 pub fn used(who: UsageWho) -> Duration {
     let usage = getrusage(who).expect("everyone may ask about itself");
     let (user, system) = (usage.user_time(), usage.system_time());

@@ -1,5 +1,5 @@
-//! A run as a page: a lane for each host, time downwards, messages between them, faults and clients beside. The page
-//! is one file that needs nothing else.
+//! Renders a run as a sequence diagram in one self-contained HTML file: a lane for each host, time downwards, messages
+//! between the lanes, and faults and clients beside them.
 
 use prost::Message;
 use raft::eraftpb::MessageType;
@@ -28,7 +28,7 @@ pub fn page(report: &Report, recording: &Recording) -> String {
             format!("{:?} on {}: {:?}", record.op, record.key, record.seen),
         ])).collect::<Vec<_>>(),
     });
-    // A script ends at the first such tag, wherever that stands.
+    // A closing tag would end the script element, even inside a string.
     let data = data.to_string().replace("</", "<\\/");
     include_str!("diagram.html").replace("/*DATA*/null", &data)
 }

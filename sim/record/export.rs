@@ -1,5 +1,5 @@
-//! A history for other checkers: as a line of JSON for each operation, or as EDN, a line for each beginning and end. What was
-//! done to several keys at once has a line for each; what is not about a key as it is (reads of the past, compactions) has none.
+//! Exports a history for external checkers: as JSON with a line per operation, or as EDN with a line per invocation and
+//! completion. A multi-key operation appears once per key. Historical reads and compactions are omitted.
 //!
 //! ```text
 //! {"client":1,"key":"0","op":"cas","value":"4294967296","expected":3,"call":1200000000,"return":1210000000,"type":"ok","revision":4}
@@ -17,11 +17,13 @@
 //! {:process 2, :type :ok, :f :get, :key "0", :value "4294967296"}
 //! ```
 //!
-//! EDN has events in their order, as Jepsen writes them, in the very form that porcupine reads for its key-value model (its
-//! `parseKvLog`, with `:append` left out). A process does one thing at a time: who does several has more of them, numbered by the
-//! thousand, and one whose operation ended as `:info` goes on as another. What that model lacks is told in its terms: what is absent
-//! has the value `""`, a removal puts that, and a put that found the revision that it expects is a put. What certainly did nothing
-//! is left out; how it was answered stands in the JSON.
+//! EDN lists events in order, as Jepsen writes them, in exactly the form that porcupine reads for its key-value model
+//! (its `parseKvLog`, without `:append`). A process has one operation at a time, so a client with concurrent operations
+//! gets several processes, numbered in steps of 1,000. After an `:info` outcome the client also continues as another
+//! process.
+//!
+//! Operations that the model lacks are translated: an absent key has the value `""`, a deletion puts that value, and a
+//! successful cas is a put. Operations that certainly had no effect are omitted; the JSON has their replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +32,7 @@ use serde_json::{Map, Value, json};
 
 use crate::sim::record::history::{Op, Record, Seen};
 
-/// The lines of a history.
+/// Formats a history as JSON lines.
 pub fn json_lines(records: &[Record]) -> String {
     records.iter().filter(|record| record.is_of_now()).map(|record| line(record).to_string() + "\n").collect()
 }
@@ -73,7 +75,7 @@ fn line(record: &Record) -> Value {
 
 /// The events of a history in EDN.
 pub fn edn(records: &[Record]) -> String {
-    // Clients are numbered below this, so that numbers of processes tell whose they are.
+    // Client numbers are below this, so a process number identifies its client.
     const STRIDE: u64 = 1_000;
     let mut events: Vec<(Duration, usize, String)> = Vec::new();
     // Until when the processes of each client are busy.
@@ -98,7 +100,7 @@ pub fn edn(records: &[Record]) -> String {
     events.into_iter().map(|(_, _, line)| line).collect()
 }
 
-/// What an operation is called, was asked, and saw; nothing of one that did nothing, or nothing that can be told.
+/// An operation's name, argument and result; `None` if it had no effect or the model cannot express it.
 fn edn_fields(record: &Record) -> Option<(&'static str, String, String)> {
     let text = |value: Option<u64>| format!("{:?}", value.map(|value| value.to_string()).unwrap_or_default());
     match (record.op, record.seen) {

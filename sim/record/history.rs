@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// From when until when, in the time of a run.
+/// A start and an end, in simulation time.
 pub type Interval = (Duration, Duration);
 
 /// What a client asked for on one key. Every written value is unique in a run.
@@ -25,14 +25,14 @@ pub enum Op {
         /// The revision.
         revision: u64,
     },
-    /// Forget what was superseded before a revision of the store.
+    /// Compact the history before a revision of the store.
     Compact {
         /// The revision.
         revision: u64,
     },
 }
 
-/// What it saw.
+/// The outcome that the client saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// The put gave this revision.
@@ -43,13 +43,13 @@ pub enum Seen {
     Deleted(bool),
     /// The read found value and revision, or nothing.
     Got(Option<(u64, u64)>),
-    /// It was done, and there is no more to say.
+    /// The operation succeeded, and has no result.
     Done,
     /// The revision is, or was already, compacted.
     Compacted,
-    /// There is no space for it, and nothing happened.
+    /// Rejected for lack of space, without effect.
     Full,
-    /// Whoever asked for it may not have it, and nothing happened.
+    /// Rejected for lack of permission, without effect.
     Denied,
     /// Certainly nothing happened.
     NotDone,
@@ -60,25 +60,24 @@ pub enum Seen {
 /// One operation, with the virtual times at which it began and ended.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Who.
+    /// The client's number.
     pub client: u64,
-    /// On which key.
+    /// The key.
     pub key: u64,
-    /// What.
+    /// The operation.
     pub op: Op,
-    /// Began.
+    /// The start time.
     pub from: Duration,
-    /// Ended.
+    /// The end time.
     pub to: Duration,
-    /// With what.
+    /// The outcome.
     pub seen: Seen,
-    /// The revision of the store that the answer named; 0 if there was no answer.
+    /// The store's revision in the reply; 0 if there was no reply.
     pub at: u64,
 }
 
 impl Record {
-    /// A change of the key that it tells of, made by it or seen: at which revision of the store, and what the key was made; nothing,
-    /// if it was removed.
+    /// The change that this operation made or observed: its revision and the new value, which is `None` for a deletion.
     pub fn change(&self) -> Option<(u64, Option<u64>)> {
         match (self.op, self.seen) {
             (Op::Put { value, .. }, Seen::Put(revision)) => Some((revision, Some(value))),
@@ -93,7 +92,7 @@ impl Record {
         matches!(self.seen, Seen::Put(_) | Seen::Deleted(true))
     }
 
-    /// Whether it is about a key as it is, and so something that an order of all operations must explain.
+    /// Whether the operation concerns the key's current value, and so must be linearizable.
     pub fn is_of_now(&self) -> bool {
         !matches!(self.op, Op::GetAt { .. } | Op::Compact { .. })
     }
@@ -106,17 +105,17 @@ pub struct History {
 }
 
 impl History {
-    /// Adds one that has ended.
+    /// Adds a completed operation.
     pub fn add(&self, record: Record) {
         self.records.lock().unwrap().push(record);
     }
 
-    /// How many there are.
+    /// The number of operations.
     pub fn count(&self) -> usize {
         self.records.lock().unwrap().len()
     }
 
-    /// All of them.
+    /// All operations so far.
     pub fn records(&self) -> Vec<Record> {
         self.records.lock().unwrap().clone()
     }

@@ -1,4 +1,4 @@
-//! The marks of rare situations (`sometimes!`), and how often a run came by each.
+//! The marks of rare situations (`sometimes!`), and how often a run hit each.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// All of them. A test compares this list with the sources.
+/// The names of all marks. A test compares this list with the sources.
 pub const MARKS: &[&str] = &[
     "a batch of the log filled a block",
     "a batch was applied in parts, for the answers were long",
@@ -256,10 +256,10 @@ pub fn note(name: &'static str) {
     }
 }
 
-/// Some of the marks.
+/// A subset of the marks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Marks {
-    /// About a quarter of all, drawn with this.
+    /// About a quarter of the marks, selected by this seed.
     Drawn(u64),
     /// The one whose name has this hash.
     Named(u64),
@@ -283,17 +283,17 @@ impl Marks {
     }
 }
 
-/// Something that is to happen when a host comes by one of some marks.
+/// A callback that fires when a host hits one of the selected marks.
 pub struct Trap {
     /// The host.
     pub node: madsim::task::NodeId,
     /// The marks.
     pub marks: Marks,
-    /// What happens. It is called in the middle of things, and may only do what never waits.
+    /// The callback. It runs inside the marked code, so it must not block.
     pub hit: Box<dyn FnOnce(&'static str)>,
 }
 
-/// Sets a trap; it is gone once it was hit.
+/// Sets a trap, which fires once.
 pub fn set(trap: Trap) {
     TRAPS.with_borrow_mut(|traps| traps.push(trap));
 }
@@ -308,7 +308,7 @@ pub(crate) fn count(name: &str) -> u64 {
     HITS.with_borrow(|hits| hits.get(name).copied().unwrap_or(0))
 }
 
-/// What was noted since the last call.
+/// Takes the hits since the last call.
 pub fn take() -> Hits {
     HITS.take()
 }

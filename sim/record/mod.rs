@@ -1,5 +1,5 @@
-//! What a run leaves for oracles, other checkers and people: the hash of its events, what clients saw, the rare situations that came up,
-//! where the processor's time went.
+//! A run's records, for oracles, external checkers and debugging: the hash of its events, the clients' history, the
+//! marks that it hit, and its CPU profile.
 
 pub mod cost;
 pub mod diagram;

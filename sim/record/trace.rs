@@ -1,5 +1,5 @@
-//! What happened, as a hash: two runs of a seed that differ anywhere differ here. On request also as a record, and as
-//! something to stop at.
+//! The event trace. Its hash differs if two runs of a seed differ anywhere. Optionally it also records events, or stops
+//! the run at one.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
@@ -14,36 +14,36 @@ use crate::ids::NodeId;
 use crate::raft::core::Status;
 use crate::sim::host::network::HostId;
 
-/// Where a run is stopped, to be looked at.
+/// A breakpoint: where to stop a run for inspection.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Stop {
     /// At the first event at or after this time.
     Time(Duration),
     /// At the event with this number, counted from 1.
     Event(u64),
-    /// At the first event whose line has this in it.
+    /// At the first event whose line contains this text.
     Text(&'static str),
 }
 
 /// Something that a diagram shows.
 #[derive(Clone, Debug)]
 pub enum Note {
-    /// A host boots, goes down, is paused, or goes on.
+    /// A host boots, goes down, is paused, or resumes.
     Host(HostId, &'static str),
-    /// A frame of Raft messages leaves a host for another, where it arrives so often at these times.
+    /// A host sends a frame of Raft messages.
     Frame {
-        /// From.
+        /// The sender.
         from: HostId,
-        /// To.
+        /// The receiver.
         to: HostId,
         /// Its bytes.
         frame: Bytes,
-        /// When it arrives.
+        /// The arrival times: none if it is lost, several if it is duplicated.
         arrives: Vec<Duration>,
     },
-    /// A member says where it is.
+    /// A member reports its Raft status.
     Status(NodeId, Box<Status>),
-    /// Something begins or ends; the text is the same both times.
+    /// The start (`true`) or end of a span. Both have the same text.
     Span(String, bool),
 }
 
@@ -74,7 +74,7 @@ struct Inner {
     print: bool,
     notes: Vec<(Duration, Note)>,
     last: VecDeque<String>,
-    /// The run came to where it is to be stopped.
+    /// The run has reached its breakpoint.
     is_over: bool,
 }
 
@@ -98,12 +98,12 @@ impl Trace {
         self.event_at(madsim::time::TimeHandle::current().elapsed(), what);
     }
 
-    /// Adds an event of a run that has no clock but this.
+    /// Adds an event with an explicit time, for runs without madsim's clock.
     pub fn event_at(&self, now: Duration, what: fmt::Arguments<'_>) {
         self.add(now, what, true);
     }
 
-    /// Adds what the plan says anyway, and so nothing to the hash: that differs only if something came of it.
+    /// Adds a planned event without hashing it, so that the hash changes only if the event has an effect.
     pub fn planned(&self, what: fmt::Arguments<'_>) {
         self.add(madsim::time::TimeHandle::current().elapsed(), what, false);
     }
@@ -139,17 +139,17 @@ impl Trace {
         }
     }
 
-    /// Waits until the run is to be stopped.
+    /// Waits until the run reaches its breakpoint.
     pub async fn stopped(&self) {
         self.stopped.notified().await;
     }
 
-    /// Whether the run is to be stopped now.
+    /// Whether the run has reached its breakpoint.
     pub fn is_over(&self) -> bool {
         self.inner.lock().unwrap().is_over
     }
 
-    /// The last events, if the run was to be stopped.
+    /// The last events; kept only if a breakpoint is set.
     pub fn last(&self) -> Vec<String> {
         self.inner.lock().unwrap().last.iter().cloned().collect()
     }
@@ -167,7 +167,7 @@ impl Trace {
         std::mem::take(&mut self.inner.lock().unwrap().notes)
     }
 
-    /// The hash so far, and of how many events.
+    /// The hash so far, and the number of events.
     pub fn digest(&self) -> (u64, u64) {
         let inner = self.inner.lock().unwrap();
         (inner.hash.digest(), inner.events)
