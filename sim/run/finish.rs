@@ -1,4 +1,5 @@
-//! What comes after the attack: a majority serves while the others stay broken, all heal and converge, what is left is scanned.
+//! The phases after the faults: a quorum serves while the other members stay broken, then all heal and converge, and
+//! the final checks run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +25,12 @@ use crate::sim::record::history::{Op, Record, Seen};
 use crate::state::format;
 
 impl Run {
-    /// Heals a majority of the voters, drawn by the plan, and sees that it serves though the others stay broken for ever.
+    /// Heals a quorum of the voters, drawn by the plan, and checks that it serves while the other members stay broken.
     pub(super) async fn serve_in_core(&self) -> Result<(), Verdict> {
         let (cluster, mut rng) =
             (&self.cluster, self.cluster.world.rng.stream(&format!("core {}", self.cluster.plan.core)));
         if cluster.plan.is_undisturbed() {
-            return Ok(()); // here nothing may get lost, so nothing is broken
+            return Ok(()); // such a plan allows no loss, so break nothing
         }
         let Some(voters) = cluster.watch.voters() else { return Ok(()) };
         let is_voter = |place: &Place| {
@@ -37,7 +38,8 @@ impl Run {
             member.id().is_some_and(|id| voters.contains(&id)) && !member.is_rotten()
         };
         let places = (0..cluster.members.len()).filter(is_voter).collect();
-        // One that is lost counts as a voter until it is removed, and cannot be healed; nor can damage to a disk, whenever it is found.
+        // A lost member counts as a voter until it is removed, but cannot be healed. Nor can a corrupted disk, which
+        // may be detected at any time.
         let Some(core) = recovery::core(places, voters.len(), &mut rng) else { return Ok(()) };
         sometimes!(core.len() < cluster.plan.nodes, "a majority served while others stayed broken");
         cluster.world.trace.event(format_args!("core {core:?}"));
@@ -52,7 +54,7 @@ impl Run {
         }
         core.iter().for_each(|place| cluster.bring(*place));
         let served = match self.serve(1).await {
-            // A client of a member that stays broken goes on at another.
+            // Clients of a broken member must fail over to another.
             true => self.finish_serving().await,
             false => {
                 Err(Verdict::Liveness(format!("a healed majority, {core:?}, did not serve within {RECOVERY_MAX:?}")))
@@ -61,15 +63,15 @@ impl Run {
         for member in &cluster.members {
             member.host.resume();
         }
-        // A change of members that was under way, or that it made itself, may have made it less than a majority; as may one of which
-        // only the others know that it is committed.
+        // The healed members may have stopped being a quorum through a membership change: one that was in progress, one
+        // that they made, or one that only the others know to be committed.
         let healthy = |id: &NodeId| core.iter().any(|place| cluster.members[*place].id() == Some(*id));
         let is_majority = |voters: Vec<NodeId>| 2 * voters.iter().filter(|id| healthy(id)).count() > voters.len();
         let watch = &cluster.watch;
         if is_majority(watch.voters_to_be()) && is_majority(watch.voters_known_to(&healthy)) { served } else { Ok(()) }
     }
 
-    /// Reads and writes some keys; false if that does not end well in time.
+    /// Reads and writes `keys` keys; false unless all operations succeed in time.
     async fn serve(&self, keys: u64) -> bool {
         let (client, node) = self.client(RECOVERY_MAX);
         let protocol = Protocol::Cairn(client);
@@ -83,7 +85,7 @@ impl Run {
                 let value = (99 << 32) | (number + key);
                 for op in [Op::Get, Op::Put { value, expected: None }, Op::Get] {
                     let mut records = notes.perform(&protocol, Ask::One(key, op)).await;
-                    // Who sees to alarms makes room.
+                    // Retries until the compaction load has freed space.
                     let deadline = time.elapsed() + RECOVERY_MAX;
                     while records.iter().any(|record| record.seen == Seen::Full) && time.elapsed() < deadline {
                         protocol.pause(Duration::from_millis(100)).await;
@@ -98,7 +100,7 @@ impl Run {
         all.await.unwrap_or(false)
     }
 
-    /// Ends all faults and sees that the cluster serves and converges.
+    /// Ends all faults, and checks that the cluster serves and converges.
     pub(super) async fn heal(&self) -> Result<(), Verdict> {
         self.cluster.world.trace.event(format_args!("heal"));
         self.cluster.world.network.mend();
@@ -136,7 +138,7 @@ impl Run {
         self.check()
     }
 
-    /// Members that were away get what they have missed while a client goes on writing.
+    /// Checks that lagging members catch up while a client keeps writing.
     async fn catch_up_under_load(&self) -> Result<(), Verdict> {
         let (missed, _) = self.cluster.watch.state().oracles.get::<Canonical>().last();
         let is_behind = |member: &&Arc<Member>| {
@@ -158,7 +160,7 @@ impl Run {
         Ok(())
     }
 
-    /// Clients have what they must have of a cluster that serves.
+    /// Runs the `served` phase of all loads.
     async fn finish_serving(&self) -> Result<(), Verdict> {
         for load in self.loads.each() {
             load.served(self).await?;
@@ -166,7 +168,7 @@ impl Run {
         Ok(())
     }
 
-    /// What an operator began is carried through, and who is removed says so.
+    /// Completes the pending removals, and waits until the removed members report them.
     async fn finish_removals(&self) -> Result<(), Verdict> {
         let condemned = self.cluster.condemned();
         for Condemned { id, .. } in &condemned {
@@ -178,7 +180,7 @@ impl Run {
                 sleep(Duration::from_millis(100)).await;
             }
         }
-        // A place may have lost more than one: only now may another host join there.
+        // A place may have lost several members, so its replacement may join only after all removals.
         for Condemned { place, lost, .. } in condemned {
             match lost {
                 true => self.cluster.admit_replacement(place),
@@ -191,11 +193,11 @@ impl Run {
         Ok(())
     }
 
-    /// Every member is known where it is.
+    /// Waits until the cluster knows every member's current address.
     async fn finish_moves(&self) -> Result<(), Verdict> {
         let began = self.time.now_instant();
         loop {
-            // One that asked in vain to be taken in may have given up just now: its operator starts it again.
+            // Restarts any node whose join has just timed out, as its operator would.
             self.cluster.boot_all();
             let known = self.cluster.operator.status().await.map(|status| status.members).unwrap_or_default();
             let is_known = |member: &Arc<Member>| {
@@ -214,14 +216,14 @@ impl Run {
         }
     }
 
-    /// Every member is of the newest version, and the cluster comes to the newest format.
+    /// Upgrades all members, and waits until the cluster switches to the newest format.
     async fn finish_upgrade(&self) -> Result<(), Verdict> {
         self.cluster.upgrade_all().await;
         let is_newest = || self.cluster.watch.state().oracles.get::<Formats>().now() == format::NEWEST;
         self.within("a cluster of one version comes to its newest format", RECOVERY_MAX, is_newest).await
     }
 
-    /// Nothing is left of the past that is not to be kept.
+    /// Waits until automatic compaction has dropped all history beyond the retention.
     async fn finish_history(&self) -> Result<(), Verdict> {
         let history = self.cluster.plan.history;
         let oldest = self.cluster.watch.state().oracles.get::<AutoCompaction>().oldest();
@@ -237,7 +239,7 @@ impl Run {
         self.within("what is old is compacted", age * 2 + RECOVERY_MAX, compacted).await
     }
 
-    /// Has the oracles check the whole run, and every disk.
+    /// Runs the oracles' final checks on the whole run, and on every disk.
     pub(super) fn scan(&self) -> Result<(), Verdict> {
         self.judge(|evidence, violations| {
             for oracle in evidence.oracles.each() {
@@ -246,7 +248,7 @@ impl Run {
         });
         self.cluster.members.iter().for_each(|member| member.host.down(Down::Kill));
         self.judge(|evidence, violations| {
-            // One that waits to be let in, or was removed, may have nothing.
+            // A host that is waiting to join, or was removed, may have an empty disk.
             for member in self.cluster.servers().iter().filter(|member| member.id().is_some()) {
                 for oracle in evidence.oracles.each() {
                     cost::of(oracle.name(), || oracle.on_disk(&member.host, evidence, violations));

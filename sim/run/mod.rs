@@ -1,4 +1,4 @@
-//! The life of a seed: form a cluster, load it while faults happen, heal it, see that it recovers, check what is left.
+//! Runs a seed: forms a cluster, loads it while faults happen, heals it, and checks its recovery and final state.
 
 mod finish;
 mod report;
@@ -41,27 +41,27 @@ use crate::sim::record::history::{History, Record, Seen};
 use crate::sim::record::mark::{self, Hits};
 use crate::sim::record::trace::{Stop, Trace};
 
-/// How long clients begin something new, at least.
+/// The minimum time for which clients may start new operations.
 pub(super) const LOAD_MIN: Duration = Duration::from_secs(30);
-/// How long they do so when all is repaired.
+/// How long clients may start new operations after the last fault has ended.
 pub(super) const LOAD_AFTER: Duration = Duration::from_secs(10);
 /// How long after the last repair all clients must have ended. One that waits for a lock has no timeout of its own.
 const LOAD_END_MAX: Duration = Duration::from_secs(3600);
 
-/// How to run.
+/// The options of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Mode {
     /// Every event goes to standard error.
     pub print: bool,
     /// The planted bug that is switched on.
     pub mutant: Option<&'static str>,
-    /// What a diagram shows is recorded.
+    /// Whether to record the data for a diagram.
     pub record: bool,
     /// Where to stop.
     pub stop: Option<Stop>,
-    /// Where the real time goes is measured.
+    /// Whether to profile CPU time.
     pub measure: bool,
-    /// A class of faults that is left out of what the seed says.
+    /// A class of faults to omit from the seed's plan.
     pub without: Option<Class>,
     /// The [rare situation](crate::sim::plan::aim) that all seeds aim at.
     pub aim: Option<&'static str>,
@@ -70,7 +70,7 @@ pub struct Mode {
 }
 
 impl Mode {
-    /// What a seed does.
+    /// Draws a seed's plan.
     pub fn plan(self, seed: Seed) -> Plan {
         let plan = Plan::draw(&seed.rng(), self.aim);
         let plan = if self.model { model::plan(&seed.rng(), plan) } else { plan };
@@ -131,10 +131,10 @@ impl Report {
     }
 }
 
-/// Whether a client is to go on.
+/// Returns whether a client should continue.
 pub type GoesOn = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Clients that are told together when to stop.
+/// A group of clients that are stopped together.
 pub struct Clients {
     go_on: Arc<AtomicBool>,
     started: Mutex<Vec<JoinHandle<()>>>,
@@ -145,7 +145,7 @@ impl Clients {
         Self { go_on: Arc::new(AtomicBool::new(true)), started: Mutex::default() }
     }
 
-    /// Starts one on a host.
+    /// Starts a client on a host.
     pub fn start<F>(&self, node: &NodeHandle, client: impl FnOnce(GoesOn) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -159,23 +159,23 @@ impl Clients {
         self.go_on.store(false, Ordering::Relaxed);
     }
 
-    /// Those that were started since the last call.
+    /// Takes the handles of the clients started since the last call.
     fn take(&self) -> Vec<JoinHandle<()>> {
         std::mem::take(&mut self.started.lock().unwrap())
     }
 }
 
-/// A cluster, its faults and its loads, while they live.
+/// A running simulation: the cluster, its faults and its loads.
 pub struct Run {
     /// The cluster, with the plan of the run.
     pub cluster: Arc<Cluster>,
-    /// What clients did with keys.
+    /// The history of key operations.
     pub history: Arc<History>,
     /// The clock of the run.
     pub time: TimeHandle,
-    /// Clients with a share of the load: the run waits until they have done it, or for long enough.
+    /// Clients with a fixed amount of work. The run waits until they finish, or until the load has lasted long enough.
     pub foreground: Clients,
-    /// Clients that go on for as long as those in the foreground.
+    /// Clients that run until the foreground clients end.
     pub background: Clients,
     /// All loads.
     pub loads: Loads,
@@ -246,10 +246,10 @@ impl Run {
         self.judge(|evidence, violations| {
             evidence.oracles.each().for_each(|oracle| oracle.after_load(evidence, violations));
         });
-        // A violation says more than a client that hangs because of it.
+        // A violation takes precedence over a hung client, which it may have caused.
         self.check().and(attacked)?;
         if self.cluster.plan.beyond_budget {
-            // More may be lost than anyone can make good: what was answered must be true, no more.
+            // The losses may be unrecoverable, so only safety is checked.
             return self.scan();
         }
         self.serve_in_core().await?;
@@ -260,10 +260,10 @@ impl Run {
         self.scan()
     }
 
-    /// Boots the founder, lets the others join, and waits until all vote that should.
+    /// Boots the founder, lets the others join, and waits until the planned number of voters is reached.
     async fn form(&self) -> Result<(), Verdict> {
         let plan = &self.cluster.plan;
-        // Late ones are not there yet.
+        // `boot` skips the hosts that join late.
         plan.places().for_each(|place| self.cluster.boot(place));
         if plan.early {
             return Ok(());
@@ -291,7 +291,7 @@ impl Run {
         for repair in repairs {
             let _ = repair.await;
         }
-        // What is asked for long after the last repair shows little.
+        // Requests long after the last repair are unlikely to find bugs.
         let enough = (began + LOAD_MIN).max(self.time.now_instant() + LOAD_AFTER);
         let ended = timeout(LOAD_END_MAX, self.end_loads(enough)).await;
         ended.map_err(|_| Verdict::Liveness(format!("a client still waits {LOAD_END_MAX:?} after the last repair")))
@@ -315,7 +315,7 @@ impl Run {
         *self.shared.lock().unwrap() = None; // its session ends
     }
 
-    /// A host of its own for a client, with the cluster's token if that has one.
+    /// Boots a new host for a client, with the cluster's token if there is one.
     pub fn caller(&self) -> (Io, NodeHandle) {
         let (io, node) = self.cluster.world.host().boot();
         (self.cluster.plan.admit(io), node)
@@ -327,10 +327,10 @@ impl Run {
         (Client::new(io, &self.cluster.endpoints, timeout), node)
     }
 
-    /// One client for all that are to have the same session.
+    /// The client for all loads that share one session.
     ///
     /// # Panics
-    /// The loads do not start, or have ended.
+    /// If called before the loads start or after they end.
     pub fn shared_client(&self) -> Client {
         self.shared.lock().unwrap().clone().expect("it is there while loads run")
     }
@@ -343,12 +343,12 @@ impl Run {
         }
     }
 
-    /// Randomness under a label. What a seed does depends on the labels, so they keep the names that they once had.
+    /// The random stream with this label. Do not rename labels: a seed's run depends on them.
     pub fn rng(&self, label: &str) -> RngStream {
         self.cluster.world.rng.stream(label)
     }
 
-    /// Where a client of this number notes what it does with keys.
+    /// The recorder of a client's key operations.
     pub fn notes(&self, client: u64) -> Notes {
         let (history, trace, time) = (self.history.clone(), self.cluster.world.trace.clone(), self.time.clone());
         let ended = move |record: Record| {
@@ -359,12 +359,12 @@ impl Run {
         Notes { client, value_bytes: 0, elapsed: Box::new(move || time.elapsed()), ended: Box::new(ended) }
     }
 
-    /// Waits for a client that finds out whether the cluster did what it must.
+    /// Waits for a checking client. Its error becomes a liveness failure.
     pub async fn ask(&self, client: JoinHandle<Result<(), String>>) -> Result<(), Verdict> {
         client.await.unwrap_or_else(|_| Err("the client has died".into())).map_err(Verdict::Liveness)
     }
 
-    /// Shows what clients noted, and what oracles learned, to whoever judges it.
+    /// Calls `judge` with the clients' records and the oracles' state.
     fn judge(&self, judge: impl FnOnce(&Evidence<'_>, &Violations)) {
         let (records, full_disks) = (self.history.records(), self.cluster.full_disks());
         let watched = self.cluster.watch.state();
@@ -378,10 +378,10 @@ impl Run {
         judge(&evidence, &self.cluster.watch.violations);
     }
 
-    /// Checks what was found while the run went on.
+    /// Fails if a violation or an unexplained fail-stop has occurred so far.
     fn check(&self) -> Result<(), Verdict> {
         let mut violations = self.cluster.watch.violations.all();
-        // Where clocks run as they like no lease holds anything off: then it is the tokens that do.
+        // With unbounded clock drift, leases give no mutual exclusion; only fencing tokens protect then.
         let by_lease = |violation: &Violation| {
             attempts::BY_LEASE.contains(&violation.oracle)
                 || [key_leases::LASTS, key_leases::LOCK, actors::SUCCESSOR].contains(&violation.oracle)
@@ -397,7 +397,7 @@ impl Run {
         }
     }
 
-    /// Waits until something holds.
+    /// Waits until `holds` is true. Taking longer than `most` is a liveness failure.
     pub async fn within(&self, what: &str, most: Duration, holds: impl Fn() -> bool) -> Result<(), Verdict> {
         let deadline: Instant = self.time.now_instant() + most;
         while !holds() {

@@ -1,4 +1,4 @@
-//! What came of a run.
+//! The result of a run.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub enum Verdict {
     Passed,
     /// A property did not hold.
     Safety(Vec<Violation>),
-    /// The cluster did not do in time what it must do when nothing hinders it.
+    /// The cluster missed a deadline although no fault prevented progress.
     Liveness(String),
     /// A node stopped itself, or the run panicked.
     Crash(String),
@@ -52,40 +52,40 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// What a seed did.
+/// The report of one run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Which.
+    /// The seed.
     pub seed: Seed,
-    /// What it was to do.
+    /// The plan.
     pub plan: Plan,
     /// How it ended.
     pub verdict: Verdict,
-    /// The hash of everything that happened, and of how many events.
+    /// The trace's hash, and its number of events.
     pub trace: (u64, u64),
     /// Virtual time that passed.
     pub elapsed: Duration,
-    /// Client operations that ended with a known outcome, and all.
+    /// The number of client operations with a known outcome, and the total.
     pub operations: (usize, usize),
     /// Terms that had a leader.
     pub leaders: usize,
     /// Raft messages whose promise was compared with the sender's disk.
     pub promises: u64,
-    /// Snapshots that a member went over to.
+    /// Snapshots installed.
     pub snapshots: u64,
-    /// Attempts at tasks that began, and those of them that were cut short.
+    /// The number of task attempts started, and of those cut short.
     pub attempts: (u64, u64),
-    /// The rare situations that it came by.
+    /// The marks that the run hit.
     pub marks: Hits,
-    /// Where the real time went, if that was measured.
+    /// The CPU profile, if it was measured.
     pub costs: Costs,
     /// What clients did and saw.
     pub history: Vec<Record>,
     /// What a diagram shows, if that was recorded.
     pub recording: Option<Box<Recording>>,
-    /// What everything was like where the run was stopped, if it was to be.
+    /// A dump of the cluster at the breakpoint, if the run stopped at one.
     pub stopped: Option<String>,
-    /// What everything was like when it had failed.
+    /// A dump of the cluster at the failure, if the run failed.
     pub failed: Option<String>,
 }
 

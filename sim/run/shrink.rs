@@ -1,8 +1,8 @@
 //! Shrinking: from a plan that fails to the smallest that still fails in the same way.
 //!
-//! The plan is data, so it is what shrinks: faults are left out in ever smaller groups, load and cluster become smaller,
-//! the weather calmer, faults shorter. What randomness does in a smaller plan is not what it did in the larger one, so
-//! every candidate is tried under a few seeds, at once, and under more when nothing smaller is found with those.
+//! The plan is data, so it can be shrunk: faults are dropped in ever smaller groups, the load and the cluster become
+//! smaller, the network calmer, and faults shorter. A smaller plan changes the random draws, so each candidate runs
+//! under a few seeds in parallel, and under more once those find nothing smaller.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::sim::plan::Plan;
 use crate::sim::plan::fault::Fault;
 use crate::sim::run::{Mode, Report, Verdict, run_plan};
 
-/// A plan and the seed of everything else: all that a run follows from.
+/// A plan and a seed, which together determine a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Case {
     /// The seed.
@@ -26,7 +26,7 @@ pub struct Case {
 }
 
 impl Case {
-    /// What a seed means.
+    /// The case with the plan that the seed draws.
     pub fn of_seed(seed: u64, mode: Mode) -> Self {
         Self { seed, plan: mode.plan(Seed(seed)) }
     }
@@ -37,8 +37,8 @@ impl Case {
     }
 }
 
-/// In what way a run failed: what a smaller one must do as well. That is its oracle; of a crash or a lack of liveness, the words of the
-/// verdict's first line, without ids and numbers.
+/// A failure's signature, which a smaller case must reproduce: the oracle's name or, for a crash or a liveness failure,
+/// the words of the verdict's first line without ids and numbers.
 pub fn failure(symptom: &str, verdict: &str) -> String {
     match symptom {
         "liveness" | "crash" => {
@@ -50,7 +50,7 @@ pub fn failure(symptom: &str, verdict: &str) -> String {
     }
 }
 
-/// Words that name a failure; what follows them lists particulars.
+/// The number of words in a signature; later ones are details.
 const FAILURE_WORDS: usize = 12;
 
 /// The oracle that noticed a failure, or its kind. `None` if the run passed.
@@ -68,11 +68,11 @@ fn keep_faults_of_places(plan: &mut Plan) {
     plan.faults.retain(|(_, fault)| fault.places().iter().all(|place| there.contains(place)));
 }
 
-/// Seeds under which a candidate is tried: so many at first, and so many when fewer have found nothing smaller.
+/// The number of seeds per candidate: at first, and once that finds nothing smaller.
 const SEEDS: [u64; 2] = [4, 16];
 
-/// Shrinks a case that `shows` something for as long as it may `go_on`, which is told how many candidates were tried. `progress` is
-/// told that, too, and of every smaller one.
+/// Shrinks a case while `shows` stays true of it. `go_on` gets the number of candidates tried, and can end the search.
+/// `progress` gets each smaller case and that number.
 pub fn shrink(
     case: Case,
     shows: &(dyn Fn(&Case) -> bool + Sync),
@@ -88,7 +88,7 @@ pub fn shrink(
     shrinker.case
 }
 
-/// The first that shows it, of some that run at once.
+/// Runs cases in parallel, and returns the first that reproduces the failure.
 fn first<'a>(cases: &'a [Case], shows: &(dyn Fn(&Case) -> bool + Sync)) -> Option<&'a Case> {
     std::thread::scope(|scope| {
         #[allow(clippy::disallowed_methods)] // around runs, not within one
@@ -100,9 +100,9 @@ fn first<'a>(cases: &'a [Case], shows: &(dyn Fn(&Case) -> bool + Sync)) -> Optio
 struct Shrinker<'a> {
     case: Case,
     shows: &'a (dyn Fn(&Case) -> bool + Sync),
-    /// Under which each candidate is tried.
+    /// The number of seeds per candidate.
     seeds: u64,
-    /// So many of them at once.
+    /// The number of parallel runs.
     jobs: usize,
     tried: usize,
     go_on: &'a dyn Fn(usize) -> bool,
@@ -110,7 +110,7 @@ struct Shrinker<'a> {
 }
 
 impl Shrinker<'_> {
-    /// Tries every way of making it smaller. Says if one of them did.
+    /// Tries every reduction once. Returns whether any succeeded.
     fn pass(&mut self) -> bool {
         let before = self.case.plan.clone();
         // Calm weather and little load first: they make every later run cheaper.
@@ -122,7 +122,7 @@ impl Shrinker<'_> {
         self.case.plan != before
     }
 
-    /// Goes over to a plan if it shows the same.
+    /// Adopts a plan if it reproduces the failure.
     fn attempt(&mut self, plan: Plan) -> bool {
         if plan == self.case.plan || !(self.go_on)(self.tried) {
             return false;
@@ -159,8 +159,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Lets what happens late happen sooner, so that no load has to last until then: first all of it, then what comes
-    /// after a gap.
+    /// Moves faults earlier, so that the load can be shorter: first all of them, then those after each gap.
     fn bring_forward(&mut self) {
         for at in 0..self.case.plan.faults.len() {
             let start = |plan: &Plan, at: usize| plan.faults[at].0;
@@ -244,7 +243,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Takes from what clients do, at first by halves.
+    /// Reduces the numbers of operations and tasks, starting with half.
     fn lessen(&mut self) {
         const COUNTS: [fn(&mut Plan) -> &mut u64; 2] = [|plan| &mut plan.operations, |plan| &mut plan.tasks];
         for count in COUNTS {
