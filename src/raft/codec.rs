@@ -1,4 +1,4 @@
-//! Bytes to Raft and back: messages on the wire, records in the log.
+//! Encodes and decodes Raft's wire messages and log records.
 //!
 //! A log record is `crc32c (4 bytes, little-endian) ‖ encoded RaftEntry`; the checksum also covers the record's
 //! index, so that a record found under another key does not pass. Whatever comes in is untrusted: garbage, truncated
@@ -14,7 +14,7 @@ use crate::limits::ENTRY_BYTES_MAX;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::proto::v1;
 
-/// Input that is not what it claims to be.
+/// Malformed or corrupt input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct CodecError {
@@ -26,7 +26,7 @@ fn bad(what: &'static str, why: impl ToString) -> CodecError {
     CodecError { what, why: why.to_string() }
 }
 
-/// An entry in our own encoding.
+/// Converts a raft-rs entry to Cairn's wire type.
 pub fn entry_to_wire(entry: &Entry) -> v1::RaftEntry {
     v1::RaftEntry {
         r#type: entry.get_entry_type().value() as u32,
@@ -69,7 +69,8 @@ pub fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, CodecError> {
     Ok(entry)
 }
 
-/// A message in our own encoding. Of a snapshot it says only what it is: the body travels by itself.
+/// Converts a raft-rs message to Cairn's wire type. A snapshot contributes only its metadata; its body is fetched
+/// separately.
 pub fn message_to_wire(message: &Message) -> v1::RaftMessage {
     sealed(v1::RaftMessage {
         r#type: message.get_msg_type().value() as u32,
@@ -92,8 +93,8 @@ pub fn message_to_wire(message: &Message) -> v1::RaftMessage {
     })
 }
 
-/// The message with its checksum: over every number, 8 bytes each and little-endian, and every run of bytes, its length
-/// first, in the order of the fields.
+/// Sets the message's checksum. It covers the fields in order: each integer as 8 little-endian bytes, each byte string
+/// prefixed by its length.
 pub fn sealed(message: v1::RaftMessage) -> v1::RaftMessage {
     fn numbers<const N: usize>(sum: u32, numbers: [u64; N]) -> u32 {
         crc32c::crc32c_append(sum, numbers.map(u64::to_le_bytes).as_flattened())
@@ -126,10 +127,10 @@ fn snapshot_to_wire(snapshot: &Snapshot) -> v1::RaftSnapshot {
     }
 }
 
-/// A snapshot as raft-rs takes it.
+/// Converts snapshot metadata to raft-rs's type.
 ///
 /// # Errors
-/// The configuration does not parse, or what the body is like is missing.
+/// The configuration does not parse, or the description of the body is missing.
 pub fn snapshot(wire: &v1::RaftSnapshot) -> Result<Snapshot, CodecError> {
     let body = wire.body.ok_or_else(|| bad("snapshot", "the description of its body is missing"))?;
     let mut snapshot = Snapshot::default();
@@ -140,7 +141,7 @@ pub fn snapshot(wire: &v1::RaftSnapshot) -> Result<Snapshot, CodecError> {
     Ok(snapshot)
 }
 
-/// What a snapshot's body is like.
+/// Decodes the description of a snapshot's body.
 ///
 /// # Errors
 /// It was not made by [`snapshot`].
@@ -180,10 +181,10 @@ pub fn chunk_from_wire(number: u64, mut chunk: v1::SnapshotChunk) -> Result<Byte
     Ok(chunk.data)
 }
 
-/// The reverse of [`message_to_wire`]. Whether the message makes sense is for [`super::validate`] to say.
+/// The reverse of [`message_to_wire`]. Semantic checks are left to [`super::validate`].
 ///
 /// # Errors
-/// The checksum does not match, the type is unknown, or an entry is not one.
+/// The checksum does not match, the type is unknown, or an entry is malformed.
 pub fn message_from_wire(wire: v1::RaftMessage) -> Result<Message, CodecError> {
     let stored = wire.checksum;
     let wire = sealed(wire);
@@ -200,7 +201,7 @@ pub fn message_from_wire(wire: v1::RaftMessage) -> Result<Message, CodecError> {
     message.term = wire.term;
     message.log_term = wire.log_term;
     message.index = wire.index;
-    // A read request's entry carries only its context, at no position.
+    // A read-index message's entry carries only the context, and has no index or term.
     message.entries = match kind {
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
             wire.entries.into_iter().map(context_entry).collect::<Result<Vec<_>, _>>()?.into()
@@ -232,12 +233,12 @@ fn context_entry(wire: v1::RaftEntry) -> Result<Entry, CodecError> {
     Ok(entry)
 }
 
-/// Covers the number under which the bytes stand, too.
+/// The CRC-32C of a payload and of the index under which it is stored.
 fn checksum(index: Index, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.0.to_le_bytes()), payload)
 }
 
-/// A log record.
+/// Encodes an entry as a log record.
 pub fn record(entry: &Entry) -> Vec<u8> {
     let wire = entry_to_wire(entry);
     let mut out = Vec::with_capacity(4 + wire.encoded_len());
@@ -248,10 +249,10 @@ pub fn record(entry: &Entry) -> Vec<u8> {
     out
 }
 
-/// The entry of the record found at `index`.
+/// Decodes the record stored at `index`.
 ///
 /// # Errors
-/// The checksum does not match, or the record is not one of that index.
+/// The checksum does not match, or the record is malformed or belongs to another index.
 pub fn entry_of_record(index: Index, record: &[u8]) -> Result<Entry, CodecError> {
     let (sum, payload) = record.split_at_checked(4).ok_or_else(|| bad("log record", "shorter than its checksum"))?;
     let (stored, computed) = (u32::from_le_bytes(sum.try_into().expect("split at 4")), checksum(index, payload));
@@ -268,10 +269,10 @@ pub fn entry_of_record(index: Index, record: &[u8]) -> Result<Entry, CodecError>
     entry_from_wire(wire)
 }
 
-/// A configuration change.
+/// Decodes a configuration change.
 ///
 /// # Errors
-/// The bytes are not one.
+/// The bytes do not parse, or name member 0.
 pub fn conf_change(data: &[u8]) -> Result<ConfChangeV2, CodecError> {
     let mut change = ConfChangeV2::default();
     change.merge_from_bytes(data).map_err(|error| bad("configuration change", error))?;
@@ -281,8 +282,8 @@ pub fn conf_change(data: &[u8]) -> Result<ConfChangeV2, CodecError> {
     Ok(change)
 }
 
-/// A configuration, encoded: the same bytes on all members, though raft-rs lists ids in an order that depends on how it
-/// came to them.
+/// Encodes a configuration to the same bytes on all members. The ids are sorted, because their order in raft-rs depends
+/// on its history.
 pub fn conf_state_bytes(state: &ConfState) -> Bytes {
     let mut state = state.clone();
     for ids in [&mut state.voters, &mut state.learners, &mut state.voters_outgoing, &mut state.learners_next] {
@@ -294,7 +295,7 @@ pub fn conf_state_bytes(state: &ConfState) -> Bytes {
 /// The reverse of [`conf_state_bytes`].
 ///
 /// # Errors
-/// The bytes are not one.
+/// The bytes do not parse.
 pub fn conf_state(bytes: &[u8]) -> Result<ConfState, CodecError> {
     let mut state = ConfState::default();
     state.merge_from_bytes(bytes).map_err(|error| bad("configuration", error))?;

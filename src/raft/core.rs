@@ -4,18 +4,20 @@
 //! 1. Entries are readable from the [`Tail`] before raft-rs is told that they were taken (`advance_append_async`).
 //! 2. **While a change of term or vote is not durable, no message leaves, leader or not.** raft-rs hands out a sole
 //!    voter's appends at once; after a crash it would write other entries under the same index and term.
-//!    Nor while it is not that a configuration is committed, and until then the entry is not applied: whoever was removed by it goes
-//!    for good once it is told, and a leader that has forgotten it could not do without.
-//! 3. Messages of a follower leave only when everything written before them is durable: what they acknowledge is.
+//!    The same holds while the commit of a configuration change is not durable, and that entry is not applied until
+//!    then: a removed member leaves for good once it is told, but a leader that forgot the commit would need its vote.
+//! 3. A follower's messages leave only when all earlier writes are durable, so it acknowledges only durable entries.
 //! 4. A non-leader is neither ticked nor told to campaign while a write is not durable or a snapshot is not installed:
 //!    raft-rs asserts that a new leader has none, and looks for changes of members among entries that a snapshot has replaced.
 //! 5. A configuration takes effect when its entry is handed out, before `advance_apply_to`.
-//! 6. A snapshot is stepped only once its body is here, whole and durable; the log names it in the write that replaces
-//!    the log; only then does the state go over to it.
-//! 7. The log is forgotten up to what the durable state has, and not beyond a snapshot on its way to a member.
+//! 6. A snapshot message is stepped only once its body is local, complete and durable. The write that replaces the log
+//!    records the snapshot; only then does the state machine switch to it.
+//! 7. The log is compacted only up to the state's durable index and, within a size limit, not beyond a snapshot in
+//!    flight to a member.
 //! 8. Election timeouts come from our own stream, as a function of member, term and attempt, set after every call.
-//! 9. Whoever has heard a leader, or may have before it started, helps no other to lead for an election timeout, unless that leader
-//!    asked for it: a leader's lease (`raft/reads`) counts on that.
+//! 9. Leader stickiness: a member that has heard from a leader, or may have before it restarted, supports no other
+//!    candidate for an election timeout, except in a leadership transfer. The leader lease (`raft/reads`) depends on
+//!    this.
 
 mod compaction;
 
@@ -44,19 +46,19 @@ use crate::limits;
 use crate::proto::v1::{self, MemberRole};
 use crate::time::ClusterTime;
 
-/// Ticks after which a snapshot is announced again to a member that has not said that it is installed.
+/// Ticks after which a snapshot is announced again to a member that has not acknowledged it.
 const ANNOUNCE_TICKS: u64 = (limits::ANNOUNCE_PERIOD.as_millis() / limits::TICK.as_millis()) as u64;
 
-/// How a core is set up.
+/// The configuration of a core.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     /// This member.
     pub id: NodeId,
-    /// Ticks of an election timeout; each is drawn between one and two of it.
+    /// The election timeout in ticks. Each actual timeout is randomized between one and two times this.
     pub election_ticks: usize,
     /// How much of the log is kept for members that are behind.
     pub retention: Retention,
-    /// How much is under way at once.
+    /// Flow control of replication.
     pub flow: Flow,
 }
 
@@ -65,9 +67,10 @@ pub struct CoreConfig {
 pub struct Flow {
     /// Bytes of the entries in one append message; at most [`limits::APPEND_BYTES_MAX`].
     pub append_bytes: u64,
-    /// Append messages to one follower before an answer; at most [`limits::APPENDS_IN_FLIGHT_MAX`].
+    /// Unacknowledged append messages per follower; at most [`limits::APPENDS_IN_FLIGHT_MAX`].
     pub appends: usize,
-    /// Bytes of entries proposed but not committed, and not fewer than in one message; above it proposals are refused as exhausted.
+    /// Bytes of proposed but uncommitted entries; at least `append_bytes`. Above it, proposals are refused with
+    /// `RESOURCE_EXHAUSTED`.
     pub uncommitted_bytes: u64,
     /// Bytes of committed entries handed to the state at once; at most [`limits::COMMITTED_BYTES_MAX`].
     pub committed_bytes: u64,
@@ -87,11 +90,11 @@ impl Default for Flow {
 /// A write that is not durable yet.
 struct Unpersisted {
     number: u64,
-    /// Whether it changes term or vote, or says that a configuration is committed.
+    /// Whether the write changes the term or vote, or records the commit of a configuration change.
     promise: bool,
 }
 
-/// A snapshot between raft-rs and the state.
+/// A snapshot that raft-rs has accepted and the state machine has not installed yet.
 struct Installing {
     index: Index,
     /// The write it waits for; `None` when that is durable.
@@ -110,65 +113,68 @@ pub struct Core {
     newest: u64,
     /// Messages that wait until all writes up to a number are durable.
     held: VecDeque<(u64, Vec<Message>)>,
-    /// Messages that waited and may leave.
+    /// Held messages that may be sent.
     released: Vec<Message>,
-    /// Entries that wait until all writes up to a number are durable, and those that waited and may be applied.
+    /// Committed entries deferred until all writes up to a number are durable, and those released for apply.
     deferred: VecDeque<(u64, Vec<Entry>)>,
     appliable: Vec<Entry>,
-    /// A request to campaign at once that came while a write was not durable, or a change of members not applied: raft-rs would drop it.
+    /// A `MsgTimeoutNow` deferred while a write is not durable or a membership change is not applied: raft-rs would
+    /// drop it.
     timeout_now: Option<Message>,
     conf_state: ConfState,
-    /// Whether any configuration so far had this member.
+    /// Whether this member has been in any configuration.
     was_member: bool,
-    /// Whether it may have led when it left, so that nobody else may know of that yet.
+    /// Whether this member may have been leader when it was removed, so that no other member may know of the commit
+    /// yet.
     left_leading: bool,
-    /// Where the last change of membership that took effect stands.
+    /// The index of the last membership change that took effect.
     last_change: Index,
-    /// Where this member, as leader of a term, has proposed what rests on who the members are.
+    /// Term and index of this leader's last proposal that depends on the membership.
     resting: Option<(Term, Index)>,
     applied: Index,
-    /// Up to where the state is durable.
+    /// The state machine's durable index.
     durable: Index,
-    /// A snapshot that raft-rs has taken and the state has not gone over to.
+    /// The snapshot being installed.
     installing: Option<Installing>,
-    /// The log names it: the state may go over to it.
+    /// A snapshot that the durable log records, so the state machine may install it.
     install: Option<Index>,
     /// The announcement of a snapshot whose body is being fetched.
     staging: Option<Message>,
-    /// Where the state was when a snapshot of it was asked for that is not there yet.
+    /// The applied index at which a snapshot was requested, while it is being taken.
     taking: Option<Index>,
     kept: compaction::Kept,
     /// The last index that this member has acknowledged, and in which term.
     acknowledged: Option<(Index, Term)>,
     stage: Option<Announced>,
-    /// Where the last proposed leave of a joint configuration stands.
+    /// The index of the last proposal to leave a joint configuration.
     leaving: Index,
     /// Changes of membership in the log that were not known to be committed yet.
     changes: BTreeSet<Index>,
-    /// Ticks until this member may help another than its leader to lead.
+    /// Ticks until this member may support a candidate other than its leader (duty 9).
     loyal: usize,
-    /// Requests for votes that came before that, by candidate.
+    /// Vote requests that arrived while `loyal` was positive, by candidate.
     postponed: BTreeMap<u64, Message>,
-    /// The last term in which this member asked another to lead.
+    /// The last term in which this member started a leadership transfer.
     handed_over: Option<u64>,
     /// Ticks so far.
     ticks: u64,
-    /// As leader, in which term and at which tick each other member was last heard. raft-rs forgets all at once, now and then.
+    /// As leader: term and tick of the last message from each member. raft-rs's own activity flags are all reset
+    /// periodically.
     answered: BTreeMap<u64, (u64, u64)>,
-    /// As leader, at which tick each member was last told of a snapshot that it has not said to have.
+    /// As leader: the tick at which each member's unacknowledged snapshot was last announced.
     announced: BTreeMap<u64, u64>,
 }
 
-/// What a leader's lease is bound to: its term, and where the last change of membership stands.
+/// The scope of a leader lease: the term, and the index of the last membership change.
 pub type Reign = (Term, Index);
 
-/// Whether a message comes from whoever leads in its term.
+/// Whether only a term's leader sends this type of message.
 fn is_of_leader(kind: MessageType) -> bool {
     use MessageType as T;
     matches!(kind, T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot | T::MsgTimeoutNow | T::MsgReadIndexResp)
 }
 
-/// Where changes of membership stand among entries.
+/// The indexes of the membership changes among `entries`.
 fn changes(entries: &[RaftEntry]) -> impl Iterator<Item = Index> {
     let changes = entries.iter().filter(|entry| entry.get_entry_type() != EntryType::EntryNormal);
     changes.map(|entry| Index(entry.index))
@@ -178,7 +184,7 @@ impl Core {
     /// A core over a recovered log and the membership of the state at `applied`.
     ///
     /// # Errors
-    /// Log and state contradict each other: this member's disk is not as it left it.
+    /// The log and the state contradict each other: the files changed while this member was down.
     pub fn new(
         config: CoreConfig,
         recovered: Recovered,
@@ -213,7 +219,7 @@ impl Core {
             max_committed_size_per_ready: config.flow.committed_bytes,
             ..Config::default()
         };
-        // Before it started it may have heard a leader.
+        // This member may have heard from a leader just before it restarted.
         let loyal = config.election_ticks;
         let raw = RawNode::new(&raft_config, tail, &logger::new()).context(|| "start raft".into())?;
         let mut core = Self {
@@ -257,14 +263,14 @@ impl Core {
         Ok(core)
     }
 
-    /// Counts ticks that passed between the start of the process and that of the core: this member heard no leader then. With them, members
-    /// that start together elect a leader within two election timeouts.
+    /// Credits the ticks between the start of the process and that of the core, in which this member heard no leader.
+    /// This lets members that start together elect a leader within two election timeouts.
     pub fn note_waited(&mut self, ticks: usize) {
         self.loyal = self.loyal.saturating_sub(ticks);
         self.raw.raft.election_elapsed = ticks.min(self.config.election_ticks / 2);
     }
 
-    /// One tick of the clock passed.
+    /// Advances Raft's timers by one tick.
     pub fn tick(&mut self) {
         let leads = self.leads();
         self.ticks += 1;
@@ -281,8 +287,9 @@ impl Core {
         self.announce_again();
     }
 
-    /// The announcement of a snapshot may have been lost, or the word that it is installed. To announce it again costs one message: who
-    /// is fetching it goes on, who has it says so.
+    /// Announces unacknowledged snapshots again, because the announcement or its acknowledgement may have been lost. It
+    /// costs one message: a follower that is fetching continues, and one that has installed the snapshot acknowledges
+    /// it.
     fn announce_again(&mut self) {
         let in_flight = self.snapshots_in_flight();
         self.announced.retain(|id, _| in_flight.iter().any(|(other, _)| other.0 == *id));
@@ -295,7 +302,7 @@ impl Core {
         }
     }
 
-    /// Campaigns at once if this member is the only voter: nobody else could.
+    /// Campaigns at once if this member is the only voter, since there can be no other candidate.
     pub fn maybe_campaign_alone(&mut self) {
         // raft-rs would refuse, with a warning, while a committed change of membership is not applied.
         let is_ready = !self.is_writing() && !self.has_unapplied_change();
@@ -306,7 +313,7 @@ impl Core {
         }
     }
 
-    /// A message from a peer.
+    /// Handles a message from a peer.
     ///
     /// # Errors
     /// It is malformed; nothing has changed.
@@ -314,7 +321,7 @@ impl Core {
         self.check(&message)?;
         let (kind, from, term) = (message.get_msg_type(), message.from, message.term);
         if kind == MessageType::MsgReadIndex && !self.leads() {
-            // raft-rs would pass it on in the sender's name; the sender asks again.
+            // raft-rs would forward it under the sender's id. Drop it; the sender retries.
             return Ok(());
         }
         if self.is_disloyal(&message) {
@@ -332,7 +339,7 @@ impl Core {
             return Ok(());
         }
         let committed = self.committed();
-        // What remains are messages of members that left: nothing to do about them.
+        // The remaining errors are for messages from removed members, and can be ignored.
         let _ = self.raw.step(message);
         if kind == MessageType::MsgAppend {
             self.drop_repeated_acknowledgement(self.committed() > committed);
@@ -365,8 +372,9 @@ impl Core {
         validate::check(message, self.config.id, Index(log.last_index()), term_of)
     }
 
-    /// Whether to listen to a message would help another than the leader to lead, too early. raft-rs sees to that while it knows a
-    /// leader; but it has forgotten it after a start, and for a word of a later term, which may come from who only wanted to lead.
+    /// Whether stepping this message would violate leader stickiness (duty 9). raft-rs enforces that while it knows a
+    /// leader. But it forgets the leader on a restart, and on a message with a higher term, which may come from a
+    /// failed candidate.
     fn is_disloyal(&self, message: &Message) -> bool {
         let kind = message.get_msg_type();
         let asks = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
@@ -376,8 +384,8 @@ impl Core {
         self.loyal > 0 && follows && (asks || is_later) && !is_wanted
     }
 
-    /// Keeps the latest request for a vote of each candidate until this member may answer it. A candidate that is ignored would wait another
-    /// election timeout; to answer late is as safe as a slow network.
+    /// Keeps each candidate's latest vote request until this member may answer it. An ignored candidate would wait
+    /// another election timeout. A late answer is safe, because it equals a network delay.
     fn postpone(&mut self, message: Message) {
         let asks = matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         if asks && (self.postponed.len() < limits::MEMBERS_MAX || self.postponed.contains_key(&message.from)) {
@@ -385,7 +393,7 @@ impl Core {
         }
     }
 
-    /// Answers them, unless this member has heard a leader since.
+    /// Answers the postponed vote requests. A message from the leader in the meantime has discarded them.
     fn answer_postponed(&mut self) {
         if self.loyal == 0 && !self.is_writing() {
             for message in std::mem::take(&mut self.postponed).into_values() {
@@ -395,8 +403,9 @@ impl Core {
         }
     }
 
-    /// What a lease would be bound to: nothing unless this member leads; or while a change of members is under way, of which others may
-    /// know more; or once it has asked another to lead: that word may arrive at any time while the term lasts.
+    /// The scope for a leader lease. `None` if this member is not the leader; during a membership change, which other
+    /// members may already have applied; or after it started a leadership transfer, whose message may arrive at any
+    /// time in the term.
     pub fn reign(&self) -> Option<Reign> {
         let term = self.raw.raft.term;
         if self.raw.raft.has_pending_conf() {
@@ -405,10 +414,10 @@ impl Core {
         (self.leads() && self.handed_over != Some(term)).then_some((Term(term), self.last_change))
     }
 
-    /// As leader under a lease, answers a member that asks for the index that a linearizable read must see.
+    /// Answers a follower's read-index request under the leader lease, without a quorum round.
     ///
     /// # Errors
-    /// The question is malformed.
+    /// The request is malformed.
     pub fn answer_read(&mut self, question: Message) -> Result<(), InvalidMessage> {
         self.check(&question)?;
         let raft = &mut self.raw.raft;
@@ -421,30 +430,30 @@ impl Core {
         Ok(())
     }
 
-    /// Its term.
+    /// The current term.
     pub fn term(&self) -> Term {
         Term(self.raw.raft.term)
     }
 
-    /// Up to where the state has applied the log.
+    /// The applied index.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// Up to where the log is committed.
+    /// The commit index.
     pub fn committed(&self) -> Index {
         Index(self.raw.raft.raft_log.committed)
     }
 
-    /// Whether a snapshot is ahead of the log: else raft-rs answers without looking into it.
+    /// Whether a snapshot is ahead of the log. Otherwise raft-rs answers without needing its body.
     fn needs_body(&self, message: &Message) -> bool {
         let meta = message.get_snapshot().get_metadata();
         let log = &self.raw.raft.raft_log;
         message.term >= self.raw.raft.term && meta.index > log.committed && !log.match_term(meta.index, meta.term)
     }
 
-    /// Has the body of a snapshot fetched, unless one is being fetched already or being installed: its sender announces
-    /// it again.
+    /// Requests a fetch of a snapshot's body, unless another is being fetched or installed. The sender repeats an
+    /// ignored announcement.
     fn announce(&mut self, message: Message) {
         let is_same = |staged: &&mut Message| (message.from, position(&message)) == (staged.from, position(staged));
         if let Some(staged) = self.staging.as_mut().filter(is_same) {
@@ -454,7 +463,7 @@ impl Core {
             }
             return;
         }
-        // One that is being fetched is let finish, or fail; but a former leader may be gone.
+        // Let a running fetch finish or fail, unless it is from an earlier term: that leader may be gone.
         let newer = self.staging.as_ref().is_none_or(|staged| message.term > staged.term);
         if self.installing.is_none()
             && newer
@@ -466,8 +475,8 @@ impl Core {
         }
     }
 
-    /// The body of a snapshot is here, whole and durable, or it could not be had. Says whether it is going to be
-    /// installed; if not, it is of no use any more.
+    /// Reports the end of a snapshot fetch; `whole` means that the body is complete and durable. Returns whether the
+    /// snapshot will be installed. If not, it can be discarded.
     pub fn on_staged(&mut self, announced: &Announced, whole: bool) -> bool {
         let wanted =
             |message: &mut Message| (NodeId(message.from), position(message)) == (announced.from, announced.position);
@@ -478,7 +487,7 @@ impl Core {
         self.raw.snap().is_some()
     }
 
-    /// The state has gone over to the snapshot at `index`.
+    /// Reports that the state machine has installed the snapshot at `index`.
     pub fn on_installed(&mut self, index: Index) {
         sometimes!("a snapshot was installed");
         sometimes!(self.is_joint(), "a snapshot was installed in a joint configuration");
@@ -496,7 +505,7 @@ impl Core {
     /// A snapshot of the state was made.
     ///
     /// # Errors
-    /// Its configuration is none.
+    /// The snapshot's configuration does not parse.
     pub fn on_taken(&mut self, snapshot: &v1::RaftSnapshot) -> Result<(), Fault> {
         self.taking = None;
         let snapshot = codec::snapshot(snapshot).context(|| "take a snapshot".into())?;
@@ -509,18 +518,18 @@ impl Core {
         self.raw.store().snapshot_ready().map(|snapshot| Index(snapshot.get_metadata().index))
     }
 
-    /// Sends the snapshot that there is to nobody any more.
+    /// Stops offering the current snapshot to followers.
     pub fn forget_snapshot(&mut self) {
         self.raw.mut_store().set_snapshot(None);
     }
 
-    /// A snapshot could not be taken: whoever is behind is still, and will have Raft ask for one again.
+    /// Reports that a snapshot could not be taken. raft-rs asks again while a follower still needs one.
     pub fn on_not_taken(&mut self) {
         self.taking = None;
         self.forget_snapshot();
     }
 
-    /// As leader, who is being sent a snapshot, and of which index.
+    /// As leader: the members with a snapshot in flight, and its index.
     pub fn snapshots_in_flight(&self) -> Vec<(NodeId, Index)> {
         let progress = self.raw.raft.prs().iter().filter(|_| self.leads());
         let sent = progress.filter(|(_, progress)| progress.state == ProgressState::Snapshot);
@@ -536,7 +545,7 @@ impl Core {
     /// Appends a batch of commands.
     ///
     /// # Errors
-    /// It was not taken.
+    /// The proposal was refused, and not appended.
     pub fn propose(&mut self, stamp: ClusterTime, commands: Vec<Bytes>) -> Result<(Index, Term), Refused> {
         if !self.leads() {
             return Err(Refused::NotLeader);
@@ -547,10 +556,11 @@ impl Core {
         self.position(result)
     }
 
-    /// Appends a command that rests on who the members were in the state at `based_on`: until it is applied, they do not change.
+    /// Appends a command that depends on the membership at index `based_on`. Membership changes are refused until it is
+    /// applied.
     ///
     /// # Errors
-    /// It was not taken: for one, because members have changed since, or are about to.
+    /// The proposal was refused, for example because the membership has changed since or is about to.
     pub fn propose_for(
         &mut self,
         stamp: ClusterTime,
@@ -565,7 +575,8 @@ impl Core {
         Ok((index, term))
     }
 
-    /// Whether members have changed since an index, or are not to change before something that rests on them is applied.
+    /// Whether a decision made at index `since` is stale: the configuration is joint or has changed, or a later
+    /// proposal depends on it.
     fn members_change(&self, since: Index) -> bool {
         let resting = self.resting.filter(|(term, _)| term.0 == self.raw.raft.term);
         self.is_joint() || since < self.last_change || resting.is_some_and(|(_, index)| since < index)
@@ -575,8 +586,8 @@ impl Core {
     /// through a joint configuration.
     ///
     /// # Errors
-    /// It was not taken: for one, because members have changed since `based_on`. (raft-rs only refuses a second change
-    /// while the first is not applied, not one that was decided before the first was.)
+    /// The proposal was refused, for example because the membership has changed since `based_on`. (raft-rs refuses a
+    /// second change only while the first is unapplied, not one that was decided on an older state.)
     pub fn propose_members(&mut self, change: &v1::MemberChange, based_on: Index) -> Result<(Index, Term), Refused> {
         if !self.leads() {
             return Err(Refused::NotLeader);
@@ -600,8 +611,7 @@ impl Core {
             single.set_change_type(match member.role() {
                 MemberRole::Voter => ConfChangeType::AddNode,
                 MemberRole::Learner => ConfChangeType::AddLearnerNode,
-                // Taking out what is not in it leaves a configuration as it is: that is where workers are,
-                // and who is yet to join.
+                // Workers and reserved ids are not in Raft's configuration, so removing them leaves it unchanged.
                 MemberRole::Removed | MemberRole::Worker | MemberRole::Expected | MemberRole::Unspecified => {
                     ConfChangeType::RemoveNode
                 }
@@ -623,7 +633,7 @@ impl Core {
     /// As leader, ends a joint configuration once it is applied. To be called again until it is over.
     pub fn maybe_leave_joint(&mut self) {
         if !self.leads() {
-            // What an earlier leadership proposed may never be committed.
+            // A proposal from an earlier term as leader may never commit.
             self.leaving = Index(0);
         } else if self.is_joint() && self.applied >= self.leaving {
             let result = self.raw.propose_conf_change(Vec::new(), ConfChangeV2::default());
@@ -635,14 +645,15 @@ impl Core {
         }
     }
 
-    /// Asks for the index that a linearizable read must see. Dropped without a word when there is no leader, or it
-    /// has committed nothing in its term: ask again.
+    /// Requests a read index. raft-rs silently drops the request if there is no leader, or the leader has committed
+    /// nothing in its term, so the caller must retry.
     pub fn read_index(&mut self, context: Vec<u8>) {
         self.raw.read_index(context);
         self.after_call();
     }
 
-    /// As leader, asks another voter to take over at once: the one given, or the one whose log is furthest. Says whom.
+    /// Starts a leadership transfer to `to`, or else to the most up-to-date voter, preferring active ones. Returns the
+    /// target.
     pub fn hand_over(&mut self, to: Option<NodeId>) -> Option<NodeId> {
         let status = self.status();
         let wanted = |id: &NodeId| status.voters.contains(id) && to.is_none_or(|to| to == *id);
@@ -654,7 +665,7 @@ impl Core {
         Some(*id)
     }
 
-    /// Whether another was asked to lead and may do so at any moment: nothing is proposed meanwhile.
+    /// Whether a leadership transfer is in progress. Nothing is proposed meanwhile.
     pub fn is_handing_over(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
@@ -664,7 +675,7 @@ impl Core {
         while self.unpersisted.front().is_some_and(|write| write.number <= number) {
             self.unpersisted.pop_front();
         }
-        // What was taken after the write and had nothing to write is as good as durable, too.
+        // Later `Ready`s that had nothing to write count as durable too.
         let upto = self.unpersisted.front().map_or(self.newest, |next| next.number - 1);
         self.raw.on_persist_ready(upto);
         while self.held.front().is_some_and(|(after, _)| *after <= upto) {
@@ -681,7 +692,7 @@ impl Core {
         self.settle();
     }
 
-    /// Does what had to wait for something to become durable.
+    /// Steps a deferred `MsgTimeoutNow` once nothing blocks it.
     fn settle(&mut self) {
         if !self.is_writing()
             && !self.has_unapplied_change()
@@ -717,10 +728,10 @@ impl Core {
         self.after_call();
     }
 
-    /// What is to be done now; `None` when nothing is.
+    /// Takes the pending effects; `None` if there are none.
     ///
     /// # Errors
-    /// A committed entry makes no sense: this member must stop.
+    /// A committed entry is invalid: this member must stop.
     pub fn take_effects(&mut self) -> Result<Option<Effects>, Fault> {
         let mut effects = Effects { send: std::mem::take(&mut self.released), ..Effects::default() };
         effects.fetch = self.raw.mut_store().take_fetches();
@@ -730,7 +741,7 @@ impl Core {
             self.taking = Some(self.applied);
         }
         if !self.appliable.is_empty() {
-            // They come before a snapshot that is to be installed, and before all that is committed since.
+            // Deferred entries precede a pending snapshot install and all entries committed later.
             effects.apply = std::mem::take(&mut self.appliable);
             return Ok(Some(effects));
         }
@@ -762,8 +773,9 @@ impl Core {
             self.changes.split_off(&Index(first.index));
             self.changes.extend(changes(&entries));
         }
-        // Whoever knows of a configuration only from memory could not count votes in it after a crash. That it is committed is said
-        // from now on; the entry itself may be handed out later, when those before it have been.
+        // The commit of a configuration change must be durable, or this member could not count votes in that
+        // configuration after a crash. Messages carry the commit index from here on, although the entry itself may be
+        // handed out in a later `Ready`.
         let pending = self.changes.split_off(&Index(hard_state.commit).next());
         let said = !std::mem::replace(&mut self.changes, pending).is_empty();
         let reconfigured = said || changes(ready.committed_entries()).next().is_some();
@@ -774,7 +786,7 @@ impl Core {
         let (mut immediate, persisted) = (ready.take_messages(), ready.take_persisted_messages());
         let announcements = immediate.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
         self.announced.extend(announcements.map(|message| (message.to, self.ticks)));
-        // Who hears of what it holds is to see whether it is that.
+        // Add the term at the commit index, so that the follower can check that it holds the same entry.
         for beat in immediate.iter_mut().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat) {
             beat.commit_term = self.raw.raft.raft_log.term(beat.commit).unwrap_or_default();
         }
@@ -826,7 +838,7 @@ impl Core {
                 let change = codec::conf_change(&entry.data).context(what)?;
                 self.conf_state = self.raw.apply_conf_change(&change).context(what)?;
                 self.last_change = index;
-                // A leader that is in no configuration any more leads nobody.
+                // A leader that was removed from the configuration steps down.
                 if self.leads() && self.raw.raft.prs().get(self.config.id.0).is_none() {
                     sometimes!("a leader found itself in no configuration");
                     self.raw.raft.become_follower(self.raw.raft.term, 0);
@@ -845,7 +857,7 @@ impl Core {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// Whether anything is not durable yet, taken or not, or a snapshot not installed.
+    /// Whether a write is not durable yet, handed out or not, or a snapshot is not installed yet.
     fn is_writing(&self) -> bool {
         let unstable = !self.raw.raft.raft_log.unstable_entries().is_empty();
         !self.unpersisted.is_empty() || unstable || self.is_installing()
@@ -857,13 +869,13 @@ impl Core {
         self.last_change > self.applied || self.changes.first().is_some_and(|index| *index <= committed)
     }
 
-    /// Whether a change of members is under way: proposed and not applied, or joint. A leader that hands over then may leave the others
-    /// without a majority.
+    /// Whether a membership change is proposed but not applied, or the configuration is joint. A leadership transfer at
+    /// that point may leave the others without a quorum.
     pub fn is_changing_members(&self) -> bool {
         self.is_joint() || self.raw.raft.has_pending_conf()
     }
 
-    /// Whether a snapshot is on its way from raft-rs to the state.
+    /// Whether raft-rs has accepted a snapshot that the state machine has not installed yet.
     fn is_installing(&self) -> bool {
         self.installing.is_some() || self.raw.snap().is_some()
     }
@@ -873,18 +885,19 @@ impl Core {
         self.conf_state.voters == [self.config.id.0] && !self.is_joint()
     }
 
-    /// Whether this member was in a configuration and is no more, and others know.
+    /// Whether this member was removed from the configuration, and other members know it.
     pub fn has_left(&self) -> bool {
         self.was_member && !self.is_inside() && !self.left_leading
     }
 
-    /// Whether this member is in no configuration, and may be the only one that knows, for it may have led: until those left say that
-    /// it was removed, they may need its vote.
+    /// Whether this member was removed while it may have been leader, and so may be the only one that knows. The
+    /// remaining members may need its vote until they confirm the removal.
     pub fn left_leading(&self) -> bool {
         self.left_leading
     }
 
-    /// Whether it is outside, and its last vote was for itself. So the log remembers it, too.
+    /// Whether this member is outside the configuration and last voted for itself. The vote is durable, so this
+    /// survives a restart.
     fn may_leave_leading(&self) -> bool {
         !self.is_inside() && self.raw.raft.vote == self.config.id.0
     }
@@ -904,7 +917,7 @@ impl Core {
         !self.conf_state.voters_outgoing.is_empty()
     }
 
-    /// What this member knows.
+    /// This member's view of the Raft group.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! What passes between the [core](super::core) and whoever drives it.
+//! The types exchanged between the [core](super::core) and its driver.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use crate::entry::Entry;
 use crate::ids::{Index, NodeId, Term};
 use crate::proto::v1;
 
-/// What a member is at the moment.
+/// A member's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Decides what is appended.
+    /// Accepts proposals and replicates the log.
     Leader,
     /// Follows a leader, or waits for one.
     Follower,
@@ -26,7 +26,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The word for it.
+    /// The role's lowercase name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -52,11 +52,11 @@ pub struct Status {
     pub commit: Index,
     /// Its applied index.
     pub applied: Index,
-    /// Where its log begins.
+    /// The first index of its log.
     pub first: Index,
-    /// Where its log ends.
+    /// The last index of its log.
     pub last: Index,
-    /// As leader: where each other member's log is known to agree with its own.
+    /// As leader: each other member's match index.
     pub matched: BTreeMap<NodeId, Index>,
     /// As leader: the members that have answered within the last election timeout.
     pub active: Vec<NodeId>,
@@ -71,22 +71,22 @@ pub struct Status {
 /// A snapshot whose body is to be fetched from the member that announced it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announced {
-    /// Who has it.
+    /// The member that serves the body.
     pub from: NodeId,
     /// The last index it covers, and its term.
     pub position: (Index, Term),
-    /// What its body is like.
+    /// The body's digest and size.
     pub body: v1::SnapshotBody,
 }
 
-/// What the outside must do, in this order: send, write, install, apply, answer reads, fetch, stage, take.
+/// What the driver must do, in this order: send, write, install, apply, answer reads, fetch, stage, take.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Messages that may leave now.
     pub send: Vec<Message>,
     /// To be made durable, then reported by [`Core::on_persisted`].
     pub write: Option<Write>,
-    /// The state built from the snapshot at this index is now the one that counts: to be gone over to, then reported by
+    /// The index of a staged snapshot that the log has made authoritative. To be installed, then reported by
     /// [`Core::on_installed`].
     pub install: Option<Index>,
     /// To be applied, then reported by [`Core::on_applied`].
@@ -95,28 +95,29 @@ pub struct Effects {
     pub reads: Vec<(Vec<u8>, Index)>,
     /// To be read from the durable log, then given to [`Core::on_fetched`].
     pub fetch: Vec<Fetch>,
-    /// To be fetched from a member and built, then reported by [`Core::on_staged`]. It takes the place of any other.
+    /// A snapshot to be fetched and built, then reported by [`Core::on_staged`]. It replaces any fetch in progress.
     pub stage: Option<Announced>,
     /// A snapshot of the state is to be made, then given to [`Core::on_taken`].
     pub take: bool,
 }
 
-/// What the log may forget.
+/// The outcome of a log compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compaction {
-    /// Nothing.
+    /// Nothing to compact.
     Nothing,
-    /// Nothing before the state is durable further than now.
+    /// Compaction must wait for a checkpoint of the state.
     NeedsCheckpoint,
-    /// Everything up to this index, of this term. It is forgotten already; the durable log may follow.
+    /// The in-memory log was compacted up to this index and term; the durable log may follow.
     Upto(Index, Term),
 }
 
-/// Why a proposal was not taken. It has certainly not been appended.
+/// Why a proposal was refused. It was certainly not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     /// This member does not lead.
     NotLeader,
-    /// Too much is uncommitted, or leadership is being handed over.
+    /// Too much is uncommitted, a leadership transfer is in progress, or the proposal conflicts with a membership
+    /// change.
     Busy,
 }

@@ -1,4 +1,4 @@
-//! How others reach a running manager: proposals, reads, and what it knows, from any task.
+//! The handle through which any task reaches the Raft manager: proposals, read barriers and status.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,19 +19,19 @@ use crate::limits;
 use crate::proto::v1;
 use crate::time::{ClusterTime, Monotonic, WallTime};
 
-/// Why a proposal did not end as done.
+/// Why a proposal failed, or its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Not done: this member does not lead.
     #[error("this member is not the leader")]
     NotLeader(Option<NodeId>),
-    /// Not done: there is too much to do already.
+    /// Not done: this member is overloaded.
     #[error("too many proposals are waiting; try again later")]
     Busy,
     /// Not done: this member is stopping.
     #[error("this member is stopping; ask another")]
     Stopping,
-    /// Not done: no entry may hold it.
+    /// Not done: the command is too large for a log entry.
     #[error("the command has {0} bytes; at most {max}", max = limits::COMMAND_BYTES_MAX)]
     TooLarge(usize),
     /// Not done: another leader's entry took its place in the log.
@@ -46,14 +46,14 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
 
 pub(super) struct Proposal {
     pub(super) command: Bytes,
-    /// Whether it is to be the first of its entry.
+    /// Whether the command must be the first of its log entry.
     pub(super) first: bool,
     pub(super) reply: Reply<(Bytes, Index)>,
 }
 
 pub(super) enum Request {
     Propose(Proposal),
-    /// A command that rests on who the members were at `based_on`.
+    /// A command that depends on the membership at index `based_on`.
     ProposeFor {
         command: Bytes,
         based_on: Index,
@@ -84,7 +84,7 @@ pub(super) enum Request {
     },
 }
 
-/// How others reach a running manager. Cheap to copy.
+/// A handle to a running manager. Cheap to clone.
 #[derive(Clone)]
 pub struct RaftHandle {
     requests: mpsc::Sender<Request>,
@@ -94,42 +94,43 @@ pub struct RaftHandle {
     shared: Arc<Shared>,
 }
 
-/// What the manager tells all handles.
+/// State shared between the manager and its handles.
 pub(super) struct Shared {
-    /// Rung when requests wait.
+    /// Wakes the manager when requests are queued.
     pub(super) doorbell: Doorbell,
     status: Mutex<Arc<Status>>,
     changed: Notify,
-    /// Told only when another leads, or nobody.
+    /// Notified only when the leader changes or becomes unknown.
     leader_changed: Notify,
     removed: AtomicBool,
-    /// What cluster time was, and when: as of the latest stamp, or of the beginning of the term in which this member leads.
+    /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of the start of its
+    /// term.
     time: Mutex<(ClusterTime, Monotonic)>,
     /// The last term in which this member has led and applied an entry of its own, with the cluster time then.
     anchor: Mutex<Option<(Term, ClusterTime, Monotonic)>>,
-    /// What has come from each member.
+    /// What this member has received from each peer.
     heard: Mutex<BTreeMap<NodeId, Heard>>,
-    /// What was given of the snapshot that there is.
+    /// Each follower's progress in fetching the current snapshot.
     served: Mutex<Served>,
 }
 
-/// What a member has said of itself since this one started.
+/// What this member has received from one peer since it started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heard {
-    /// Frames that came from it.
+    /// The number of frames received.
     pub frames: u64,
-    /// Where the last came from.
+    /// The address that the peer advertised with its last frame.
     pub address: Address,
-    /// Its newest life, the newest format of the state that it takes part in, and how many streams it has open.
+    /// The peer's latest incarnation, the newest state format that it supports, and its number of open streams.
     life: (Incarnation, u32),
     streams: usize,
-    /// Whether the manager was told where it is, and had room for that.
+    /// Whether the peer's address was successfully queued for the manager.
     introduced: bool,
-    /// What its wall clock showed last, and when that was.
+    /// The peer's last reported wall clock, and when it arrived.
     wall: Option<(WallTime, Monotonic)>,
 }
 
-/// A stream from a member is open: until the last of its life is dropped, it is known what the member takes part in.
+/// A guard for an open stream from a peer. The peer's supported format counts as known while its incarnation has one.
 pub struct Hearing {
     raft: RaftHandle,
     from: NodeId,
@@ -204,13 +205,13 @@ impl RaftHandle {
         Self { requests, frames, snapshots, clock, shared }
     }
 
-    /// Proposes an encoded command, which is the first of its entry if so wanted, and waits for its reply. Give it a deadline: without a
-    /// majority it waits.
+    /// Proposes an encoded command and waits for its reply. With `first`, the command starts a new log entry. The
+    /// caller should add a deadline: without a quorum, this waits indefinitely.
     ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Bytes, first: bool) -> Result<(Bytes, Index), ProposeError> {
-        // What is appended must be acceptable to every member, for ever.
+        // Every member must be able to accept an appended entry, forever.
         if command.len() > limits::COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge(command.len()));
         }
@@ -220,7 +221,7 @@ impl RaftHandle {
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Proposes an encoded command that rests on who the members were in the state at `based_on`, and waits for its reply.
+    /// Proposes an encoded command that depends on the membership at index `based_on`, and waits for its reply.
     ///
     /// # Errors
     /// See [`ProposeError`]; busy also if members have changed since, or are about to.
@@ -240,15 +241,14 @@ impl RaftHandle {
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Says where a member is that speaks to this one, in case its own log has not told it yet: without an answer that
-    /// member could neither lead it nor catch it up.
-    /// Says whether there was room for that.
+    /// Gives the transport the address of a calling peer, which the local log may not have yet. Without replies, that
+    /// peer could neither lead this member nor catch it up. Returns whether the request was queued.
     pub fn introduce(&self, id: NodeId, address: Address) -> bool {
         self.request(Request::Introduce { id, address }).is_ok()
     }
 
-    /// As leader, asks another voter to take over: the one given, or the one whose log is furthest. Says whom; whether
-    /// it then leads is for [`Self::wait`] to see.
+    /// Starts a leadership transfer to `to`, or else to the most up-to-date voter, and returns the target. Use
+    /// [`Self::wait`] to see whether it succeeds.
     ///
     /// # Errors
     /// This member does not lead, or there is no such voter.
@@ -256,7 +256,7 @@ impl RaftHandle {
         self.hand_over_because(to, "an operator asked for it").await
     }
 
-    /// The same, with the reason for the log.
+    /// Like `hand_over`, with a reason to log.
     pub(crate) async fn hand_over_because(
         &self,
         to: Option<NodeId>,
@@ -282,8 +282,8 @@ impl RaftHandle {
         self.shared.heard.lock().expect("no code panics while it holds the counts")
     }
 
-    /// Notes that a member opens a stream, and where it says that it is; `None`, and nothing comes of it, if there is no room for what is
-    /// heard of it.
+    /// Records that a peer has opened a stream, and its advertised address. Returns `None` and records nothing if the
+    /// peer table is full.
     pub fn hear(&self, hello: &Hello) -> Option<Hearing> {
         let Hello { from, address, format, incarnation, .. } = hello;
         let mut heard = self.heard_mut();
@@ -296,19 +296,19 @@ impl RaftHandle {
         let life = (*incarnation, *format);
         let new = || Heard { frames: 0, address: address.clone(), life, streams: 0, introduced: false, wall: None };
         let of = heard.entry(*from).or_insert_with(new);
-        // What an earlier life says late was true once.
+        // A late stream from an earlier incarnation carries stale information.
         let is_late = *incarnation < of.life.0;
         sometimes!(is_late, "a member was heard late, from an earlier life");
         if !is_late {
             of.streams = if *incarnation == of.life.0 { of.streams + 1 } else { 1 };
             of.life = life;
-            // Before the next is heard, who may be a later one: where that is is to be known last.
+            // Do this under the lock, so that a later incarnation's address reaches the manager last.
             of.introduced = self.introduce(*from, address.clone());
         }
         Some(Hearing { raft: self.clone(), from: *from, life: *incarnation })
     }
 
-    /// Notes that a frame came from a member, and what its wall clock showed (0: it did not say).
+    /// Records a frame from a peer, with the peer's wall clock (0 if not reported).
     pub fn note_heard(&self, hello: &Hello, wall: WallTime) {
         let Hello { from, address, incarnation, .. } = hello;
         if let Some(of) = self.heard_mut().get_mut(from) {
@@ -325,25 +325,25 @@ impl RaftHandle {
         }
     }
 
-    /// What has come from a member since this one started.
+    /// What this member has received from a peer since it started.
     pub fn heard(&self, from: NodeId) -> Option<Heard> {
         self.heard_mut().get(&from).cloned()
     }
 
-    /// The newest format that a member takes part in, if it answers this one, which leads, and says so.
+    /// As leader: the newest state format that a peer supports, if the peer is active and has a stream open.
     pub fn newest_format_of(&self, id: NodeId) -> Option<u32> {
         let answers = self.lock().active.contains(&id);
         self.heard(id).filter(|heard| answers && heard.streams > 0).map(|heard| heard.life.1)
     }
 
-    /// The median of the wall clocks of the voters that this leader hears, including its own; of two, the earlier.
+    /// The median wall clock of this leader and the active voters. With an even count, the earlier of the middle two.
     pub fn wall(&self) -> WallTime {
         let mut clocks = self.wall_clocks();
         clocks.sort_unstable();
         clocks[(clocks.len() - 1) / 2]
     }
 
-    /// The wall clocks of the voters that this leader hears, including its own.
+    /// The wall clocks of this leader and the active voters.
     pub(crate) fn wall_clocks(&self) -> Vec<WallTime> {
         let (now, status) = (self.clock.now(), self.status());
         let heard = self.heard_mut();
@@ -353,7 +353,7 @@ impl RaftHandle {
         shown.map(WallTime).chain([self.clock.wall()]).collect()
     }
 
-    /// Whether a member is in the configuration that this one knows.
+    /// Whether a member is in the local Raft configuration.
     pub fn knows(&self, id: NodeId) -> bool {
         let status = self.lock();
         status.voters.contains(&id) || status.learners.contains(&id)
@@ -382,12 +382,13 @@ impl RaftHandle {
         })
     }
 
-    /// Takes messages of a peer; false if they were dropped because too many wait. A member that has stopped ignores them.
+    /// Queues a peer's messages. Returns false if the queue is full and they were dropped. A stopped member ignores
+    /// them.
     pub fn deliver(&self, messages: Vec<Message>) -> bool {
         !matches!(self.frames.try_send(messages), Err(TrySendError::Full(_)))
     }
 
-    /// A chunk of the snapshot at an index and term, for a life of a member that is behind.
+    /// Reads a chunk of the snapshot at `position` for a follower, and records that incarnation's progress.
     pub async fn snapshot_chunk(&self, whom: (NodeId, Incarnation), position: (Index, Term), number: u64) -> Chunk {
         let chunk = snapshot::read(&self.snapshots, position, number).await;
         let more = match &chunk {
@@ -399,24 +400,24 @@ impl RaftHandle {
         chunk
     }
 
-    /// Has the state copied as it is now. Nothing if too much waits, the disk has no room, or this member is stopping.
+    /// Copies the current state. `None` if the job queue is full, the disk lacks space, or this member is stopping.
     pub async fn copy_state(&self) -> Option<Copied> {
         snapshot::copy(&self.snapshots).await
     }
 
-    /// Has the state written anew, into a file without anything free, while it goes on being used; says how that ended. It goes on even
-    /// if nobody waits.
+    /// Rewrites the state online into a file without free pages, and returns the outcome. It continues even if the
+    /// caller cancels.
     ///
     /// # Errors
-    /// It is being done already, or this member is stopping.
+    /// A defragmentation is already running, or this member is stopping.
     pub async fn defragment(&self) -> Result<Step, ProposeError> {
         let (reply, answer) = oneshot::channel();
         self.request(Request::Defragment { reply })?;
         answer.await.map_err(|_| ProposeError::Busy)
     }
 
-    /// What cluster time is by now, as far as this member can tell: the latest stamp and the time since it was applied here. If it leads
-    /// it is what its next stamp is made of, for its clock is the one that counts.
+    /// Estimates cluster time: the latest stamp plus the time since it was applied here. On the leader, whose clock is
+    /// authoritative, this is the time of the next stamp.
     pub fn cluster_time(&self) -> ClusterTime {
         let (time, at) = *self.shared.time.lock().expect("no code panics while it holds the time");
         time + self.clock.now().since(at)
@@ -430,7 +431,7 @@ impl RaftHandle {
         (status.role == Role::Leader && status.term == term).then(|| (term, time + self.clock.now().since(at)))
     }
 
-    /// What the member last knew of itself and the group.
+    /// The last published Raft status.
     pub fn status(&self) -> Arc<Status> {
         self.lock().clone()
     }
@@ -439,7 +440,7 @@ impl RaftHandle {
         self.shared.status.lock().expect("no code panics while it holds the status")
     }
 
-    /// Waits until `check` gives something for the status. Give it a deadline.
+    /// Waits until `check` returns `Some` for the status. The caller should add a deadline.
     pub async fn wait<T>(&self, check: impl Fn(&Status) -> Option<T>) -> T {
         loop {
             let changed = self.shared.changed.notified();
@@ -450,7 +451,7 @@ impl RaftHandle {
         }
     }
 
-    /// The same, but for nothing if the manager ends before.
+    /// Like `wait`, but returns `None` if the manager stops first.
     pub async fn wait_or_end<T>(&self, check: impl Fn(&Status) -> Option<T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -464,7 +465,7 @@ impl RaftHandle {
         self.requests.closed().await;
     }
 
-    /// Waits until another leads.
+    /// Waits until a member other than `than` is the leader.
     pub async fn other_leader(&self, than: NodeId) {
         loop {
             let changed = self.shared.leader_changed.notified();
@@ -475,7 +476,7 @@ impl RaftHandle {
         }
     }
 
-    /// Hands over leadership if this member has it, makes the state durable and ends the manager.
+    /// Transfers leadership if this member has it, checkpoints the state and stops the manager.
     pub async fn stop(&self) {
         let (reply, answer) = oneshot::channel();
         if self.requests.send(Request::Stop { reply }).await.is_ok() {

@@ -1,15 +1,15 @@
-//! A journal in a file: a stream of frames, one for each batch, in blocks that are used again.
+//! A write-ahead journal in one file: a stream of frames, one per batch, stored in recycled blocks.
 //!
-//! The file consists of slots of 32 KiB. A block is a stretch of the stream and lies in a slot, behind a header that
-//! says which block it is; blocks that hold nothing any more leave their slots to new ones, so that in the long run a batch is one
-//! write and one sync over bytes that the file system need not find room for. A frame has a checksum, its number, and
-//! the checksum of the frame before it. It may lie across blocks. The first frame to begin in a block begins with all named records, so
-//! that blocks before it can go.
+//! The file consists of 32 KiB slots. A block is a segment of the stream, stored in a slot behind a header that
+//! identifies it. Slots of obsolete blocks are reused, so in the steady state a batch costs one write and one sync, and
+//! the file system allocates nothing. A frame carries its checksum, its sequence number and the previous frame's
+//! checksum, and may span blocks. The first frame that begins in a block repeats all named records, so that earlier
+//! blocks can be released.
 //!
-//! What is opened is read and checked from its first block to its end. A frame that is not whole ends the stream if none follows
-//! it: the power went while it was written, and nobody was told that it is there. If one follows, or a block is missing, or a header
-//! is not what was written, something is damaged, and then the journal does not open. (Damage to the very last frame looks
-//! like the first case; nothing on one disk can tell.)
+//! Opening reads and verifies the whole stream. An incomplete frame with no successor is a torn write that was never
+//! acknowledged, and ends the stream. An incomplete frame with a successor, a missing block or an invalid header is
+//! corruption, and the journal does not open. (Corruption of the very last frame looks like a torn write; a single disk
+//! cannot tell them apart.)
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,23 +21,23 @@ use crate::io::Backend;
 
 /// Bytes of a slot.
 const BLOCK: u64 = 32 * 1024;
-/// Bytes of a block's header: what it begins with, the block's number, that of the first block in use, the slot, where the first frame
-/// begins, and a checksum of these.
+/// Bytes of a block header: magic, block number, first live block, slot, offset of the first frame, and a checksum of
+/// these.
 const HEADER: u64 = 40;
 /// Bytes of the stream in a block.
 const STRETCH: u64 = BLOCK - HEADER;
-/// What a header begins with; another format would have another.
+/// The header's magic number, which also identifies the format version.
 const MAGIC: [u8; 8] = *b"cairnlg1";
 /// In a header: no frame begins in the block.
 const NO_FRAME: u32 = u32::MAX;
-/// Bytes before a frame's body: its length, the checksum of this and all that follows, that of the frame before it, the journal's
-/// [salt](Journal::set_salt), and its number.
+/// Bytes of a frame header: body length, checksum of the length and all that follows, the previous frame's checksum,
+/// the journal's [salt](Journal::set_salt), and the sequence number.
 const FRAME: u64 = 24;
 /// Frames begin at multiples of this.
 const ALIGN: u64 = 8;
-/// Slots at the end of the file beyond which free ones are given back.
+/// Free slots kept for reuse. Beyond this many, free slots at the end of the file are truncated.
 const FREE_KEPT: usize = 64;
-/// Bytes read at once, where much is expected.
+/// Read-ahead for long scans, in bytes.
 const READ: u64 = 256 * 1024;
 
 const NAME: u8 = 1;
@@ -71,7 +71,7 @@ fn half(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(bytes.try_into().expect("four bytes"))
 }
 
-/// Changes of a journal, in order, all or none of which are carried out.
+/// An ordered list of journal changes that commit atomically.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     changes: Vec<Change>,
@@ -117,7 +117,7 @@ struct Header {
     /// The first block in use when it was written.
     begin: Block,
     slot: Slot,
-    /// Where in the stretch the first frame begins.
+    /// The offset of the first frame in the block's payload.
     first: u32,
 }
 
@@ -134,7 +134,7 @@ impl Header {
         bytes
     }
 
-    /// The header of a slot; `None` if it has never had one.
+    /// Parses a slot's header; `None` if the slot was never written.
     fn of(bytes: &[u8; HEADER as usize], slot: Slot) -> io::Result<Option<Self>> {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
@@ -155,21 +155,21 @@ impl Header {
 /// The blocks in use, and where in the file they are.
 struct Blocks {
     file: Backend,
-    /// The first of them.
+    /// The first live block.
     begin: Block,
-    /// Their slots, and beyond the end of the stream those of blocks that a batch reached that was never whole.
+    /// The slot of each live block, including blocks past the end of the stream that a torn batch reached.
     slots: BTreeMap<Block, Slot>,
-    /// Slots of blocks no longer in use. They are free when a durable header says so.
+    /// Slots of released blocks. They become free once a durable header records the new first block.
     released: Vec<Slot>,
     free: BTreeSet<Slot>,
-    /// Slots of the file.
+    /// The number of slots in the file.
     count: Slot,
     /// Bytes of the file: it may end within the last slot.
     len: u64,
 }
 
 impl Blocks {
-    /// Those of a file; with where the first frame begins.
+    /// Loads a file's blocks, and returns them with the position of the first frame.
     fn open(file: Backend) -> io::Result<(Self, Position)> {
         let (slots, released, free) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
         let mut blocks = Self { file, begin: 0, slots, released, free, count: 0, len: 0 };
@@ -177,7 +177,7 @@ impl Blocks {
         Ok((blocks, begin))
     }
 
-    /// Reads the slots' headers. Gives where the first frame begins.
+    /// Reads all slot headers, and returns the position of the first frame.
     fn look(&mut self) -> io::Result<Position> {
         self.len = self.file.len()?;
         let count = Slot::try_from(self.len.div_ceil(BLOCK));
@@ -192,11 +192,11 @@ impl Blocks {
                 return Err(corrupt(format!("duplicate block {}", header.block)));
             }
         }
-        // What comes before is not in use, and its slot free.
+        // Blocks before `begin` are obsolete, and their slots are free.
         let (begin, found) = (self.begin, found.split_off(&self.begin));
         let first = match found.get(&begin) {
             Some((_, first)) if u64::from(*first) < STRETCH => u64::from(*first),
-            // Of the first batch ever perhaps a part was written.
+            // The very first batch may have been torn.
             None if begin == 0 => 0,
             _ => return Err(corrupt(format!("no frame begins in the block {begin}, the first in use"))),
         };
@@ -206,7 +206,7 @@ impl Blocks {
         Ok(begin * STRETCH + first)
     }
 
-    /// Stretches of the stream that are there from one end to the other, in order.
+    /// The contiguous ranges of the stream whose blocks are present, in order.
     fn runs(&self) -> Vec<Range<Position>> {
         let mut runs: Vec<Range<Position>> = Vec::new();
         for block in self.slots.keys() {
@@ -219,7 +219,7 @@ impl Blocks {
         runs
     }
 
-    /// What a slot has behind the header; what the file does not reach is zeros.
+    /// Reads a slot's payload, padded with zeros past the end of the file.
     fn stretch(&self, slot: Slot) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; STRETCH as usize];
         self.read_file(offset_of(slot) + HEADER, &mut bytes)?;
@@ -233,7 +233,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// Reads a part of the stream that is in its blocks; what the file does not reach is zeros.
+    /// Reads a part of the stream whose blocks are present, padded with zeros past the end of the file.
     fn read(&self, mut at: Position, mut out: &mut [u8]) -> io::Result<()> {
         while !out.is_empty() {
             let within = at % STRETCH;
@@ -245,7 +245,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// Writes a frame, and headers of the blocks that it is the first to reach, durably.
+    /// Writes and syncs a frame, with the header of each new block that it enters.
     fn append(&mut self, at: Position, frame: &[u8]) -> io::Result<()> {
         let (end, mut done) = (at + frame.len() as u64, 0);
         let mut writes: Vec<(u64, Vec<u8>)> = Vec::new();
@@ -269,7 +269,7 @@ impl Blocks {
             let take = (frame.len() - done).min((STRETCH - within) as usize);
             bytes.extend(&frame[done..done + take]);
             if slot == self.count {
-                // Zeros up to the end, so that the next writes find room.
+                // Zero-fill the new slot, so that later writes need no allocation.
                 bytes.resize(BLOCK as usize, 0);
                 self.count += 1;
             }
@@ -296,7 +296,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// What comes before a block is no longer in use.
+    /// Releases all blocks before `begin`.
     fn release(&mut self, begin: Block) {
         self.begin = begin;
         while let Some(first) = self.slots.first_entry().filter(|first| *first.key() < begin) {
@@ -304,7 +304,7 @@ impl Blocks {
         }
     }
 
-    /// Gives free slots at the end of the file back.
+    /// Truncates excess free slots at the end of the file.
     fn trim(&mut self) -> io::Result<()> {
         while self.free.len() > FREE_KEPT && self.free.last() == Some(&(self.count - 1)) {
             self.free.pop_last();
@@ -318,12 +318,12 @@ impl Blocks {
     }
 }
 
-/// Reads the stream on and on.
+/// A buffered, sequential reader of the stream.
 struct Reader<'a> {
     blocks: &'a Blocks,
     /// Where the stream ends, as far as is known.
     end: Position,
-    /// How much is read at once.
+    /// Read-ahead, in bytes.
     ahead: u64,
     at: Position,
     bytes: Vec<u8>,
@@ -334,7 +334,7 @@ impl<'a> Reader<'a> {
         Self { blocks, end, ahead, at: 0, bytes: Vec::new() }
     }
 
-    /// This much from a position on; `None` if the stream ends before.
+    /// Returns `len` bytes at `at`; `None` if the stream ends earlier.
     fn get(&mut self, at: Position, len: u64) -> io::Result<Option<&[u8]>> {
         if len > self.end.saturating_sub(at) {
             return Ok(None);
@@ -348,17 +348,17 @@ impl<'a> Reader<'a> {
         Ok(Some(&self.bytes[begin..begin + len as usize]))
     }
 
-    /// The frame at a position, if there is a whole one.
+    /// The frame at a position, if it is complete and intact.
     fn frame(&mut self, at: Position) -> io::Result<Option<Frame<'_>>> {
         let Some(len) = self.get(at, FRAME)?.map(|head| u64::from(half(&head[..4]))) else { return Ok(None) };
         Ok(self.get(at, FRAME + len)?.and_then(Frame::at))
     }
 }
 
-/// A frame that is whole.
+/// A complete frame with a valid checksum.
 struct Frame<'a> {
     sum: u32,
-    /// The checksum of the one before.
+    /// The previous frame's checksum.
     before: u32,
     salt: u32,
     number: u64,
@@ -366,7 +366,7 @@ struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// The frame that bytes begin with, if there is a whole one.
+    /// Parses the frame at the start of `bytes`, if it is complete and intact.
     fn at(bytes: &'a [u8]) -> Option<Self> {
         let len = half(bytes.get(..4)?) as usize;
         let bytes = bytes.get(..FRAME as usize + len).filter(|_| len > 0 && (len as u64).is_multiple_of(ALIGN))?;
@@ -376,12 +376,12 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// The checksum of a frame: all of it but the checksum's own place.
+/// A frame's checksum, over everything but the checksum field.
 fn sum_of(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..4]), &frame[8..])
 }
 
-/// Where a record is.
+/// A record's location in the stream.
 #[derive(Clone, Copy)]
 struct Place {
     at: Position,
@@ -390,12 +390,12 @@ struct Place {
     begun: Block,
 }
 
-/// What the frames say: the named records, and where the numbered ones are.
+/// The index built from the frames: the named records, and the locations of the numbered ones.
 #[derive(Default)]
 struct Records {
     named: BTreeMap<String, Vec<u8>>,
     numbered: BTreeMap<u64, Place>,
-    /// Of each block, how many records are in frames that begin in it.
+    /// For each block, the number of live records in frames that begin in it.
     held: BTreeMap<Block, u64>,
 }
 
@@ -421,7 +421,7 @@ impl Records {
         gone.into_values().for_each(|place| self.let_go(place));
     }
 
-    /// Carries out the changes of a frame at a position; `None` if they are none.
+    /// Applies the changes of the frame at `at`; `None` if its body is malformed.
     fn apply(&mut self, at: Position, body: &[u8]) -> Option<()> {
         let (mut rest, begun) = (body, block_of(at));
         fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
@@ -458,7 +458,7 @@ impl Records {
     }
 }
 
-/// Takes a length.
+/// Consumes a 32-bit length.
 fn half_len(rest: &mut &[u8]) -> Option<usize> {
     let (len, after) = rest.split_at_checked(4)?;
     *rest = after;
@@ -503,20 +503,20 @@ struct Newest {
     begun: Block,
 }
 
-/// Records of bytes, by numbers and by names, that change in batches. Owned by one thread; calls block.
+/// A durable store of numbered and named byte records, changed in atomic batches. Owned by one thread; calls block.
 pub struct Journal {
     blocks: Blocks,
     records: Records,
     newest: Option<Newest>,
-    /// What all its frames have.
+    /// The salt that every frame carries.
     salt: u32,
     /// Where the stream ends.
     end: Position,
 }
 
 impl Journal {
-    /// Opens it, and reads and checks all of it. Nothing is written: a file that is empty is an empty journal. But what was read is
-    /// durable from here on: a process that was killed may have left a batch that it did not sync.
+    /// Opens the journal and verifies all of it. It writes nothing: an empty file is an empty journal. It does sync the
+    /// file, because a killed process may have left an unsynced batch.
     ///
     /// # Errors
     /// The file cannot be read or synced, or is damaged.
@@ -532,14 +532,15 @@ impl Journal {
         if journal.newest.is_none() && begin > 0 {
             return Err(corrupt("its first frame is damaged".into()));
         }
-        // Nothing that came later may be anywhere, not even where no header says what it is.
+        // A later frame anywhere in the file means corruption, even in a slot whose header is not of a live block.
         let Self { blocks, newest, salt, end, .. } = &journal;
         let next = newest.map_or(1, |newest| newest.number + 1);
         let numbers = next..=next + u64::from(blocks.count) * BLOCK / FRAME;
         let look = |bytes: Vec<u8>| {
             let later = |at: usize| {
                 let is_later = numbers.contains(&word(bytes[at..].get(16..24)?));
-                // A record may look like a frame, but whoever wrote it does not know the salt. Nor does this, if it has read none.
+                // A record may imitate a frame, but its author does not know the salt. If no frame was read, the salt
+                // is unknown here too.
                 let is_one = |frame: &Frame<'_>| newest.is_none() || frame.salt == *salt;
                 is_later.then(|| Frame::at(&bytes[at..])).flatten().filter(is_one)
             };
@@ -560,8 +561,8 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Reads the frames from its end on, so many bytes `ahead`, up to one that is not whole or does not follow. If one follows that is
-    /// not whole, gives its length in bytes.
+    /// Replays frames from the current end, with `ahead` bytes of read-ahead, until one is incomplete or breaks the
+    /// chain. If the next frame in the chain is torn, returns its length in bytes.
     fn read_on(&mut self, ahead: u64) -> io::Result<Option<u64>> {
         let Self { blocks, records, newest, salt, end } = self;
         let whole = blocks.runs().into_iter().find(|run| run.contains(end)).map_or(*end, |run| run.end);
@@ -589,22 +590,23 @@ impl Journal {
         Ok(torn)
     }
 
-    /// Takes in what was committed through another journal on the same file since. What was read before is not checked again; for
-    /// an observer, who writes nothing.
+    /// Reads what another journal on the same file has committed since the last call, without verifying older frames
+    /// again. For read-only observers.
     ///
     /// # Errors
-    /// The file cannot be read or is damaged, or what would follow is gone; then it must be opened anew.
+    /// The file cannot be read or is damaged, or the next frames were already released. The journal must then be
+    /// reopened.
     #[cfg(feature = "sim")]
     pub fn catch_up(&mut self) -> io::Result<()> {
         self.blocks.look()?;
         if block_of(self.end) < self.blocks.begin {
             return Err(io::Error::other("what follows is no longer in use"));
         }
-        self.read_on(BLOCK / 8).map(|_| ()) // little: it is asked after every few frames
+        self.read_on(BLOCK / 8).map(|_| ()) // small read-ahead: polled every few frames
     }
 
-    /// Says what all its frames are to have, if nothing was ever written to it: a number that nobody knows who has a say in what records
-    /// hold, so that none is taken for a frame when it is looked whether any are missing.
+    /// Sets the salt for all frames, if the journal is still empty. It must be unknown to any client that influences
+    /// record contents, so that the corruption scan cannot mistake a record for a frame.
     pub fn set_salt(&mut self, salt: u32) {
         if self.is_empty() {
             self.salt = salt;
@@ -616,7 +618,7 @@ impl Journal {
         self.newest.is_none()
     }
 
-    /// Lets go of the blocks that hold nothing any more.
+    /// Releases the leading blocks that hold no live record.
     fn release(&mut self) {
         let Some(newest) = self.newest else { return };
         let first = self.records.held.keys().next().map_or(newest.begun, |block| newest.begun.min(*block));
@@ -628,7 +630,7 @@ impl Journal {
         self.records.named.get(name).map(Vec::as_slice)
     }
 
-    /// The highest number.
+    /// The highest record number.
     pub fn last(&self) -> Option<u64> {
         self.records.numbered.keys().next_back().copied()
     }
@@ -650,10 +652,10 @@ impl Journal {
         Ok(())
     }
 
-    /// Carries out a batch. When this returns all of it is durable; a crash before leaves all or nothing.
+    /// Commits a batch. It is durable when this returns; an earlier crash leaves all of it or nothing.
     ///
     /// # Errors
-    /// The file cannot be written; then nobody knows what is durable, and it must not be used any more.
+    /// The file cannot be written. What is durable is then unknown, and the journal must not be used again.
     pub fn commit(&mut self, batch: &Batch) -> io::Result<()> {
         if batch.is_empty() {
             return Ok(());

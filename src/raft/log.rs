@@ -20,9 +20,9 @@ use crate::proto::v1;
 
 /// The file that holds the log.
 pub const LOG_FILE: &str = "log";
-/// The file that held it in earlier versions, as a database.
+/// The redb database that held the log in earlier versions.
 const OLD_LOG_FILE: &str = "log.redb";
-/// What the names of the log and the state begin with after `cairn reset`.
+/// The prefix that `cairn reset` gives the log and state files.
 pub(crate) const RETIRED: &str = "retired-";
 
 const IDENTITY: &str = "identity";
@@ -48,15 +48,15 @@ impl Identity {
     }
 }
 
-/// What raft-rs wants to be durable.
+/// The data of one raft-rs `Ready` that must be persisted.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// The number to report when it is.
+    /// The `Ready` number to report once the write is durable.
     pub number: u64,
-    /// A snapshot that takes the place of the whole log, before the entries: its index and term. The state built from
-    /// it is durable already; from this write on it is the one that counts.
+    /// Index and term of a snapshot that replaces the whole log, before the entries are appended. The state built from
+    /// it is already durable; this write makes it authoritative.
     pub snapshot: Option<(Index, Term)>,
-    /// Entries to append; they replace whatever stands at and after the first one's index.
+    /// Entries to append. They replace any existing entries from the first one's index on.
     pub entries: Vec<Entry>,
     /// The latest full hard state.
     pub hard_state: HardState,
@@ -65,20 +65,20 @@ pub struct Write {
 /// A change of the log.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// What raft-rs wants.
+    /// A write requested by raft-rs.
     Write(Write),
-    /// The entries up to this one, of this term, may go: the durable state has them.
+    /// Drops the entries up to this index and term, which the durable state covers.
     Compact(Index, Term),
 }
 
-/// What a boot found in the log.
+/// The log's contents at startup.
 #[derive(Debug)]
 pub struct Recovered {
     /// How often the member has started, this time included.
     pub incarnation: Incarnation,
     /// The hard state of the last durable write.
     pub hard_state: HardState,
-    /// The last index that the log no longer holds, and its term.
+    /// Index and term of the last compacted entry.
     pub compacted: (Index, Term),
     /// All entries, in order.
     pub entries: Vec<Entry>,
@@ -104,7 +104,7 @@ impl Log {
         Ok(Self { journal, place, last })
     }
 
-    /// Who this member is; `None` before it founded or joined a cluster.
+    /// This member's identity; `None` before it has founded or joined a cluster.
     ///
     /// # Errors
     /// The journal failed or is corrupt.
@@ -122,7 +122,7 @@ impl Log {
         row.map_or(Ok(Index(0)), |bytes| words(INSTALLED, bytes).map(|[index]| Index(index)))
     }
 
-    /// What the cluster said when it took this member in; `None` before.
+    /// The cluster's reply to this member's join request; `None` before it has joined.
     ///
     /// # Errors
     /// The journal failed or is corrupt.
@@ -131,7 +131,7 @@ impl Log {
         self.journal.named(IDENTITY).map(|bytes| v1::JoinReply::decode(bytes).context(what)).transpose()
     }
 
-    /// Where the members were when this one was taken in, itself among them: all it knows until it has the log.
+    /// The members' addresses at join time, including its own. A new member knows no others until it receives the log.
     ///
     /// # Errors
     /// The journal failed or is corrupt.
@@ -144,8 +144,8 @@ impl Log {
         members.into_iter().map(peer).collect()
     }
 
-    /// The member's own mark, drawn with `draw` and made durable the first time: it makes joining idempotent. With it is drawn the
-    /// [salt](Journal::set_salt) of the journal, which this is the first to write to.
+    /// Returns the member's uuid, which makes joining idempotent. The first call generates it with `draw` and persists
+    /// it. That is the journal's first write, so `draw` also supplies the [salt](Journal::set_salt).
     ///
     /// # Errors
     /// The journal failed or is corrupt.
@@ -160,7 +160,7 @@ impl Log {
         Ok(uuid)
     }
 
-    /// Makes durable who this member is, with the entries a founder begins with and the hard state they imply.
+    /// Persists this member's identity, with a founder's initial entries and the hard state that they imply.
     ///
     /// # Errors
     /// The member has another identity already, or the journal failed.
@@ -179,7 +179,7 @@ impl Log {
         Ok(())
     }
 
-    /// Makes durable who this member is, of a cluster that begins with a state at a position.
+    /// Persists this member's identity, for a cluster that starts from an existing state at this index and term.
     ///
     /// # Errors
     /// The member has another identity already, or the journal failed.
@@ -196,7 +196,7 @@ impl Log {
         Ok(())
     }
 
-    /// Makes durable where the others are now: a worker that keeps no state knows it from nowhere else.
+    /// Persists the servers' current addresses. A worker-only node has no other record of them.
     ///
     /// # Errors
     /// The journal failed.
@@ -215,11 +215,11 @@ impl Log {
         self.journal.commit(&batch).context(|| format!("write the identity to {}", self.place))
     }
 
-    /// Counts this start, and reads and checks the whole log.
+    /// Increments the incarnation, and reads and verifies the whole log.
     ///
     /// # Errors
-    /// The journal failed, or a record is corrupt: this member must not go on without it, for it may have been
-    /// promised to others.
+    /// The journal failed, or a record is corrupt. This member must not continue without that record, because it may
+    /// have acknowledged it.
     pub fn recover(&mut self) -> Result<Recovered, Fault> {
         let what = || format!("recover the log from {}", self.place);
         let incarnation = match self.journal.named(INCARNATION) {
@@ -238,7 +238,7 @@ impl Log {
                 return Err(Fault::new(format!("{} lacks the entry {expected}", self.place)));
             }
             let entry = codec::entry_of_record(expected, record).context(what)?;
-            // An entry older than the one before it is what remains of a suffix that should have been replaced.
+            // A decreasing term indicates the remains of a suffix that should have been truncated.
             if entry.term < term || entry.term > hard_state.term {
                 let (found, newest) = (entry.term, hard_state.term);
                 let text =
@@ -257,7 +257,7 @@ impl Log {
         Ok(Recovered { incarnation: Incarnation(incarnation), hard_state, compacted, entries })
     }
 
-    /// What the entries that are kept make of members, in order, whether they are committed or not.
+    /// The member rows of all membership changes in the retained log, in order, committed or not.
     ///
     /// # Errors
     /// The journal failed or a record is corrupt.
@@ -326,14 +326,13 @@ impl Log {
     }
 }
 
-/// The log begins after a position, and the state was installed there.
+/// Records that the log starts after this position, and that the state was installed from a snapshot there.
 fn begin_after(batch: &mut Batch, (index, term): (Index, Term)) {
     batch.name(COMPACTED, bytes_of([index.0, term.0]));
     batch.name(INSTALLED, bytes_of([index.0]));
 }
 
-/// What the log in a journal has promised: its hard state, and index and term of its last entry. For whoever must know that
-/// without starting a member.
+/// Reads a log's hard state, and the index and term of its last entry, without starting a member.
 ///
 /// # Errors
 /// It is corrupt.
@@ -344,7 +343,7 @@ pub fn promised(journal: &Journal) -> Result<(HardState, (Index, Term)), Fault> 
     Ok((hard_state, (last, term)))
 }
 
-/// The term of the entry at an index of the log in a journal; `None` if the log does not reach there, from either side.
+/// The term of the entry at `index`; `None` if the index is before or after the retained log.
 ///
 /// # Errors
 /// It is corrupt.
@@ -378,7 +377,7 @@ pub fn open_journal(disk: &dyn Disk) -> Result<Journal, Fault> {
         return Err(Fault::new(text));
     }
     let journal = Journal::open(disk.open(LOG_FILE).context(what)?).context(what)?;
-    // Every other file comes after the log: where there is one, the log was there, and what it promised must be.
+    // The log is written before any state file, so a state next to an empty log means that acknowledged data was lost.
     if journal.is_empty() && names.iter().any(|name| name.ends_with(".redb") && !name.starts_with(RETIRED)) {
         return Err(Fault::new(format!("{}: corrupt: it is empty, and the state is not", what())));
     }
@@ -392,7 +391,7 @@ fn last_index(journal: &Journal) -> Result<Index, Fault> {
     }
 }
 
-/// Appends to a log that ends at `last`, and says where it ends then.
+/// Appends to a log that ends at `last`, and returns the new last index.
 fn append(batch: &mut Batch, entries: &[Entry], last: Index) -> Index {
     let (Some(first), Some(end)) = (entries.first(), entries.last()) else { return last };
     assert!(first.index <= last.0 + 1, "entry {} would leave a gap after {last}", first.index);
@@ -403,7 +402,7 @@ fn append(batch: &mut Batch, entries: &[Entry], last: Index) -> Index {
     Index(end.index)
 }
 
-/// What is called for a record.
+/// A callback for each record of a scan.
 type EachRecord<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<ControlFlow<()>, Fault>;
 
 /// Calls `each` for the records of a range until it breaks.
@@ -447,7 +446,7 @@ fn hard_state(bytes: &[u8]) -> Result<HardState, Fault> {
     Ok(state)
 }
 
-/// The last index that the log no longer holds, and its term.
+/// Index and term of the last compacted entry.
 fn compacted(journal: &Journal) -> Result<(Index, Term), Fault> {
     let row = journal.named(COMPACTED);
     let [index, term] = row.map_or(Ok([0, 0]), |bytes| words(COMPACTED, bytes))?;

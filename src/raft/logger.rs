@@ -1,6 +1,6 @@
 //! raft-rs's log lines as tracing events.
 
-/// What raft-rs is to log to.
+/// Creates the logger for raft-rs.
 pub(super) fn new() -> slog::Logger {
     slog::Logger::root(Bridge, slog::o!())
 }

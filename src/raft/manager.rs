@@ -1,8 +1,8 @@
 //! Drives the [core](super::core): takes events one by one, performs the effects in the one legal order.
 //!
-//! It waits on four things: work that its owners finished, frames from peers, requests of clients, and the tick. Each
-//! round takes everything there is, then performs effects until there are none. What gathered while a round ran
-//! becomes one log entry and one sync: batches grow with load and an idle cluster waits for nothing.
+//! It waits for four inputs: results from the owner threads, frames from peers, client requests, and the tick. Each
+//! round drains the inputs, then performs effects until none is left. Proposals that arrive during a round share one
+//! log entry and one sync, so batches grow with load and an idle cluster adds no delay.
 //!
 //! A proposal ends in one of three ways. **Done**: its entry was applied, here is the reply. **Not done**: it was
 //! refused, or another entry was committed at its index. **Unknown**: the caller's deadline passed first.
@@ -33,48 +33,48 @@ use crate::limits;
 use crate::metrics::Metrics;
 use crate::time::{ClusterTime, Monotonic};
 
-/// How many election timeouts a leader waits for its log or its state before it asks another to lead.
+/// Election timeouts for which a leader's log or state machine may stall before it transfers leadership.
 const OWNERS_PATIENCE: u32 = 3;
 
-/// What its task is called.
+/// The name of the manager's task.
 pub const TASK: &str = "raft manager";
 /// The thread that owns the log.
 pub const LOG_THREAD: &str = "log";
 /// The thread that owns the state.
 pub const APPLY_THREAD: &str = "apply";
-/// The thread that makes and takes snapshots of the state.
+/// The thread that exports and imports snapshots.
 pub const SNAPSHOT_THREAD: &str = "snapshot";
 
-/// Is told what this member does. For whoever checks it.
+/// Receives this member's Raft events, for checkers such as the simulator's oracles.
 pub trait Observer: Send + Sync + 'static {
     /// An entry was applied.
     fn on_applied(&self, _life: (NodeId, Incarnation), _entry: &Entry, _outcome: &Outcome) {}
 
-    /// A snapshot of everything up to an index took the place of the state, which has this digest now.
+    /// A snapshot replaced the state, which then has this digest.
     fn on_installed(&self, _life: (NodeId, Incarnation), _applied: (Index, Term), _digest: u64) {}
 
     /// Term, role, commit or the like changed.
     fn on_status(&self, _life: (NodeId, Incarnation), _status: &Status) {}
 
-    /// Somebody's reads are answered under the lease that this member has as leader of a term.
+    /// This member served reads under its leader lease for this term.
     fn on_lease(&self, _life: (NodeId, Incarnation), _term: Term) {}
 }
 
 impl Observer for () {}
 
-/// What a manager is started with.
+/// The parameters for starting a manager.
 pub struct Setup<M, S> {
-    /// The seams.
+    /// The I/O traits.
     pub io: Io,
-    /// Who this member is.
+    /// This member's cluster and id.
     pub identity: Identity,
-    /// Where others reach it.
+    /// Its advertised address.
     pub address: Address,
-    /// Whether its own state has it that it was removed.
+    /// Whether the local state records this member as removed.
     pub removed: bool,
-    /// The newest format of the state that it takes part in.
+    /// The newest state format that it supports.
     pub format: u32,
-    /// When the member's process started, at the earliest.
+    /// When the member's process started, or any time after that.
     pub started: Monotonic,
     /// Ticks of an election timeout.
     pub election_ticks: usize,
@@ -82,17 +82,17 @@ pub struct Setup<M, S> {
     pub lease_reads: bool,
     /// How much of the log is kept for members that are behind.
     pub retention: Retention,
-    /// How much is under way at once.
+    /// Flow control of replication.
     pub flow: Flow,
     /// The opened log; its identity is established.
     pub log: Log,
     /// The opened state.
     pub machine: M,
-    /// The way from that state to a snapshot and back.
+    /// Exports and imports snapshots of that state.
     pub snapshots: S,
-    /// Is told what happens.
+    /// Receives Raft events.
     pub observer: Arc<dyn Observer>,
-    /// Counts what happens.
+    /// The member's metrics.
     pub metrics: Arc<Metrics>,
 }
 
@@ -121,7 +121,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         metrics,
     } = setup;
     let first_peers = log.first_peers()?;
-    // A damaged database is not closed: that would write to it, and it is evidence now.
+    // Leave a damaged database open: closing it would write to it and alter the evidence.
     let leave_open = |evidence: (Log, M), fault: Fault| {
         std::mem::forget(evidence);
         fault
@@ -146,7 +146,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
     let (news_sender, news) = mpsc::channel(limits::MEMBERS_MAX);
     let (staged_sender, staged) = mpsc::channel(1);
     let mut transport = Transport::new(io.clone(), identity, incarnation, (address, format), news_sender);
-    // Where the members were when this one was taken in counts only until its own state tells.
+    // The addresses from the join reply are used only until the state has its own.
     if applied == Index(0) {
         first_peers.into_iter().for_each(|(id, address)| transport.introduce(id, address));
     }
@@ -215,7 +215,7 @@ struct Inputs {
     staged: mpsc::Receiver<Staged>,
 }
 
-/// A fetch has ended: its number, what it was of, and whether its body is whole and durable.
+/// A finished snapshot fetch: its number, its announcement, and whether the body is complete and durable.
 type Staged = (u64, Announced, bool);
 
 enum Waiter {
@@ -232,34 +232,35 @@ struct Manager {
     metrics: Arc<Metrics>,
     log: mpsc::Sender<LogJob>,
     apply: mpsc::Sender<ApplyJob>,
-    /// Jobs given to the owners and not reported back.
+    /// Outstanding jobs on the log and apply threads.
     writing: usize,
     applying: usize,
-    /// What waits because the state's owner is behind, and the bytes of that.
+    /// Jobs queued because the apply thread is behind, and their total bytes.
     backlog: VecDeque<(u64, ApplyJob)>,
     backlog_bytes: u64,
     snapshots: mpsc::Sender<SnapshotJob>,
-    /// A snapshot is to be made as soon as its owner has room.
+    /// A snapshot is wanted, and waits for space in the snapshot thread's queue.
     take: bool,
-    /// And not before that, for there was no room.
+    /// The earliest time to retry after a snapshot failed, as for lack of disk space.
     take_after: Monotonic,
-    /// When the snapshot that there is was made.
+    /// When the current snapshot was taken.
     taken: Option<Monotonic>,
     /// The fetch under way: its number, the snapshot's index, and its task.
     fetching: Option<(u64, Index, TaskHandle)>,
     fetches: u64,
     staged: mpsc::Sender<Staged>,
     next_tick: Monotonic,
-    /// Taken, but not appended yet, and the bytes of that.
+    /// Proposals accepted but not yet appended, and their total bytes.
     proposals: Vec<Proposal>,
     proposals_bytes: u64,
-    /// When the state's owner last reported, or had nothing to do.
+    /// When the apply thread last reported progress or was idle.
     applied_at: Monotonic,
-    /// The same of the log's owner.
+    /// When the log thread last reported progress or was idle.
     logged_at: Monotonic,
-    /// Appended by us, by index.
+    /// Callers that wait for entries which this member appended, by index.
     waiters: BTreeMap<Index, (Term, Waiter)>,
-    /// As leader, once an entry of our term is applied: the state's time then, by our own clock.
+    /// Set when the leader applies the first entry of its term: the term, and the cluster time and local time at that
+    /// point.
     anchor: Option<(Term, ClusterTime, Monotonic)>,
     cluster_time: ClusterTime,
     reads: Reads,
@@ -268,22 +269,22 @@ struct Manager {
     stopping: Option<Stopping>,
     /// A checkpoint that compaction waits for is under way.
     checkpointing: bool,
-    /// The last checkpoint, the one before the end, is durable.
+    /// The final checkpoint before shutdown is durable.
     checkpointed: bool,
     shared: Arc<Shared>,
     status: Status,
 }
 
-/// The state is being written anew.
+/// A defragmentation in progress.
 struct Defragmenting {
     reply: oneshot::Sender<Step>,
-    /// The next step is yet to be asked for.
+    /// The next step has yet to be queued.
     due: bool,
 }
 
 struct Stopping {
     reply: oneshot::Sender<()>,
-    /// When to go without having handed over.
+    /// When to stop even if the leadership transfer has not finished.
     deadline: Monotonic,
     handed_over: bool,
     checkpointing: bool,
@@ -432,7 +433,7 @@ impl Manager {
                 tracing::info!(index = %applied.0, "went over to a snapshot");
                 self.metrics.snapshots_installed.inc();
                 self.note(now);
-                // What became of proposals below it, this member cannot tell.
+                // This member cannot know the outcome of the proposals that the snapshot covers.
                 sometimes!(
                     self.waiters.keys().any(|index| *index <= applied.0),
                     "a snapshot covered a proposal of this member"
@@ -456,7 +457,7 @@ impl Manager {
                     self.note_leadership(last.term);
                 }
                 if more {
-                    // There is room: the job that it is about waits elsewhere.
+                    // The channel has capacity: the unfinished job has left it, but still counts in `applying`.
                     let _ = self.apply.try_send(ApplyJob::GoOn);
                 }
             }
@@ -472,16 +473,16 @@ impl Manager {
         let _ = reply.send(step);
     }
 
-    /// Asks for the next step as soon as there is room.
+    /// Queues the next defragmentation step, if the snapshot thread's queue has space.
     fn maybe_defragment(&mut self) {
         if let Some(defragmenting) = self.defragmenting.as_mut().filter(|defragmenting| defragmenting.due) {
             defragmenting.due = self.snapshots.try_send(SnapshotJob::Defragment).is_err();
         }
     }
 
-    /// What the state is like now.
+    /// Records the state machine's status after a job.
     fn note(&mut self, now: Now) {
-        // While it leads its own clock makes the stamps, of which the state may be behind.
+        // A leader stamps entries from its own clock, which may be ahead of the state's time.
         if now.time > self.cluster_time && !self.core.leads() {
             self.shared.note_time(now.time, self.io.clock.now());
         }
@@ -496,11 +497,11 @@ impl Manager {
         }
     }
 
-    /// Fetches the body of a snapshot. A fetch under way ends: this one is of more use.
+    /// Starts fetching a snapshot's body. This supersedes and cancels any fetch in progress.
     fn stage(&mut self, announced: Announced) {
         let (from, index) = (announced.from, announced.position.0);
         if let Some((_, other, _)) = self.fetching.take_if(|(_, other, _)| *other != index) {
-            // Left until the next boot if too much waits.
+            // If the queue is full, the file stays until the next start.
             let _ = self.snapshots.try_send(SnapshotJob::Discard(other));
         }
         let Some(address) = self.transport.address_of(from).cloned() else {
@@ -528,12 +529,12 @@ impl Manager {
         let taken = wanted && self.core.on_staged(&announced, whole);
         let under_way = !wanted && current.is_some_and(|(_, other)| other == index);
         if !taken && !under_way {
-            // Left until the next boot if too much waits.
+            // If the queue is full, the file stays until the next start.
             let _ = self.snapshots.try_send(SnapshotJob::Discard(index));
         }
     }
 
-    /// Forgets what need not be kept: of the log, and of a snapshot that nobody asks for.
+    /// Compacts the log, and drops a snapshot that is idle or whose transfers keep restarting.
     fn keep_house(&mut self) {
         let now = self.io.clock.now();
         if self.writing + limits::FETCHES_MAX + 1 < limits::LOG_JOBS_MAX {
@@ -636,7 +637,7 @@ impl Manager {
             Request::Defragment { reply } => {
                 if self.defragmenting.is_none() {
                     self.defragmenting = Some(Defragmenting { reply, due: true });
-                } // else dropped: the caller hears that it is being done already
+                } // else the dropped reply tells the caller that one is running
             }
             Request::Stop { reply } => {
                 let patience = limits::TICK * self.core.election_ticks() as u32;
@@ -661,7 +662,7 @@ impl Manager {
         let now = self.io.clock.now();
         self.metrics.tick_delays.observe(now.since(self.next_tick));
         self.succession.on_tick(&self.status, now);
-        // After a pause the missed ticks are not made up for: other members' clocks have run, ours must not rush.
+        // Skip the ticks missed during a pause: a burst of them would run this member's timers too fast.
         self.next_tick = now + limits::TICK;
         self.core.tick();
         self.core.maybe_campaign_alone();
@@ -671,7 +672,7 @@ impl Manager {
         self.reads.tick(&mut self.core, now);
     }
 
-    /// Who leads and does not get on with its own log or state answers nobody: another is to lead.
+    /// Transfers leadership if the log or the state machine stalls, because such a leader answers no requests.
     fn maybe_give_up_leading(&mut self, now: Monotonic) {
         if self.applying == 0 {
             self.applied_at = now;
@@ -690,7 +691,7 @@ impl Manager {
         }
     }
 
-    /// Everything that can be done now. True when the manager has stopped.
+    /// Performs all pending work. Returns true once the manager has stopped.
     fn perform_all(&mut self) -> Result<bool, Fault> {
         self.flush_proposals();
         // raft-rs drops a read that comes before the term's first commit, and it would be repeated only ticks later.
@@ -705,13 +706,13 @@ impl Manager {
         Ok(self.checkpointed)
     }
 
-    /// What an entry is stamped with that is proposed now.
+    /// The cluster time for a new entry; `None` unless this leader has applied an entry of its term.
     fn stamp(&self, now: &Status) -> Option<ClusterTime> {
         let (_, time, at) = self.anchor.filter(|(term, ..)| now.role == Role::Leader && *term == now.term)?;
         Some(time + self.io.clock.now().since(at))
     }
 
-    /// Gathers what waits into as few entries as the bounds allow.
+    /// Batches the queued proposals into as few entries as the limits allow.
     fn flush_proposals(&mut self) {
         if self.proposals.is_empty() {
             return;
@@ -726,7 +727,7 @@ impl Manager {
             }
             return;
         }
-        // The state of whoever leads sets the pace.
+        // Backpressure: the leader proposes nothing while its state machine has a backlog.
         if !self.backlog.is_empty() {
             return;
         }
@@ -774,8 +775,8 @@ impl Manager {
     }
 
     fn drive(&mut self) -> Result<(), Fault> {
-        // The owners' queues are bounded; the core is asked for more only while there is room. A state that is slow for a while is no
-        // reason to fall silent: what it is to apply waits.
+        // The owner threads' queues are bounded, so take effects only while they have space. A slow state machine does
+        // not block replication: committed entries queue in the backlog.
         while self.writing + limits::FETCHES_MAX + 1 < limits::LOG_JOBS_MAX
             && self.backlog_bytes < limits::BACKLOG_BYTES_MAX
             && let Some(effects) = self.core.take_effects()?
@@ -828,10 +829,10 @@ impl Manager {
         self.maybe_take();
     }
 
-    /// Has a snapshot made that is wanted, once nobody fetches the one before: it is about to be removed.
+    /// Starts a requested snapshot once no follower is fetching the previous one, which it would delete.
     fn maybe_take(&mut self) {
         let now = self.io.clock.now();
-        // Of use only to who goes on with the log after it.
+        // The previous snapshot is useful only while the log after it is retained.
         let in_use = self.core.snapshot_ready().is_some() && self.shared.served().is_under_way(now);
         sometimes!(self.take && in_use, "a snapshot waited until the one before was fetched");
         if self.take && !in_use && now >= self.take_after && self.snapshots.try_send(SnapshotJob::Take).is_ok() {
@@ -840,13 +841,13 @@ impl Manager {
     }
 
     fn send_log(&mut self, job: LogJob) {
-        // A write always finds room, see `drive`; a fetch that does not is asked for again by raft-rs.
+        // `drive` guarantees queue space for a write. raft-rs repeats a fetch that is dropped here.
         if self.log.try_send(job).is_ok() {
             self.writing += 1;
         }
     }
 
-    /// Jobs stay in order: what waits goes first.
+    /// Queues a job for the apply thread, behind any backlog so that jobs stay in order.
     fn send_apply(&mut self, job: ApplyJob) {
         if self.backlog.is_empty() && self.applying < limits::APPLY_JOBS_MAX {
             self.applying += 1;
@@ -888,7 +889,7 @@ impl Manager {
         self.shared.note_status(status);
     }
 
-    /// Goes on with stopping: end a change of members, hand over, then checkpoint, then answer.
+    /// Advances the shutdown: finish any membership change, transfer leadership, checkpoint, then reply.
     fn maybe_stop(&mut self) {
         let Some(stopping) = &mut self.stopping else { return };
         let waited = self.io.clock.now() >= stopping.deadline;

@@ -1,7 +1,8 @@
-//! Consensus: one log, the same on a majority's disks before anyone hears of it.
+//! Raft consensus: one replicated log, whose entries are durable on a quorum before they are acknowledged.
 //!
-//! [`core`] is Raft without I/O, [`manager`] drives it, [`reads`] are answered by both, a [`handle`] is the way to that, [`snapshot`] is for members that are behind the log. Data goes down
-//! once and comes back once:
+//! [`core`] is Raft without I/O, and [`manager`] drives it. [`reads`] implements linearizable reads, a [`handle`] gives
+//! other tasks access, and [`snapshot`] catches up members that need compacted entries. Effects flow out, and their
+//! results flow back:
 //!
 //! ```text
 //!   clients ──► manager ──► core ──► effects ─┬─► messages ──► transport ──► peers

@@ -1,5 +1,5 @@
-//! The owners of what blocks: one of the log, one of the state. Each runs on a thread of its own, takes all that queued
-//! up at once, and reports back to the manager; neither ever waits for the other.
+//! The owners of blocking I/O: one for the log, one for the state machine. Each runs on its own thread, processes all
+//! queued jobs as a batch, and reports to the manager. Neither waits for the other.
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::in_raft_owner::*;
@@ -21,10 +21,10 @@ use crate::metrics::Metrics;
 use crate::proto::v1::RaftSnapshot;
 use crate::time::ClusterTime;
 
-/// What the log drives: anything that computes the same from the same entries.
+/// A deterministic state machine, driven by the log.
 pub trait StateMachine: Send + 'static {
-    /// Applies entries, which follow each other without a gap: the first at least, and fewer than all if what there is to answer becomes
-    /// long. Gives what came of those that were applied.
+    /// Applies consecutive entries, and returns the outcome of each applied one. Applies at least the first, and stops
+    /// early if the replies grow large.
     ///
     /// # Errors
     /// This member must stop.
@@ -36,19 +36,19 @@ pub trait StateMachine: Send + 'static {
     /// This member must stop.
     fn checkpoint(&mut self) -> Result<(), Fault>;
 
-    /// Goes over to the state that was built at `index`, which is durable, and lets go of the one before.
+    /// Switches to the durable state built from the snapshot at `index`, and discards the old one.
     ///
     /// # Errors
     /// This member must stop.
     fn install(&mut self, index: Index) -> Result<(), Fault>;
 
-    /// Goes over to the file in which the state was written anew, if that is whole.
+    /// Switches to the defragmented file, if it is complete.
     ///
     /// # Errors
     /// This member must stop.
     fn go_over(&mut self) -> Result<Step, Fault>;
 
-    /// The applied index that a crash would leave.
+    /// The applied index that would survive a crash.
     fn durable(&self) -> Index;
 
     /// The digest of the state: equal on all members at the same applied index.
@@ -69,7 +69,7 @@ pub trait StateMachine: Send + 'static {
         Index(0)
     }
 
-    /// Where the members are.
+    /// The members' addresses.
     ///
     /// # Errors
     /// This member must stop.
@@ -79,7 +79,7 @@ pub trait StateMachine: Send + 'static {
 /// What an owner reports.
 pub(super) enum Done {
     Persisted(u64),
-    /// If there is `more` of the job, it is gone on with when that is asked for.
+    /// With `more`, the job has entries left, and continues on `ApplyJob::GoOn`.
     Applied {
         entries: Vec<Entry>,
         outcomes: Vec<Outcome>,
@@ -104,23 +104,23 @@ pub(super) enum Done {
 }
 
 impl Done {
-    /// Whether the owner of the log has got on.
+    /// Whether this shows progress of the log thread.
     pub(super) fn is_of_log(&self) -> bool {
         matches!(self, Self::Persisted(_) | Self::Fetched(..) | Self::Compacted)
     }
 
-    /// Whether the owner of the state has got on.
+    /// Whether this shows progress of the apply thread.
     pub(super) fn is_of_state(&self) -> bool {
         matches!(self, Self::Applied { .. } | Self::Installed { .. } | Self::Checkpointed(_) | Self::WentOver { .. })
     }
 }
 
-/// What the state is like after a job.
+/// The state machine's status after a job.
 pub(super) struct Now {
     pub(super) time: ClusterTime,
     pub(super) durable: Index,
     pub(super) replay_floor: Index,
-    /// Where the members are, if that may have changed.
+    /// The members' addresses, if they may have changed.
     pub(super) peers: Option<BTreeMap<NodeId, Address>>,
 }
 
@@ -140,7 +140,7 @@ pub(super) struct LogOwner {
     metrics: Arc<Metrics>,
 }
 
-/// Reports finished work. There is room: the channel holds as many reports as there may be jobs.
+/// Reports finished work. The channel cannot be full: its capacity is the maximum number of jobs.
 pub(super) fn report(sender: &mpsc::Sender<Done>, done: Done) {
     if let Err(mpsc::error::TrySendError::Full(_)) = sender.try_send(done) {
         unreachable!("more reports than jobs");
@@ -203,12 +203,12 @@ pub(super) enum ApplyJob {
     Install(Index),
     Checkpoint,
     GoOver,
-    /// To go on with what was begun: what was answered so far has been taken.
+    /// Resumes a partly applied job, after the manager has consumed the replies so far.
     GoOn,
 }
 
 impl ApplyJob {
-    /// About what it takes in memory.
+    /// The job's approximate size in memory.
     pub(super) fn bytes(&self) -> u64 {
         let Self::Entries(entries) = self else { return 0 };
         let of = |entry: &Entry| match &entry.body {
@@ -224,7 +224,7 @@ impl ApplyJob {
 pub(super) struct ApplyOwner<M> {
     /// `None` after a failure: the node is stopping.
     machine: Option<M>,
-    /// What is yet to be done, and whether that waits until what was answered has been taken: answers may be long.
+    /// The remaining jobs, and whether they are paused until the manager consumes the replies, which may be large.
     left: VecDeque<ApplyJob>,
     waits: bool,
     done: mpsc::Sender<Done>,

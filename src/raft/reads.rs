@@ -1,11 +1,11 @@
-//! Reads that see everything committed before they were asked for: who waits for what, and the lease under which a leader answers
-//! without asking anybody.
+//! Linearizable reads: batched read-index rounds, and the leader lease that avoids them.
 //!
-//! The lease rests on what the [core](super::core) promises of every member: whoever has heard a leader helps no other to lead for an
-//! election timeout. How long that is each member is told when it is started, but no less than [`ELECTION_TIMEOUT_MIN`]. So when a majority
-//! has answered a question, nobody else leads until so long after it was **asked**, by the clock of whoever answered. As clocks run at
-//! different speeds, the lease is shorter, by what [`CLOCK_DRIFT_PPM_MAX`] allows. It ends with the term, with a change of members, and for
-//! the rest of the term when another has been asked to lead.
+//! The lease depends on the [core](super::core)'s leader stickiness: a member that has heard from a leader supports no
+//! other candidate for an election timeout. That timeout is configured per member, but is at least
+//! [`ELECTION_TIMEOUT_MIN`]. So once a quorum confirms a round, no other leader can be elected for that long after the
+//! round was **sent**, by the responders' clocks. The lease is shortened to allow for a clock drift of
+//! [`CLOCK_DRIFT_PPM_MAX`]. It ends with the term or a membership change, and a leadership transfer disables it for the
+//! rest of the term.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +21,22 @@ use crate::ids::{Incarnation, Index, NodeId};
 use crate::limits::{CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT_MIN, READS_PENDING_MAX, TICK};
 use crate::time::Monotonic;
 
-/// How long a question waits at first, and at most.
+/// The initial and the maximum timeout of a read-index round.
 const PATIENCE_MIN: Duration = Duration::from_millis(2 * TICK.as_millis() as u64);
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Told up to where the state was when it had what the read must see.
+/// A waiting read. It receives the applied index once that has reached the read index.
 pub type Reader = oneshot::Sender<Index>;
 
-/// A question to the others.
+/// A read-index round in flight.
 struct Round {
     asked: Monotonic,
-    /// What the leader's lease would be bound to, if this member led then.
+    /// The scope of the lease that this round would grant, if this member was leader when it was sent.
     reign: Option<Reign>,
     readers: Vec<Reader>,
 }
 
-/// Until when nobody else leads.
+/// A leader lease: no other member can lead before `until`.
 #[derive(Clone, Copy)]
 struct Lease {
     reign: Reign,
@@ -45,27 +45,28 @@ struct Lease {
 
 /// The reads of one member.
 pub struct Reads {
-    /// Whose questions these are: answers to those of an earlier life are not for this one.
+    /// Tags each round, so that responses meant for an earlier incarnation are ignored.
     life: (NodeId, Incarnation),
-    /// Is told of each lease that is counted on.
+    /// Notified whenever a read relies on the lease.
     observer: Arc<dyn Observer>,
-    /// Not asked for yet.
+    /// Reads that wait for the next round.
     waiting: Vec<Reader>,
-    /// Asked for, by the counter of their context.
+    /// Rounds in flight, by the counter in their context.
     rounds: BTreeMap<u64, Round>,
     /// Confirmed, and waiting for the state to apply the index.
     confirmed: BTreeMap<Index, Vec<Reader>>,
     counter: u64,
-    /// How long a question waits for its answer before it is asked anew. It grows: where all is far away, none would ever be answered.
+    /// The timeout after which a round is retried. It backs off, or no round would complete on a high-latency network.
     patience: Duration,
-    /// How long a lease lasts from the question on; `None` where none is to be counted on.
+    /// The lease's duration from the start of a round; `None` if lease reads are disabled.
     span: Option<Duration>,
     lease: Option<Lease>,
-    /// Whether anything was read since the last question.
+    /// Whether there was a read since the last renewal check.
     wanted: bool,
 }
 
-/// How long nobody else leads after a question, by the asker's clock. The first tick may come at once.
+/// The lease's duration from the start of a round, by the leader's clock. One tick is subtracted, because a follower's
+/// first tick may come at once.
 pub fn lease_span() -> Duration {
     let million = 1_000_000;
     let least = ELECTION_TIMEOUT_MIN - TICK;
@@ -73,7 +74,7 @@ pub fn lease_span() -> Duration {
 }
 
 impl Reads {
-    /// None. `span` is how long a lease lasts, if it is to be counted on any.
+    /// Starts with no pending reads. `span` is the lease's duration; `None` disables lease reads.
     pub fn new(life: (NodeId, Incarnation), span: Option<Duration>, observer: Arc<dyn Observer>) -> Self {
         Self {
             life,
@@ -89,7 +90,7 @@ impl Reads {
         }
     }
 
-    /// Takes a reader; it is dropped, and hears that too many wait, if they do.
+    /// Queues a read. If too many are pending it is dropped, which its caller reports as busy.
     pub fn add(&mut self, reader: Reader) {
         let asked = self.rounds.values().map(|round| round.readers.len());
         let pending = self.waiting.len() + asked.chain(self.confirmed.values().map(Vec::len)).sum::<usize>();
@@ -98,7 +99,7 @@ impl Reads {
         }
     }
 
-    /// Answers who waits under a lease, or asks the others for them.
+    /// Confirms the queued reads under the lease, or starts a read-index round for them.
     pub fn answer(&mut self, core: &mut Core, now: Monotonic) {
         if self.waiting.is_empty() {
             return;
@@ -112,7 +113,7 @@ impl Reads {
         }
     }
 
-    /// Steps a peer's message. If it asks for the index that a read must see, it is answered under a lease, if there is one.
+    /// Steps a peer's message. A read-index request is answered directly if the lease is valid.
     ///
     /// # Errors
     /// It is malformed; nothing has changed.
@@ -125,7 +126,7 @@ impl Reads {
         core.step(message)
     }
 
-    /// A tick has passed: has questions that nobody answered asked anew, and a lease renewed that is in use.
+    /// On each tick, requeues the reads of timed-out rounds, and renews a lease that is in use.
     pub fn tick(&mut self, core: &mut Core, now: Monotonic) {
         self.give_up_old(now);
         if let Some(number) = self.renew(core.reign(), now) {
@@ -133,11 +134,11 @@ impl Reads {
         }
     }
 
-    /// A question was answered, perhaps one of an earlier life.
+    /// Handles a confirmed read index.
     pub fn on_confirmed(&mut self, core: &Core, context: &[u8], index: Index, now: Monotonic) {
         let words: Vec<u64> =
             context.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().expect("chunks of 8"))).collect();
-        // Answers to an earlier life's questions are not for us.
+        // Ignore responses meant for an earlier incarnation.
         sometimes!(words.get(1) != Some(&self.life.1.0), "an answer came to a question of an earlier life");
         if let [node, incarnation, number] = words[..]
             && (NodeId(node), Incarnation(incarnation)) == self.life
@@ -146,13 +147,13 @@ impl Reads {
         }
     }
 
-    /// Asks the others whether this member leads, or the leader up to where all is committed.
+    /// Sends a read-index request: a leader confirms its leadership with a quorum, and a follower asks the leader.
     fn send(&self, core: &mut Core, number: u64) {
         let words = [self.life.0.0, self.life.1.0, number];
         core.read_index(words.iter().flat_map(|word| word.to_le_bytes()).collect());
     }
 
-    /// Whether what is read now may be answered under a lease.
+    /// Whether a read may be served under the lease at `now`.
     fn has_lease(&mut self, core: &Core, now: Monotonic) -> bool {
         let reign = core.reign();
         let holds = self.holds(reign, now);
@@ -162,7 +163,7 @@ impl Reads {
         holds
     }
 
-    /// Whether a lease holds, for whoever reigns so and is to answer a reader now. Who reads wants the next lease, too.
+    /// Whether the lease is valid for `reign` at `now`. Also marks it as in use, so that it is renewed.
     fn holds(&mut self, reign: Option<Reign>, now: Monotonic) -> bool {
         let lease = self.lease.filter(|lease| Some(lease.reign) == reign);
         let holds = lease.is_some_and(|lease| now < lease.until);
@@ -171,12 +172,13 @@ impl Reads {
         holds
     }
 
-    /// Begins a question for all who wait, unless one is under way: those that come later need the next. Gives its number.
+    /// Starts a round for all queued reads and returns its number, unless one is in flight. Later reads must wait for
+    /// the next round.
     fn ask(&mut self, reign: Option<Reign>, now: Monotonic) -> Option<u64> {
         self.rounds.is_empty().then(|| self.begin(reign, now))
     }
 
-    /// Begins a question that nobody waits for, so that the next reader finds a lease; if anybody has read since the last.
+    /// Starts a round to renew the lease for future reads, if there was a read since the last call.
     fn renew(&mut self, reign: Option<Reign>, now: Monotonic) -> Option<u64> {
         let wanted = std::mem::take(&mut self.wanted) && self.span.is_some() && reign.is_some();
         if wanted { self.ask(reign, now) } else { None }
@@ -189,20 +191,20 @@ impl Reads {
         self.counter
     }
 
-    /// A question was answered.
+    /// Completes a round, and extends the lease.
     fn on_answer(&mut self, counter: u64, index: Index, reign: Option<Reign>, now: Monotonic) {
         let Some(round) = self.rounds.remove(&counter) else { return };
-        // As long as it took, twice over, and no shorter.
+        // Adapt the timeout to twice the measured round trip.
         self.patience = (2 * now.since(round.asked)).clamp(PATIENCE_MIN, PATIENCE_MAX);
         self.confirmed.entry(index).or_default().extend(round.readers);
         if let (Some(span), Some(reign)) = (self.span, reign.filter(|_| reign == round.reign)) {
             let until = round.asked + span;
-            // Questions are answered in the order in which they were asked.
+            // Rounds complete in order, so this never shortens the lease.
             self.lease = Some(Lease { reign, until });
         }
     }
 
-    /// Has questions that nobody answered asked anew: raft-rs may have dropped them without a word.
+    /// Requeues the reads of timed-out rounds: raft-rs may drop a request silently.
     fn give_up_old(&mut self, now: Monotonic) {
         let is_old = |round: &Round| now.since(round.asked) >= self.patience;
         let old: Vec<u64> =
@@ -214,7 +216,7 @@ impl Reads {
         }
     }
 
-    /// The state has everything up to an index.
+    /// Releases the confirmed reads whose index has been applied.
     pub fn on_applied(&mut self, applied: Index) {
         while let Some(first) = self.confirmed.first_entry() {
             if *first.key() > applied {
@@ -256,7 +258,7 @@ mod tests {
         for (other, now) in [(reign(3, 1), 900), (reign(4, 1), 700), (reign(3, 2), 700), (None, 700)] {
             assert!(!reads.holds(other, at(now)), "{other:?} at {now}");
         }
-        // What was asked before members changed says nothing of those after.
+        // A round sent before a membership change grants no lease in the new configuration.
         let number = reads.renew(reign(3, 1), at(1_000)).expect("somebody has read");
         reads.on_answer(number, Index(9), reign(3, 2), at(1_010));
         assert!(!reads.holds(reign(3, 2), at(1_020)));

@@ -1,5 +1,5 @@
-//! Snapshots: a copy of the state in a file of its own, sent in chunks to a member that is behind the log, and built
-//! there into a state beside the old one.
+//! Snapshots: the leader copies its state to a file, and streams it in chunks to a member that needs compacted entries.
+//! That member builds a new state next to its old one.
 //!
 //! ```text
 //!   leader                                            member that is behind
@@ -10,9 +10,9 @@
 //!                                                     the state goes over to it, the old file is removed
 //! ```
 //!
-//! The file of chunks need not survive anything: it is never synced, and removed at boot.
+//! The chunk file is temporary: it is never synced, and is removed at startup.
 //!
-//! The same owner writes the state in use anew when that is asked for, a step at a time between the other jobs.
+//! The same thread defragments the live state on request, one step at a time between its other jobs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,27 +39,28 @@ use crate::time::Monotonic;
 
 const FILE_PREFIX: &str = "snapshot-";
 
-/// What a whole state is taken apart into, and built from.
+/// Exports the state as chunks, and builds a state from them.
 pub trait Snapshots: Send + 'static {
-    /// Whether there is room for a copy of the state; if not, why not.
+    /// Checks that the disk has space for a copy of the state. The inner error says why not.
     ///
     /// # Errors
     /// This member must stop.
     fn room(&self) -> Result<Result<(), String>, Fault>;
 
-    /// Gives the state as it is now to `each`, chunk by chunk. Says what it is of; how many and how large they are is left to the caller.
+    /// Passes the current state to `each`, chunk by chunk, and returns its metadata. The caller fills in the chunks'
+    /// count and size.
     ///
     /// # Errors
     /// This member must stop.
     fn export(&self, each: &mut dyn FnMut(&[u8]) -> Result<(), Fault>) -> Result<RaftSnapshot, Fault>;
 
-    /// Whether there is room to build a state whose chunks have so many bytes; if not, why not.
+    /// Checks that the disk has space to build a state from `bytes` of chunks. The inner error says why not.
     ///
     /// # Errors
     /// This member must stop.
     fn room_to_build(&self, bytes: u64) -> Result<Result<(), String>, Fault>;
 
-    /// Begins to build a state at `index`, beside the one in use. One under construction is given up and removed.
+    /// Starts building a state at `index`, next to the live one. Discards any state under construction.
     ///
     /// # Errors
     /// This member must stop.
@@ -68,16 +69,16 @@ pub trait Snapshots: Send + 'static {
     /// Adds the next chunk to the state under construction.
     ///
     /// # Errors
-    /// The chunk is not what follows, or this member must stop.
+    /// The chunk is invalid or out of order, or this member must stop.
     fn add(&mut self, chunk: &[u8]) -> Result<(), ImportError>;
 
-    /// Makes the state under construction whole and durable, and checks that it is the one with this digest.
+    /// Completes the state under construction, makes it durable, and verifies its digest.
     ///
     /// # Errors
-    /// It is another, or this member must stop.
+    /// The digest differs, or this member must stop.
     fn finish(&mut self, digest: u64) -> Result<(), ImportError>;
 
-    /// Goes a step on with writing the state in use anew, into a file without anything free.
+    /// Performs one step of rewriting the live state into a file without free pages.
     ///
     /// # Errors
     /// This member must stop.
@@ -90,14 +91,14 @@ pub trait Snapshots: Send + 'static {
     fn discard(&mut self, index: Index) -> Result<(), Fault>;
 }
 
-/// What a member that was asked for a chunk has to say.
+/// The result of a request for a snapshot chunk.
 #[derive(Clone, Debug)]
 pub enum Chunk {
-    /// Here it is.
+    /// The requested chunk.
     Data(SnapshotChunk),
-    /// There are no more.
+    /// The request is past the last chunk.
     End,
-    /// That snapshot is not, or no more, here.
+    /// This member does not have that snapshot, or has dropped it.
     Gone,
 }
 
@@ -117,12 +118,13 @@ pub(super) enum SnapshotJob {
 struct Chunks {
     name: String,
     file: Backend,
-    /// Where each ends.
+    /// The end offset of each chunk.
     ends: Vec<u64>,
 }
 
 impl Chunks {
-    /// Writes the state as it is now to a file, for as long as that is wanted; if it cannot be written, says why.
+    /// Writes the current state to a file, and aborts once `wanted` returns false. An abort or a failed write is the
+    /// inner error.
     fn write(
         snapshots: &impl Snapshots,
         disk: &dyn Disk,
@@ -155,7 +157,7 @@ impl Chunks {
         Ok(Ok((Self { name, file, ends }, snapshot)))
     }
 
-    /// The chunk of a number; nothing after the last.
+    /// Reads a chunk; `None` past the last one.
     fn read(&self, number: usize) -> Result<Option<Bytes>, Fault> {
         let Some(end) = self.ends.get(number) else { return Ok(None) };
         let start = if number == 0 { 0 } else { self.ends[number - 1] };
@@ -171,27 +173,27 @@ struct Taken {
     chunks: Chunks,
 }
 
-/// What was given of the snapshot that there is.
+/// Each follower's progress in fetching the current snapshot.
 #[derive(Default)]
 pub(super) struct Served {
     to: BTreeMap<(NodeId, Incarnation), Fetching>,
 }
 
-/// How far a life of a member has come with a snapshot.
+/// The progress of one incarnation of a follower.
 struct Fetching {
-    /// How often it has begun anew.
+    /// How often it has restarted from the first chunk.
     again: u32,
-    /// The last chunk that it was given since.
+    /// The highest chunk served since the last restart.
     upto: u64,
-    /// When that was, and whether there are more.
+    /// When it last made progress, and whether more chunks may follow.
     last: (Monotonic, bool),
 }
 
 impl Served {
-    /// Notes that a chunk was given.
+    /// Records that a chunk was served.
     pub(super) fn note(&mut self, whom: (NodeId, Incarnation), number: u64, now: (Monotonic, bool)) {
         let Some(fetching) = self.to.get_mut(&whom) else {
-            // Its earlier lives ask for nothing any more.
+            // Drop the member's earlier incarnations, which will fetch nothing more.
             self.to.retain(|(member, _), _| *member != whom.0);
             if self.to.len() < MEMBERS_MAX {
                 self.to.insert(whom, Fetching { again: 0, upto: number, last: now });
@@ -205,27 +207,27 @@ impl Served {
         }
     }
 
-    /// When somebody came further, or it was made if that is later.
+    /// When any follower last made progress, or `taken` if that is later.
     pub(super) fn since(&self, taken: Monotonic) -> Monotonic {
         self.to.values().map(|fetching| fetching.last.0).fold(taken, Monotonic::max)
     }
 
-    /// Whether somebody is getting it who may yet have it.
+    /// Whether a transfer is in progress that may still succeed.
     pub(super) fn is_under_way(&self, now: Monotonic) -> bool {
         self.to.values().any(|Fetching { again, last: (at, more), .. }| {
             *again < SNAPSHOT_BEGINNINGS_MAX && *more && now.since(*at) <= SNAPSHOT_PATIENCE
         })
     }
 
-    /// Whether somebody has begun anew so often that it will not be got by doing so again, and nobody else is getting it.
+    /// Whether a follower has restarted too often to expect success, and no other transfer is in progress.
     pub(super) fn is_vain(&self, now: Monotonic) -> bool {
         self.to.values().any(|fetching| fetching.again >= SNAPSHOT_BEGINNINGS_MAX) && !self.is_under_way(now)
     }
 }
 
-/// A copy of the state for whoever asked for it. Its file is removed when this is dropped.
+/// A copy of the state for one caller, as for a backup. Its file is removed on drop.
 pub struct Copied {
-    /// What it is of.
+    /// The copy's metadata.
     pub of: RaftSnapshot,
     chunks: Option<Chunks>,
     disk: Arc<dyn Disk>,
@@ -237,7 +239,7 @@ impl Copied {
         self.chunks.as_ref().and_then(|chunks| chunks.ends.last().copied()).unwrap_or_default()
     }
 
-    /// The chunk of a number, counted from 0; nothing after the last.
+    /// Reads a chunk, numbered from 0; `None` past the last one.
     ///
     /// # Errors
     /// The disk failed.
@@ -250,21 +252,21 @@ impl Drop for Copied {
     fn drop(&mut self) {
         let Some(Chunks { name, file, .. }) = self.chunks.take() else { return };
         drop(file);
-        // What stays behind the next start removes.
+        // The next start removes any leftover file.
         if let Err(error) = self.disk.remove(&name) {
             tracing::warn!(%error, "a copy of the state is not removed");
         }
     }
 }
 
-/// Has the owner copy the state as it is now. Nothing if too much waits, or that fails.
+/// Asks the snapshot thread for a copy of the current state. `None` if its queue is full or the copy fails.
 pub(super) async fn copy(jobs: &mpsc::Sender<SnapshotJob>) -> Option<Copied> {
     let (reply, copied) = oneshot::channel();
     jobs.try_send(SnapshotJob::Copy { reply }).ok()?;
     copied.await.ok()
 }
 
-/// Owns what is taken and what is built.
+/// Owns the exported snapshot and the state under construction.
 pub(super) struct SnapshotOwner<S> {
     /// `None` after a failure: the node is stopping.
     snapshots: Option<S>,
@@ -277,7 +279,7 @@ pub(super) struct SnapshotOwner<S> {
 }
 
 impl<S: Snapshots> SnapshotOwner<S> {
-    /// Removes what an earlier life has left behind.
+    /// Creates the owner, and removes snapshot files left by an earlier incarnation.
     pub(super) fn new(snapshots: S, io: &Io, done: mpsc::Sender<Done>) -> Result<Self, Fault> {
         let what = || format!("remove old snapshots from {}", io.disk.describe());
         for name in io.disk.list().context(what)?.iter().filter(|name| name.starts_with(FILE_PREFIX)) {
@@ -293,12 +295,13 @@ impl<S: Snapshots> SnapshotOwner<S> {
         })
     }
 
-    /// Nothing if there is no room for it, or it cannot be written: whoever is behind can wait, and all others need this member.
+    /// Takes a snapshot; `None` if the disk lacks space or the write fails. Neither is fatal: the lagging follower can
+    /// wait, and the cluster needs this member.
     fn take(&mut self, snapshots: &S) -> Result<Option<RaftSnapshot>, Fault> {
         self.forget();
         let room = snapshots.room().unwrap_or_else(|fault| Err(fault.to_string()));
         sometimes!(room.is_err(), "there was no room for a snapshot");
-        // The index is known only when it is done, and there is one at a time.
+        // A fixed name: the index is known only after the export, and there is one snapshot at a time.
         let name = format!("{FILE_PREFIX}taken");
         let written = match room.map_err(Fault::new) {
             Ok(()) => Chunks::write(snapshots, &*self.disk, name.clone(), &|| true)?,
@@ -318,7 +321,8 @@ impl<S: Snapshots> SnapshotOwner<S> {
         }
     }
 
-    /// What cannot be removed is written over by the next, or goes at the next start.
+    /// Deletes the current snapshot. If that fails, the next snapshot overwrites the file, or the next start removes
+    /// it.
     fn forget(&mut self) {
         let Some(Taken { chunks: Chunks { name, file, .. }, .. }) = self.taken.take() else { return };
         drop(file);
@@ -337,15 +341,15 @@ impl<S: Snapshots> SnapshotOwner<S> {
         })
     }
 
-    /// Copies the state for whoever waits. What fails is theirs alone: the file goes, and they hear nothing.
+    /// Copies the state for a caller. A failure affects only that caller: the file is removed and `reply` is dropped.
     fn copy(&mut self, snapshots: &S, reply: oneshot::Sender<Copied>) {
         self.copies += 1;
         let name = format!("{FILE_PREFIX}copy-{}", self.copies);
         let wanted = || !reply.is_closed();
-        // Others may have taken what room there was when this was asked for.
+        // Check again: free space may have shrunk since the request.
         let room = snapshots.room().and_then(|room| room.map_err(Fault::new));
         match room.and_then(|()| Chunks::write(snapshots, &*self.disk, name.clone(), &wanted)?) {
-            // Who does not want it any more drops it.
+            // If the caller has gone, dropping the copy removes its file.
             Ok((chunks, of)) => drop(reply.send(Copied { of, chunks: Some(chunks), disk: self.disk.clone() })),
             Err(fault) => {
                 tracing::warn!(%fault, "the state is not copied");
@@ -385,7 +389,7 @@ impl<S: Snapshots> SnapshotOwner<S> {
     }
 }
 
-/// What is wrong with what came from outside is told to whoever brought it; a fault stops this member.
+/// Splits an import error: invalid input is reported to the fetch task, and a fault stops this member.
 fn said(result: Result<(), ImportError>) -> Result<Result<(), String>, Fault> {
     match result {
         Ok(()) => Ok(Ok(())),
@@ -408,7 +412,7 @@ impl<S: Snapshots> Worker for SnapshotOwner<S> {
     }
 }
 
-/// Reads a chunk of what the owner has taken.
+/// Reads a chunk of the current snapshot on the snapshot thread.
 pub(super) async fn read(jobs: &mpsc::Sender<SnapshotJob>, position: (Index, Term), number: u64) -> Chunk {
     let (reply, answer) = oneshot::channel();
     match jobs.send(SnapshotJob::Read { position, number, reply }).await {
@@ -417,7 +421,8 @@ pub(super) async fn read(jobs: &mpsc::Sender<SnapshotJob>, position: (Index, Ter
     }
 }
 
-/// Fetches the body of an announced snapshot from `address` and has it built. True if it is whole and durable.
+/// Fetches an announced snapshot from `address` and builds a state from it. Returns whether that is complete and
+/// durable.
 pub(super) async fn fetch(
     io: Io,
     hello: Hello,
@@ -427,7 +432,7 @@ pub(super) async fn fetch(
 ) -> bool {
     let Announced { from, position: (index, _), body } = &announced;
     tracing::info!(%from, %index, chunks = body.chunks, "fetching a snapshot");
-    // An older member does not say how many.
+    // An older version does not report the size in bytes.
     let bytes = if body.bytes == 0 { body.chunks.saturating_mul(SNAPSHOT_CHUNK_BYTES as u64) } else { body.bytes };
     let begun = ask(&jobs, |reply| SnapshotJob::Begin { index: *index, bytes, reply }).await;
     if let Err(why) = begun {
@@ -469,7 +474,7 @@ enum Broken {
     ForGood(String),
 }
 
-/// One stream of chunks, from `next` on to the last.
+/// Fetches the chunks from `next` to the last over one stream.
 async fn fetch_from(
     io: &Io,
     hello: &Hello,
@@ -487,7 +492,7 @@ async fn fetch_from(
     let mut request =
         Request::new(SnapshotRequest { index: index.0, term: term.0, first_chunk: *next, accepts_zstd: true });
     hello.write(request.metadata_mut());
-    // A connection of its own: a long body must not stand in the way of heartbeats.
+    // Use a separate connection, so that a large body does not delay heartbeats.
     let mut client = PeerClient::new(io.network.connect(address)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let call = io.clock.timeout(SNAPSHOT_PATIENCE, client.snapshot(request)).await.map_err(stalled)?;
     let mut chunks = call.map_err(broken)?.into_inner();
@@ -525,7 +530,7 @@ mod tests {
         Monotonic::default() + Duration::from_secs(secs)
     }
 
-    /// Chunks given to a life, one each second from a time on. Says when the next would be.
+    /// Serves chunks to an incarnation, one per second starting at `from`. Returns the time for the next one.
     fn give(served: &mut Served, whom: (NodeId, Incarnation), numbers: std::ops::Range<u64>, from: u64) -> u64 {
         let end = from + numbers.end - numbers.start;
         numbers.zip(from..).for_each(|(number, now)| served.note(whom, number, (at(now), true)));
@@ -553,11 +558,11 @@ mod tests {
             now = give(&mut served, LIFE, 0..5, now);
         }
         assert!(served.is_vain(at(now)) && !served.is_under_way(at(now)));
-        // While another may yet have it, it stays.
+        // The snapshot stays while another follower may still complete it.
         now = give(&mut served, OTHER, 0..5, now);
         assert!(!served.is_vain(at(now)));
         assert!(served.is_vain(at(now) + SNAPSHOT_PATIENCE));
-        // In another life it is another's.
+        // A new incarnation resets the restart count.
         give(&mut served, (LIFE.0, Incarnation(2)), 0..5, now);
         assert!(!served.is_vain(at(now) + SNAPSHOT_PATIENCE));
     }

@@ -13,14 +13,14 @@ use crate::time::{Monotonic, WallTime};
 
 /// The context of raft-rs's requests for votes in a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
-/// A transfer that has not happened by then has failed, and explains nothing.
+/// A transfer that takes longer has failed, and is not reported as the reason for a later change.
 const TRANSFER_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Succession {
     /// The last leader that was known.
     known: Option<(NodeId, Term)>,
-    /// When a transfer began, and why, which only its leader knows.
+    /// When a transfer began, and its reason, which only the transferring leader knows.
     transfer: Option<(Monotonic, Option<&'static str>)>,
     /// Since when no leader is known, and whether that was logged.
     vacant: Option<(Monotonic, bool)>,
@@ -67,7 +67,7 @@ impl Succession {
         })
     }
 
-    /// Logs once that an election does not end.
+    /// Warns once if there has been no leader for too long.
     pub(super) fn on_tick(&mut self, status: &Status, now: Monotonic) {
         if status.leader.is_some() || status.voters.is_empty() {
             self.vacant = None;

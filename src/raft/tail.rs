@@ -1,5 +1,4 @@
-//! The log as raft-rs reads it: the newest entries in memory, the terms of all, and a note of what to fetch when it
-//! asks for older ones.
+//! raft-rs's view of the log: the newest entries and all terms in memory, and fetch requests for older entries.
 //!
 //! Everything that is not yet durable or not yet applied is in memory. So only a slow follower's catch-up ever reads
 //! older entries, and that read is answered "temporarily unavailable" and fetched by the log's owner meanwhile.
@@ -18,7 +17,7 @@ use crate::limits::{FETCHES_MAX, LOG_BYTES_KEPT, LOG_ENTRIES_KEPT, TAIL_BYTES_MA
 /// How much of the applied log is kept for members that are behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// Entries.
+    /// The number of entries.
     pub entries: u64,
     /// Their bytes.
     pub bytes: u64,
@@ -33,7 +32,7 @@ impl Default for Retention {
 }
 
 impl Retention {
-    /// A stretch of the log this long is forgotten at once.
+    /// Whether a stretch of this size is full. Compaction drops whole stretches.
     fn is_stretch(&self, entries: u64, bytes: u64) -> bool {
         entries >= (self.entries / 16).max(1) || bytes >= self.bytes / 16
     }
@@ -57,23 +56,23 @@ pub struct Tail {
     retention: Retention,
     hard_state: HardState,
     conf_state: ConfState,
-    /// The last index that the log no longer holds, and its term.
+    /// Index and term of the last compacted entry.
     compacted: (Index, Term),
     /// Where each run of one term begins, in order.
     runs: Vec<(Index, Term)>,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Stretches of the log, the oldest first: where each ends, how many entries it has, and of how many bytes.
+    /// The units of compaction, oldest first: the last index, entry count and bytes of each.
     stretches: VecDeque<(Index, u64, u64)>,
     /// A snapshot that may be sent.
     snapshot: Option<Snapshot>,
-    /// raft-rs wants one that there is not.
+    /// raft-rs asked for a snapshot, and no suitable one exists.
     wants_snapshot: Cell<bool>,
     last: Index,
     fetches: RefCell<Vec<Fetch>>,
-    /// Where fetches that were asked for and not answered begin: none is asked for twice.
+    /// The first indexes of pending fetches, to avoid duplicates.
     fetching: RefCell<BTreeSet<Index>>,
-    /// What was fetched, while raft-rs asks for it again.
+    /// The result of a fetch, kept while raft-rs repeats its read.
     fetched: Vec<Entry>,
 }
 
@@ -117,7 +116,7 @@ impl Tail {
         self.hard_state = hard_state;
     }
 
-    /// Adds entries; they replace whatever stood at and after the first one's index.
+    /// Appends entries. They replace any existing entries from the first one's index on.
     ///
     /// # Panics
     /// If they leave a gap or replace what was compacted.
@@ -156,8 +155,8 @@ impl Tail {
         }
     }
 
-    /// Up to where the log may be forgotten so that about so many `times` of what is to be kept is left, counted from
-    /// `applied` back; `None` if there is no more than that.
+    /// The compaction index that leaves about `times` the configured retention before `applied`; `None` if the log is
+    /// no longer than that.
     pub fn excess(&self, applied: Index, times: u64) -> Option<Index> {
         self.excess_beyond(applied, times, 0)
     }
@@ -183,12 +182,12 @@ impl Tail {
         kept.map(|(end, ..)| *end).filter(|end| *end > self.compacted.0)
     }
 
-    /// The last index that the log no longer holds.
+    /// The last compacted index.
     pub fn compacted(&self) -> Index {
         self.compacted.0
     }
 
-    /// Forgets everything up to `index`, and says of which term that is.
+    /// Compacts the log up to `index`, and returns that entry's term.
     ///
     /// # Panics
     /// If the log does not hold `index`.
@@ -208,7 +207,7 @@ impl Tail {
         term
     }
 
-    /// Forgets everything: a snapshot takes its place.
+    /// Discards the whole log, which a snapshot replaces.
     pub fn reset(&mut self, compacted: (Index, Term), conf_state: ConfState) {
         let hard_state = std::mem::take(&mut self.hard_state);
         *self = Self::new(hard_state, conf_state, compacted, self.retention);
@@ -229,7 +228,7 @@ impl Tail {
         self.snapshot = snapshot;
     }
 
-    /// Forgets the oldest entries up to `safe`, as far as needed to keep within [`Retention::in_memory`].
+    /// Evicts the oldest entries from memory, at most up to `safe`, to stay within [`Retention::in_memory`].
     pub fn evict(&mut self, safe: Index) {
         while self.bytes > self.retention.in_memory && self.entries.front().is_some_and(|entry| entry.index <= safe.0) {
             self.bytes -= self.entries.pop_front().as_ref().map_or(0, size);
@@ -241,13 +240,13 @@ impl Tail {
         self.fetches.take()
     }
 
-    /// Has what a fetch from `low` gave at hand, until [`Self::clear_fetched`].
+    /// Caches the result of the fetch at `low` until [`Self::clear_fetched`].
     pub fn set_fetched(&mut self, low: Index, entries: Vec<Entry>) {
         self.fetching.borrow_mut().remove(&low);
         self.fetched = entries;
     }
 
-    /// Lets go of what was fetched.
+    /// Drops the cached result of a fetch.
     pub fn clear_fetched(&mut self) {
         self.fetched.clear();
     }
@@ -333,7 +332,8 @@ impl Storage for Tail {
         let fits = |snapshot: &&Snapshot| {
             let meta = snapshot.get_metadata();
             let conf = meta.get_conf_state();
-            // One from before the member joined would be refused by it; one from before the log begins is no use.
+            // The member would refuse a snapshot from before it joined, and one older than the compacted index is
+            // useless.
             let knows = [&conf.voters, &conf.learners, &conf.voters_outgoing].iter().any(|ids| ids.contains(&to));
             knows && meta.index >= request_index && meta.index >= self.compacted.0.0
         };

@@ -1,7 +1,7 @@
 //! Raft messages to peers: one stream per peer, opened again when it breaks, with a bounded queue in front.
 //!
-//! Messages may be lost and Raft does not mind; what was queued for a broken stream is dropped, because by the time
-//! the peer is back newer messages say more. Every loss is reported as unreachable, never silent.
+//! Raft tolerates message loss. Messages queued for a broken stream are dropped, because newer ones supersede them by
+//! the time the peer is back. Every loss is reported to Raft as an unreachable peer.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -26,29 +26,29 @@ use crate::limits::{
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
 
-/// The metadata that names the cluster a call is of.
+/// The metadata key for a call's cluster id.
 pub const CLUSTER: &str = "cairn-cluster";
 const FROM: &str = "cairn-from";
-/// The metadata that names the member a call is for.
+/// The metadata key for the id of a call's target member.
 pub const TO: &str = "cairn-to";
 const ADDRESS: &str = "cairn-address";
 const INCARNATION: &str = "cairn-incarnation";
 const FORMAT: &str = "cairn-format";
 
-/// Who speaks to whom: the metadata of a stream.
+/// A peer stream's metadata, which identifies the sender and the receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// The sender.
     pub from: NodeId,
-    /// Its life.
+    /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// Whom it takes the receiver for.
+    /// The intended receiver.
     pub to: NodeId,
-    /// Where the sender is.
+    /// The sender's advertised address.
     pub address: Address,
-    /// The newest format of the state that it takes part in.
+    /// The newest state format that the sender supports.
     pub format: u32,
 }
 
@@ -58,7 +58,7 @@ impl Hello {
         metadata.insert(FROM, self.from.0.into());
         metadata.insert(INCARNATION, self.incarnation.0.into());
         metadata.insert(TO, self.to.0.into());
-        // Who knows of no other says nothing of it, as before there were others.
+        // Omitted for the first format, as by versions that predate this key.
         if self.format > FORMAT_FIRST {
             metadata.insert(FORMAT, self.format.into());
         }
@@ -68,7 +68,7 @@ impl Hello {
     /// Reads the metadata of a stream.
     ///
     /// # Errors
-    /// The name of what is missing or makes no sense.
+    /// The metadata key that is missing or invalid.
     pub fn read(metadata: &MetadataMap) -> Result<Self, &'static str> {
         fn read<T: FromStr>(metadata: &MetadataMap, name: &'static str) -> Result<T, &'static str> {
             metadata.get(name).and_then(|value| value.to_str().ok()?.parse().ok()).ok_or(name)
@@ -89,20 +89,20 @@ pub struct Transport {
     io: Io,
     identity: Identity,
     incarnation: Incarnation,
-    /// Where this member itself is.
+    /// This member's advertised address.
     address: Address,
-    /// The newest format of the state that it takes part in.
+    /// The newest state format that this member supports.
     format: u32,
-    /// Where the state says that the members are.
+    /// The members' addresses according to the state.
     known: BTreeMap<NodeId, Address>,
-    /// Where members say that they are. It is kept when the state says the same: what one asked for in an earlier life may come late and
-    /// change that, and would not be put right by whom nobody reaches.
+    /// The addresses that peers advertise themselves, kept even if the state agrees. A delayed move request from an
+    /// earlier incarnation may overwrite the state's address, and an unreachable member could not correct that.
     introduced: BTreeMap<NodeId, Address>,
     links: BTreeMap<NodeId, Link>,
     news: mpsc::Sender<News>,
 }
 
-/// What a transport has to tell.
+/// An event that the transport reports to the manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum News {
     /// A member could not be reached; messages to it may be lost.
@@ -115,14 +115,14 @@ pub enum News {
 pub const REMOVED: &str = "cairn-removed";
 
 struct Link {
-    /// Tried in turn: where it says that it is, then where the state has it.
+    /// Tried in turn: the address that the peer advertises, then the one in the state.
     addresses: Vec<Address>,
     queue: mpsc::Sender<Message>,
     _task: TaskHandle,
 }
 
 impl Transport {
-    /// A transport without peers. What becomes of its streams is told to `news`.
+    /// Creates a transport without peers, which reports stream events to `news`.
     pub fn new(
         io: Io,
         identity: Identity,
@@ -134,15 +134,15 @@ impl Transport {
         Self { io, identity, incarnation, address, format, known, introduced, links, news }
     }
 
-    /// The members as the state has them: opens streams to new ones, closes those to ones that left or moved. Those it
-    /// does not have stay if they were introduced.
+    /// Updates the peers from the state: opens streams to new members, and closes those to members that left or moved.
+    /// Introduced peers that the state does not have yet are kept.
     pub fn set_peers(&mut self, peers: &BTreeMap<NodeId, Address>) {
         self.introduced.retain(|id, _| peers.contains_key(id) || !self.known.contains_key(id));
         self.known.clone_from(peers);
         self.relink();
     }
 
-    /// Notes where a member says that it is: the state may not have it yet, or have it elsewhere.
+    /// Records the address that a peer advertises. The state may lack it, or have a different one.
     pub fn introduce(&mut self, id: NodeId, address: Address) {
         let known = self.known.get(&id);
         let room = known.is_some() || self.introduced.contains_key(&id) || self.strangers() < MEMBERS_MAX;
@@ -154,12 +154,12 @@ impl Transport {
         self.relink();
     }
 
-    /// How many have said where they are that the state does not have.
+    /// The number of introduced peers that are not in the state.
     fn strangers(&self) -> usize {
         self.introduced.keys().filter(|id| !self.known.contains_key(id)).count()
     }
 
-    /// Opens the streams that are missing and closes those that lead elsewhere.
+    /// Opens missing streams, and closes those with outdated addresses.
     fn relink(&mut self) {
         let mut wanted: BTreeMap<NodeId, Vec<Address>> = BTreeMap::new();
         let others = self.introduced.iter().chain(&self.known).filter(|(id, _)| **id != self.identity.id);
@@ -178,14 +178,14 @@ impl Transport {
         }
     }
 
-    /// What this member says of itself to another.
+    /// This member's stream metadata for a peer.
     pub fn hello(&self, to: NodeId) -> Hello {
         let Identity { cluster, id: from } = self.identity;
         let (incarnation, address, format) = (self.incarnation, self.address.clone(), self.format);
         Hello { cluster, from, incarnation, to, address, format }
     }
 
-    /// Where a member is.
+    /// A peer's preferred address.
     pub fn address_of(&self, id: NodeId) -> Option<&Address> {
         self.links.get(&id).and_then(|link| link.addresses.first())
     }
@@ -239,7 +239,7 @@ async fn run_link(
                 Either::Right((Feed::StreamClosed, _)) => {}
             }
         }
-        // A full queue of reports already says it.
+        // If the queue is full, this report is redundant.
         let _ = news.try_send(News::Unreachable(hello.to));
         if io.clock.now().since(opened) > RECONNECT_PAUSE_MAX {
             pause = RECONNECT_PAUSE_MIN;
@@ -254,15 +254,16 @@ async fn run_link(
 enum Feed {
     /// The link is no longer wanted.
     QueueClosed,
-    /// The connection takes no more.
+    /// The stream has closed.
     StreamClosed,
 }
 
-/// Packs what is queued into frames: all of it when the connection keeps up, in batches when it does not.
+/// Packs queued messages into frames. They leave at once while the connection keeps up, and in batches when it does
+/// not.
 async fn feed(clock: &dyn Clock, queue: &mut mpsc::Receiver<Message>, frames: mpsc::Sender<v1::RaftFrame>) -> Feed {
     let mut messages = Vec::new();
     loop {
-        // Room first: what waits in the queue meanwhile shares a frame.
+        // Reserve capacity first, so that the messages queued in the meantime share a frame.
         let Ok(room) = frames.reserve().await else { return Feed::StreamClosed };
         let Some(first) = queue.recv().await else { return Feed::QueueClosed };
         let mut bytes = size(&first);

@@ -1,5 +1,5 @@
-//! What a message from a peer must look like before raft-rs may see it: a malformed one would make it panic, and a
-//! peer must not be able to stop this node.
+//! Validates peer messages before raft-rs sees them. A malformed one would make it panic, and a peer must not be able
+//! to stop this node.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,11 @@ pub struct InvalidMessage {
     why: String,
 }
 
-/// Checks a message against what this member can take. `last` is the last index of its log, and `term_of` says of which term an entry
-/// in it is, if it is there.
+/// Validates a message against this member's log. `last` is the log's last index, and `term_of` returns an entry's
+/// term, if the log has it.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The reason why the message is invalid.
 pub fn check(
     message: &Message,
     me: NodeId,
@@ -36,7 +36,7 @@ pub fn check(
     if message.from == 0 || message.from == me.0 {
         return invalid("no such sender".into());
     }
-    // A question for the read index is of no term; everything else is of one.
+    // A read-index request has term 0; every other message has a nonzero term.
     if (message.term == 0) != (kind == T::MsgReadIndex) {
         return invalid(format!("term {}", message.term));
     }
@@ -69,7 +69,7 @@ pub fn check(
             "it says that this member holds index {}, but the log ends at {last}: has the disk lost something?",
             message.commit
         )),
-        // Of a leader of an older version, which does not say of which term that is, it is 0.
+        // A leader of an older version leaves `commit_term` at 0.
         T::MsgHeartbeat if message.commit_term != 0 => match term_of(Index(message.commit)) {
             Some(term) if term.0 != message.commit_term => invalid(format!(
                 "it says that this member holds index {} of term {}, but that is of term {term}: has the disk lost something?",

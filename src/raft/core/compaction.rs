@@ -7,16 +7,16 @@ use crate::ids::{Index, NodeId};
 use crate::limits::{SNAPSHOT_KEPT, TICK};
 use crate::raft::codec;
 
-/// How many times the log that is kept may pile up behind a snapshot on its way.
+/// The multiple of the configured retention to which the log may grow while a snapshot is in flight.
 const SNAPSHOT_RETENTIONS: u64 = 4;
-/// Entries that may pile up however few are kept. Lease renewals alone would otherwise outrun every snapshot.
+/// The minimum of that limit, in entries. Lease renewals alone would otherwise outrun every snapshot.
 const SNAPSHOT_ENTRIES_MIN: u64 = 256;
 /// Bytes of the log that may pile up for a member that catches up, however small the state is.
 const CATCH_UP_BYTES_MIN: u64 = 256 * 1024;
 /// Ticks without progress after which the log is not kept for such a member.
 const CATCH_UP_TICKS: u64 = (SNAPSHOT_KEPT.as_millis() / TICK.as_millis()) as u64;
 
-/// What moves the compaction of the log away from its configured retention.
+/// State that overrides the log's configured retention.
 #[derive(Default)]
 pub(super) struct Kept {
     /// See [`StateMachine::replay_floor`](crate::raft::owner::StateMachine::replay_floor).
@@ -38,7 +38,7 @@ impl Core {
         self.kept.replay_floor = floor;
     }
 
-    /// Forgets what need not be kept of the log.
+    /// Compacts the in-memory log as far as retention allows, and returns what the durable log should do.
     pub fn compact(&mut self) -> Compaction {
         self.follow_catch_ups();
         let store = self.raw.store();
