@@ -1,4 +1,4 @@
-//! One budget for the bytes of all large answers of a member, from before they are read until their last piece is sent.
+//! A member's memory budget for large answers. A reservation lasts from before the read until the last chunk is sent.
 
 use std::sync::Arc;
 
@@ -12,16 +12,17 @@ use crate::limits::{
 };
 use crate::time::Monotonic;
 
-/// The budget. Readers get room in the order in which they asked, so that a large answer is not passed for ever.
+/// The budget. Reservations are granted in FIFO order, so that a large answer cannot starve.
 pub(crate) struct Budget {
     bytes: u32,
-    /// An eighth, for answers up to a 128th: single values and pages do not wait behind whole ranges.
+    /// An eighth of the budget, for answers up to 1/128 of it, so that single values and pages do not queue behind
+    /// whole ranges.
     modest: Part,
     /// The rest, for larger ones.
     large: Part,
-    /// As much again, for answers that could not be weighed before they existed: those to writes.
+    /// A second full budget for responses to writes, whose size cannot be known in advance.
     unweighed: Part,
-    /// As much again, for the events of watches: stalled watchers must not keep readers waiting.
+    /// A third full budget for watch events, so that stalled watchers do not block readers.
     events: Part,
     waiting: Semaphore,
 }
@@ -50,7 +51,7 @@ impl Part {
     }
 }
 
-/// Bytes of the budget, returned when this is dropped.
+/// A reservation in the budget, released on drop.
 #[derive(Default)]
 pub(crate) struct Room(Option<OwnedSemaphorePermit>);
 
@@ -72,12 +73,12 @@ impl Budget {
         Self { bytes, modest, large, unweighed, events, waiting: Semaphore::new(QUERIES_WAITING_MAX) }
     }
 
-    /// Answers up to so many bytes need no room.
+    /// The largest answer that needs no reservation, in bytes.
     pub(crate) fn small_bytes(&self) -> usize {
         self.scaled(SMALL_BYTES_MAX)
     }
 
-    /// The size of the pieces in which larger ones are sent.
+    /// The chunk size for sending larger answers.
     pub(crate) fn piece_bytes(&self) -> usize {
         self.scaled(ANSWER_PIECE_BYTES)
     }
@@ -92,12 +93,12 @@ impl Budget {
         self.scaled(EVENTS_BYTES_MAX)
     }
 
-    /// Sizes shrink with the budget: that way the simulator's short values make large answers.
+    /// Scales a size with the budget, so that the simulator's short values count as large answers.
     fn scaled(&self, size: usize) -> usize {
         (size as u64 * u64::from(self.bytes) / ANSWER_BUDGET_BYTES) as usize
     }
 
-    /// Bytes that answers hold.
+    /// The bytes currently reserved.
     pub(crate) fn used(&self) -> usize {
         [&self.modest, &self.large, &self.unweighed, &self.events]
             .iter()
@@ -114,22 +115,22 @@ impl Budget {
         if self.is_modest(bytes) { &self.modest } else { &self.large }
     }
 
-    /// Sees that a room has `bytes`, if that needs no waiting.
+    /// Grows a reservation to `bytes` without waiting, and returns whether it succeeded.
     pub(super) fn try_grow(&self, room: &mut Room, bytes: u64) -> bool {
         self.part(bytes).try_grow(room, bytes)
     }
 
-    /// Like [`Self::try_grow`], for the events of a watch. Small ones need no room.
+    /// Like [`Self::try_grow`], for watch events. Small batches need no reservation.
     pub(crate) fn try_grow_events(&self, room: &mut Room, bytes: usize) -> bool {
         bytes <= self.small_bytes() || self.events.try_grow(room, bytes as u64)
     }
 
-    /// Waits for room for events. A stream that stalls loses its room to this wait after `ANSWER_PATIENCE`.
+    /// Waits for a reservation for events. A stalled stream loses its reservation to this wait after `ANSWER_PATIENCE`.
     pub(crate) async fn wait_for_events(&self, bytes: usize) -> Room {
         Room(self.events.free.clone().acquire_many_owned(self.events.share(bytes as u64)).await.ok())
     }
 
-    /// Waits for room.
+    /// Waits for a reservation of `bytes`.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` at the deadline, or if too many readers wait.
@@ -147,10 +148,11 @@ impl Budget {
         room.ok().and_then(Result::ok).map(|room| Room(Some(room))).ok_or_else(refused)
     }
 
-    /// Fits a room to an answer that is encoded. One that was weighed grows by what is free.
+    /// Resizes a reservation to the encoded answer. An existing reservation grows only as far as the budget has free
+    /// bytes.
     ///
     /// # Errors
-    /// `ABORTED` if the answer was not weighed, and there is no room for it.
+    /// `ABORTED` if the answer has no reservation and none is available.
     pub(crate) fn settle(&self, room: &mut Room, bytes: usize) -> Result<(), Status> {
         let Some(held) = &mut room.0 else {
             let modest = self.is_modest(bytes as u64).then(|| self.modest.try_take(bytes as u64)).flatten();

@@ -1,4 +1,4 @@
-//! Who makes a call, and what that caller may do.
+//! The identity and permissions of a caller.
 
 use std::sync::Arc;
 
@@ -11,21 +11,22 @@ use crate::state::kv::NoAnswer;
 use crate::state::table::View;
 use crate::state::{command, credential};
 
-/// Who makes a call, as [`api::admission`](crate::api) found out when it let the call through.
+/// A caller's identity, as established by [`api::admission`](crate::api).
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The user's name; empty if nobody has logged in.
+    /// The user's name; empty for an anonymous caller.
     pub user: Arc<str>,
     /// `UserRow::since` at the login, if the call came with a token of that user.
     pub since: Option<u64>,
-    /// Whether the caller may speak as a member.
+    /// Whether the caller has a member's privileges.
     pub is_member: bool,
-    /// Whether the caller has shown a client's certificate: it may do everything while authentication is disabled, but is no member.
+    /// Whether the caller presented a client certificate. That grants full access while authentication is disabled, but
+    /// not a member's privileges.
     pub has_certificate: bool,
 }
 
 impl Default for Caller {
-    /// Nobody.
+    /// An anonymous caller.
     fn default() -> Self {
         Self { user: Arc::default(), since: None, is_member: false, has_certificate: false }
     }
@@ -44,8 +45,8 @@ impl Caller {
         request
     }
 
-    /// The caller's rights. While authentication is disabled, a caller that may speak as a member, or has a certificate, may do everything;
-    /// others are refused: they must show more than a user's token.
+    /// The caller's permissions. While authentication is disabled, members and certificate holders have full access; a
+    /// user token alone is refused.
     ///
     /// # Errors
     /// See [`Auth::rights`].
@@ -58,7 +59,7 @@ impl Caller {
         }
     }
 
-    /// The caller's rights in a view, where its credential may have ended.
+    /// The caller's permissions in a view, after checking that its credential is still valid there.
     pub(crate) fn rights_in<'a>(&self, head: &v1::Head, rows: &'a View) -> Result<Rights<'a>, NoAnswer> {
         match credential::is_valid(head, rows, &self.user)? {
             true => Ok(self.rights(rows.auth())?),
@@ -66,7 +67,7 @@ impl Caller {
         }
     }
 
-    /// Who calls, if that is the holder of a credential.
+    /// The principal, if the caller holds a credential.
     pub(crate) fn principal(&self) -> Option<Principal<'_>> {
         Principal::of(&self.user)
     }
@@ -91,7 +92,7 @@ impl Caller {
     /// disabled by then, and a command without a user's name counts as a member's.
     ///
     /// # Errors
-    /// The caller has neither a name nor a certificate, and may not speak as a member.
+    /// The caller has no name, no certificate and no member's privileges.
     pub fn may_propose(&self) -> Result<(), AuthReject> {
         if self.user.is_empty() && !self.is_member && !self.has_certificate {
             Err(AuthReject::UserMissing)
@@ -105,17 +106,17 @@ impl Caller {
         v1::Command { since: self.since, ..command::plain(&self.user, kind) }
     }
 
-    /// The same caller without its token: to undo something after the token has ended.
+    /// The same caller without the token check, for work such as cleanup that outlives the token.
     pub fn without_token(self) -> Self {
         Self { since: None, ..self }
     }
 
-    /// A caller whose token was never valid, or is no more.
+    /// A caller with an invalid or expired token.
     pub fn outdated() -> Self {
         Self { since: Some(0), ..Self::default() }
     }
 
-    /// The user who may do everything.
+    /// The root user, with a member's privileges.
     pub fn root() -> Self {
         Self { user: ROOT.into(), is_member: true, ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! What the state wants of this member's own worker. It sees the member's own replica, which may be behind.
+//! The desired state of this member's own worker, read from the local replica, which may lag.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +68,7 @@ impl Desired for Server {
 pub(crate) struct OwnWorker {
     server: Arc<Server>,
     changes: Subscription,
-    /// A task of the last look [depends on other rows](is_volatile).
+    /// A task in the last desired state [depends on other rows](is_volatile).
     is_volatile: AtomicBool,
 }
 
@@ -132,7 +132,7 @@ pub(crate) async fn changed(server: &Server, changes: &Subscription, seen: Optio
     }
 }
 
-/// Whether what a worker is told of a task can change although the task's row does not.
+/// Whether a task's assignment can change without a change to the task's row.
 pub(crate) fn is_volatile(task: &v1::Task) -> bool {
     let is_supplied = task.options.as_ref().is_some_and(|it| !it.secrets.is_empty() || it.is_client());
     let is_starting = task.phase() == TaskPhase::Assigned;
@@ -148,7 +148,7 @@ pub(crate) fn supply(head: &v1::Head, rows: &View, task: &mut v1::Task) -> Resul
     template::supply(&Store::of(head, rows), task)
 }
 
-/// What a state wants of a worker.
+/// Reads a worker's desired state from a view.
 ///
 /// # Errors
 /// The database failed.

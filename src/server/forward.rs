@@ -1,4 +1,5 @@
-//! Forwards commands from a follower to the leader, many in one call, and says in metadata what became of each.
+//! Forwards commands from a follower to the leader in batches. An error's metadata says whether the command may have
+//! taken effect.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,7 @@ use crate::raft::log::Identity;
 use crate::raft::transport::{CLUSTER, TO};
 use crate::time::Monotonic;
 
-/// Metadata of a refusal: what became of the command, `not-done` or `unknown`.
+/// Error metadata: the command's outcome, `not-done` or `unknown`.
 const OUTCOME: &str = "cairn-outcome";
 /// Metadata of a refusal: the leader's address.
 pub const LEADER_HINT: &str = "cairn-leader";
@@ -44,7 +45,8 @@ pub fn unknown_outcome() -> Status {
     status
 }
 
-/// The refusal of a follower that forwarded a command and whose own state lacks the result at the deadline. A retry may get the reply.
+/// The error for a forwarded command that committed, but that this follower had not applied by the deadline. A retry
+/// may get the cached reply.
 pub fn not_here_yet() -> Status {
     let mut status =
         Status::aborted("the command was committed, but the member that forwarded it did not apply it in time");
@@ -61,7 +63,7 @@ pub fn not_leader(leader: Option<&Address>) -> Status {
     status
 }
 
-/// Names in a call the cluster that it is for, and the member: another member, or another cluster's, may have the address by now.
+/// Adds the target cluster and member to a call's metadata, because the address may belong to a different node by now.
 pub fn name(cluster: ClusterId, to: Option<NodeId>, metadata: &mut MetadataMap) {
     metadata.insert(CLUSTER, cluster.0.into());
     if let Some(to) = to {
@@ -72,7 +74,7 @@ pub fn name(cluster: ClusterId, to: Option<NodeId>, metadata: &mut MetadataMap) 
 /// Refuses a call that names another member or another cluster. A call that names none is accepted.
 ///
 /// # Errors
-/// The call is for another.
+/// The call is addressed to another member or cluster.
 pub fn check_name(me: Identity, metadata: &MetadataMap) -> Result<(), Status> {
     let is =
         |name, own: u64| metadata.get(name).is_none_or(|value| value.to_str().is_ok_and(|id| id.parse() == Ok(own)));
@@ -108,8 +110,9 @@ impl Forwarder {
         Self { io, cluster, way: Mutex::default() }
     }
 
-    /// Forwards a command to the leader and returns the result; `None` if another member came to lead (`moved`) before the command was
-    /// sent. `channel` looks the leader up: it is called for a new leader, and after a failed call.
+    /// Forwards a command to the leader and returns the result; `None` if the leader changed (`moved`) before the
+    /// command was sent. `channel` resolves the leader's address, and is called for a new leader and after a failed
+    /// call.
     ///
     /// # Errors
     /// The leader's refusal; `ABORTED` if the outcome is unknown.
@@ -220,7 +223,7 @@ async fn call(
     vec![Err(status); count]
 }
 
-/// The result of a command, as the leader answers a follower.
+/// Encodes a command's result for the leader's reply to a follower.
 pub fn outcome(result: Result<Done, Status>) -> Outcome {
     let text = |status: &Status, name| {
         let value = status.metadata().get(name).and_then(|value| value.to_str().ok());

@@ -1,4 +1,4 @@
-//! What only the leader knows of leases on keys: its time, and the renewals that it has not written.
+//! Leader-only state of leases on keys: the authoritative time, and renewals that are not in the log.
 
 use prost::Message;
 use tonic::{Code, Request, Status};
@@ -58,11 +58,11 @@ impl Server {
         TimeReply { now_ms: self.raft.cluster_time().0, renewed_ms: renewed.unwrap_or_default().0 }
     }
 
-    /// Answers how much time a lease has left, by the leader's clock, which decides when it expires. A member whose state is behind
-    /// would take it for earlier, and answer more than is left.
+    /// Returns a lease's remaining time by the leader's clock, which decides when it expires. A lagging member's
+    /// cluster time is behind, so it would report too much.
     ///
     /// # Errors
-    /// Those of [`Self::read`]; `UNAVAILABLE`, too, if the leader does not tell its time.
+    /// Those of [`Self::read`]; also `UNAVAILABLE` if the leader's time cannot be fetched.
     pub async fn time_to_live(
         &self,
         options: ReadOptions,
@@ -91,7 +91,7 @@ impl Server {
         let mut client = ClusterClient::new(self.channel(&address));
         match self.io.clock.deadline(deadline, client.time(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
-            // The leader is of an older version: this member's own time has to do.
+            // The leader runs an older version; fall back to the local time.
             Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(self.own_time(lease)),
             Ok(Err(status)) => Err(Status::unavailable(format!(
                 "could not get the cluster time from the leader: {}",

@@ -1,23 +1,23 @@
-//! What all services of a member share: who calls, the way into the log, and the ways to read the state.
+//! What all services of a member share: caller identity, the write path and the read path.
 //!
 //! | file | owns |
 //! |---|---|
-//! | [`caller`] | who makes a call, and what that caller may do |
-//! | `access` | checks and audit records of calls that are no commands; the channel to a worker |
-//! | `prepare` | what the member fills into a command before it is proposed: drawn ids, secrets, password hashes |
-//! | `propose` | a checked command's way into the log, here or at the leader |
+//! | [`caller`] | a caller's identity and permissions |
+//! | `access` | checks and audit records of calls other than commands; the channel to a worker |
+//! | `prepare` | what the member fills into a command before it is proposed: random ids, secrets, password hashes |
+//! | `propose` | proposing a checked command, locally or through the leader |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
-//! | [`forward`] | commands from a follower to the leader, many in one call |
+//! | [`forward`] | batched forwarding of commands from a follower to the leader |
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
-//! | `budget` | the bytes that large answers may hold |
-//! | [`query`] | what can be asked of the state, with the rights that it takes |
+//! | `budget` | the memory budget for large answers |
+//! | [`query`] | the queries, and the permissions that they require |
 //! | `listing` | the queries about namespaces, their contents, tokens and the audit log |
 //! | `actors` | the queries about the directory of actors and about tuples |
 //! | `objects` | the queries about deployments, durable objects and invocations |
 //! | `executors` | queries of executors, and enabling their versions |
 //! | `leases` | renewals that need no write, and the time that a lease has left |
-//! | `startup` | what holds calls back until a member that has just started has caught up |
-//! | [`desired`] | what the state wants of this member's own worker |
+//! | `startup` | delaying calls until a restarted member has caught up |
+//! | [`desired`] | the desired state of this member's own worker |
 //!
 //! A [`Server`] decides nothing about commands by itself: [`state::kind`](crate::state::kind) has the table.
 
@@ -71,11 +71,11 @@ use crate::worker::blobs::BlobStore;
 pub use self::caller::Caller;
 pub use self::read::{Answered, ReadOptions, internal};
 
-/// Metadata, with the value `true`, of a call or stream that ends when its member has known no leader for a while. etcd's clients send
-/// the same.
+/// Metadata key, also sent by etcd clients. With the value `true`, a call or stream fails once its member has known no
+/// leader for a while.
 pub const REQUIRES_LEADER: &str = "hasleader";
 
-/// How a refusal begins when the leader's disk is short of space.
+/// The prefix of the error message when the leader is low on disk space.
 pub const SHORT_OF_SPACE: &str = "not done: too little space is left";
 
 /// Metadata of a backup request: which state to back up, [`OWN`] or [`CONFIRMED`].
@@ -92,11 +92,11 @@ pub struct Bounds {
     pub free_space_floor: u64,
     /// Bytes that keys and their history may take while this member leads.
     pub keys_quota: u64,
-    /// Operations in a transaction that a client sends here.
+    /// The maximum number of operations in a client's transaction.
     pub txn_operations: usize,
-    /// Rounds of a password's hash.
+    /// The iteration count of password hashing.
     pub password_rounds: NonZeroU32,
-    /// The newest format of the state that this member takes part in.
+    /// The newest state format that this member supports.
     pub newest_format: u32,
     /// Time between progress notifications of an idle watch.
     pub progress_interval: Duration,
@@ -106,19 +106,19 @@ pub struct Bounds {
 
 /// A running member as its services see it.
 pub struct Server {
-    /// The seams.
+    /// The I/O traits.
     pub io: Io,
     /// This member's cluster and id.
     pub identity: Identity,
-    /// The way to the log.
+    /// The handle to the Raft manager.
     pub raft: RaftHandle,
-    /// The way to the state.
+    /// Read access to the local state.
     pub reader: StateReader,
     /// The output of attempts that ran here; `None` if this member runs no tasks.
     pub outputs: Option<Outputs>,
-    /// What virtual machines are made from.
+    /// The blob store, which holds files such as VM images and kernels.
     pub files: Option<BlobStore>,
-    /// What this member counts.
+    /// This member's metrics.
     pub metrics: Arc<Metrics>,
     /// The bounds that it was started with.
     pub bounds: Bounds,
@@ -127,9 +127,9 @@ pub struct Server {
     forwarder: Forwarder,
     /// While the disk is short of space: its free bytes, and the floor.
     short_of_space: Mutex<Option<(u64, u64)>>,
-    /// Draws ids.
+    /// The random stream for ids.
     ids: Mutex<RngStream>,
-    /// Draws secrets.
+    /// The random stream for secrets.
     secrets: Mutex<RngStream>,
     /// Runs long reads.
     pub(crate) readers: Pool,
@@ -193,13 +193,13 @@ impl Server {
         })
     }
 
-    /// When a call that arrived now must be answered: the caller's timeout within bounds, less a margin, so that the caller gets the
-    /// reason before it gives up.
+    /// The deadline of a new call: the caller's timeout, capped, minus a margin so that the error arrives before the
+    /// caller gives up.
     pub fn deadline<T>(&self, request: &Request<T>) -> Monotonic {
         self.deadline_in(asked_timeout(request.metadata()))
     }
 
-    /// The same for a caller that gives up after `asked`.
+    /// Like `deadline`, for the timeout `asked`.
     pub fn deadline_in(&self, asked: Option<Duration>) -> Monotonic {
         let asked = asked.unwrap_or(REQUEST_TIMEOUT).min(REQUEST_TIMEOUT_MAX);
         self.io.clock.now() + asked.saturating_sub(ANSWER_MARGIN.min(asked / 10))
@@ -239,7 +239,7 @@ impl Server {
         Ok(member::find(&rows, id).map_err(internal)?.and_then(|member| member.address.parse().ok()))
     }
 
-    /// The newest format of the state that a member takes part in; `None` while it has not said so.
+    /// The newest state format that a member supports; `None` if it has not reported one.
     pub fn newest_format_of(&self, id: NodeId) -> Option<u32> {
         match id == self.identity.id {
             true => Some(self.bounds.newest_format),
@@ -257,7 +257,7 @@ impl Server {
         self.short_of_space().is_some()
     }
 
-    /// The bytes that are free and those that should be, while that is too little.
+    /// The free bytes and the floor, while disk space is low.
     pub fn short_of_space(&self) -> Option<(u64, u64)> {
         *self.short_of_space.lock().expect("no code panics while it holds the mark")
     }
@@ -275,7 +275,7 @@ impl Server {
     }
 }
 
-/// The gRPC code of a request that Raft did not take.
+/// The gRPC code for a request that Raft refused.
 fn code_of(error: ProposeError) -> Code {
     match error {
         ProposeError::TooLarge(_) => Code::InvalidArgument,

@@ -1,4 +1,5 @@
-//! What the member that takes a command fills in before it is proposed: apply draws no random numbers and hashes no passwords.
+//! Completes a command on the receiving member before it is proposed, because apply generates no random numbers and
+//! hashes no passwords.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -12,17 +13,17 @@ use crate::limits::{AUTH_NAME_BYTES_MAX, PASSWORD_BYTES_MAX};
 use crate::proto::v1::{self, change_auth::Change, command::Kind};
 use crate::state::auth::{Password, is_bcrypt, matches_bcrypt};
 
-/// The checks of passwords that are under way, by a digest of name, stored hash and password.
+/// Password checks in progress, keyed by a digest of the name, the stored hash and the password.
 pub(super) type Logins = Mutex<BTreeMap<Vec<u8>, Weak<OnceCell<bool>>>>;
 
 impl Server {
-    /// Fills in drawn ids, secrets, and the hash in place of a password.
+    /// Fills in random ids and secrets, and replaces a password with its hash.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` if a password is too long, `RESOURCE_EXHAUSTED` if too many passwords wait to be hashed.
     pub async fn fill_in(&self, command: &mut v1::Command) -> Result<(), Status> {
         match &mut command.kind {
-            // A retry under the same session gets the first answer, whatever id is drawn for it.
+            // A retry in the same session gets the cached reply, whatever id is generated for it.
             Some(Kind::LeaseGrant(grant)) if grant.id == 0 => grant.id = self.draw_id().cast_signed(),
             // A client's own choice could be another session's id.
             Some(Kind::OpenSession(open)) => open.id = self.draw_id(),
@@ -66,12 +67,14 @@ impl Server {
         }
     }
 
-    /// [`Self::is_password`] for a login. Equal logins share the check that is under way: after a restart all clients come at once.
+    /// [`Self::is_password`] for a login. Identical concurrent logins share one check, because all clients log in at
+    /// once after a restart.
     pub(crate) async fn is_login(&self, name: &str, hash: Option<String>, password: String) -> Result<bool, Status> {
         if name.len() > AUTH_NAME_BYTES_MAX || password.len() > PASSWORD_BYTES_MAX {
             return Ok(false);
         }
-        // With the name: else users that do not exist would share a check, and its time would tell so.
+        // The key includes the name. Otherwise unknown users would share a check, and its timing would reveal that they
+        // do not exist.
         let key = digest(&SHA256, format!("{name:?} {hash:?} {password:?}").as_bytes()).as_ref().to_vec();
         let check = {
             let mut logins = self.logins.lock().expect("no code panics while it holds the logins");
@@ -83,7 +86,8 @@ impl Server {
         check.get_or_try_init(|| self.is_password(hash, password)).await.copied()
     }
 
-    /// Whether a password matches a hash. Takes as long where there is no hash, so that the time does not tell which users exist.
+    /// Whether a password matches a hash. It takes equally long without a hash, so that timing does not reveal which
+    /// users exist.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if too many passwords wait to be hashed.

@@ -1,4 +1,4 @@
-//! A checked command's way into the log.
+//! The write path: proposes a checked command, locally or through the leader.
 //!
 //! ```text
 //!   leader known? ──(another member)──► forward ──► wait until the own state has the result ──► reply
@@ -32,7 +32,7 @@ enum Source {
     FollowerBatch,
 }
 
-/// A reply that postpones a command is no longer than this.
+/// The maximum size of a reply that postpones a command.
 const POSTPONED_BYTES_MAX: usize = 64;
 
 /// Whether a reply says that its log entry had no room for the command, which is to be proposed again.
@@ -42,7 +42,7 @@ fn is_postponed(reply: &Bytes) -> bool {
 }
 
 impl Server {
-    /// Carries out a command. Once the reply is here, this member's own state has the command's effect, too.
+    /// Executes a command. When the reply is returned, the local state reflects the command too.
     ///
     /// # Errors
     /// `UNAVAILABLE` and `RESOURCE_EXHAUSTED`: not done. `ABORTED`: the outcome is unknown, or this member forwarded the command
@@ -51,7 +51,7 @@ impl Server {
         self.execute_borrowed(&command, deadline).await
     }
 
-    /// The same for a caller that may try again.
+    /// Like `execute`, but borrows the command so that the caller can retry.
     pub(crate) async fn execute_borrowed(&self, command: &Checked, deadline: Monotonic) -> Result<v1::Reply, Status> {
         let physical = match command.kind() {
             Kind::Compact(compact) if compact.physical => u64::try_from(compact.revision).ok(),
@@ -81,7 +81,7 @@ impl Server {
     /// Proposes a command here if this member leads, and forwards it to the leader otherwise.
     async fn propose(&self, command: &Checked, deadline: Monotonic, source: Source) -> Result<Done, Status> {
         let traits = traits(command.kind());
-        // A command for which its log entry had no room goes again, as the first of an entry.
+        // A postponed command is proposed again as the first of an entry.
         let mut first = false;
         loop {
             let leader = self.await_leader(deadline).await?;
@@ -96,7 +96,7 @@ impl Server {
                 let shares_call = traits.has_short_reply && !first;
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
                 match Box::pin(self.forwarder.pass_on(leader, channel, passed, deadline, moved)).await? {
-                    // The other commands of the call do not wait for it: it goes once more, alone.
+                    // Forward a postponed command again on its own, so that the rest of the batch does not wait for it.
                     Some((reply, _)) if is_postponed(&reply) && !first => first = true,
                     Some(done) => {
                         if traits.visibility == Visibility::Visible {
@@ -138,7 +138,7 @@ impl Server {
                     self.metrics.commands.observe(self.io.clock.now().since(began));
                     return Ok(done);
                 }
-                // Certainly not done: the next leader may take it.
+                // The command certainly had no effect, so retry with the next leader.
                 Ok(Err(ProposeError::NotLeader(_) | ProposeError::Superseded)) => {
                     self.io.clock.sleep(TICK / 10).await;
                 }
@@ -153,7 +153,8 @@ impl Server {
         }
     }
 
-    /// Waits until this member's own state has an index: a client finds its write at the member that acknowledged it.
+    /// Waits until this member has applied `index`, so that a client reads its own write at the member that
+    /// acknowledged it.
     async fn await_applied(&self, index: Index, deadline: Monotonic) -> Result<(), Status> {
         let applied = self.raft.wait_or_end(|status| (status.applied >= index).then_some(()));
         match self.io.clock.deadline(deadline, applied).await {
@@ -177,14 +178,15 @@ impl Server {
         }
     }
 
-    /// Refuses a command that some member does not know yet: it would stop at it.
+    /// Refuses a command whose state format is not enabled yet. A member that does not know the command would stop on
+    /// it.
     pub(super) fn check_format(&self, format: u32) -> Result<(), Status> {
         if format <= format::FIRST {
             return Ok(());
         }
         let (head, rows) = self.reader.view().map_err(internal)?;
         if head.format >= format {
-            // What began with the calendar may need it.
+            // Commands from the calendar's format on may need the calendar to be set.
             return match format >= format::CALENDAR && calendar::now(&head).is_none() {
                 true => {
                     let text = "not done: the cluster's calendar time is not set yet; try again";
@@ -204,7 +206,7 @@ impl Server {
                 let text = "not done: the cluster is about to enable the state format that this needs; try again";
                 return Err(not_done(Code::Unavailable, text.into()));
             }
-            // It may have just joined, so a workflow host must not take this for final.
+            // The silent member may have just joined, so a workflow host must not treat this error as permanent.
             [] => {
                 let text = format!(
                     "not done: this needs format {format} of the state, and the cluster stays in {} until member {} \
@@ -224,8 +226,8 @@ impl Server {
         Err(not_done(Code::FailedPrecondition, text))
     }
 
-    /// Refuses a command that grows the state while the disk is short of space. Sessions are no growth: an operator who makes room
-    /// needs one.
+    /// Refuses a command that grows the state while disk space is low. Sessions are exempt, because an operator needs
+    /// one to free space.
     fn check_space(&self, growth: Growth) -> Result<(), Status> {
         match *self.short_of_space.lock().expect("no code panics while it holds the mark") {
             Some((free, floor)) if growth != Growth::None => {
@@ -274,7 +276,7 @@ impl Server {
             return Ok(false);
         }
         let (head, rows) = self.reader.view().map_err(internal)?;
-        // Commands that their user may not have carried out take no space.
+        // Commands that their user has no permission for take no space.
         let takes = |kind: &Kind| adds(kind) && auth::check_command(rows.auth(), command.command(), kind).is_ok();
         let taken = match kind {
             Kind::Batch(batch) => {

@@ -1,4 +1,4 @@
-//! What can be asked of the state, and the rights that it takes. All services ask the same queries.
+//! The queries of the state, shared by all services, and the permissions that they require.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ use crate::state::{calendar, command, job, lease, namespace, network, task, work
 use crate::time::{ClusterTime, Monotonic};
 use crate::{controller, scheduler};
 
-/// A read-only transaction with at most so many comparisons and operations, each of one key, is answered at once.
+/// A read-only transaction with at most this many single-key comparisons and operations runs inline, not on the pool.
 const BRIEF_OPERATIONS: usize = 16;
 
-/// A shorter pause is none.
+/// Shorter pauses are skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Something that can be asked of the state.
+/// A read-only query of the state.
 pub trait Query: Send + 'static {
     /// The answer.
     type Answer: Send + 'static;
@@ -48,7 +48,7 @@ pub trait Query: Send + 'static {
         Ok(0)
     }
 
-    /// Answers it from a view, for a caller with these rights.
+    /// Runs the query against a view, with the caller's permissions.
     ///
     /// # Errors
     /// See [`NoAnswer`].
@@ -69,7 +69,7 @@ impl Server {
         self.query_within(&mut Room::default(), query, caller, deadline).await
     }
 
-    /// The same, which leaves a large answer's part of the budget in `room`.
+    /// Like `query`, but leaves a large answer's memory reservation in `room`.
     pub(crate) async fn query_within(
         &self,
         room: &mut Room,
@@ -138,7 +138,7 @@ impl Server {
 }
 
 impl Server {
-    /// Looks at a run; if that is asked for, until it has ended.
+    /// Reads a run, waiting up to `wait_ms` for it to end.
     async fn await_run(
         &self,
         options: ReadOptions,
@@ -150,7 +150,8 @@ impl Server {
         self.read_while(options, caller, (get.wait_ms, get), goes_on).await
     }
 
-    /// Repeats a query whenever the state has changed, while its answer `goes_on`, for so many milliseconds.
+    /// Long poll: repeats a query on each state change while `goes_on` holds for its answer, for up to `wait_ms`
+    /// milliseconds.
     pub(super) async fn read_while<Q: Query + Clone>(
         &self,
         options: ReadOptions,
@@ -161,7 +162,7 @@ impl Server {
         let clock = &self.io.clock;
         let began = clock.now();
         let until = (began + Duration::from_millis(wait_ms)).min(options.deadline);
-        // What this member has seen once it sees from then on.
+        // The local state only moves forward, so later reads need no barrier.
         let later = ReadOptions { serializable: true, ..options };
         let mut answered = self.read(options, caller, query.clone()).await?;
         loop {
@@ -171,7 +172,7 @@ impl Server {
             let seen = Index(answered.0);
             let changed = self.raft.wait(|status| (status.applied > seen).then_some(()));
             let _ = clock.deadline(until, changed).await;
-            // Of many who wait, none looks at everything that changes.
+            // Back off, so that many waiters do not each repeat their query on every change.
             let pause = (clock.now().since(began) / 16).min(TICK);
             if pause >= PAUSE_MIN {
                 clock.sleep(pause).await;

@@ -37,7 +37,7 @@ impl ReadOptions {
     }
 }
 
-/// The applied index of the state that an answer is from, and the answer, or the refusal.
+/// The applied index at which a query ran, and its answer or reject.
 pub type Answered<T> = (u64, Result<T, Reject>);
 
 impl Server {
@@ -92,7 +92,7 @@ impl Server {
         self.read_within(&mut Room::default(), options, caller, query).await
     }
 
-    /// The same, which leaves a large answer's part of the budget in `room`.
+    /// Like `read`, but leaves a large answer's memory reservation in `room`.
     pub(crate) async fn read_within<Q: Query>(
         &self,
         room: &mut Room,
@@ -119,7 +119,8 @@ impl Server {
         Box::pin(self.read_on_pool(room, options.deadline, caller, query)).await.inspect(|_| note())
     }
 
-    /// A large answer takes two jobs on one view: the first weighs it, and the second, with room, reads it.
+    /// Runs a query on the pool. A large answer takes two jobs on one view: the first measures it, and the second reads
+    /// it once its memory is reserved.
     async fn read_on_pool<Q: Query>(
         &self,
         room: &mut Room,
@@ -127,7 +128,7 @@ impl Server {
         caller: &Caller,
         mut query: Q,
     ) -> Result<Answered<Q::Answer>, Status> {
-        // A job has no deadline of its own: a read that nobody waits for is dropped, and ends.
+        // A job has no deadline of its own; it aborts when its caller drops this future.
         let here = Arc::default();
         let mut weighed = None;
         loop {
@@ -146,7 +147,7 @@ impl Server {
                 Attempt::Large(bytes) if self.budget.try_grow(room, bytes) => weighed = Some(view),
                 Attempt::Large(bytes) => {
                     drop((view, std::mem::take(room)));
-                    // An eighth more, for the range may grow meanwhile.
+                    // Reserve an eighth more, because the range may grow during the wait.
                     *room = self.budget.wait(&*self.io.clock, bytes + bytes / 8, deadline).await?;
                 }
                 Attempt::Overtaken(index) => {
@@ -176,7 +177,8 @@ impl Server {
         }
     }
 
-    /// Waits until more has been applied: the read met rows that a compaction is removing, and the next view shows its result.
+    /// Waits until the applied index exceeds `seen`. A read that met rows which a compaction is removing can then retry
+    /// on a newer view.
     pub(crate) async fn applied_beyond(&self, seen: Index, deadline: Monotonic) -> Result<(), Status> {
         let applied = self.raft.wait_or_end(|status| (status.applied > seen).then_some(()));
         let late = |_| Status::unavailable("this member's state machine is stalled");
@@ -206,7 +208,7 @@ impl Server {
 /// The result of one attempt at a query.
 enum Attempt<T> {
     Answered(Answered<T>),
-    /// The answer would take so many bytes, and was not read.
+    /// The answer would take this many bytes, and was not read.
     Large(u64),
     /// A compaction is removing rows of the view at this index.
     Overtaken(Index),
@@ -256,8 +258,8 @@ fn look_up<T>(
     }
 }
 
-/// The answer to a read that failed because of a fault of this node: nothing has changed. The fault is logged, too, because a database
-/// that cannot be read takes no more writes, and the node then stops with less to say.
+/// Converts a local fault during a read into `INTERNAL`; nothing has changed. It also logs the fault: a database that
+/// fails a read refuses later writes, and the node then stops with a less informative error.
 pub fn internal(fault: Fault) -> Status {
     tracing::error!(%fault, "a read failed");
     Status::internal(fault.to_string())

@@ -1,7 +1,7 @@
 //! Holds calls back until a member that has just started has caught up.
 //!
-//! A member starts with the state of its last checkpoint. Until it has applied what was committed since, it would answer reads from the
-//! past, report changes that are over to a new watch, and judge callers by users and roles that have changed.
+//! A member starts from its last checkpoint. Until it has applied the entries committed since, it would serve stale
+//! reads, send old events to a new watch, and authorize callers against outdated users and roles.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,12 +12,12 @@ use crate::ids::Index;
 use crate::limits::NO_LEADER_PATIENCE;
 use crate::time::Monotonic;
 
-/// What a member knows of its own start.
+/// Tracks whether a member has caught up since it started.
 pub(super) struct Startup {
-    /// The first confirmed read: the state has everything that was committed before the member started.
+    /// Set by the first successful read barrier: the state then has everything committed before the start.
     caught_up: AtomicBool,
     changed: Notify,
-    /// When it started, and up to where its log was known to be committed then.
+    /// The start time, and the commit index known at that time.
     at: Monotonic,
     committed: Index,
 }
