@@ -161,7 +161,7 @@ impl ActorsService {
             let name = actor::locate(head, rows, address, burst, &unreachable)?.node;
             let named = if let ActorAddress::Named { node, .. } = address { node } else { &name };
             match named.is_empty() {
-                // That nothing has the address is for those who may see the directory.
+                // Only a caller that may read the directory learns that the address does not exist.
                 true => rights.read(DIRECTORY.as_bytes(), &prefix_end(DIRECTORY.as_bytes()))?,
                 false => rights.write(format!("{INBOXES}{named}").as_bytes(), b"")?,
             }
@@ -208,7 +208,7 @@ impl ActorsService {
             let own = own.unwrap_or_else(|unreachable| NodeReport { unreachable, ..NodeReport::default() });
             NodeReport { name, incarnation, address: record.address, kinds: record.kinds, ..own }
         };
-        // In order, one silent node would hold up those behind it.
+        // Unordered, so that one unresponsive node does not delay the others.
         let mut nodes: Vec<_> = stream::iter(targets).map(report).buffer_unordered(REPORTS_AT_ONCE).collect().await;
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         nodes

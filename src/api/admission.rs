@@ -1,4 +1,4 @@
-//! Who calls, and whether that is enough for what is called: one table for all services. What is not in it is for root alone.
+//! Authenticates and authorizes calls, with one table for all services. A method that is not listed requires root.
 //!
 //! ```text
 //!   a user's token ──(signed by this cluster, and still good)──► that user
@@ -8,7 +8,7 @@
 //!   neither ──────────────────────────────────────────────────► nobody; a member, where the cluster has no token
 //! ```
 //!
-//! What a user may do with which keys is looked at where it is done: commands when they are applied, reads on the view that answers.
+//! Key permissions are checked later: for a command during apply, for a read against the view that serves it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,19 +38,19 @@ use crate::state::auth::{Auth, Principal, ROOT, principal, read_token};
 use crate::state::{calendar, credential};
 use crate::time::ClusterTime;
 
-/// How long a member may take to find out that a token which it does not know is good, or is not.
+/// Timeout of the read barrier that a member runs before it rejects an unknown token.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// How the paths begin of what etcd's clients call.
+/// Path prefixes of the etcd API.
 const ETCDS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
-/// Where watches are asked for.
+/// Path of etcd's watch call.
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Calls that stay open for as long as the client likes.
 const STREAMS: [&str; 3] = [WATCH, "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
-/// What operators ask when no majority is up.
+/// Diagnostic calls that do not wait for this member to catch up, so that they work without a quorum.
 const ANSWERED_AT_ONCE: [&str; 5] = [
     METRICS,
     "/cairn.v1.Operator/Overview",
@@ -59,19 +59,19 @@ const ANSWERED_AT_ONCE: [&str; 5] = [
     "/etcdserverpb.Maintenance/Status",
 ];
 
-/// What a call needs.
+/// The access level that a call requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
     Nothing,
-    /// It is found out who calls; whether that is enough is looked at where the call is answered.
+    /// The caller is only identified here; the handler checks its permissions.
     Caller,
-    /// Somebody who is among the users.
+    /// Any authenticated user.
     User,
     /// This permission in some namespace; the service checks the one that the call is about.
     Namespace(Permission),
     Metrics,
     Root,
-    /// Another member, or a node that is to be one.
+    /// Another member, or a joining node.
     Member,
 }
 
@@ -83,7 +83,7 @@ fn need(path: &str) -> Need {
         return Need::Caller;
     }
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.split_once('/')) else {
-        // Not a call of gRPC: the counters.
+        // Not a gRPC call: the metrics endpoint.
         return Need::Member;
     };
     match (service, method) {
@@ -92,17 +92,17 @@ fn need(path: &str) -> Need {
         ("cairn.v1.Store", "Execute" | "Query") => Need::Caller,
         ("cairn.v1.Actors" | "cairn.v1.Applications" | "cairn.v1.Systems" | "cairn.v1.Tuples", _) => Need::User,
         ("cairn.v1.Deployments", "Key") => Need::User,
-        // Only who draws a host's number knows it.
+        // A host's id is random, so only that host knows it.
         ("cairn.v1.Runs", "Follow") => Need::User,
         ("etcdserverpb.KV" | "etcdserverpb.Watch" | "v3lockpb.Lock" | "v3electionpb.Election", _) => Need::Caller,
         ("etcdserverpb.Lease", "LeaseGrant" | "LeaseRevoke" | "LeaseKeepAlive" | "LeaseTimeToLive") => Need::Caller,
         ("etcdserverpb.Auth", "UserGet" | "RoleGet") => Need::Caller,
-        // For monitoring, which need not be a user.
+        // Monitoring may call this without a user.
         ("etcdserverpb.Maintenance", "Status") => Need::Caller,
         ("etcdserverpb.Auth", "AuthStatus") | ("etcdserverpb.Lease", "LeaseLeases") => Need::User,
-        // As etcd from 3.6 on.
+        // Matches etcd 3.6 and later.
         ("etcdserverpb.Cluster", "MemberList") => Need::User,
-        // Every user may list alarms; to raise and disarm them is a command, for which apply wants root.
+        // Any user may list alarms. Raising or disarming one is a command, for which apply requires root.
         ("etcdserverpb.Maintenance", "Alarm") => Need::User,
         ("cairn.v1.Cluster", "Status") | ("cairn.v1.Operator", "Overview") => Need::User,
         ("cairn.v1.Tasks", "Output" | "Snapshots") | ("cairn.v1.Operator", "Logs") => Need::Namespace(Permission::View),
@@ -118,7 +118,7 @@ fn need(path: &str) -> Need {
     }
 }
 
-/// Whether a worker, or a node that is to be one, may make a call. Its service checks that it is about that worker.
+/// Whether a worker or a joining node may make this call. The service checks that the call concerns that worker.
 fn is_open_to(principal: Principal<'_>, path: &str) -> bool {
     let call = path.strip_prefix("/cairn.v1.").unwrap_or_default();
     match principal {
@@ -137,9 +137,9 @@ fn is_open_to(principal: Principal<'_>, path: &str) -> bool {
     }
 }
 
-/// Who makes a call to a member that keeps the state, if that caller may make it.
+/// Authenticates and authorizes a call to a member, and returns the caller.
 pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Status> {
-    // Routes of workflows have a refusal of their own.
+    // The workflow routes make these checks themselves, with their own error format.
     if !parts.uri.path().starts_with("/v1/") {
         refuse_pages(parts)?;
         if need(parts.uri.path()) != Need::Nothing {
@@ -161,13 +161,13 @@ pub(super) fn is_of_client(parts: &Parts) -> bool {
     path == LOG_IN || !is_internal && !matches!(need(path), Need::Nothing | Need::Member)
 }
 
-/// The refusal of a message that is too long, as etcd words it.
+/// The error for an oversized message, in etcd's wording.
 pub(super) fn larger_than_max(found: usize, limit: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({found} vs. {limit})"))
 }
 
-/// Has a refusal of a message that is too long say so as etcd does: `OUT_OF_RANGE`, as our transport has it, means to etcd's clients
-/// that a revision is not there.
+/// Rewrites the transport's error for an oversized message into etcd's. The transport uses `OUT_OF_RANGE`, which etcd
+/// clients take to mean that a revision is unavailable.
 pub(super) fn too_long<B: Default>(response: Response<B>) -> Response<B> {
     let Some(status) = Status::from_header_map(response.headers()).filter(|status| status.code() == Code::OutOfRange)
     else {
@@ -180,7 +180,7 @@ pub(super) fn too_long<B: Default>(response: Response<B>) -> Response<B> {
     }
 }
 
-/// Lets a call to a node that keeps no state, and so knows no users, through if a member makes it.
+/// Admission on a worker-only node. It has no user table, so most calls are open only to members.
 pub(crate) async fn admit_members(State(worker): State<WorkerService>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
     let admitted = match need(parts.uri.path()) {
@@ -204,15 +204,15 @@ async fn may_scrape(worker: &WorkerService, parts: &Parts) -> Result<(), Status>
     }
 }
 
-/// Whoever has the cluster's token can speak as a member, and where there is none whoever reaches it.
+/// Any holder of the cluster token counts as a member. If the cluster has no token, every caller does.
 fn is_member(parts: &Parts) -> bool {
     parts.extensions.get() != Some(&Shown::Nothing)
 }
 
-/// Whether whoever makes a call of gRPC may make it. It is asked again when it is made.
+/// Checks in advance that a gRPC call would be admitted. The call itself is checked again.
 ///
 /// # Errors
-/// As the call would be refused.
+/// The status with which admission would refuse the call.
 pub(crate) async fn check(server: &Server, path: &'static str, call: &tonic::Request<()>) -> Result<(), Status> {
     let (mut parts, ()) = axum::http::Request::new(()).into_parts();
     parts.uri = axum::http::Uri::from_static(path);
@@ -226,7 +226,7 @@ pub(crate) async fn check(server: &Server, path: &'static str, call: &tonic::Req
     admitted(server, &parts).await.map(|_| ())
 }
 
-/// Who makes a request to the ingress. Its own path is a handler's, so it needs what the path `like` needs.
+/// Admits a request to the ingress. Its own path names a handler, so it requires the access level of the path `like`.
 pub(super) async fn caller_of(server: &Server, parts: &Parts, like: &str) -> Result<Caller, Status> {
     admitted_as(server, parts, like).await
 }
@@ -242,7 +242,7 @@ async fn admitted_as(server: &Server, parts: &Parts, path: &str) -> Result<Calle
     let credential = token.as_ref().and_then(credential);
     let is_member = is_member && credential.is_none();
     let need = if path == METRICS && !is_member { Need::Metrics } else { need(path) };
-    // A member has found out who called it.
+    // The forwarding member has already authenticated the original caller.
     let by_member = need == Need::Member || parts.headers.contains_key(FORWARDED);
     match need {
         Need::Nothing => return Ok(Caller::default()),
@@ -309,7 +309,7 @@ async fn await_caught_up(server: &Server, parts: &Parts) -> Result<(), Status> {
     let path = parts.uri.path();
     let caught_up = server.caught_up(requires_leader(parts));
     if STREAMS.contains(&path) {
-        // It has no deadline: its client opened it to wait.
+        // A stream has no deadline: its client expects to wait.
         caught_up.await;
         return Ok(());
     }
@@ -332,7 +332,7 @@ fn requires_leader(parts: &Parts) -> bool {
     parts.headers.get(REQUIRES_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Who calls, and what users may do.
+/// Authenticates the caller, and returns it with the current users and roles.
 async fn caller(
     server: &Server,
     parts: &Parts,
@@ -341,7 +341,7 @@ async fn caller(
 ) -> Result<(Caller, Arc<Auth>), Status> {
     let mut auth = server.reader.auth();
     let invalid = |auth| match parts.uri.path() {
-        // A stream goes on, and what is asked for on it is refused, one by one.
+        // The stream stays open, and each watch request on it is refused.
         WATCH => Ok((Caller { is_member, ..Caller::outdated() }, auth)),
         _ => Err(rejected(&AuthReject::TokenInvalid.into())),
     };
@@ -359,7 +359,7 @@ async fn caller(
         if auth.is_enabled() && !is_signed {
             return invalid(auth);
         }
-        // This member may not have heard of the user yet.
+        // This member may not have applied the entry that created the user.
         server.read_barrier(server.io.clock.now() + PATIENCE).await?;
         auth = server.reader.auth();
         match known(&auth, token, server.raft.cluster_time()) {
@@ -384,11 +384,11 @@ async fn caller(
     }
 }
 
-/// What a token says, if it is good.
+/// Decodes a user token, if it is valid.
 fn known(auth: &Auth, token: &HeaderValue, now: ClusterTime) -> Option<UserToken> {
     let token = token.to_str().ok().filter(|_| auth.is_enabled())?;
     let token = read_token(auth.key(), token)?;
-    // None is made for longer; members differ a little in what time it is.
+    // No token is issued for longer than the TTL; the margin covers members' differences in cluster time.
     let is_now = (now.0..=(now + 2 * USER_TOKEN_TTL).0).contains(&token.end_ms);
     let is_good = is_now && auth.user(&token.user).is_some_and(|row| row.since == token.since);
     is_good.then_some(token)

@@ -1,4 +1,5 @@
-//! The body of an answer. A large one holds its room in the budget, leaves in pieces, and is given up if its client takes none.
+//! Response bodies. A large one holds a reservation in the memory budget, is sent in chunks, and is dropped if the
+//! client stops reading.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -17,22 +18,22 @@ use crate::server::Server;
 use crate::server::budget::Room;
 use crate::time::Monotonic;
 
-/// Bytes before a message of gRPC: whether it is compressed, and its length.
+/// Length of a gRPC message's prefix: the compression flag and the message length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// An answer that is encoded.
+/// An encoded response.
 pub(super) struct Answer {
     pub(super) bytes: Vec<u8>,
     pub(super) room: Room,
 }
 
 impl Answer {
-    /// A message of gRPC, encoded here.
+    /// Encodes one gRPC message on the calling thread.
     pub(super) fn of(message: &impl Message) -> Result<Self, Status> {
         Self::of_all(std::slice::from_ref(message))
     }
 
-    /// Messages of a stream of gRPC, one after the other.
+    /// Encodes consecutive messages of a gRPC stream.
     pub(super) fn of_all(messages: &[impl Message]) -> Result<Self, Status> {
         let mut bytes = Vec::new();
         for message in messages {
@@ -50,7 +51,7 @@ impl Answer {
         Ok(Self { bytes, room: Room::default() })
     }
 
-    /// The result of a read: unless it is modest, it is encoded and freed on the pool.
+    /// Encodes the result of a read. A large result is encoded and freed on the reader pool.
     pub(super) async fn of_read(server: &Server, message: impl Message + 'static, room: Room) -> Result<Self, Status> {
         match room.bytes() {
             bytes if server.budget.is_modest(bytes as u64) => Ok(Self { room, ..Self::of(&message)? }),
@@ -58,17 +59,18 @@ impl Answer {
         }
     }
 
-    /// The response to a call of gRPC.
+    /// Builds a gRPC response.
     pub(super) fn into_grpc(self, server: &Server) -> Result<http::Response<Body>, Status> {
         self.into_response(server, const { HeaderValue::from_static("application/grpc") }, true)
     }
 
-    /// The response with a JSON document.
+    /// Builds a JSON response.
     pub(super) fn into_json(self, server: &Server) -> Result<http::Response<Body>, Status> {
         self.into_response(server, const { HeaderValue::from_static("application/json") }, false)
     }
 
-    /// A part of a watch's stream, which has its room already. A watcher may pause for as long as no other needs that.
+    /// Builds part of a watch stream, whose memory is already reserved. The watcher may stall as long as no other
+    /// request needs that memory.
     pub(super) fn into_events(self, server: &Server) -> Body {
         Body::new(self.into_sending(server, false, Room::is_contended))
     }
@@ -106,7 +108,7 @@ impl Answer {
     }
 }
 
-/// The extension of a response whose answer is large: a caller within the member takes it whole, with its room.
+/// Response extension through which an in-process caller takes a large answer whole, with its reservation.
 #[derive(Clone)]
 pub(super) struct Large(Weak<Mutex<Held>>);
 
@@ -117,9 +119,9 @@ impl Large {
 }
 
 struct Held {
-    /// `None` once it is given up.
+    /// `None` once the answer was dropped or taken.
     answer: Option<Answer>,
-    /// When the last piece was taken.
+    /// When the transport took the last chunk.
     taken_at: Monotonic,
 }
 
@@ -127,7 +129,8 @@ fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
     held.lock().expect("no code panics while it holds the answer")
 }
 
-/// Frees an answer that stalls, once its room `is_needed`. The body cannot: a transport without room does not poll it.
+/// Frees a stalled answer once its reservation `is_needed`. The body cannot do so itself, because a transport under
+/// backpressure does not poll it.
 async fn give_up(clock: Arc<dyn Clock>, held: Weak<Mutex<Held>>, is_needed: fn(&Room) -> bool) {
     let next_check = |held: Arc<Mutex<Held>>| {
         let mut held = lock(&held);
@@ -149,7 +152,7 @@ struct Sending {
     source: Source,
     /// Bytes that are yet to be sent.
     left: usize,
-    /// Whether gRPC's status is yet to follow them.
+    /// Whether the gRPC status trailer is still to be sent.
     has_status: bool,
 }
 
@@ -166,13 +169,13 @@ impl Sending {
                     ))
                 };
                 let bytes = &held.answer.as_ref().ok_or_else(stalled)?.bytes;
-                // A copy: a slice in the transport's queue would keep all of the answer.
+                // Copy, because a slice in the transport's queue would keep the whole answer allocated.
                 Bytes::copy_from_slice(&bytes[bytes.len() - self.left..][..self.left.min(*piece_bytes)])
             }
         };
         self.left -= piece.len();
         if self.left == 0 {
-            // A stalled transport may not poll again, so the room is returned here.
+            // A stalled transport may not poll again, so the reservation is released here.
             self.source = Source::Whole(Bytes::new());
         }
         Ok(piece)

@@ -1,4 +1,5 @@
-//! What the state wants of workers that keep none.
+//! Streams the desired state to worker-only nodes. A *look* is one read of a worker's desired state, sent as a delta; a
+//! *question* is the worker's request for one.
 //!
 //! ```text
 //!   question ──► one confirmed read ──► look ──► what has changed since the look before, and its end
@@ -7,7 +8,8 @@
 //!
 //! A look reads only the tasks that the state's feed names, and those that depend on keys.
 //!
-//! The first look answers a question, too: so whatever a worker has seen, from whomever, the next server shows no less.
+//! The first look also follows a question, and thus a read barrier. So a worker that switches servers never sees an
+//! older state than before.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,19 +37,19 @@ const QUESTIONS_A_SECOND: u64 = 200;
 const GATHER_WORKERS_A_MILLISECOND: u64 = 4;
 const GATHER_MAX: Duration = Duration::from_millis(100);
 
-/// The service for workers that keep no state.
+/// The gRPC service that worker-only nodes call.
 pub struct WorkService {
     server: Arc<Server>,
     watches: Arc<AtomicUsize>,
 }
 
 impl WorkService {
-    /// The service of a member.
+    /// Creates the service for a member.
     pub fn new(server: Arc<Server>) -> Self {
         Self { watches: server.metrics.streams.worker.clone(), server }
     }
 
-    /// Room for one more stream.
+    /// Takes a slot for one more stream, or fails at the limit.
     fn enter(&self) -> Result<Entered, Status> {
         Entered::among(&self.watches, WATCHES_MAX).ok_or_else(|| {
             Status::resource_exhausted(format!(
@@ -97,13 +99,13 @@ struct Watching {
     server: Arc<Server>,
     caller: Caller,
     asks: Streaming<WatchRequest>,
-    /// Who it is, and its uuid; nobody before the first question.
+    /// The worker's id and uuid; `None` before its first request.
     worker: Option<(NodeId, Bytes)>,
-    /// The state that was looked at last.
+    /// The applied index of the last look.
     seen: Index,
     /// The hash of each task as it was sent.
     sent: BTreeMap<TaskId, u64>,
-    /// What has changed for it; there is none before the first question.
+    /// The worker's subscription to the change feed; `None` before its first request.
     changes: Option<Subscription>,
     /// The tasks that every look reads again.
     volatile: BTreeSet<TaskId>,
@@ -111,17 +113,17 @@ struct Watching {
     networked: BTreeSet<TaskId>,
     /// Its volumes have orders, which other workers' reports advance.
     has_orders: bool,
-    /// The end of the last look that was sent.
+    /// The end marker of the last look that was sent.
     end: LookEnd,
-    /// What is left to send of one look.
+    /// The unsent messages of the current look.
     parts: VecDeque<WatchReply>,
-    /// When the worker asked last.
+    /// When the worker's last request arrived.
     heard: Monotonic,
     _entered: Entered,
 }
 
 impl Watching {
-    /// Waits for a question or a change, and looks; false when the worker has ended the stream.
+    /// Waits for a request or a state change, then queues updates. Returns false if the worker has closed the stream.
     async fn go_on(&mut self) -> Result<bool, Status> {
         let clock = self.server.io.clock.clone();
         let asked = {
@@ -156,7 +158,7 @@ impl Watching {
         Ok(true)
     }
 
-    /// Notes who asks, at its first question.
+    /// Identifies the worker from its first request, and subscribes to its changes.
     fn greet(&mut self, asked: WatchRequest) -> Result<(), Status> {
         if self.worker.is_some() {
             return Ok(());
@@ -178,20 +180,20 @@ impl Watching {
         Ok(())
     }
 
-    /// Delays a question until the next multiple of a period that grows with the cluster. Questions then share their
-    /// confirmations, and the renewals that follow them share their commits.
+    /// Delays a request until the next multiple of a period that grows with the cluster. Requests then share read
+    /// barriers, and the lease renewals that follow share commits.
     async fn gather(&mut self) -> Result<(), Status> {
         let workers = self.server.reader.shared_view().map_err(internal)?.0.workers_live;
         let period = Duration::from_millis(workers / GATHER_WORKERS_A_MILLISECOND).min(GATHER_MAX);
         let Some(past) = u128::from(self.heard.as_nanos()).checked_rem(period.as_nanos()) else { return Ok(()) };
         let (clock, until) = (self.server.io.clock.clone(), self.heard + (period - Duration::from_nanos(past as u64)));
-        // An assignment does not wait for that.
+        // A new assignment does not wait for this delay.
         let Some(changes) = &self.changes else { return Ok(()) };
         let _ = clock.deadline(until, desired::changed(&self.server, changes, None)).await;
         Ok(())
     }
 
-    /// Waits until this member's state has everything that was committed before.
+    /// Read barrier: waits until this member has applied everything that was committed before the call.
     async fn confirm(&self) -> Result<(), Status> {
         let barrier = self.server.raft.read_barrier();
         match self.server.io.clock.timeout(WATCH_PATIENCE, barrier).await {
@@ -204,8 +206,8 @@ impl Watching {
         }
     }
 
-    /// Looks at the state: what has changed for the worker is to be sent, and in answer to a question the end of the look in any
-    /// case.
+    /// Reads the worker's desired state and queues the changes. A request always gets the end marker, even if nothing
+    /// changed.
     fn look(&mut self, asked: Option<u64>) -> Result<(), Status> {
         let Some((id, uuid)) = &self.worker else { return Ok(()) };
         let view = self.server.reader.shared_view().map_err(internal)?;

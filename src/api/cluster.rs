@@ -1,4 +1,4 @@
-//! The cluster itself: its status, and joining it.
+//! The `Cluster` service: status and membership changes.
 
 use std::sync::Arc;
 
@@ -24,13 +24,13 @@ use crate::state::auth::Principal;
 use crate::state::{credential, executor, format, member, task};
 use crate::time::Monotonic;
 
-/// The service about the cluster.
+/// Implements the `Cluster` gRPC service.
 pub struct ClusterService(pub Arc<Server>);
 
 /// The metadata in which a member passes [`Asker::author`] on to the leader.
 const AUTHOR: &str = "cairn-author-bin";
 
-/// Who asks for a change of members, and until when.
+/// The author and deadline of a membership change.
 struct Asker {
     /// For the audit log; empty for this node itself.
     author: String,
@@ -57,7 +57,7 @@ impl ClusterService {
     fn status_of(&self, caller: &Caller, request: StatusRequest) -> Result<StatusReply, Status> {
         let status = self.0.raft.status();
         let (head, rows) = self.0.reader.view().map_err(internal)?;
-        // By how it changes it tells of rows.
+        // Changes of the digest leak information about rows, so only root sees it.
         let may_all = caller.rights(rows.auth()).and_then(|rights| rights.all()).is_ok();
         let with_match = |member: Member| {
             let id = NodeId(member.id);
@@ -98,7 +98,8 @@ impl ClusterService {
         })
     }
 
-    /// Gives the caller an id, or the one it has. Only the leader's answer counts: it proposes one change at a time.
+    /// Assigns the joining node an id, or returns its existing one. Only the leader runs this, and proposes one change
+    /// at a time.
     async fn join_here(&self, request: &JoinRequest, caller: &Caller, asker: &Asker) -> Result<JoinReply, Status> {
         self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
@@ -187,12 +188,13 @@ impl ClusterService {
         let standby = !is_worker && (request.standby || awaited.is_some_and(|member| member.standby));
         let member = Member { id, uuid, address, role: role.into(), standby, credential: token };
         self.change(member.clone(), Index(head.applied_index), asker).await?;
-        // It is to know where it is itself: else a copy of its data would not know whom to look for.
+        // The reply includes the new member's own address: a copy of its data directory needs it to detect the
+        // original.
         servers.extend(Some(member.clone()).filter(member::is_server));
         Ok(taken_in(&member, servers))
     }
 
-    /// Has an id ready for a node that is yet to join, or gives the one that it has ready.
+    /// Reserves an id for a node that will join, or returns the existing reservation.
     async fn expect_here(&self, request: ExpectRequest, asker: &Asker) -> Result<ExpectReply, Status> {
         self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
@@ -215,7 +217,7 @@ impl ClusterService {
         Ok(ExpectReply { id })
     }
 
-    /// Gives a learner a vote.
+    /// Promotes a learner to voter.
     async fn promote_here(&self, id: NodeId, asker: &Asker) -> Result<PromoteReply, Status> {
         self.0.read_barrier(asker.deadline).await?;
         let (head, rows) = self.0.reader.view().map_err(internal)?;
@@ -244,7 +246,7 @@ fn is_expected(member: &&Member) -> bool {
     member.role() == MemberRole::Expected
 }
 
-/// Whether one more may come to keep the state.
+/// Checks that the member limit allows one more server. Reserved ids count.
 fn check_room(servers: &[Member], others: &[Member]) -> Result<(), Status> {
     match servers.len() + others.iter().filter(is_expected).count() < MEMBERS_MAX {
         true => Ok(()),
@@ -252,12 +254,12 @@ fn check_room(servers: &[Member], others: &[Member]) -> Result<(), Status> {
     }
 }
 
-/// Who is not removed.
+/// All members that have not been removed.
 fn live<'a>(servers: &'a [Member], others: &'a [Member]) -> impl Iterator<Item = &'a Member> {
     servers.iter().chain(others.iter().filter(|member| member.role() != MemberRole::Removed))
 }
 
-/// The refusal of an address that another has.
+/// The error for an address that another member uses.
 fn taken(by: &Member) -> Status {
     if by.role() == MemberRole::Expected {
         let how = if by.standby { "to stand by" } else { "to vote" };
@@ -273,24 +275,24 @@ fn taken(by: &Member) -> Status {
 }
 
 impl ClusterService {
-    /// Who leads, and where, if this member knows.
+    /// The leader's id and address, if known.
     fn leader(&self) -> Result<Option<(NodeId, Address)>, Status> {
         let Some(leader) = self.0.raft.status().leader else { return Ok(None) };
         Ok(self.0.address_of(leader)?.map(|address| (leader, address)))
     }
 
-    /// The refusal of a call that only the leader answers, with its address.
+    /// The error for a leader-only call on another member, with the leader's address as a hint.
     fn not_leader(&self) -> Result<Status, Status> {
         Ok(not_leader(self.leader()?.map(|(_, address)| address).as_ref()))
     }
 
-    /// Takes a request that may have been passed on, if it is for this member.
+    /// Unpacks a request. If it was forwarded, checks that it is addressed to this member.
     fn take<T>(&self, request: Request<T>) -> Result<(Asker, T), Status> {
         forward::check_name(self.0.identity, request.metadata())?;
         Ok((Asker::of(&self.0, &request), request.into_inner()))
     }
 
-    /// Has the leader answer what an operator asks of any member. What was passed on already goes no further.
+    /// Forwards an operator's request to the leader. A request is forwarded at most once.
     async fn pass_on<T, R, F>(
         &self,
         Asker { author, is_forwarded, deadline }: &Asker,
@@ -322,13 +324,13 @@ impl ClusterService {
         if member.address == request.address {
             return Ok(MoveReply {});
         }
-        // Even if another has it: that one is there no more, and will say where it is, or else two were told the same
-        // address, which both see.
+        // Accept the address even if another member is registered there. Either that member has moved and will announce
+        // its new address, or both were configured with the same one, which both notice.
         member.address.clone_from(&request.address);
         self.change(member, Index(head.applied_index), asker).await.map(|()| MoveReply {})
     }
 
-    /// Has the members changed, as decided on the state at `based_on`.
+    /// Proposes a membership change that was decided on the state at index `based_on`.
     async fn change(&self, member: Member, based_on: Index, asker: &Asker) -> Result<(), Status> {
         let change = v1::MemberChange { members: vec![member], author: asker.author.clone() };
         match self.0.io.clock.deadline(asker.deadline, self.0.raft.change_members(change, based_on)).await {

@@ -11,14 +11,14 @@ use http::{StatusCode, Uri};
 
 use crate::io::DASHBOARD;
 
-/// The page loads and calls nothing but its member, is in no frame, and cannot turn text into markup.
+/// Content security policy: the page contacts only its own member, cannot be framed, and cannot turn text into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
     form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// Name and text of each file; `build.rs` lists them.
 const FILES: &[(&str, &str)] = &include!(concat!(env!("OUT_DIR"), "/ui.rs"));
 
-/// Gives the text of a file by its name, in place of the embedded ones.
+/// Looks up a file's text by name; replaces the embedded files.
 pub(crate) type Pages = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
 pub(super) fn routes(pages: Option<Pages>) -> Router {
@@ -32,7 +32,7 @@ pub(super) fn routes(pages: Option<Pages>) -> Router {
 }
 
 async fn file(State(pages): State<Pages>, uri: Uri) -> Response {
-    // One segment, which is not decoded: it cannot lead out of a directory.
+    // A single path segment, not percent-decoded, so path traversal is impossible.
     let name = uri.path().rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("index.html");
     let kinds = [
         (".html", "text/html; charset=utf-8"),

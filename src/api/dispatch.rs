@@ -1,7 +1,8 @@
-//! The way of every call to a member: admission, then its method.
+//! Dispatches every call to a member: first admission, then the method's handler.
 //!
-//! The calls of `KV` and `Store` take one message and give one, and are nearly all that a member gets. They are decoded here, without the
-//! router and the stream buffers of the generated servers, and their answers count against the budget. All others go to the router.
+//! The unary calls of `KV` and `Store` are nearly all of a member's traffic. They are decoded here, bypassing the
+//! router and the generated servers' stream buffers, and their responses count against the memory budget. All other
+//! calls go to the router.
 
 use std::sync::Arc;
 
@@ -42,7 +43,7 @@ pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -
     Arc::new(move |request| {
         let server = server.clone();
         match request.uri().path() {
-            // As etcd answers it, for every path: HAProxy's plain check asks for nothing else.
+            // Like etcd, answer `OPTIONS` on every path: HAProxy's default HTTP check sends only that.
             _ if request.method() == Method::OPTIONS => Box::pin(async { Response::default() }),
             "/etcdserverpb.KV/Range" => unary(server, request, kv::range),
             "/etcdserverpb.KV/Put" => unary(server, request, kv::put),
@@ -73,7 +74,7 @@ pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -
     })
 }
 
-/// Has a request answered if its caller may make it.
+/// Runs `answer` if the request passes admission.
 fn admitted<F: Future<Output = Response<Body>> + Send>(
     server: Arc<Server>,
     request: Request<Body>,
@@ -111,12 +112,12 @@ impl Call {
         Self { server, caller, deadline, metadata, span: parts.extensions.get().cloned(), body }
     }
 
-    /// The message of a call of etcd's protocol.
+    /// Reads the request message of an etcd call.
     pub(super) fn etcd_message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
         read(&mut self.body, COMMAND_BYTES_MAX, admission::larger_than_max)
     }
 
-    /// The message of a call of Cairn's protocol.
+    /// Reads the request message of a Cairn call.
     pub(super) fn message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
         read(&mut self.body, MESSAGE_BYTES_MAX, |found, most| {
             Status::out_of_range(format!("the message has {found} bytes; at most {most}"))
@@ -124,13 +125,13 @@ impl Call {
     }
 }
 
-/// Reads a body to its end, which is one message of at most `most` bytes.
+/// Reads a whole body, which must be one message of at most `most` bytes.
 async fn read<T: Message + Default>(
     body: &mut Body,
     most: usize,
     too_long: fn(usize, usize) -> Status,
 ) -> Result<T, Status> {
-    // A copy: a slice of the connection's buffer would keep all of that.
+    // Copy, because a slice would keep the connection's whole buffer allocated.
     let mut bytes = BytesMut::new();
     let mut whole = None;
     while let Some(frame) = body.frame().await {

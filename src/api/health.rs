@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 
-/// Whether the node serves, to be set by its lifecycle and asked by probers.
+/// The node's serving status. The lifecycle sets it, and health checks read it.
 #[derive(Clone, Default)]
 pub struct Health(Arc<Inner>);
 
@@ -28,12 +28,12 @@ struct State {
 }
 
 impl Health {
-    /// Says whether the node serves from now on, unless it ends.
+    /// Sets the serving status. Has no effect after `end`.
     pub fn set_serving(&self, serving: bool) {
         self.change(|state| state.serving = serving);
     }
 
-    /// Says that the node ends: whatever is said from now on, it does not serve.
+    /// Marks the node as shutting down: it reports `NOT_SERVING` permanently.
     pub fn end(&self) {
         self.change(|state| state.ended = true);
     }
@@ -43,7 +43,7 @@ impl Health {
         self.0.changed.notify_waiters();
     }
 
-    /// The service that answers probers.
+    /// Creates the gRPC service that reports this status.
     pub fn service(&self) -> HealthService {
         HealthService(self.clone())
     }
@@ -55,7 +55,7 @@ impl Health {
         }
     }
 
-    /// The status once it is another than `last`.
+    /// Waits until the status differs from `last`, and returns it.
     async fn next(&self, last: Option<ServingStatus>) -> ServingStatus {
         loop {
             let changed = self.0.changed.notified();
@@ -68,7 +68,7 @@ impl Health {
     }
 }
 
-/// The service over a [`Health`].
+/// The gRPC service that reports a [`Health`].
 pub struct HealthService(Health);
 
 fn known(service: &str) -> bool {
@@ -92,7 +92,8 @@ impl crate::proto::health::health_server::Health for HealthService {
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         if !known(&request.into_inner().service) {
-            // The protocol: say unknown and keep the stream open, the service may appear.
+            // The protocol requires `SERVICE_UNKNOWN` on a stream that stays open, because the service may appear
+            // later.
             let unknown = stream::iter([Ok(response(ServingStatus::ServiceUnknown))]);
             return Ok(Response::new(Box::pin(stream::StreamExt::chain(unknown, stream::pending()))));
         }

@@ -2,17 +2,17 @@
 //!
 //! | file | serves |
 //! |---|---|
-//! | `dispatch`, `answer` | the way of a call to its method, and of a large answer back |
-//! | `admission` | every call first: who makes it, and whether that is enough |
+//! | `dispatch`, `answer` | routing of calls to their handlers; large response bodies |
+//! | `admission` | authentication and authorization of every call |
 //! | `origin` | which web pages may call |
 //! | `store` | commands and queries of our own clients, and those that followers forward |
 //! | `cluster` | status, and changes of members |
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
-//! | `output` | what tasks have written, from whichever worker has it |
+//! | `output` | task output, from the worker that stores it |
 //! | `meters` | the CPU time and memory of workers and attempts |
 //! | `reach` | permission, audit record and route of a call that reaches into an attempt or a volume |
 //! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
-//! | `worker_only` | all that a node without state answers |
+//! | `worker_only` | the services of a worker-only node |
 //! | `peer` | Raft's messages and snapshots |
 //! | `workflow` | workflow hosts, and runs over plain HTTP |
 //! | `ingress`, `deployments` | calls of handlers over plain HTTP; the registration of deployments |
@@ -94,11 +94,11 @@ pub use etcd::gateway;
 pub use health::{Health, HealthService};
 pub use worker_only::WorkerService;
 
-/// Room for one of a bounded number, taken for as long as this lives.
+/// A slot under a concurrency limit, released on drop.
 struct Entered(Arc<AtomicUsize>);
 
 impl Entered {
-    /// Takes room, unless so many have it already.
+    /// Takes a slot, or returns `None` if `max` are taken.
     fn among(entered: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
         let one = Self(entered.clone());
         (entered.fetch_add(1, Ordering::Relaxed) < max).then_some(one)
@@ -111,19 +111,19 @@ impl Drop for Entered {
     }
 }
 
-/// What the program around a member adds to its services.
+/// What the embedding program adds to a member's services.
 #[derive(Default)]
 pub(crate) struct Program {
     pub(crate) pages: Option<dashboard::Pages>,
     pub(crate) diagnostics: Option<operator::Diagnostics>,
 }
 
-/// All services of a member that keeps the state, which tells those who watch keys of so many changes at once.
+/// Builds all services of a member. Watches read up to `events_max` changes per batch.
 pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes {
     routes_of(handler(node, health, events_max, Program::default()))
 }
 
-/// The same as a handler.
+/// Like `routes`, but returns a handler.
 pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, program: Program) -> Handler {
     let peer =
         PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -182,12 +182,12 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
     })
 }
 
-/// All services of a worker that keeps no state.
+/// Builds all services of a worker-only node.
 pub fn worker_routes(worker: &WorkerService, health: &Health, metrics: &Arc<Metrics>) -> Routes {
     worker_routes_on(None, worker, health, metrics)
 }
 
-/// The same, whose metrics have the process and the certificate of these seams.
+/// Like `worker_routes`, with process and certificate metrics from `io`.
 pub(crate) fn worker_routes_on(
     io: Option<Io>,
     worker: &WorkerService,

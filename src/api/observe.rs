@@ -24,7 +24,8 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    /// Begins a call; `None` if the request is none. Its [`CallSpan`] becomes an extension of the request.
+    /// Starts observing a call; `None` if the path is no known method. Its [`CallSpan`] becomes an extension of the
+    /// request.
     pub(super) fn begin(server: &Arc<Server>, parts: &mut Parts) -> Option<Self> {
         let method = server.metrics.calls.method(parts.uri.path())?;
         let tracer = server.metrics.tracer.get().filter(|_| admission::is_of_client(parts));

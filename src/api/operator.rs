@@ -1,4 +1,5 @@
-//! What the dashboard and `cairn debug` ask: the reports of all members, the output of many attempts, and files for a bug report.
+//! The `Operator` service, for the dashboard and `cairn debug`: member reports, the output of many attempts, and files
+//! for a bug report.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -19,10 +20,10 @@ use crate::state::auth::{DASHBOARD_ROLE, Rights};
 use crate::state::table::{self, Table, View};
 use crate::state::{event, machine, namespace};
 
-/// Pieces of an attempt's earlier output with which a stream begins.
+/// How many pieces of an attempt's earlier output a stream starts with.
 const TAIL_PIECES: usize = 2;
 
-/// Gives the files for a bug report that only the program has: its configuration and its log.
+/// Returns the bug report files that only the embedding program has: its configuration and its log.
 pub(crate) type Diagnostics = Arc<dyn Fn() -> Vec<DebugFile> + Send + Sync>;
 
 pub(super) struct OperatorService {
@@ -93,7 +94,7 @@ async fn follow(tasks: TasksService, caller: Caller, attempt: OutputRequest) -> 
     if attempt.offset == 0
         && let Ok(earlier) = tasks.output(request(0, false)).await
     {
-        // No more than is kept: a program may write faster than this reads.
+        // Bound the scan by the retained output: a program may write faster than this reads.
         let mut earlier = earlier
             .into_inner()
             .take(2 * crate::limits::OUTPUT_BYTES_KEPT as usize / crate::limits::OUTPUT_PIECE_BYTES);

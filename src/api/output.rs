@@ -1,4 +1,4 @@
-//! The output of tasks, fetched from wherever it lies.
+//! Serves task output from the worker that stores it.
 
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ impl tasks_server::Tasks for TasksService {
     }
 }
 
-/// Does something with the snapshots of a virtual machine that runs here.
+/// Lists, saves, loads or deletes snapshots of a VM on this worker.
 pub(super) async fn snapshots(
     (outputs, clock): (Option<&Outputs>, &dyn Clock),
     request: SnapshotsRequest,
@@ -100,7 +100,7 @@ pub(super) async fn snapshots(
     }
 }
 
-/// Types at the console of a virtual machine that runs here.
+/// Sends keystrokes to the console of a VM on this worker.
 pub(super) async fn type_keys(outputs: Option<&Outputs>, request: TypeRequest) -> Result<Response<TypeReply>, Status> {
     let TypeRequest { token, keys, .. } = request;
     let is_typed = match outputs {
@@ -113,13 +113,13 @@ pub(super) async fn type_keys(outputs: Option<&Outputs>, request: TypeRequest) -
     }
 }
 
-/// How far a stream of pieces has come.
+/// The position of an output stream.
 enum Next {
     From(u64),
     Ended,
 }
 
-/// A program waits for this reader; it goes on when the stream ends.
+/// Backpressure from this reader on the program, released when the stream ends.
 struct Hold {
     outputs: Option<Outputs>,
     token: Token,
@@ -133,13 +133,13 @@ impl Drop for Hold {
     }
 }
 
-/// The output that lies on this machine.
+/// Reads the output stored on this machine.
 pub(super) struct Own<F> {
-    /// The way to it; `None` if nothing may be run here.
+    /// Access to the output; `None` if this node runs no tasks.
     pub(super) outputs: Option<Outputs>,
     /// The node's clock.
     pub(super) clock: Arc<dyn Clock>,
-    /// Whether an attempt is to be run here, or runs: as of no earlier than it was asked for.
+    /// Checks whether an attempt is assigned to or running on this worker, in a state no older than the request.
     pub(super) is_under_way: F,
 }
 
@@ -163,7 +163,7 @@ where
                             return Ok(Some((piece, (next, hold))));
                         }
                         Some(_) if !follow => return Ok(None),
-                        // It has not begun here yet, unless it is over.
+                        // No output here: the attempt has either not started yet, or has ended.
                         None if !(follow && (own.is_under_way)(TaskId(task), Token(token)).await?) => {
                             let text = format!("the output of attempt {token} is not kept here, or there was none");
                             return Err(Status::not_found(text));
@@ -185,7 +185,7 @@ where
 }
 
 impl TasksService {
-    /// What another member's worker has.
+    /// Proxies the output from another node's worker.
     async fn fetch(&self, worker: NodeId, request: OutputRequest) -> Result<Response<Pieces>, Status> {
         let token = request.token;
         let found = self.0.worker_channel(worker)?;

@@ -1,4 +1,4 @@
-//! What members say to each other.
+//! The `Peer` service: Raft messages and snapshots between members.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::time::WallTime;
 pub struct PeerService(pub Arc<Server>, pub(super) Repeats);
 
 impl PeerService {
-    /// Who calls, if it may.
+    /// Identifies and validates the calling peer, and logs refusals.
     fn greet(&self, metadata: &MetadataMap) -> Result<Hello, Status> {
         self.check_hello(metadata).inspect_err(|status| {
             if self.1.is_news(status.message(), self.0.io.clock.now()) {
@@ -49,7 +49,7 @@ impl PeerService {
         Ok(hello)
     }
 
-    /// Tells a sender that was removed. One that is not known yet may be on its way in.
+    /// Refuses a removed member with an error that says so. An unknown sender is accepted, because it may be joining.
     fn check_member(&self, id: NodeId) -> Result<(), Status> {
         if self.0.raft.knows(id) {
             return Ok(());
@@ -68,13 +68,13 @@ impl PeerService {
 #[tonic::async_trait]
 impl v1::peer_server::Peer for PeerService {
     async fn raft(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftFrameReply>, Status> {
-        // A removed member is told at once: it may have nothing to say.
+        // Refuse a removed member before its first frame: it may never send one.
         let hello = self.greet(request.metadata())?;
         let _hearing = self.0.raft.hear(&hello);
         let mut frames = request.into_inner();
         let clock = &self.0.io.clock;
         loop {
-            // Also when it is silent: a learner that was removed has nobody to answer.
+            // Check on an idle stream too: a removed learner receives no messages, so it sends none.
             let next = clock.timeout(RECONNECT_PAUSE_MAX, frames.message()).await;
             self.check_member(hello.from)?;
             let frame = match next {

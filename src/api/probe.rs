@@ -1,5 +1,5 @@
-//! What etcd answers to plain HTTP beside its calls: `GET /health`, `/livez` and `/readyz`, for who keeps watch over members, and
-//! `GET /version`. What is nowhere is not found.
+//! etcd's plain HTTP endpoints: `GET /health`, `/livez` and `/readyz` for monitoring, and `GET /version`. Also the
+//! fallback for unknown paths.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -17,21 +17,21 @@ use crate::client::Remote;
 use crate::io::{HEALTH, LIVEZ, READYZ, VERSION, is_grpc};
 use crate::server::Server;
 
-/// The version of etcd whose interface this is, for clients that ask what they may use.
+/// The etcd version whose API is implemented. Clients use it to detect features.
 pub const ETCD_VERSION: &str = "3.6.17";
 
-/// The minor version that stands for cluster and storage, too.
+/// The version reported for the cluster and its storage.
 pub const ETCD_MINOR: &str = "3.6.0";
 
-/// How long a majority may take to confirm that this member is healthy (etcd's value, too).
+/// Timeout of a health check's quorum read (also etcd's value).
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How many may wait for that at once.
+/// The maximum number of concurrent probes.
 const ASKING_MAX: usize = 64;
 
 const JSON: [(axum::http::HeaderName, &str); 1] = [(CONTENT_TYPE, "application/json")];
 
-/// Those who are waiting for it.
+/// Handler state: the server, and the number of probes in progress.
 type Asking = State<(Arc<Server>, Arc<AtomicUsize>)>;
 
 /// The routes of a member that keeps the state.
@@ -51,13 +51,13 @@ pub(super) fn worker_routes(remote: Arc<Remote>) -> Router {
     routes.route(LIVEZ, get(async || told(None))).with_state(remote)
 }
 
-/// What a request asks for behind its path: names with values, which need no decoding where they are ones that have a meaning here.
+/// The request's query parameters. They are not percent-decoded: none that is recognized here needs it.
 fn parameters(request: &Request) -> impl Iterator<Item = (&str, &str)> {
     let pairs = request.uri().query().unwrap_or_default().split('&');
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
-/// Looks at what a member can do, as far as the request does not exclude it; says what it cannot.
+/// Runs the checks that are not excluded, and returns the name of the first that fails.
 async fn ailment(node: &Server, checks: &[Check], excluded: &[&str]) -> Option<&'static str> {
     let head = node.reader.view().map(|(head, _)| head).ok();
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
@@ -74,7 +74,7 @@ async fn ailment(node: &Server, checks: &[Check], excluded: &[&str]) -> Option<&
     None
 }
 
-/// What is looked at, by the name that etcd has for it there.
+/// A health check. Its name is the one that etcd uses on the same endpoint.
 enum Check {
     Space,
     Corruption(&'static str),
@@ -93,7 +93,7 @@ impl Check {
     }
 }
 
-/// Answers unless too many wait for that already: anybody may ask.
+/// Runs a probe. Concurrency is limited, because the endpoints need no authentication.
 async fn probe(
     State((node, asking)): Asking,
     request: Request,
@@ -108,7 +108,8 @@ async fn probe(
     answer(ailment(&node, checks, &excluded).await)
 }
 
-/// A member is healthy while no alarm is raised and it can read, with a majority or, if that is asked, without.
+/// A member is healthy if no alarm is raised and a read succeeds: a linearizable one, or a local one with
+/// `serializable=true`.
 async fn health(node: Asking, request: Request) -> Response {
     let alone = parameters(&request).any(|parameter| parameter == ("serializable", "true"));
     let checks = [Check::Space, Check::Corruption("CORRUPT"), if alone { Check::State } else { Check::Majority }];
@@ -126,12 +127,12 @@ async fn health(node: Asking, request: Request) -> Response {
     .await
 }
 
-/// A member lives while it can read what it has: to start it again would not mend anything else.
+/// A member is live if it can read its local state. A restart would not fix any other failure.
 async fn livez(node: Asking, request: Request) -> Response {
     probe(node, request, &[Check::State], told).await
 }
 
-/// It is ready while it can read with a majority, and nothing is known to be damaged.
+/// A member is ready if a linearizable read succeeds and no corruption alarm is raised.
 async fn readyz(node: Asking, request: Request) -> Response {
     probe(node, request, &[Check::Corruption("data_corruption"), Check::State, Check::Majority], told).await
 }
@@ -148,7 +149,7 @@ async fn version() -> Response {
     (JSON, text).into_response()
 }
 
-/// The answer to what nothing here answers.
+/// The fallback for unknown paths.
 pub(crate) async fn nowhere(request: Request) -> Response {
     let path = request.uri().path();
     match is_grpc(request.headers()) {

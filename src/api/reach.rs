@@ -1,4 +1,4 @@
-//! A call that reaches into an attempt or a volume on a worker: its permission, its audit record, and its way there.
+//! Permission check, audit record and routing for calls that access an attempt or a volume on a worker.
 
 use tonic::{Request, Status};
 
@@ -14,15 +14,15 @@ pub(super) struct Access<'a> {
     server: &'a Server,
     pub(super) caller: Caller,
     pub(super) deadline: Monotonic,
-    /// Another member has passed it on, after its checks and its audit record.
+    /// Another member has authorized, audited and forwarded the call.
     pub(super) is_forwarded: bool,
 }
 
 /// An attempt that the caller may reach.
 pub(super) struct Reached {
-    /// Where it is, or was.
+    /// The worker that runs or ran the attempt.
     pub(super) worker: NodeId,
-    /// Of its task.
+    /// The task's name.
     pub(super) name: String,
 }
 

@@ -21,7 +21,8 @@ use crate::state::command::{self, Checked};
 use crate::state::kind::traits;
 use crate::state::{actor, credential, format, kv, task};
 
-/// Says of a token that is good no more what this member would have said if it had heard of that before: whoever called logs in anew.
+/// Turns an invalid-token reject into the `UNAUTHENTICATED` that admission on an up-to-date member returns, so that the
+/// client logs in again.
 fn check_token(caller: &Caller, rejection: &v1::Rejection) -> Result<(), Status> {
     match command::reject(rejection) {
         Some(Reject::Auth(TokenInvalid)) if caller.principal().is_some() => {
@@ -45,7 +46,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let creates_token =
         matches!(&command.kind, Some(Kind::ChangeAccess(it)) if matches!(it.change, Some(CreateToken(_))));
     if creates_token || matches!(&command.kind, Some(Kind::ChangeAuth(_))) {
-        // Before a password is hashed, which takes long, or a key is drawn.
+        // Check permissions before hashing a password, which is slow, or generating a key.
         let may = caller.rights(&server.reader.auth()).and_then(|rights| rights.all());
         may.map_err(|reject| match reject {
             TokenInvalid => Status::unauthenticated(reject.to_string()),
@@ -149,7 +150,7 @@ fn note_span(kind: &mut Kind, span: &str) {
     }
 }
 
-/// Checks that transactions have no more operations than this member takes.
+/// Checks transactions against this member's limit on operations.
 fn check_txns(kind: &Kind, operations_max: usize) -> Result<(), Reject> {
     match kind {
         Kind::Txn(txn) => Ok(kv::check_txn_within(txn, operations_max)?),

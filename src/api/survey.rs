@@ -46,7 +46,7 @@ pub(super) struct Surveyor {
 }
 
 pub(super) struct Survey {
-    /// This member's first.
+    /// This member's report comes first.
     reports: Vec<MemberReport>,
     pub(super) findings: Findings,
     shared_until: Monotonic,
@@ -187,7 +187,7 @@ async fn report_of(server: &Server, member: &Member) -> Result<MemberReport, Sta
     let address = member.address.parse().map_err(|_| Status::internal("the member's address is invalid"))?;
     let channel = server.channel(&address);
     match OperatorClient::new(channel.clone()).report(ReportRequest { is_whole: true }).await {
-        // An older version has its status only.
+        // An older version has no `Report` call; fall back to `Status`.
         Err(status) if status.code() == Code::Unimplemented => {
             let status = ClusterClient::new(channel).status(as_member(StatusRequest::default())).await?.into_inner();
             Ok(MemberReport { status: Some(status), ..MemberReport::default() })

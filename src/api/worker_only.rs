@@ -1,4 +1,5 @@
-//! The services of a worker that keeps no state: the output of what it ran, and who it is. For all else it names servers.
+//! The services of a worker-only node: task output and its own status. Calls that need the state are referred to the
+//! servers.
 
 use std::sync::Arc;
 
@@ -18,21 +19,21 @@ use crate::proto::v1::{
 use crate::server::forward::not_done;
 use crate::worker::{Desired, Outputs};
 
-/// What the services of a worker without state share.
+/// State shared by the services of a worker-only node.
 #[derive(Clone)]
 pub struct WorkerService {
-    /// What it is called in this life.
+    /// A random id of this incarnation of the process.
     pub life: u64,
-    /// What it knows of the state.
+    /// The worker's view of its assignments, received from a server.
     pub remote: Arc<Remote>,
-    /// The output of what it ran.
+    /// The output of the worker's attempts.
     pub outputs: Outputs,
     /// The node's clock.
     pub clock: Arc<dyn Clock>,
 }
 
 impl WorkerService {
-    /// The answer to whoever wants the state: a client goes on to the next member.
+    /// The error for a call that needs the state. It makes the client try the next member.
     fn no_state<T>(&self) -> Result<T, Status> {
         let text = format!(
             "not done: worker {} keeps no state; ask a server (`cairn cluster status` lists them)",
@@ -51,7 +52,7 @@ impl v1::tasks_server::Tasks for WorkerService {
         let is_under_way = move |id, token| {
             let (remote, clock) = (remote.clone(), clock.clone());
             let answer = async move {
-                // Whoever asks may know of an attempt that this worker has not seen yet.
+                // The caller may know of an attempt that this worker has not seen yet.
                 match clock.timeout(WATCH_PATIENCE, remote.up_to_date()).await {
                     Ok(Ok(())) => Ok(remote.is_under_way(id, token)),
                     Ok(Err(_)) | Err(_) => Err(Status::unavailable("this worker receives assignments from no server")),

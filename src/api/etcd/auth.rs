@@ -1,4 +1,4 @@
-//! What etcd's clients call: users, roles, and tokens.
+//! etcd's `Auth` service: users, roles and tokens.
 
 use std::sync::Arc;
 
@@ -24,11 +24,11 @@ use crate::state::auth::{self, ROOT};
 use crate::state::kv::signed;
 use crate::time::Monotonic;
 
-/// The service.
+/// Implements etcd's `Auth` service.
 pub struct AuthService(pub Arc<Server>);
 
 impl AuthService {
-    /// Has users or roles changed.
+    /// Proposes a change to users or roles.
     async fn change<T, R: Headed + Default>(
         &self,
         request: Request<T>,
@@ -43,7 +43,7 @@ impl AuthService {
         Ok(Response::new(answer))
     }
 
-    /// What users may do, with everything that was changed before now; and the revision of the keys.
+    /// Reads the users and roles, and the store's revision, linearizably.
     async fn look(&self, deadline: Monotonic) -> Result<(Arc<auth::Auth>, i64), Status> {
         let (head, rows) = self.0.view(ReadOptions::linearizable(deadline)).await.map_err(unread)?;
         Ok((rows.auth().clone(), signed(head.revision)))
@@ -98,7 +98,7 @@ impl Auth for AuthService {
         self.change(request, Change::AddUser).await
     }
 
-    /// Users may see what they are themselves.
+    /// A user may read its own record; other records require root.
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
         let caller = Caller::of(&request);
         let (auth, revision) = self.look(self.0.deadline(&request)).await?;
@@ -160,7 +160,7 @@ impl Auth for AuthService {
             rights.all().map_err(refused)?;
         }
         let row = auth.role(&role).ok_or_else(|| refused(AuthReject::RoleNotFound))?;
-        // Root's says nothing, and means everything.
+        // The root role stores no permissions, but implies all of them.
         let everything = || crate::proto::authpb::Permission {
             perm_type: crate::proto::authpb::permission::Type::Readwrite.into(),
             range_end: vec![0].into(),

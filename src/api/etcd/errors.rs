@@ -1,11 +1,11 @@
-//! Refusals with etcd's codes and texts: its clients compare both.
+//! Errors with etcd's status codes and messages. Its clients match on both.
 
 use tonic::{Code, Status};
 
 use crate::error::{AuthReject, KvReject, Reject};
 use crate::server::SHORT_OF_SPACE;
 
-/// A refusal as etcd says it.
+/// Converts a reject into etcd's error.
 pub fn rejected(reject: &Reject) -> Status {
     let reject = match reject {
         Reject::Kv(reject) => reject,
@@ -61,25 +61,25 @@ fn unauthorized(reject: AuthReject) -> Status {
     Status::new(code, text)
 }
 
-/// What is said to whoever needs somebody to lead when nobody does.
+/// The error for a request that requires a leader while there is none.
 pub fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
 }
 
-/// What is said to whoever waits for what this member could not find out in time.
+/// The error for a request that timed out.
 pub fn too_late() -> Status {
     Status::unavailable("etcdserver: request timed out")
 }
 
-/// What is said to whoever waits for more from a member that ends.
+/// The error for a waiting call when the member stops.
 pub fn stopped() -> Status {
     Status::unavailable("etcdserver: server stopped")
 }
 
-/// What kept a request from being carried out, as etcd says it: clients know by the text which they may safely repeat.
+/// Converts a request's failure into etcd's error. Clients decide from the message whether a retry is safe.
 pub fn failed(status: Status) -> Status {
     let said = match status.code() {
-        // Nobody leads, or whoever does has just changed: nothing was done.
+        // There is no leader, or it has just changed: the request had no effect.
         Code::Unavailable => no_leader(),
         // The outcome is unknown.
         Code::Aborted | Code::DeadlineExceeded => too_late(),
@@ -93,7 +93,7 @@ pub fn failed(status: Status) -> Status {
     said
 }
 
-/// What kept a read from being answered: one that nobody confirmed is one that came too late, as in etcd.
+/// Converts a read's failure into etcd's error. As in etcd, a read that no quorum confirmed is reported as a timeout.
 pub fn unread(status: Status) -> Status {
     match status.code() {
         Code::Unavailable => too_late(),

@@ -1,13 +1,13 @@
-//! What etcd's clients call, as JSON over plain HTTP: for those that speak no gRPC, as Patroni, APISIX and curl.
+//! etcd's JSON gateway over plain HTTP, for clients without gRPC such as Patroni, APISIX and curl.
 //!
 //! ```text
 //!   POST /v3/kv/range {"key": …} ──► a call of gRPC ──► the same services, behind the same admission
 //!                        {"kvs": …} ◄── its answer
 //! ```
 //!
-//! Nothing is decided here. Messages are JSON as protobuf has it (bytes in base64, numbers of 64 bits as text), with the names that stand
-//! in `proto/`. Where a call takes a stream its requests follow each other, and where it gives one each answer is a line,
-//! `{"result": …}`, and what ends it early the last, `{"error": …}`: as grpc-gateway has it, which etcd uses.
+//! The gateway only translates. Messages use protobuf's JSON mapping (bytes in base64, 64-bit integers as strings) with
+//! the field names from `proto/`. Streams follow grpc-gateway, which etcd uses: requests are concatenated, each
+//! response is one line `{"result": …}`, and an error ends the stream with a line `{"error": …}`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::server::budget::Room;
 use crate::server::{REQUIRES_LEADER, Server, asked_timeout};
 
-/// What is called, and as what.
+/// Maps each HTTP path to its gRPC method.
 const METHODS: [(&str, &str); 51] = [
     ("/v3/kv/range", "/etcdserverpb.KV/Range"),
     ("/v3/kv/put", "/etcdserverpb.KV/Put"),
@@ -103,7 +103,7 @@ const METHODS: [(&str, &str); 51] = [
     ("/v3/auth/role/revoke", "/etcdserverpb.Auth/RoleRevokePermission"),
 ];
 
-/// What the dashboard calls besides. These paths belong to its files, and change with them.
+/// Additional methods for the dashboard. These paths are private to its files, and change with them.
 const DASHBOARD_METHODS: [(&str, &str); 8] = [
     ("/ui/api/query", "/cairn.v1.Store/Query"),
     ("/ui/api/execute", "/cairn.v1.Store/Execute"),
@@ -115,31 +115,31 @@ const DASHBOARD_METHODS: [(&str, &str); 8] = [
     ("/ui/api/find-file", "/cairn.v1.Files/Find"),
 ];
 
-/// What is left of the time that a client gives, for the answer that there was too little.
+/// The part of a client's timeout that is reserved for sending the timeout error.
 const MARGIN: Duration = Duration::from_millis(100);
 
-/// Headers that go with a call, and what they are called there.
+/// The HTTP headers that are passed on, each with its gRPC metadata key.
 pub const METADATA: [(&str, &str); 3] =
     [(USER_TOKEN_JSON, USER_TOKEN), ("grpc-metadata-hasleader", REQUIRES_LEADER), ("grpc-timeout", "grpc-timeout")];
 
-/// Something that can be called.
+/// A gRPC method that the gateway exposes.
 #[derive(Clone, Debug)]
 pub struct Method {
-    /// Its path as JSON.
+    /// The gateway's HTTP path.
     pub path: &'static str,
-    /// Its path in gRPC.
+    /// The gRPC path.
     pub call: &'static str,
-    /// What it takes.
+    /// The request type.
     pub takes: MessageDescriptor,
     takes_many: bool,
-    /// What it gives.
+    /// The response type.
     pub gives: MessageDescriptor,
-    /// Whether that is a stream.
+    /// Whether the response is a stream.
     pub gives_many: bool,
 }
 
 impl Method {
-    /// All of them.
+    /// All of the gateway's etcd methods.
     pub fn all() -> impl Iterator<Item = Self> {
         Self::of(&METHODS)
     }
@@ -161,7 +161,7 @@ impl Method {
     }
 }
 
-/// Has messages encoded of which only this tells what they are: those that come.
+/// A codec for dynamic messages. The descriptor is the type of the incoming ones.
 #[derive(Clone)]
 pub struct Dynamic(pub MessageDescriptor);
 
@@ -199,21 +199,22 @@ impl Decoder for Dynamic {
     }
 }
 
-/// What answers, and who may ask.
+/// State shared by the gateway's routes.
 struct Gateway {
     server: Arc<Server>,
     services: Router,
-    /// How many large requests are being read: of all who have shown who they are, and of those who log in, whom nobody knows yet.
+    /// Counts the large requests being read: one counter for admitted callers, one for logins, which are still
+    /// anonymous.
     reading: [Arc<AtomicUsize>; 2],
 }
 
-/// The routes to what is called, which these services of a member answer.
+/// Builds the gateway's routes on top of a member's gRPC `services`.
 pub fn routes(server: &Arc<Server>, services: &Router) -> Router {
     let (server, services, reading) = (server.clone(), services.clone(), Default::default());
     let gateway = Arc::new(Gateway { server, services, reading });
     Method::all().chain(Method::of(&DASHBOARD_METHODS)).fold(Router::new(), |routes, method| {
         let (path, answer) = (method.path, post(call).with_state((gateway.clone(), Arc::new(method))));
-        // By the older name, too, as etcd does.
+        // Like etcd, also serve the legacy path prefix.
         let older = path.replacen(AS_JSON, AS_JSON_OLDER, 1);
         if older == path { routes } else { routes.route(&older, answer.clone()) }.route(path, answer)
     })
@@ -256,7 +257,7 @@ impl Gateway {
         let call = call.map(|()| stream::iter(first).chain(rest));
         let answered = self.pass_on(method, call, bad);
         match asked {
-            // A little before the transport loses its patience, whose answer would be one of gRPC.
+            // Time out just before the transport does, because it would answer with a gRPC error.
             Some(asked) => {
                 let patience = asked.saturating_sub(MARGIN.min(asked / 10));
                 let late = |_| Status::deadline_exceeded("context deadline exceeded");
@@ -273,7 +274,7 @@ impl Gateway {
         bad: oneshot::Receiver<Status>,
     ) -> Result<Response, Status> {
         let (path, codec) = (PathAndQuery::from_static(method.call), Dynamic(method.gives.clone()));
-        // Answers are bounded, if at all, where they are given.
+        // Any limit on the response size is enforced by the service.
         let mut client = Grpc::new(self.services.clone()).max_decoding_message_size(usize::MAX);
         let (_, mut given, extensions) = client.streaming(call, path, codec).await?.into_parts();
         if let Some(answer) = extensions.get().and_then(Large::take) {
@@ -286,7 +287,7 @@ impl Gateway {
             let given = given.message().await?.ok_or_else(|| Status::internal("the call gave no answer"))?;
             return Ok(json_of(StatusCode::OK, to_json(&given)));
         }
-        // Whether all is well shows when there is something to be told.
+        // The HTTP status depends on the first message, so wait for it.
         let first = given.message().await?.map(|first| Ok(line_of(&first)));
         Ok(json_of(StatusCode::OK, Body::from_stream(stream::iter(first).chain(lines(given, bad)))))
     }
@@ -305,7 +306,7 @@ impl Gateway {
         Ok(json_of(StatusCode::OK, Body::from_stream(stream::iter(first).chain(rest).flat_map(Body::into_data_stream))))
     }
 
-    /// Turns a large answer into JSON on the pool. It keeps its room in the budget.
+    /// Converts a large answer to JSON on the reader pool. It keeps its reservation in the budget.
     async fn translate(&self, kind: MessageDescriptor, answer: Answer) -> Result<Response, Status> {
         let whole_max = self.server.budget.small_bytes();
         let translate = move |_| {
@@ -313,14 +314,14 @@ impl Gateway {
             write_encoded(&kind, &answer.bytes[PREFIX_BYTES..], whole_max, &mut bytes)
                 .map(|()| Answer { bytes, ..answer })
         };
-        // It may be the answer to a write, which must not be called refused.
+        // This may answer a committed write, so the error must not claim that it was refused.
         let translated = self.server.readers.run(translate).await.map_err(|_| super::too_late())?;
         let answer = translated.map_err(|error| Status::internal(error.to_string()))?;
         Ok(answer.into_json(&self.server)?.into_response())
     }
 }
 
-/// The requests that follow; what is none ends them, and is told.
+/// Streams the requests after the first. An invalid one ends the stream, and its error is sent to `spoilt`.
 fn further(
     objects: Objects,
     takes: MessageDescriptor,
@@ -336,7 +337,7 @@ fn further(
             match next {
                 Ok(message) => message.map(|message| (message, (objects, spoilt))),
                 Err(status) => {
-                    // Whoever would hear it is gone if nobody does.
+                    // The send fails only if the response was dropped.
                     spoilt.take().map(|spoilt| spoilt.send(status));
                     None
                 }
@@ -345,7 +346,7 @@ fn further(
     })
 }
 
-/// Each answer in a line, and in the last what ended them early: what came, or else a request that was none.
+/// Writes one line per response. An error, from the service or else from an invalid request, becomes the last line.
 fn lines(
     given: Streaming<DynamicMessage>,
     bad: oneshot::Receiver<Status>,
@@ -361,7 +362,7 @@ fn lines(
     })
 }
 
-/// The last line of answers that end early.
+/// The last line of a stream that fails.
 fn error_line(status: &Status) -> Vec<u8> {
     sometimes!("answers as JSON ended early");
     let http = http_code(status.code());
@@ -376,7 +377,7 @@ fn error_line(status: &Status) -> Vec<u8> {
     format!("{error}\n").into_bytes()
 }
 
-/// The lines of a batch of a watch, which keep its room. Large ones are written on the pool.
+/// Encodes a watch batch as lines, which keep its reservation. A large batch is encoded on the reader pool.
 async fn event_lines(
     server: Arc<Server>,
     kind: MessageDescriptor,
@@ -399,11 +400,11 @@ async fn event_lines(
     Ok(Body::new(answer?.into_events(&server)))
 }
 
-/// What surrounds each of many answers.
+/// The envelope of each streamed response.
 const LINE_START: &[u8] = br#"{"result":"#;
 const LINE_END: &[u8] = b"}\n";
 
-/// One of many answers.
+/// Encodes one streamed response as a line.
 fn line_of(message: &DynamicMessage) -> Vec<u8> {
     let mut line = LINE_START.to_vec();
     write_json(message, &mut line);
@@ -411,7 +412,7 @@ fn line_of(message: &DynamicMessage) -> Vec<u8> {
     line
 }
 
-/// What of the headers concerns the call.
+/// Extracts the gRPC metadata from the HTTP headers.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut kept = HeaderMap::new();
     for (header, name) in METADATA.into_iter().chain([(spans::HEADER, spans::HEADER)]) {
@@ -419,7 +420,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
             kept.insert(name, value.clone());
         }
     }
-    // A user's token; the cluster's was looked at where the call came in.
+    // Pass on only a user token; the listener has already checked the cluster token.
     let token = headers.get(AUTHORIZATION).filter(|value| !value.as_bytes().starts_with(BEARER.as_bytes()));
     let token = token.cloned().or_else(|| headers.get(AUTHORIZATION).and_then(user_token));
     if let Some(token) = token.filter(|_| !kept.contains_key(USER_TOKEN)) {
@@ -440,7 +441,7 @@ fn refusal(status: &Status) -> Response {
     json_of(http_code(status.code()), text.to_string())
 }
 
-/// How HTTP says it.
+/// Maps a gRPC code to an HTTP status.
 fn http_code(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -468,7 +469,7 @@ mod tests {
     use super::*;
     use crate::limits::JSON_BYTES_MAX;
 
-    /// What is found in a body that comes in these pieces, and how that ends.
+    /// Parses a body that arrives in these chunks. Returns its objects, and the error code if there is one.
     fn objects(pieces: &[&str]) -> (Vec<String>, Option<Code>) {
         let pieces: Vec<_> = pieces.iter().map(|piece| Bytes::copy_from_slice(piece.as_bytes())).collect();
         let frames = pieces.into_iter().map(|piece| Ok::<_, Status>(Frame::data(piece)));

@@ -1,4 +1,4 @@
-//! Messages as JSON and back, by their descriptors.
+//! Converts protobuf messages to and from JSON, using their descriptors.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::limits::{JSON_BYTES_MAX, JSON_READING_MAX, SMALL_BYTES_MAX};
 
-/// A message as JSON.
+/// Encodes a message as JSON.
 pub fn to_json(message: &DynamicMessage) -> Vec<u8> {
     let mut text = Vec::new();
     write_json(message, &mut text);
@@ -25,8 +25,8 @@ pub(super) fn write_json(message: &DynamicMessage, text: &mut Vec<u8>) {
     message.serialize_with_options(&mut serde_json::Serializer::new(text), &options).expect("a message becomes JSON");
 }
 
-/// Writes a message that this member has encoded as JSON. One above `whole_max` bytes is decoded inner message by inner message: decoded
-/// as a whole, a million keys take ten times their bytes.
+/// Transcodes a protobuf message that this member encoded into JSON. Above `whole_max` bytes it decodes one nested
+/// message at a time, because a million keys decoded at once take ten times their encoded size.
 pub(super) fn write_encoded(
     kind: &MessageDescriptor,
     mut rest: &[u8],
@@ -39,7 +39,7 @@ pub(super) fn write_encoded(
     }
     text.push(b'{');
     while !rest.is_empty() {
-        // The values of one field stand together.
+        // The values of one field are contiguous in the encoding.
         let (start, number) = (rest, decode_key(&mut { rest })?.0);
         let field = kind.get_field(number).filter(|field| !field.is_map());
         let inner = field.and_then(|field| Some((field.kind().as_message()?.clone(), field)));
@@ -73,10 +73,10 @@ pub(super) fn write_encoded(
     Ok(())
 }
 
-/// The message that JSON stands for. Fields that it does not have are not looked at, as with etcd.
+/// Parses JSON into a message. Like etcd, ignores unknown fields.
 ///
 /// # Errors
-/// It is no such message.
+/// The text is not valid JSON for this message type.
 pub fn of_json(message: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
     let read = || {
         let mut value = serde_json::from_slice(text)?;
@@ -86,8 +86,7 @@ pub fn of_json(message: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessag
     read().map_err(|error: serde_json::Error| Status::invalid_argument(format!("{}: {error}", message.name())))
 }
 
-/// Removes the fields that a message does not have. (What reads the rest can ignore them by itself, but then ignores values
-/// that there are not, too.)
+/// Removes unknown fields. The deserializer could ignore them itself, but would then ignore unknown enum values too.
 fn forget_unknown(message: &MessageDescriptor, value: &mut Value) {
     let field = |name: &str| message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name));
     match value {
@@ -103,34 +102,34 @@ fn forget_unknown(message: &MessageDescriptor, value: &mut Value) {
     }
 }
 
-/// JSON objects, one after the other, of a body.
+/// Splits a body into consecutive JSON objects.
 pub struct Objects {
     body: tonic::body::Body,
     bytes: BytesMut,
-    /// How far it was looked at.
+    /// How much of `bytes` has been scanned.
     seen: usize,
     depth: usize,
     quoted: bool,
     escaped: bool,
-    /// How many large objects are being read, of this body and of others.
+    /// Counts the large objects being read, across bodies.
     large: Arc<AtomicUsize>,
 }
 
 impl Objects {
-    /// Those of a body.
+    /// Reads the objects of `body`.
     pub fn of(body: tonic::body::Body) -> Self {
         Self::among(body, Arc::default())
     }
 
-    /// The same, where large objects share a bound with those of other bodies.
+    /// Like `of`, but shares the limit on concurrent large objects with other bodies.
     pub(super) fn among(body: tonic::body::Body, large: Arc<AtomicUsize>) -> Self {
         Self { body, bytes: BytesMut::new(), seen: 0, depth: 0, quoted: false, escaped: false, large }
     }
 
-    /// The next; `None` if there is none any more.
+    /// Returns the next object, or `None` at the end of the body.
     ///
     /// # Errors
-    /// It is no object, is too large, or the body broke off.
+    /// The input is not an object, is too large, or is truncated.
     pub async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
         let mut entered = None;
         loop {

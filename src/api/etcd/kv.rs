@@ -1,4 +1,4 @@
-//! What etcd's clients call: the keys.
+//! etcd's `KV` service.
 
 use prost::Message;
 use tonic::Status;
@@ -13,7 +13,7 @@ use crate::server::query::Query;
 use crate::server::{Caller, ReadOptions, Server};
 use crate::state::kv;
 
-/// Whether a transaction may be answered from this member's own state: all its reads say so.
+/// Whether a transaction consists only of serializable reads, so that the local state may answer it.
 fn is_serializable(txn: &TxnRequest) -> bool {
     use crate::proto::etcdserverpb::request_op::Request;
     let operations = || txn.success.iter().chain(&txn.failure);

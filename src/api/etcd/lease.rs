@@ -1,4 +1,4 @@
-//! What etcd's clients call: leases on keys.
+//! etcd's `Lease` service: leases on keys.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -17,14 +17,14 @@ use crate::proto::v1::{command::Kind, reply};
 use crate::server::{Caller, REQUIRES_LEADER, ReadOptions, Server};
 use crate::state::lease;
 
-/// The service.
+/// Implements etcd's `Lease` service.
 pub struct LeaseService {
     server: Arc<Server>,
     streams: Arc<AtomicUsize>,
 }
 
 impl LeaseService {
-    /// The service of a member.
+    /// Creates the service for a member.
     pub fn new(server: Arc<Server>) -> Self {
         Self { streams: server.metrics.streams.keep_alive.clone(), server }
     }
@@ -65,7 +65,7 @@ impl Lease for LeaseService {
         answer(&self.server, &caller, Kind::LeaseRevoke(request.into_inner()), deadline, only!(LeaseRevoke)).await
     }
 
-    /// Answers in the order of the questions, and ends with the first that cannot be answered: its client asks another member.
+    /// Responds in request order. The first failure ends the stream, so that the client tries another member.
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
@@ -87,7 +87,7 @@ impl Lease for LeaseService {
                 async move { keep_alive(&server, &caller, request).await }
             })
             .try_buffered(KEEP_ALIVES_MAX);
-        // A stream that has failed has ended.
+        // The first error ends the stream.
         let state = (Box::pin(answers), Box::pin(alone), entered);
         let answers = stream::try_unfold(state, |(mut answers, mut alone, entered)| async move {
             let answer = tokio::select! {

@@ -1,5 +1,5 @@
-//! What etcd's clients call: locks and elections. Both are lines: whoever enters puts a key under a common prefix and a lease of
-//! its own, and it is its turn when no key that came into being before is left (etcd's documentation, "concurrency").
+//! etcd's `Lock` and `Election` services. Both are queues: a client puts a key with its own lease under a common
+//! prefix, and holds the lock once no key with a lower create revision remains (etcd's documentation, "concurrency").
 //!
 //! ```text
 //!   enter: name/lease, if it does not exist ──► waits for the key before it to go ──► its turn, while its own key exists
@@ -37,32 +37,33 @@ use crate::state::auth::Rights;
 use crate::state::kv::{self, NoAnswer, Store};
 use crate::state::table::View;
 
-/// How long a lease lasts that is granted to who has none (etcd's default, too).
+/// TTL of the lease granted to a caller that supplies none (also etcd's default).
 const LEASE_SECS: i64 = 60;
-/// How often it is kept alive while its holder waits.
+/// How often that lease is renewed while the caller waits.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 
-/// The services.
+/// Implements etcd's `Lock` and `Election` services.
 #[derive(Clone)]
 pub struct LockService {
     server: Arc<Server>,
     waiting: Arc<AtomicUsize>,
 }
 
-/// A place in a line. Who loses patience leaves it: the key of a place that is dropped is removed, unless somebody has taken it over.
+/// A position in a lock queue. Dropping it, as when the client cancels, deletes its key, unless another call has taken
+/// the key over.
 struct Place {
     server: Arc<Server>,
     caller: Caller,
     line: Line,
     key: Bytes,
-    /// When the key came into being.
+    /// The key's create revision.
     created: u64,
-    /// It did so by this call; what was there before is not this call's to remove.
+    /// Whether this call created the key. It must not delete a key that already existed.
     is_new: bool,
     lease: LeaseId,
-    /// The lease was granted for this.
+    /// Whether this call granted the lease.
     is_own: bool,
-    /// The key stays.
+    /// Set once the lock is acquired, so that the key survives the drop.
     kept: bool,
     _room: Entered,
 }
@@ -82,13 +83,13 @@ impl Drop for Place {
     }
 }
 
-/// Carries out a transaction.
+/// Executes a transaction.
 async fn txn(server: &Server, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Status> {
     let deadline = server.io.clock.now() + REQUEST_TIMEOUT;
     execute(server, caller, Kind::Txn(txn), deadline, only!(Txn)).await.map_err(said)
 }
 
-/// Does something if a comparison holds. Gives the revision at which that was done.
+/// Executes `then` if the comparison holds, and returns its revision in that case.
 async fn only_if(server: &Server, caller: &Caller, holds: Compare, then: Operation) -> Result<Option<i64>, Status> {
     let request =
         TxnRequest { compare: vec![holds], success: vec![RequestOp { request: Some(then) }], failure: Vec::new() };
@@ -97,12 +98,12 @@ async fn only_if(server: &Server, caller: &Caller, holds: Compare, then: Operati
 }
 
 impl LockService {
-    /// The services of a member.
+    /// Creates the services for a member.
     pub fn new(server: Arc<Server>) -> Self {
         Self { waiting: server.metrics.streams.lock.clone(), server }
     }
 
-    /// Enters a line.
+    /// Joins a lock queue.
     async fn enter(&self, caller: Caller, name: &[u8], lease: i64, says: Bytes) -> Result<Place, Status> {
         let server = &self.server;
         let room = enter(&self.waiting, KEY_STREAMS_MAX)?;
@@ -112,7 +113,7 @@ impl LockService {
         let reply = match txn(server, &caller, line.enter(lease, says)).await {
             Ok(reply) => reply,
             Err(status) => {
-                // It may have been done, or may yet be.
+                // The transaction may have committed, or may still commit. Revoking the lease removes its key.
                 if is_own {
                     let (server, caller) = (server.clone(), caller.without_token());
                     let revoke = Kind::LeaseRevoke(LeaseRevokeRequest { id: lease.0 });
@@ -147,7 +148,7 @@ async fn grant(server: &Server, caller: &Caller) -> Result<i64, Status> {
     execute(server, caller, grant, deadline, only!(LeaseGrant)).await.map(|reply| reply.id).map_err(said)
 }
 
-/// Looks at the keys of a line as this member has them, for who may read them.
+/// Reads a queue's keys from the local state, after checking the caller's read permission.
 async fn look<T>(
     server: &Server,
     caller: &Caller,
@@ -168,15 +169,15 @@ impl Place {
         look(&self.server, &self.caller, &self.line, read).await
     }
 
-    /// Waits until no key that came into being before is left: this member's state has this place, and so all that there were, for who
-    /// takes one is told no earlier. Gives the revision of the store then.
+    /// Waits until no older key remains, and returns the store's revision at that point. Local reads suffice: `enter`
+    /// returns only after this member has applied the key, and therefore all older ones.
     async fn turn(&self) -> Result<i64, Status> {
         let server = &self.server;
         let mut before: Option<(Bytes, u64)> = None;
         let mut kept_alive = server.io.clock.now();
         loop {
             let seen = server.raft.status().applied;
-            // What was there when this place was taken can only have become less since, on whichever member.
+            // The set of older keys can only shrink after this key was created, on every member.
             let is_there = match &before {
                 Some((key, created)) => self.look(|store| Ok(store.created(key)? == Some(*created))).await?,
                 None => false,
@@ -200,13 +201,13 @@ impl Place {
         }
     }
 
-    /// The key just before this one, and when that came into being.
+    /// The predecessor's key and create revision.
     async fn before(&self) -> Result<Option<(Bytes, u64)>, Status> {
         let (key, range_end) = self.line.keys();
         self.look(|store| store.created_before((&key, &range_end), self.created)).await
     }
 
-    /// The own key must still be there: its lease may have ended meanwhile.
+    /// Checks linearizably that this key still exists: its lease may have expired during the wait.
     async fn confirm(&self) -> Result<i64, Status> {
         let deadline = self.server.io.clock.now() + REQUEST_TIMEOUT;
         self.server.read_barrier(deadline).await.map_err(unread)?;
@@ -219,7 +220,7 @@ impl Place {
     }
 }
 
-/// Who is first in a line, unless that is what was last changed at the revision `known`; and the revision of the store.
+/// Returns the head of a queue, unless its mod revision is `known`, and the store's revision.
 async fn first(server: &Server, caller: &Caller, name: &[u8], known: i64) -> Result<(Option<KeyValue>, i64), Status> {
     let line = Line::new(name);
     let (key, range_end) = line.keys();
@@ -255,7 +256,7 @@ fn leader_of(request: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     request.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
 }
 
-/// A refusal as etcd's locks and elections say it: by its text alone.
+/// Converts a refusal to code `UNKNOWN`: etcd's locks and elections report only the message.
 fn said(status: Status) -> Status {
     match status.code() {
         Code::InvalidArgument | Code::NotFound | Code::PermissionDenied | Code::FailedPrecondition => {
@@ -301,7 +302,7 @@ impl Election for LockService {
         }
     }
 
-    /// Of changes that follow each other closely only the last may be told.
+    /// Changes in quick succession may be coalesced into the last one.
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
         let entered = enter(&self.waiting, KEY_STREAMS_MAX)?;
         self.server.read_barrier(self.server.deadline(&request)).await.map_err(unread)?;
@@ -327,7 +328,7 @@ impl Election for LockService {
         let caller = Caller::of(&request);
         let LeaderKey { key, rev, .. } = leader_of(request.into_inner().leader)?;
         let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        // Whoever does not lead any more has gone already.
+        // A candidate that has already lost leadership resigns successfully.
         let revision =
             only_if(&self.server, &caller, is_created_at(key, rev), Operation::RequestDeleteRange(delete)).await?;
         let newest = || Ok::<_, Status>(kv::signed(self.server.reader.view().map_err(internal)?.0.revision));

@@ -1,4 +1,4 @@
-//! What etcd's clients call: how a member is, and what operators do with it.
+//! etcd's `Maintenance` service: status, alarms, defragmentation, hashes, backups and leadership transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -32,17 +32,17 @@ use crate::state::defragment;
 use crate::state::kv::signed;
 use crate::state::{alarm, backup, machine, snapshot};
 
-/// How often whoever waits for a backup is told that the state is being copied.
+/// Interval between keep-alive messages to a backup's client while the state is copied.
 const COPYING_PERIOD: Duration = Duration::from_secs(1);
 
-/// The service.
+/// Implements etcd's `Maintenance` service.
 pub struct MaintenanceService {
     server: Arc<Server>,
     backups: Arc<AtomicUsize>,
 }
 
 impl MaintenanceService {
-    /// The service of a member.
+    /// Creates the service for a member.
     pub fn new(server: Arc<Server>) -> Self {
         Self { backups: server.metrics.streams.backup.clone(), server }
     }
@@ -54,23 +54,23 @@ enum Backup {
     Reading(Box<Reading>),
 }
 
-/// A copy that is read.
+/// A finished copy that is being streamed to the client.
 struct Reading {
     server: Arc<Server>,
     copied: Copied,
-    /// The first chunk: whoever has a backup is not to be able to sign users' tokens.
+    /// The first chunk, without the signing key: a backup must not allow forging user tokens.
     first: Bytes,
     head: BackupHead,
-    /// The payload that is next: 0 is the head.
+    /// Index of the next payload; 0 is the head.
     next: usize,
-    /// What puts the frames together; none after the last.
+    /// Builds the frames; `None` after the last one.
     writer: Option<backup::Writer>,
     remaining: u64,
     _entered: Entered,
 }
 
 impl Backup {
-    /// The next message, and what comes after it. While the state is being copied they are empty, so that whoever waits knows why.
+    /// Returns the next message and the next state. While the state is being copied, empty messages tell the client so.
     async fn go_on(self) -> Result<Option<(SnapshotResponse, Self)>, Status> {
         let mut reading = match self {
             Self::Copying { server, mut copied, entered } => {
@@ -145,7 +145,7 @@ impl Reading {
     }
 }
 
-/// Whether the disk has room for the state once more.
+/// Checks that the disk has free space for a copy of the state.
 fn room_for_copy(server: &Server) -> Result<(), Status> {
     let room = snapshot::room_for_copy(&*server.io.disk, server.bounds.free_space_floor).map_err(internal)?;
     room.map_err(|why| Status::resource_exhausted(format!("{why}; free disk space there, or try another member")))
@@ -175,7 +175,7 @@ impl Maintenance for MaintenanceService {
         let size =
             machine::file_bytes(&*self.server.io.disk).context(|| "size of the state".into()).map_err(internal)?;
         let leader = status.leader.map_or(0, |id| id.0);
-        // As etcd says them.
+        // These messages match etcd's.
         let no_leader = (leader == 0).then(|| "etcdserver: no leader".to_owned());
         let no_space = self.server.is_short_of_space().then(|| "etcdserver: mvcc: database space exceeded".to_owned());
         let alarms = alarm::all(&rows, &AlarmRequest::default()).map_err(internal)?;
@@ -190,7 +190,7 @@ impl Maintenance for MaintenanceService {
             raft_term: status.term.0,
             raft_applied_index: head.applied_index,
             errors: no_leader.into_iter().chain(no_space).chain(alarms).collect(),
-            // What users and tasks take is not counted, and a store without keys is not empty: its head is there.
+            // Users and tasks are not counted. A store without keys reports the size of its head, not zero.
             db_size_in_use: signed(self.server.reader.keys_bytes().max(head.encoded_len() as u64)),
             is_learner: status.role == Role::Learner,
             storage_version: ETCD_MINOR.into(),
@@ -231,7 +231,7 @@ impl Maintenance for MaintenanceService {
         let (_, answer) = self.server.read(options, &Caller::root(), HashUpto(revision)).await.map_err(unread)?;
         let (hash, compacted, newest) = answer.map_err(|reject| rejected(&reject))?;
         let header = header(&self.server, signed(newest));
-        // As etcd says that nothing was compacted yet.
+        // etcd reports -1 before the first compaction.
         let compact_revision = if compacted == 0 { -1 } else { signed(compacted) };
         let hash_revision = if revision == 0 { signed(newest) } else { revision };
         Ok(Response::new(HashKvResponse { header, hash, compact_revision, hash_revision }))
@@ -244,8 +244,8 @@ impl Maintenance for MaintenanceService {
         ))
     }
 
-    /// What it gives has everything that was committed before it was asked; but where no majority can say what that is, what this member
-    /// has may be all that is left, and whoever does not insist gets that.
+    /// The backup contains everything committed before the request. Without a quorum it falls back to the local state,
+    /// which may be the only surviving copy, unless the client requires a confirmed view.
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let entered = enter(&self.backups, BACKUPS_MAX)?;
         let server = self.server.clone();
@@ -253,7 +253,7 @@ impl Maintenance for MaintenanceService {
         if !is_view(OWN) {
             let mut deadline = server.deadline(&request);
             if !is_view(CONFIRMED) {
-                // Who takes what there is should get it before it gives up.
+                // Leave half of the timeout for the fallback to the local state.
                 deadline = deadline - deadline.since(server.io.clock.now()) / 2;
             }
             match server.read_barrier(deadline).await {

@@ -1,4 +1,4 @@
-//! What etcd's clients call: the members.
+//! etcd's `Cluster` service: lists and changes members.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use crate::state::member;
 use crate::state::table::View;
 use crate::time::Monotonic;
 
-/// The service.
+/// Implements etcd's `Cluster` service.
 pub struct MembersService(pub Arc<Server>);
 
-/// Where a member is that has these URLs.
+/// Parses a member's address from its peer URLs, of which there must be exactly one.
 fn address(urls: &[String]) -> Result<Address, Status> {
     let invalid = || Status::invalid_argument("etcdserver: given member URLs are invalid");
     let [url] = urls else { return Err(invalid()) };
@@ -34,7 +34,7 @@ fn not_found() -> Status {
     Status::not_found("etcdserver: member not found")
 }
 
-/// Why members were not changed, as etcd says it; `refused` where they may not be.
+/// Converts a failed membership change into etcd's error. `refused` is the message for a failed precondition.
 fn unchanged(status: Status, refused: &str) -> Status {
     match status.code() {
         Code::NotFound => not_found(),
@@ -51,14 +51,14 @@ fn url_exists() -> Status {
 }
 
 impl MembersService {
-    /// Those that keep the state, and those that are yet to.
+    /// Lists the voters, learners and reserved ids.
     fn servers(&self, rows: &View) -> Result<Vec<Member>, Status> {
         let scheme = self.0.io.network.scheme();
         let as_etcd = |row: v1::Member| {
             let url = format!("{scheme}://{}", row.address);
             let (id, peer_ur_ls) = (row.id, vec![url.clone()]);
             match row.role() {
-                // One without a name and a URL for clients is shown as one that has not started yet.
+                // etcd clients show a member without a name and a client URL as unstarted.
                 MemberRole::Expected => Some(Member { id, peer_ur_ls, is_learner: row.standby, ..Member::default() }),
                 role @ (MemberRole::Learner | MemberRole::Voter) => Some(Member {
                     id,
@@ -73,13 +73,14 @@ impl MembersService {
         Ok(member::all(rows).map_err(internal)?.into_iter().filter_map(as_etcd).collect())
     }
 
-    /// The same, as everything leaves them that was done before.
+    /// Like `servers`, with a linearizable read.
     async fn members(&self, deadline: Monotonic) -> Result<Vec<Member>, Status> {
         let (_, rows) = self.0.view(ReadOptions::linearizable(deadline)).await.map_err(unread)?;
         self.servers(&rows)
     }
 
-    /// Has a change of members made, again and again while another is under way, or the leader hands over.
+    /// Runs a membership change. Retries until the deadline while another change or a leadership transfer is in
+    /// progress.
     async fn change<T, R>(
         &self,
         (caller, message): (&Caller, T),
@@ -131,7 +132,7 @@ impl Cluster for MembersService {
             _ => unread(status),
         })?;
         let members = self.members(deadline).await?;
-        // It may have joined, or gone, since.
+        // The member may have joined or been removed in the meantime.
         let member = members.iter().find(|member| member.id == id.id).cloned();
         Ok(Response::new(MemberAddResponse { header: header(&self.0, 0), member, members }))
     }
@@ -155,7 +156,7 @@ impl Cluster for MembersService {
                 );
                 return Err(Status::failed_precondition(text));
             }
-            // One that has not joined has no uuid.
+            // A member that has not joined has no uuid.
             let to = v1::MoveRequest { id, address, ..v1::MoveRequest::default() };
             let moved =
                 self.change((&caller, to), deadline, async |cluster, request| cluster.r#move(request).await).await;
@@ -200,7 +201,7 @@ impl Cluster for MembersService {
             self.change((&caller, remove), deadline, async |cluster, request| cluster.remove(request).await).await;
         let refused = "etcdserver: re-configuration failed due to not enough started members";
         removed.map_err(|status| unchanged(status, refused))?;
-        // Whoever removes itself can ask nobody any more.
+        // Edit the earlier list: a member that has removed itself cannot make a linearizable read.
         members.retain(|member| member.id != id);
         Ok(Response::new(MemberRemoveResponse { header: header(&self.0, 0), members }))
     }

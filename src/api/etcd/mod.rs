@@ -1,4 +1,4 @@
-//! The services that etcd's clients call, one file each, and what they have in common.
+//! The etcd-compatible services, one per file, and their shared code.
 //!
 //! Refusals have etcd's codes and texts ([`errors`]), because clients compare them. [`gateway`] offers the same services as JSON.
 
@@ -41,7 +41,7 @@ pub use maintenance::MaintenanceService;
 pub use members::MembersService;
 pub use watch::WatchService;
 
-/// An answer with a header.
+/// A response type with an etcd response header.
 pub trait Headed {
     /// The header.
     fn header(&mut self) -> &mut Option<ResponseHeader>;
@@ -66,20 +66,20 @@ headed! {
     AuthRoleGrantPermissionResponse AuthRoleRevokePermissionResponse
 }
 
-/// The header of an answer that a member gives, as of a revision.
+/// Builds this member's response header for a revision.
 pub fn header(server: &Server, revision: i64) -> Option<ResponseHeader> {
     let (cluster_id, member_id) = (server.identity.cluster.0, server.identity.id.0);
     Some(ResponseHeader { cluster_id, member_id, revision, raft_term: server.raft.status().term.0 })
 }
 
-/// Adds to an answer who gives it.
+/// Fills in the cluster id, member id and term of a response's header.
 pub fn sign<T: Headed>(server: &Server, mut answer: T) -> T {
     let revision = answer.header().as_ref().map_or(0, |header| header.revision);
     *answer.header() = header(server, revision);
     answer
 }
 
-/// Takes an answer of one kind out of what is of it.
+/// Builds a closure that extracts one variant of `reply::Kind`.
 macro_rules! only {
     ($kind:ident) => {
         |kind| match kind {
@@ -90,19 +90,19 @@ macro_rules! only {
 }
 pub(super) use only;
 
-/// Room for one more of those that stay for long, unless so many have it already.
+/// Takes one of `max` slots for long-lived calls.
 ///
 /// # Errors
-/// As etcd says it.
+/// etcd's "too many requests" error, if all slots are taken.
 pub fn enter(entered: &Arc<AtomicUsize>, max: usize) -> Result<Entered, Status> {
     Entered::among(entered, max).ok_or_else(|| Status::resource_exhausted("etcdserver: too many requests"))
 }
 
-/// Carries out a command for one of etcd's clients, which have no sessions and do not try again by themselves: here it is tried
-/// again as long as it has certainly not been done. `pick` takes the answer out of what is of its kind.
+/// Executes a command for an etcd client. These clients have no sessions and do not retry, so the member retries as
+/// long as the command certainly had no effect. `pick` extracts the expected kind of reply.
 ///
 /// # Errors
-/// As etcd says it.
+/// The reject or failure, as an etcd error.
 pub async fn execute<T>(
     server: &Server,
     caller: &Caller,
@@ -116,7 +116,7 @@ pub async fn execute<T>(
     let command = Checked::new(command).map_err(|reject| rejected(&reject))?;
     let reply = loop {
         match server.execute_borrowed(&command, deadline).await {
-            // Whoever led is gone, or does not lead any more, and this member has not heard of the next.
+            // The leader has failed or stepped down, and this member does not know its successor yet.
             Err(status) if is_not_done(&status) && status.code() == Code::Unavailable => {
                 sometimes!("a request of one of etcd's clients waited for another leader");
                 if !server.pause(deadline).await {
@@ -138,10 +138,10 @@ pub async fn execute<T>(
     }
 }
 
-/// The same, as the answer that the client gets.
+/// Like `execute`, but returns a gRPC response with its header filled in.
 ///
 /// # Errors
-/// As etcd says it.
+/// The reject or failure, as an etcd error.
 pub async fn answer<T: Headed>(
     server: &Server,
     caller: &Caller,

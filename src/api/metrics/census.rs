@@ -1,4 +1,4 @@
-//! The metrics that are counted when they are asked for: those of the state, of open streams, and of the certificate.
+//! Metrics computed at scrape time: for the state, open streams and the certificate.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -20,11 +20,11 @@ use crate::state::table::{self, Table, View};
 use crate::state::{job, machine, network, service, task, workflow};
 use crate::time::ClusterTime;
 
-/// Metrics for one answer.
+/// The metrics of one scrape.
 pub(super) struct Census(Registry);
 
 impl Census {
-    /// Those that every node has.
+    /// Collects the metrics that every node has.
     pub(super) fn of_node(io: &Io) -> Self {
         let mut census = Self(Registry::with_prefix("cairn"));
         if let Some(seconds) = io.certificate_seconds() {
@@ -37,7 +37,7 @@ impl Census {
         census
     }
 
-    /// Those of a member. It reads all tasks: run it on the pool.
+    /// Collects a member's metrics. It scans all tasks, so run it on the reader pool.
     pub(super) fn of_member(server: &Server) -> Result<Self, Fault> {
         let mut census = Self::of_node(&server.io);
         let ((head, rows), status) = (server.reader.view()?, server.raft.status());
@@ -162,7 +162,7 @@ impl Census {
     fn count_addresses(&mut self, rows: &View) -> Result<(), Fault> {
         let (mut free, mut held) = (Vec::new(), Vec::new());
         let all = network::all(rows)?;
-        // Names of networks are labels of DNS: they need no escaping.
+        // Network names are DNS labels and need no escaping.
         for network in &all {
             free.push((network.name(), network.free_count()?));
             held.push((network.name(), network.allocations.iter().filter(|it| it.job.is_empty()).count() as u64));
@@ -212,7 +212,7 @@ impl Census {
             }
         }
         self.add("jobs", "Jobs", "phase", phases);
-        // Names of jobs are labels of DNS: they need no escaping.
+        // Job names are DNS labels and need no escaping.
         self.add("job_failed", "1 for each job with a failed run and no successful one after it", "name", failed);
         self.add(
             "job_blocked",

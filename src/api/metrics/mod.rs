@@ -1,4 +1,4 @@
-//! `GET /metrics`, over HTTP/1.1 and HTTP/2: what this member counts, as Prometheus reads it.
+//! `GET /metrics`, over HTTP/1.1 and HTTP/2: this member's Prometheus metrics.
 
 mod census;
 
@@ -20,7 +20,7 @@ use crate::metrics::Metrics;
 use crate::problems::Problem;
 use crate::server::Server;
 
-/// The path.
+/// Path of the metrics endpoint.
 pub const METRICS: &str = "/metrics";
 
 /// The route of a member.
@@ -28,7 +28,7 @@ pub(super) fn route(node: Arc<Server>, surveyor: Arc<Surveyor>) -> Router {
     Router::new().route(METRICS, get(show)).with_state((node, surveyor))
 }
 
-/// The route of a worker without state: what concerns log and state stays at zero.
+/// The route of a worker-only node. Its log and state metrics stay at zero.
 pub fn plain_route(metrics: Arc<Metrics>, io: Option<Io>) -> Router {
     let show = async move |request: HeaderMap| match &io {
         Some(io) => answer(Census::of_node(io).text() + &metrics.text_with(io.spawn.process()), &request),
@@ -48,8 +48,8 @@ fn answer(text: String, request: &HeaderMap) -> Response {
     ([(CONTENT_TYPE, kind)], text).into_response()
 }
 
-/// OpenMetrics names a counter without the `_total` of its samples, and has units, informational metrics and an end mark, none of which the
-/// classic text format knows.
+/// Converts OpenMetrics to the classic text format. OpenMetrics names a counter without the `_total` of its samples,
+/// and has units, info metrics and an end marker, which the classic format lacks.
 fn classic(text: &str) -> String {
     let mut classic = String::with_capacity(text.len());
     let types: BTreeMap<_, _> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
@@ -81,7 +81,7 @@ async fn show(State((node, surveyor)): State<(Arc<Server>, Arc<Surveyor>)>, requ
     }
 }
 
-/// All metrics of a member, in the OpenMetrics format. For the pool.
+/// Renders all metrics of a member in the OpenMetrics format. Run it on the reader pool.
 pub(super) fn text(node: &Server, problems: &[Problem]) -> Result<String, Fault> {
     let (head, _) = node.reader.view()?;
     let metrics = &node.metrics;

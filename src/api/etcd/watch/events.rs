@@ -1,4 +1,4 @@
-//! Which events one watch gets of a batch of changes.
+//! Selects one watch's events from a batch of changes.
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,13 +17,13 @@ use crate::time::Monotonic;
 pub(super) struct Watch {
     pub(super) key: Bytes,
     pub(super) range_end: Bytes,
-    /// The first revision that it has not been told of.
+    /// The first revision not yet delivered.
     pub(super) next: u64,
     pub(super) puts: bool,
     pub(super) deletes: bool,
     pub(super) prev_kv: bool,
     pub(super) fragment: bool,
-    /// When it is to be told that there was nothing, if it wants to hear so.
+    /// When the next progress notification is due, if the watch requested them.
     pub(super) progress_at: Option<Monotonic>,
     pub(super) _counted: Option<Entered>,
 }

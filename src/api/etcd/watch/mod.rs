@@ -1,15 +1,15 @@
-//! What etcd's clients call: watches of keys.
+//! etcd's `Watch` service.
 //!
 //! ```text
-//!   create ──► told of everything from its first revision on, in order, each revision whole
-//!     │          behind: one batch after the other is read from the history, and the next only when this one was taken
+//!   create ──► delivers all events from the start revision on, in order, in whole revisions
+//!     │          behind: reads the history in batches, each after the client has taken the previous one
 //!     │          up to date: waits for the state to change
 //!     └──► canceled: on request, or because the revision that comes next was compacted
 //! ```
 //!
-//! A stream keeps no events: what a watch has not been told is where it always was, in the state. So a slow client costs the
-//! memory of one batch, misses nothing, and any member can go on where another stopped. A batch is a small answer,
-//! unless one revision is larger: that takes room in the member's budget.
+//! A stream buffers no events: it reads undelivered ones from the key history in the state. So a slow client costs one
+//! batch of memory and misses nothing, and any member can resume a watch. A batch stays within the size of a small
+//! answer, unless a single revision is larger; that needs a reservation in the member's memory budget.
 
 mod events;
 mod service;
@@ -42,38 +42,38 @@ use crate::state::kv::{self, Change, Store};
 use crate::state::table::View;
 use crate::time::Monotonic;
 
-/// The number of what concerns all watches of a stream, or none.
+/// The watch id in responses that concern all watches of a stream, or none.
 const NO_WATCH: i64 = -1;
 
-/// The answers of a stream, in batches that come with their room.
+/// A stream's responses in batches, each with its memory reservation.
 pub(super) type Batches = BoxStream<'static, Result<(Vec<WatchResponse>, Room), Status>>;
 
-/// A stream.
+/// The state of one watch stream.
 struct Watching {
     server: Arc<Server>,
     caller: Caller,
-    /// As of which all watches were found to be allowed, when they began or since.
+    /// The auth revision at which the permissions of all watches were last checked. A new watch is checked on creation.
     auth_revision: u64,
-    /// Changes that are read at once.
+    /// The maximum number of changes read per batch.
     events_max: usize,
     asks: Streaming<WatchRequest>,
-    /// The client asks for nothing more; it may listen for as long as it likes.
+    /// The client has closed its sending side; it may keep receiving indefinitely.
     asked_all: bool,
     requires_leader: bool,
-    /// Since when this member has known no leader, as far as was seen.
+    /// When this stream first saw that the member knows no leader.
     alone_since: Option<Monotonic>,
     watches: BTreeMap<i64, Watch>,
     next_id: i64,
-    /// The state that was looked at last.
+    /// The applied index at the last read of the state.
     seen: Index,
-    /// Whether some watch has not been told all of it.
+    /// Whether any watch has undelivered revisions in that state.
     is_behind: bool,
-    /// Whether the client waits to hear how far it has been told.
+    /// Whether a progress request is pending.
     progress_asked: bool,
     /// The watch that was served last.
     turn: i64,
     answers: Vec<WatchResponse>,
-    /// The room of those answers, and the bytes of events for which there was none.
+    /// The memory reserved for `answers`, and the bytes of events for which a reservation failed.
     room: Room,
     room_wanted: Option<usize>,
     _entered: Entered,
@@ -120,7 +120,7 @@ impl Watching {
         Ok((std::mem::take(&mut self.answers), std::mem::take(&mut self.room)))
     }
 
-    /// Takes a request, or tells of changes, whichever comes first.
+    /// Handles the next request or delivers changes, whichever is ready first.
     async fn go_on(&mut self) -> Result<(), Status> {
         let clock = self.server.io.clock.clone();
         let alone = self.server.raft.status().leader.is_none();
@@ -131,7 +131,7 @@ impl Watching {
             let changed = async {
                 match (watches.is_empty(), *is_behind) {
                     (true, _) => std::future::pending().await,
-                    // All history may have nothing for them: others of this node get on meanwhile.
+                    // Yield to the node's other tasks: a scan of the whole history may find no matching event.
                     (false, true) => tokio::task::yield_now().await,
                     (false, false) => server.raft.wait(|status| (status.applied > *seen).then_some(())).await,
                 }
@@ -179,12 +179,13 @@ impl Watching {
         Ok(())
     }
 
-    /// Waits until this member's state has everything that was committed before: who asks how far it has been told wants to hear
-    /// of everything, or to leave a member that lags behind.
+    /// Read barrier for a progress request. The client wants everything committed so far, or else an error that moves
+    /// it off a lagging member.
     async fn confirm(&self) -> Result<(), Status> {
         let confirmed = self.server.read_barrier(self.server.io.clock.now() + WATCH_PATIENCE).await;
         sometimes!(confirmed.is_err(), "a watch was sent away by a member that was not up to date");
-        // Whoever is told that there is no leader ends its watches; they are to go on, here or at another member.
+        // Report a timeout: on "no leader", clients cancel their watches instead of resuming them here or on another
+        // member.
         confirmed.map(|_| ()).map_err(|_| etcd::too_late())
     }
 
@@ -197,7 +198,7 @@ impl Watching {
         Ok(head.revision)
     }
 
-    /// Whether whoever watches may read the keys of a range.
+    /// Checks that the caller may read a key range.
     fn may(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> Result<(), String> {
         let may = self.caller.rights(auth).and_then(|rights| rights.read(key, range_end));
         may.map_err(|reject| {
@@ -209,9 +210,9 @@ impl Watching {
     fn create(&mut self, create: WatchCreateRequest) -> Result<(), Status> {
         let (head, rows) = self.server.reader.view().map_err(internal)?;
         let newest = head.revision;
-        // What they are slices of may be large.
+        // Copy, because the slices may keep a large buffer allocated.
         let [key, range_end] = [&create.key, &create.range_end].map(|bytes| Bytes::copy_from_slice(bytes));
-        // No key is empty: all keys from the first on.
+        // Keys are never empty, so an empty key means the smallest possible one.
         let key = if key.is_empty() { Bytes::from_static(&[0]) } else { key };
         let refusal = if self.watches.contains_key(&create.watch_id) && create.watch_id != 0 {
             Some("mvcc: duplicate watch ID provided on the WatchStream".to_owned())
@@ -275,7 +276,7 @@ impl Watching {
         Ok(())
     }
 
-    /// Tells all watches one batch of what they have not been told.
+    /// Queues one batch of undelivered events for the stream's watches.
     fn tell(&mut self) -> Result<(), Status> {
         let applied = self.server.raft.status().applied;
         let view = self.server.reader.shared_view().map_err(internal)?;
@@ -305,7 +306,7 @@ impl Watching {
             sometimes!("a watch came too late for a compacted revision");
             self.watches.remove(&id);
             self.answers.push(WatchResponse {
-                // As etcd says it.
+                // etcd sends revision 0 here.
                 header: self.header(0),
                 watch_id: id,
                 canceled: true,
@@ -315,7 +316,7 @@ impl Watching {
         }
     }
 
-    /// Ends those whose user may not read all of their keys any more.
+    /// Cancels the watches whose user has lost read permission on any part of their range.
     fn cancel_forbidden(&mut self, auth: &Auth, newest: u64) {
         if auth.revision() == std::mem::replace(&mut self.auth_revision, auth.revision()) {
             return;
@@ -365,7 +366,8 @@ impl Watching {
         Ok(())
     }
 
-    /// Says how far watches have been told: to who asked, when all have been told everything, and to who was silent for long.
+    /// Sends progress notifications once all watches have caught up: for a progress request, and to watches that were
+    /// idle for the interval.
     fn report_progress(&mut self, newest: u64) {
         let now = self.server.io.clock.now();
         if self.is_behind {
@@ -379,7 +381,7 @@ impl Watching {
         for (id, watch) in &mut self.watches {
             if watch.progress_at.is_some_and(|at| at <= now) {
                 watch.progress_at = Some(now + self.server.bounds.progress_interval);
-                // One that waits for a revision that is not there yet has not been told of those before.
+                // Skip a watch that starts at a future revision: it has not received the earlier ones.
                 silent.extend((watch.next == newest + 1).then_some(*id));
             }
         }

@@ -1,4 +1,4 @@
-//! A stream of watches as a call of gRPC.
+//! Serves a watch stream over gRPC.
 
 use std::future::ready;
 use std::sync::{Arc, Mutex};
@@ -19,14 +19,14 @@ use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use crate::server::Server;
 
-/// The service.
+/// Implements etcd's `Watch` service.
 pub struct WatchService {
     server: Arc<Server>,
     events_max: usize,
 }
 
 impl WatchService {
-    /// The service of a member that reads so many changes at once.
+    /// Creates the service for a member. It reads up to `events_max` changes per batch.
     pub fn new(server: Arc<Server>, events_max: usize) -> Self {
         Self { server, events_max }
     }
@@ -63,7 +63,8 @@ impl WatchService {
     }
 }
 
-/// The extension of a watch's response. The JSON gateway takes the answers from it, with their room, and drops the body.
+/// Response extension from which the JSON gateway takes a watch's responses and their reservations. It then drops the
+/// body.
 #[derive(Clone)]
 pub(in crate::api) struct Unsent(Arc<Mutex<Option<Batches>>>);
 
