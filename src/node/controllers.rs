@@ -1,5 +1,5 @@
-//! The leader's loops: they look at the state and propose what the controllers and the scheduler decide. On other members they only
-//! keep watch, so that a new leader begins at once.
+//! The leader's loops: they read the state and propose what the controllers and the scheduler decide. On other members
+//! they run without proposing, so that a new leader starts at once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,9 +23,9 @@ use crate::state::auth::ROOT;
 use crate::state::{calendar, command, format, member, workflow};
 use crate::time::Monotonic;
 
-/// A round of the scheduler that takes less is followed by no pause.
+/// A scheduler round shorter than this is not followed by a pause.
 const ROUND_SHORT: Duration = Duration::from_millis(2);
-/// A round with fewer assignments is followed by no pause on overloaded servers, either.
+/// A round with fewer assignments than this is not followed by a pause, even on overloaded servers.
 const ROUND_LARGE: usize = 64;
 
 /// Whether the servers are overloaded. The controllers set it, and the scheduler reads it.
@@ -82,7 +82,7 @@ pub(super) async fn control(server: Arc<Server>, voters_max: usize, mut historia
     }
 }
 
-/// What the leader knows of jobs.
+/// The in-memory state of the leader's job controllers.
 #[derive(Default)]
 struct Jobs {
     schedules: Schedules,
@@ -150,7 +150,7 @@ async fn carry_out(server: &Server, decided: Decided, oldest: Option<u64>, voter
     Ok(server.reader.shared_view()?.0.format != format)
 }
 
-/// Looks after the runs of workflows: whenever the state has changed, and when a sleep is over.
+/// Advances workflow runs whenever the state changes or a timer is due.
 pub(super) async fn turn_runs(server: Arc<Server>) {
     let clock = server.io.clock.clone();
     let mut seen = Index(0);
@@ -166,7 +166,7 @@ pub(super) async fn turn_runs(server: Arc<Server>) {
             };
             match look() {
                 Ok((Some(command), _)) => {
-                    // One that fails is made again in the next round.
+                    // A failed proposal is retried in the next round.
                     let proposal = server.raft.propose(command.encode_to_vec().into(), false);
                     let done = clock.timeout(limits::REQUEST_TIMEOUT, proposal).await;
                     pause = if matches!(done, Ok(Ok(_))) { Duration::ZERO } else { limits::TICK };
@@ -177,7 +177,7 @@ pub(super) async fn turn_runs(server: Arc<Server>) {
         }
         let changed = server.raft.wait(|status| (status.applied > seen).then_some(status.applied));
         seen = clock.timeout(pause, changed).await.unwrap_or(seen);
-        // What changes the state all the time is not looked at all the time.
+        // Limits the rate of this loop while the state changes constantly.
         clock.sleep(limits::SCHEDULE_PAUSE.min(pause)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A worker-only node's way into its cluster: it joins, and exchanges a join token for a credential of its own.
+//! Enrols a worker-only node: it joins the cluster, and exchanges a join token for its own credential.
 //!
 //! The credential is stored with the node's identity. A join token is used if no credential came from it yet, so the
 //! same start serves a new worker, one that has held the cluster's token, and one whose credential was revoked.
@@ -50,7 +50,7 @@ pub(super) async fn enrol(io: &Io, seeds: &[Address], address: &Address) -> Resu
     let stored = log.joined()?.and_then(|joined| joined.credential);
     let is_new = |token: &u64| stored.as_ref().is_none_or(|credential| credential.token != *token);
     let new_token = join_token(io, Role::Worker)?.filter(is_new);
-    // Ids of tokens go back with a restore, so even an equal one may be new.
+    // A restore rolls token ids back, so even an equal id may belong to a new token.
     if let Some(joined) = log.joined()?.filter(|joined| joined.role() == MemberRole::Worker)
         && reset::is_replaced(io, Identity::of(&joined).cluster, seeds, &servers(&joined)?).await
     {
@@ -114,7 +114,7 @@ async fn renew(
     log.rejoin(joined)
 }
 
-/// A leader of an older version takes everyone for a learner.
+/// Checks that the node was added as a worker. A leader of an older version adds every node as a learner.
 fn check_taken_in(joined: &JoinReply) -> Result<(), Fault> {
     match joined.role() {
         MemberRole::Worker => Ok(()),

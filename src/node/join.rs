@@ -1,4 +1,4 @@
-//! What a node asks of its cluster about itself: to be taken in, and to be known where it is.
+//! Joins a node to its cluster, detects duplicates of a member, and announces address changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,36 +24,36 @@ use crate::server::forward::LEADER_HINT;
 use crate::server::{Server, internal};
 use crate::state::member;
 
-/// How long a node goes on asking before it gives up.
+/// How long a node keeps trying to join.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Failed attempts to say where a member is before it is told of, and then of how many one is.
+/// The number of failed address announcements before the first warning, and between later warnings.
 const WARN_FIRST: u32 = 6;
 const WARN_EVERY: u32 = 64;
-/// How long a member that starts waits for each of the others, all at once.
+/// Timeout of a starting member's concurrent calls to its peers.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pauses between the questions whether the others hear this member: followers answer a leader several times in each.
+/// Pauses between checks whether peers receive frames under this member's id. Each spans several heartbeat responses.
 const HEARD_PAUSES: [Duration; 3] = [Duration::from_millis(350), Duration::from_secs(1), Duration::from_secs(1)];
 
-/// As what a node asks to be taken in.
+/// The role in which a node joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joins {
-    /// It keeps the state, and comes to vote unless it is to stand by.
+    /// Replicates the state, and becomes a voter unless it is a standby.
     Server {
         /// It stays a learner until it is promoted.
         standby: bool,
-        /// The newest format of the state that it takes part in.
+        /// The newest state format that the node supports.
         format: u32,
     },
     /// It runs tasks and keeps no state.
     Worker,
 }
 
-/// Asks the members at `seeds`, and whomever they name as leader, until one answers. The same `uuid` gets the same
-/// answer, so asking again after a lost one does no harm.
+/// Sends a join request to `seeds`, following leader hints, until one answers. The request is idempotent for a `uuid`,
+/// so a retry after a lost reply is safe.
 ///
 /// # Errors
-/// The cluster refused, or nobody answered in time.
+/// The cluster refused, or no member answered in time.
 pub(crate) async fn join(
     io: &Io,
     seeds: &[Address],
@@ -65,7 +65,7 @@ pub(crate) async fn join(
     ask(io, seeds, uuid, address, joins, executors).await?
 }
 
-/// The same, with the cluster's refusal as the inner error. After the outer one, the request may have taken effect.
+/// Like `join`, with the cluster's refusal as the inner error. After an outer error, the request may have taken effect.
 pub(super) async fn ask(
     io: &Io,
     seeds: &[Address],
@@ -76,7 +76,7 @@ pub(super) async fn ask(
 ) -> Result<Result<JoinReply, Fault>, Fault> {
     let (role, standby, format) = match joins {
         Joins::Server { standby, format } => (MemberRole::Unspecified, standby, format),
-        // It keeps no state.
+        // A worker has no state, so it has no format.
         Joins::Worker => (MemberRole::Worker, false, 0),
     };
     let seeds: Vec<&Address> = seeds.iter().filter(|seed| *seed != address).collect();
@@ -130,23 +130,24 @@ pub(super) async fn ask(
     Err(Fault::new(format!("could not join the cluster within {PATIENCE:?}; the last error: {last}")))
 }
 
-/// Where a member that starts looks for itself.
+/// The addresses that a starting member uses to detect a duplicate of itself.
 pub struct Whereabouts {
-    /// Where it is now.
+    /// The member's current address.
     pub own: Address,
-    /// Where its own state has it.
+    /// The member's address according to its local state.
     pub known: Option<Address>,
-    /// Where the others are, or were.
+    /// The last known addresses of its peers.
     pub others: BTreeSet<Address>,
-    /// Where it was told to look for others.
+    /// The addresses given with `--join`.
     pub seeds: Vec<Address>,
 }
 
-/// Makes sure that this member does not run already, from another copy of its data: it would answer where it is known to be, and
-/// the others would hear it. And that whoever it was told to join is of its cluster: else one was mistaken for another.
+/// Checks that this member is not already running from another copy of its data. A duplicate would answer at the
+/// member's known address, or peers would receive its frames. Also checks that the seeds belong to this member's
+/// cluster, which catches a mix-up of clusters.
 ///
 /// # Errors
-/// It runs elsewhere, or one of the seeds is of another cluster.
+/// The member runs elsewhere, or a seed belongs to another cluster.
 pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) -> Result<(), Fault> {
     let Whereabouts { own, known, mut others, seeds } = at;
     let runs = |place: &Address, how: &str| {
@@ -174,13 +175,13 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
             )));
         }
     }
-    // Where others were once, strangers may be now.
+    // A peer's old address may belong to another cluster by now.
     before.retain(|_, reply| reply.cluster_id == identity.cluster.0);
-    // It may be one of those that were asked: what has just joined does not have it from its state where it is.
+    // The duplicate may be among the nodes just asked: the state of a newly joined member lacks its own address.
     if let Some((place, _)) = before.iter().find(|(_, reply)| reply.id == identity.id.0) {
         return Err(runs(place, "where it answers"));
     }
-    // A member that follows nobody says nothing to the others, but it answers.
+    // A duplicate without a leader sends its peers nothing, but still answers calls.
     let told = before.values().flat_map(|reply| [&reply.address, &reply.known]);
     let told = told.filter_map(|address| address.parse::<Address>().ok());
     let places: BTreeSet<Address> = told.chain(known).filter(|place| *place != own).collect();
@@ -192,7 +193,7 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
     if before.is_empty() {
         return Ok(());
     }
-    // What was under way when this member went down may still arrive; what goes on and on comes from somebody.
+    // Frames sent before this member went down may still arrive. Only continued traffic proves a duplicate.
     for pause in HEARD_PAUSES {
         io.clock.sleep(pause).await;
         let mut now = heard(io, identity.id, &others).await;
@@ -215,7 +216,7 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
     Ok(())
 }
 
-/// What those who answer have heard of this member.
+/// Asks each peer what it has received from member `id`. Omits peers that do not answer.
 pub(super) async fn heard(io: &Io, id: NodeId, others: &BTreeSet<Address>) -> BTreeMap<Address, HeardReply> {
     let ask = |other: &Address| {
         let mut client = ClusterClient::new(io.network.connect(other));
@@ -229,19 +230,19 @@ pub(super) async fn heard(io: &Io, id: NodeId, others: &BTreeSet<Address>) -> BT
     others.iter().zip(answers).filter_map(answered).collect()
 }
 
-/// Who answers at an address.
+/// The cluster id and node id of the node at an address.
 async fn who(io: &Io, address: &Address) -> Option<(ClusterId, NodeId)> {
     status(io, io.network.connect(address)).await.map(|status| (ClusterId(status.cluster_id), NodeId(status.id)))
 }
 
-/// What whoever answers at an address says of itself.
+/// Fetches a node's status; `None` on an error or a timeout.
 pub(crate) async fn status(io: &Io, channel: Channel) -> Option<StatusReply> {
     let mut client = ClusterClient::new(channel);
     let reply = io.clock.timeout(OTHERS_TIMEOUT, client.status(StatusRequest { servers_only: true })).await;
     Some(reply.ok()?.ok()?.into_inner())
 }
 
-/// Asks who is at each of the seeds, and has the streams go there.
+/// Identifies the member at each seed, and gives the Raft transport that address.
 async fn discover(server: &Server, seeds: &[Address]) {
     for seed in seeds {
         if let Some((cluster, id)) = who(&server.io, seed).await
@@ -252,11 +253,11 @@ async fn discover(server: &Server, seeds: &[Address]) {
     }
 }
 
-/// After so many looks without a leader a member says anew where it is, even if its own state has it there.
+/// After this many rounds without a leader, a member announces its address even if its local state already has it.
 const LOST_ROUNDS: u32 = 6;
 
-/// Sees to it that the cluster knows where this member is. If others have moved meanwhile, too, so that none is found
-/// where it was, whoever answers at `seeds` is taken for where it is.
+/// Keeps this member's address current in the cluster. If the peers have moved too, and none is at its known address,
+/// it rediscovers them through `seeds`.
 pub(crate) async fn announce(server: Arc<Server>, uuid: [u8; 16], address: Address, seeds: Vec<Address>) {
     let id = server.identity.id;
     let request = MoveRequest { id: id.0, uuid: uuid.to_vec().into(), address: address.to_string() };
@@ -264,17 +265,17 @@ pub(crate) async fn announce(server: Arc<Server>, uuid: [u8; 16], address: Addre
     loop {
         server.io.clock.sleep(CONTROL_PERIOD).await;
         lost = if server.raft.status().leader.is_none() { lost.saturating_add(1) } else { 0 };
-        // All others may have moved while this member was away, and where it was removed meanwhile nobody calls it. First: to ask those who may
-        // be nowhere any more takes long.
+        // All peers may have moved while this member was down, and none will call it if it was removed. Discovery comes
+        // first, because calls to stale addresses are slow to fail.
         if lost > 0 || failures > 0 {
             discover(&server, &seeds).await;
         }
         match server.address_of(id) {
-            // Where it knows of no leader for long, what its state says may not be what the cluster has.
+            // After a long time without a leader, the address in the local state may be stale.
             Ok(known) if known.as_ref() == Some(&address) && lost < LOST_ROUNDS => {
                 failures = 0;
             }
-            // A state that does not have this member yet says nothing about where the cluster has it.
+            // Also announce if the local state lacks this member: the registered address is then unknown.
             Ok(known) => {
                 if let Err(status) = move_to(&server, &request, &seeds).await {
                     failures = failures.wrapping_add(1);
@@ -294,7 +295,7 @@ async fn move_to(server: &Arc<Server>, request: &MoveRequest, seeds: &[Address])
         return ClusterService(server.clone()).r#move(Request::new(request.clone())).await.map(|_| ());
     }
     let leader = server.raft.status().leader.map(|id| server.address_of(id)).transpose()?.flatten();
-    // Whoever stayed where it was knows where the leader is now.
+    // Any peer that has not moved knows the leader's current address.
     let (_, rows) = server.reader.view().map_err(internal)?;
     let others = member::servers(&rows).map_err(internal)?.into_iter();
     let others = others.filter(|member| member.id != request.id);

@@ -1,4 +1,4 @@
-//! What a node measures by itself: its traffic, the round trips to the others, and whether its own address leads to it.
+//! A node's self-monitoring: its traffic, round-trip times to peers, and the reachability of its advertised address.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::proto::v1::{HeardRequest, StatusRequest};
 use crate::raft::log::Identity;
 use crate::server::{FORWARDED, Server};
 
-/// Samples for as long as the member lives.
+/// Samples traffic and round-trip times until the member stops.
 pub(super) async fn sample(server: Arc<Server>) {
     let (clock, metrics) = (&server.io.clock, &server.metrics);
     let period = SAMPLE_PERIOD.as_millis() as u64;
@@ -24,7 +24,7 @@ pub(super) async fn sample(server: Arc<Server>) {
     let mut warned = None;
     loop {
         warn_of_expiry(&server.io, &mut warned);
-        // At round times, so that the samples of all members can be added; after at least half a period.
+        // Align to multiples of the period, so that all members' samples can be summed. Wait at least half a period.
         let wait = period * 3 / 2 - (clock.wall().0 + period / 2) % period;
         clock.sleep(std::time::Duration::from_millis(wait)).await;
         let now = clock.now();
@@ -62,7 +62,7 @@ fn warn_of_expiry(io: &Io, warned: &mut Option<i64>) {
     }
 }
 
-/// Seconds that a call to a member takes, if that member answers it.
+/// The round-trip time to a member in seconds; `None` unless that member answers.
 async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
     let clock = &server.io.clock;
     let mut client = ClusterClient::new(server.channel(&server.address_of(to).ok()??));
@@ -72,7 +72,7 @@ async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
     ((reply.cluster_id, reply.id) == (server.identity.cluster.0, to.0)).then(|| clock.now().since(began).as_secs_f64())
 }
 
-/// Has a node record spans and send them, if there is a collector.
+/// Starts recording and exporting spans, if a collector is configured.
 pub(super) fn trace(
     io: &Io,
     collector: Option<Channel>,
@@ -86,7 +86,8 @@ pub(super) fn trace(
 }
 
 impl Node {
-    /// Calls this node at its advertised address, and warns if that fails. It is no error: behind NAT only others may get there.
+    /// Calls this node at its advertised address. A failure is only a warning: behind NAT, the address may work only
+    /// for other nodes.
     pub(crate) fn check_advertised(&self) -> TaskHandle {
         let (io, address, identity) = (self.io.clone(), self.advertised.clone(), self.identity);
         let check = async move {

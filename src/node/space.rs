@@ -1,11 +1,12 @@
-//! Free space: while there is too little, what grows is refused, and what makes room goes on.
+//! Monitors free disk space. While it is low, commands that grow the state are refused, and those that free space are
+//! accepted.
 //!
 //! ```text
-//!   free ≥ floor ──────────► everything is taken
-//!   free < floor ──────────► puts, new sessions and new tasks are refused while this member leads, and a voter with room is asked to lead
-//!   free < floor / 2 ──────► the ballast is given up, at boot, too: its space is for what is under way
-//!   free ≥ floor + 1/16 ───► everything is taken again
-//!   free ≥ floor + ballast ► the ballast is set aside again
+//!   free ≥ floor ──────────► all commands are accepted
+//!   free < floor ──────────► as leader: refuse puts and new tasks, transfer leadership to a voter with free space
+//!   free < floor / 2 ──────► delete the ballast file, also at startup, to free space for writes in progress
+//!   free ≥ floor + 1/16 ───► all commands are accepted again
+//!   free ≥ floor + ballast ► recreate the ballast file
 //! ```
 
 use std::sync::Arc;
@@ -21,14 +22,14 @@ use crate::state::member;
 
 const BALLAST: &str = "ballast";
 
-/// What is to be done about space.
+/// The reaction to a measurement of free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     /// Nothing changes.
     Stay,
-    /// Nothing that grows is taken any more; with very little, the ballast goes.
+    /// Refuse commands that grow the state. Below half of the floor, also delete the ballast file.
     Refuse,
-    /// Everything is taken again.
+    /// Accept all commands again.
     Accept,
 }
 
@@ -40,14 +41,14 @@ fn step(free: u64, floor: u64, refusing: bool) -> Step {
     }
 }
 
-/// Gives up the ballast if there is too little space. True if there was one.
+/// Deletes the ballast file if free space is below half of the floor. Returns whether it did.
 pub(super) fn make_room(disk: &dyn Disk, floor: u64) -> bool {
     let short = disk.free_bytes().is_ok_and(|free| free < floor / 2);
     let have = || disk.list().is_ok_and(|names| names.iter().any(|name| name == BALLAST));
     short && have() && disk.remove(BALLAST).is_ok()
 }
 
-/// Owns the ballast, and looks when told to.
+/// Owns the ballast file, and checks free space on request.
 struct Keeper {
     server: Arc<Server>,
     floor: u64,
@@ -55,7 +56,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    /// Sets the ballast aside, if there is room for it above the floor.
+    /// Creates the ballast file, if it fits above the floor.
     fn set_aside(&self, free: u64) {
         let disk = &self.server.io.disk;
         let have = disk.list().is_ok_and(|names| names.iter().any(|name| name == BALLAST));
@@ -108,7 +109,7 @@ pub(super) async fn watch(server: Arc<Server>) {
     let (io, floor, watched) = (server.io.clone(), server.bounds.free_space_floor, server.clone());
     let keeper = own(&*io.spawn, "space", Keeper { server, floor, refusing: false }, 1);
     loop {
-        // One that is still looking need not be told again.
+        // A full queue means that a check is already pending.
         let _ = keeper.try_send(());
         io.clock.sleep(SPACE_PERIOD).await;
         if watched.is_short_of_space() && watched.leads() {
@@ -117,7 +118,7 @@ pub(super) async fn watch(server: Arc<Server>) {
     }
 }
 
-/// Has a voter lead that has room, if there is one.
+/// Transfers leadership to a voter with enough free space, if there is one.
 async fn hand_over(server: &Server) {
     let (status, clock) = (server.raft.status(), &server.io.clock);
     for id in status.voters.iter().filter(|id| **id != status.id && status.active.contains(id)) {

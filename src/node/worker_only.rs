@@ -1,4 +1,5 @@
-//! The life of a worker that keeps no state: its log holds who it is and nothing else, the rest it hears from servers.
+//! The lifecycle of a worker-only node. Its log holds only its identity and the servers' addresses; servers send it
+//! everything else.
 //!
 //! ```text
 //!   boot ──► join ──► find a server ──► serve ──► drain ──► stop
@@ -23,7 +24,7 @@ use crate::proto::v1::Member;
 use crate::raft::log::{Identity, Log};
 use crate::worker::{self, Desired, Worker, WorkerConfig};
 
-/// Starts a worker that keeps no state.
+/// Starts a worker-only node.
 pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     builder.offer.check()?;
     builder.io = enrol::guard(builder.io)?;
@@ -93,9 +94,9 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     })
 }
 
-/// Waits until the worker is up to date, and the cluster knows where it is.
+/// Waits until the worker is up to date and the cluster has its address.
 pub(super) async fn wait_ready(remote: &Remote) {
-    // Waits for as long as it takes; there is nobody who could say that it never will be.
+    // No timeout: the worker cannot know that it will never be ready.
     let _ = remote.up_to_date().await;
 }
 
@@ -104,7 +105,8 @@ async fn ready(remote: Arc<Remote>, health: Health) {
     health.set_serving(true);
 }
 
-/// Sees to it that the cluster knows where this worker is, unless it is there in another `life`: then this is a copy of its data.
+/// Keeps this worker's address current in the cluster. If another `life` of the worker answers at the registered
+/// address, this node runs on a copy of its data, and stops.
 async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
     loop {
         let known = remote.misplaced().await;
@@ -126,7 +128,7 @@ async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
     }
 }
 
-/// Keeps in the log where the servers are.
+/// Persists the servers' addresses in the log whenever they change.
 async fn keep_servers(remote: Arc<Remote>, mut known: Vec<Address>, keeper: mpsc::Sender<Vec<Address>>) {
     loop {
         let servers = remote.servers_moved(&known).await;
