@@ -36,7 +36,7 @@ use crate::time::{Monotonic, WallTime};
 /// After this long without a frame, the handler is asked to suspend; so much later, the attempt fails.
 const INACTIVITY: Duration = Duration::from_secs(60);
 const ABORT: Duration = Duration::from_secs(600);
-/// The same while other runs wait for their turn at the deployment.
+/// The inactivity timeout while other runs are queued for the deployment.
 const INACTIVITY_CROWDED: Duration = Duration::from_millis(250);
 /// How long a run waits for an instance before it may move to another deployment, and how often it looks for one.
 const INSTANCE_PATIENCE: Duration = Duration::from_secs(10);
@@ -58,11 +58,11 @@ const HINTS_MAX: u32 = 100_000;
 
 /// Why an attempt ends early.
 enum Stop {
-    /// The run is not this attempt's any more.
+    /// This attempt has lost ownership of the run.
     Fenced,
     /// The deployment is at fault, and may recover.
     Failed(String),
-    /// Another attempt would come to the same.
+    /// A retry would fail in the same way.
     Unsupported(String),
     Broken(Fault),
 }
@@ -82,7 +82,7 @@ impl From<Undecoded> for Stop {
     }
 }
 
-/// What both directions know.
+/// State shared by the request's writer and the response's reader.
 struct Shared {
     journal: Journal,
     /// When a frame last went in either direction.

@@ -16,7 +16,7 @@ use crate::state::task::cut;
 const PROTOCOLS: RangeInclusive<u32> = 6..=7;
 const ACCEPTED: &str = "application/vnd.restate.endpointmanifest.v4+json, application/vnd.restate.endpointmanifest.v3+json, \
                         application/vnd.restate.endpointmanifest.v2+json, application/vnd.restate.endpointmanifest.v1+json";
-/// For each version of HTTP.
+/// The timeout for each HTTP version that is tried.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Deserialize)]
@@ -53,7 +53,7 @@ struct Output {
     set_content_type_if_empty: Option<bool>,
 }
 
-/// A handler's win over its service's. Times are in milliseconds.
+/// A handler's settings override its service's. Times are in milliseconds.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Options {

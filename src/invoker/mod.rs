@@ -50,7 +50,7 @@ use crate::state::workflow::{self, PROTOCOL, object};
 /// How long a member that stops waits for its handlers to suspend or end.
 const GRACE: Duration = Duration::from_secs(3);
 const _: () = assert!(frame::VALUE_BYTES_MAX == crate::limits::RUN_VALUE_BYTES_MAX);
-/// A journal of so many bytes counts as one more attempt: its frames wait in memory for a deployment that hangs.
+/// Each this many bytes of journal count as one more attempt, because the frames stay in memory if a deployment hangs.
 const WEIGHT_BYTES: u64 = 64 * 1024;
 
 /// A member's running invoker.
@@ -109,7 +109,7 @@ async fn serve(server: &Arc<Server>, mut stop: oneshot::Receiver<()>) -> Result<
 struct Host {
     server: Arc<Server>,
     id: u64,
-    /// With the key that it follows from.
+    /// The cached signer, with the key from which it was derived.
     signer: Mutex<(Bytes, Option<Arc<Signer>>)>,
 }
 
@@ -176,7 +176,7 @@ impl Host {
         }
     }
 
-    /// Commits a record with this number. False if the run is not its attempt's afterwards.
+    /// Commits a record with this number. Returns false if the attempt does not own the run afterwards.
     async fn record(&self, run: &Run, (number, seen): (u64, u64), progress: AttemptProgress) -> bool {
         let name = Some(RunName { workflow: run.workflow.clone(), id: run.id.clone() });
         let (number, kind) = (run.recorded + number, Some(run_record::Kind::Progress(progress)));
@@ -221,7 +221,7 @@ struct Active {
 /// The runs that are assigned to this invoker and need an attempt.
 struct Runs {
     host: Arc<Host>,
-    /// The last change that was looked at.
+    /// The last change that was processed.
     after: u64,
     sites: BTreeMap<u32, Queue>,
     active: BTreeMap<u64, Active>,
@@ -289,7 +289,7 @@ impl Runs {
         Ok(())
     }
 
-    /// The queue of a deployment, as that is now. One that was removed has no URL.
+    /// Returns a deployment's queue, updated from the current state. A removed deployment has no URL.
     fn queue(&mut self, rows: &impl Read, id: u32) -> Result<&mut Queue, Fault> {
         let (deployment, io) = (object::deployment(rows, id)?.unwrap_or_default(), &self.host.server.io);
         let site = |deployment| Arc::new(Site::new(io, deployment));

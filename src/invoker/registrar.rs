@@ -51,7 +51,7 @@ impl Registrar {
             let (is_running, asked) = (Arc::new(()), register(server.clone(), job.clone(), discovery.clone()));
             let held = is_running.clone();
             let work = async move {
-                // After a failure the leader finds the same to do.
+                // After a failure, the controller requests the same discovery again.
                 asked.await;
                 drop(held);
             };
