@@ -1,5 +1,5 @@
-//! Rare situations that a seed aims at: in most seeds a fault or two of [`stage`](crate::sim::cluster::stage), with a load that
-//! would show what goes wrong, often with nothing else that disturbs it.
+//! Aims: rare situations that a seed tries to bring about. Most seeds get one or two faults from
+//! [`stage`](crate::sim::cluster::stage) and a load that would expose the resulting bug, often with no other faults.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::sim::plan::fault::{Fault, Links, Place};
 use crate::sim::record::mark::Marks;
 use crate::state::format;
 
-/// Has a plan aim at something.
+/// Modifies a plan to bring about one situation.
 type Aim = fn(&mut RngStream, &mut Plan);
 
-/// What may be aimed at.
+/// All aims, by name.
 const AIMS: &[(&str, Aim)] = &[
     ("reads-that-take-long", |rng, plan| {
         look_closely(plan);
@@ -43,7 +43,7 @@ const AIMS: &[(&str, Aim)] = &[
     ("users-of-a-member-that-is-behind", |rng, plan| {
         (plan.users, plan.token, plan.one_endpoint) = (3, true, true);
         (plan.keys, plan.operations, plan.pause) = (2, 80, Duration::from_millis(300));
-        // Of whom the first asks this one alone. It does not stand still for so long that they give up.
+        // The first user contacts only this member. The stalls are too short for the users to time out.
         let node = FIRST_USER as usize % plan.nodes;
         for round in 0..9 {
             let (at, span) = (Duration::from_secs(2 + 5 * round), millis(rng, 2_500, 4_500));
@@ -54,14 +54,14 @@ const AIMS: &[(&str, Aim)] = &[
         under_lease(rng, plan, |rng, [leader, _], span| {
             let isolate = Fault::Cut { links: Links::Isolate { node: leader }, span };
             match rng.chance(500) {
-                // What it has asked is answered while it stands still, and when it goes on nobody reaches it.
+                // Replies to the leader's requests arrive while it is paused, and it is isolated when it resumes.
                 true => vec![(0, Fault::Pause { node: leader, span: millis(rng, 700, 1_400) }), (90, isolate)],
                 false => vec![(0, isolate)],
             }
         });
     }),
     ("reads-under-a-lease-when-others-are-helped-to-lead", |rng, plan| {
-        // It has asked another to lead, and hears no more.
+        // The leader starts a leadership transfer and then stops receiving messages.
         under_lease(rng, plan, |rng, [_, other], span| {
             vec![(0, Fault::Transfer { to: other }), (rng.range(1, 60), Fault::Cut { links: Links::LeaderDeaf, span })]
         });
@@ -78,7 +78,8 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("what-is-left-of-leases-after-a-leader-stood-still", |rng, plan| {
-        // What it has stamped before it stood still is applied after, by a leader that nobody has replaced; and the next not soon.
+        // Entries stamped before the pause are applied after it by the same leader, and the next entry does not follow
+        // soon.
         (plan.lease_holders, plan.clients, plan.election_timeout) = (8, 1, Duration::from_secs(5));
         let (delay, span) = (millis(rng, 30, 100), Duration::from_secs(45));
         plan.faults.push((Duration::ZERO, Fault::Far { delay, span }));
@@ -111,7 +112,7 @@ const AIMS: &[(&str, Aim)] = &[
         many_at_once(rng, plan);
         let delay = millis(rng, 2, 60);
         plan.faults.push((Duration::ZERO, Fault::Far { delay, span: Duration::from_secs(20) }));
-        // They are done, and nobody hears of it.
+        // Commands are applied, but their replies are lost.
         match rng.range(0, 4) {
             0 => {}
             1 => {
@@ -152,7 +153,7 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("a-leader-whose-state-is-behind", |rng, plan| {
-        // It gives tasks to workers that others know to leave, or that have failed since.
+        // The leader assigns tasks to workers that other members know to be leaving, or that have since failed.
         run_elsewhere(plan);
         (plan.workers, plan.submitters, plan.tasks) = (plan.workers.max(2), 3, 12);
         let leader = member(rng, plan);
@@ -171,7 +172,8 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("a-new-leader-whose-state-is-behind", |rng, plan| {
-        // It has all of the log, and gives tasks to workers that have tried them since; who tells these of it is not behind.
+        // The new leader has the whole log but a stale state, so it assigns tasks to workers that have already tried
+        // them. The member that updates those workers is current.
         run_elsewhere(plan);
         (plan.workers, plan.submitters, plan.tasks) = (plan.workers.max(4), 10, 12);
         plan.brief_permille = 700;
@@ -185,7 +187,7 @@ const AIMS: &[(&str, Aim)] = &[
         let mut at = Duration::from_secs(1);
         while at < Duration::from_secs(25) {
             if !often {
-                // It has things fail meanwhile.
+                // Meanwhile the up-to-date member leads, and attempts that it assigns fail.
                 plan.faults.push((at, Fault::Transfer { to: ahead }));
                 at += millis(rng, 2_000, 3_500);
             }
@@ -194,14 +196,14 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("renewals-about-the-end-of-a-lease", |rng, plan| {
-        // It hangs on milliseconds whether the lease ends first.
+        // Milliseconds decide whether the expiry or the renewal comes first.
         for round in 0..2 {
             let (node, delay) = (runner(rng, plan), millis(rng, 180, 240));
             plan.faults.push((Duration::from_secs(1 + 18 * round), Fault::LateRenewals { node, delay }));
         }
     }),
     ("an-only-worker-that-is-cut-off", |rng, plan| {
-        // For longer than its lease, so that it is taken for one anew: else nothing runs any more.
+        // The partition outlasts the lease. The worker must be readmitted, or no task would ever run again.
         run_elsewhere(plan);
         (plan.workers, plan.submitters, plan.tasks) = (1, 3, 12);
         let (node, span) = (plan.nodes, millis(rng, 14_000, 22_000));
@@ -210,14 +212,15 @@ const AIMS: &[(&str, Aim)] = &[
     ("a-worker-that-comes-back-about-the-end-of-its-lease", |rng, plan| {
         (plan.submitters, plan.tasks, plan.workers) = (3, 12, plan.workers.max(2));
         for round in 0..2 {
-            // A member has to find its place in the cluster first.
+            // A member needs extra time to reconnect to the cluster first.
             let (node, after) = (runner(rng, plan), millis(rng, 30, 400));
             let before = if node < plan.nodes { millis(rng, 2_500, 4_000) } else { millis(rng, 500, 1_600) };
             plan.faults.push((Duration::from_secs(1 + 18 * round), Fault::LateReturn { node, before, after }));
         }
     }),
     ("a-worker-that-hears-late-and-is-cut-off", |rng, plan| {
-        // It counts its lease by a clock that is as slow as it may be, and the others by fast ones; what it runs does not let itself be ended.
+        // The worker times its lease with the slowest allowed clock, the others with the fastest. Its tasks ignore the
+        // termination signal.
         (plan.workers, plan.idle) = (plan.workers.max(1), 0);
         (plan.submitters, plan.tasks, plan.stubborn_permille) = (3, 12, 900);
         let (node, bound, always) = (member(rng, plan), CLOCK_DRIFT_PPM_MAX as i64, Duration::from_secs(60));
@@ -225,7 +228,7 @@ const AIMS: &[(&str, Aim)] = &[
             let ppm = if place == node { -bound } else { bound };
             plan.faults.push((Duration::ZERO, Fault::Speed { node: place, ppm, span: always }));
         }
-        // Who leads gets on.
+        // Make another member the leader, so that the leader keeps making progress.
         plan.faults.push((Duration::from_millis(500), Fault::Transfer { to: (node + 1) % plan.nodes }));
         for round in 0..2 {
             let at = Duration::from_secs(4 + 28 * round) + millis(rng, 0, 2_500);
@@ -251,11 +254,11 @@ const AIMS: &[(&str, Aim)] = &[
         add(rng, plan, 6_000, Fault::RemoveAndIsolate { node });
     }),
     ("a-state-that-rots", |rng, plan| {
-        // Nobody is sent another state in the place of one that has rotted.
+        // Keep the log, so that no snapshot replaces the corrupted state.
         (plan.stock, plan.retention) = (60, Retention::default());
         for round in 0..3 {
             let (node, permille, down) = (member(rng, plan), *rng.pick(&[20, 60, 200]), millis(rng, 100, 3_000));
-            // Only what was not written lately rots, and it is written when the node stops.
+            // Only data not written recently is corrupted, so flush the state earlier with a graceful stop.
             let at = Duration::from_millis(200 + 14_000 * round);
             let stop = Fault::Stop { node, exits: rng.chance(500), down: Duration::from_millis(300) };
             plan.faults.push((at, stop));
@@ -263,14 +266,14 @@ const AIMS: &[(&str, Aim)] = &[
             let at = at + millis(rng, 3_000, 8_000);
             plan.faults.push((at, Fault::Rot { node, damage, files, permille, stopped: true, down }));
             if rng.chance(700) {
-                // What it did not look at when it started it needs then.
+                // Crash recovery then needs data that the previous start did not read.
                 let (cut, at) = (cut(rng), at + down + millis(rng, 500, 3_000));
                 plan.faults.push((at, Fault::Power { node, cut, down: millis(rng, 100, 1_000) }));
             }
         }
     }),
     ("a-log-that-rots", |rng, plan| {
-        (plan.stock, plan.retention) = (20, Retention::default()); // there is a log
+        (plan.stock, plan.retention) = (20, Retention::default()); // keep the log
         for round in 0..3 {
             let (node, down) = (member(rng, plan), millis(rng, 100, 3_000));
             let damage = *rng.pick(&[Damage::Flipped, Damage::Lost, Damage::Misdirected]);
@@ -280,7 +283,7 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("a-batch-of-the-log-that-is-torn", |rng, plan| {
-        // Each is more than a sector.
+        // Each batch is larger than a sector.
         (plan.clients, plan.pause, plan.value_bytes) = (plan.clients.max(4), Duration::from_millis(300), 600);
         let first = member(rng, plan);
         for turn in 0..6 {
@@ -298,14 +301,14 @@ const AIMS: &[(&str, Aim)] = &[
         let first = member(rng, plan);
         for (turn, at) in [1_500, 6_000, 10_500].into_iter().enumerate() {
             let marks = Marks::named("a block of the log took the place of one that was no longer in use");
-            // Each another one: a host whose crash did not come does not wait for the next either.
+            // A different host each time: one that is still waiting for its crash point would not wait for the next.
             let (node, down) = ((first + turn) % plan.nodes, millis(rng, 100, 2_000));
-            // What gathers while its disk is held up is written at once, and is more than a sector of a block.
+            // Entries queued during the stall go out in one write, which spans several sectors of a block.
             if rng.chance(700) {
                 let span = millis(rng, 2_000, 4_000);
                 plan.faults.push((Duration::from_millis(at - 500), Fault::Stall { node, files: Files::All, span }));
             }
-            // Whole writes are lost, or what a write is made of: the header of a block without what follows, or that without it.
+            // Lose whole writes, or tear them: a block's header without its contents, or the reverse.
             let (drop_permille, tear_permille) = *rng.pick(&[(500, 0), (0, 1_000), (0, 1_000)]);
             let cut = PowerCut { drop_permille, tear_permille };
             plan.faults.push((Duration::from_millis(at), Fault::Crash { node, marks, cut, down }));
@@ -314,7 +317,7 @@ const AIMS: &[(&str, Aim)] = &[
     ("states-that-are-written-anew-while-they-change", |rng, plan| {
         (plan.chunk_bytes, plan.stock) = (*rng.pick(&[1, 100, 1_000]), *rng.pick(&[10, 60]));
         (plan.clients, plan.pause) = (8, Duration::from_millis(30));
-        // They last as long as that goes on.
+        // Keep the clients busy for as long as the defragmentations last.
         plan.operations = plan.operations.max(240);
         for _ in 0..4 {
             let after = millis(rng, 0, 400);
@@ -334,7 +337,7 @@ const AIMS: &[(&str, Aim)] = &[
                 }
             }
             _ => {
-                // The power goes when the new one has the old one's name, and the disk perhaps does not know it yet.
+                // Cut the power after the new file is renamed over the old one, when the rename may not be durable yet.
                 let marks = Marks::named("a state that was written anew has taken the old one's place");
                 let cut = PowerCut { drop_permille: *rng.pick(&[500, 1_000]), tear_permille: 0 };
                 plan.faults.push((at, Fault::Crash { node, marks, cut, down: span }));
@@ -344,7 +347,7 @@ const AIMS: &[(&str, Aim)] = &[
     }),
     ("a-snapshot-that-comes-while-a-state-is-written-anew", |rng, plan| {
         (plan.clients, plan.operations, plan.retention.entries) = (8, plan.operations.max(80), 1);
-        // There is little to write, so that what changes is among it.
+        // Keep the state small, so that the rows being copied include those that change.
         (plan.stock, plan.chunk_bytes, plan.pause) =
             (*rng.pick(&[0, 0, 10]), 1, Duration::from_millis(*rng.pick(&[30, 300])));
         let node = member(rng, plan);
@@ -354,7 +357,7 @@ const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((begin, Fault::Defragment { node, cut: None, span: millis(rng, 1_500, 4_000) }));
     }),
     ("a-snapshot-whose-sender-leads-again", |rng, plan| {
-        // It is long on its way to a disk that is slow, while whoever leads falls, again and again.
+        // The receiver's slow disk prolongs the snapshot transfer, while the leader is deposed repeatedly.
         (plan.nodes, plan.election_timeout, plan.patient) = (3, ELECTION_TIMEOUT_MIN, 0);
         (plan.retention.entries, plan.stock, plan.chunk_bytes) = (1, 60, 100);
         let node = member(rng, plan);
@@ -368,7 +371,7 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("members-that-change-while-a-format-is-begun", |rng, plan| {
-        // The founder is the last that is older, and all are so far from each other that it takes long until it is begun.
+        // The founder is the last old member, and high latency prolongs raising the format.
         (plan.nodes, plan.voters_max) = (6, 3);
         (plan.old, plan.old_format) = (1, rng.range(format::FIRST.into(), format::NEWEST.into()) as u32);
         let (delay, span) = (millis(rng, 50, 150), Duration::from_secs(15));
@@ -401,25 +404,25 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("a-copy-of-anothers-disk", |rng, plan| {
-        // What tells whose disk is whose, nothing else may disturb.
+        // No other fault may interfere with the detection of a wrong disk.
         (plan.nodes, plan.weather) = (*rng.pick(&[3, 5]), Weather::CALM);
         let other = rng.range(1, plan.nodes as u64) as Place;
         let (mut at, mut age) = (millis(rng, 4_000, 12_000), millis(rng, 5_000, 12_000));
         let down = Duration::from_millis(500);
         let mut moves = Vec::new();
         match rng.range(0, 8) {
-            // Least is known of a member while the cluster forms, and nobody knows it when the founder is gone.
+            // Least is known about a member while the cluster forms, and without the founder no other member knows it.
             0..3 => {
                 let until = *rng.pick(&[600, 4_000]);
                 (plan.early, at, age) = (true, millis(rng, 0, until), Duration::ZERO);
                 moves.push((Duration::ZERO, Fault::Far { delay: millis(rng, 1, 150), span: Duration::from_secs(8) }));
             }
-            // It is not where it was when the copy was made; but others have heard where it is.
+            // The disk's owner moves after the copy is made, in time for the others to learn its new address.
             3..5 => {
                 let (from, until) = (at.as_millis() as u64 + 500, (at + age).as_millis() as u64 - 3_500);
                 moves.push((millis(rng, from, until), Fault::Move { node: other, down }));
             }
-            // Nobody is where its state has it, which only the log says.
+            // All other members have moved, and their new addresses are only in the log, not in the state.
             5..7 => {
                 plan.retention = Retention::default();
                 let mut next = Duration::from_secs(1);
@@ -429,7 +432,7 @@ const AIMS: &[(&str, Aim)] = &[
                 }
                 (at, age) = (next + millis(rng, 3_500, 5_000), Duration::ZERO);
             }
-            // It is not where it was taken in.
+            // The disk's owner has moved from the address at which it joined.
             _ if rng.chance(500) => {
                 age = *rng.pick(&[Duration::ZERO, age]);
                 let until = (at + age).as_millis() as u64 - 3_500;
@@ -441,7 +444,8 @@ const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((at, Fault::WrongDisk { node: 0, other, age }));
     }),
     ("a-member-that-moves-while-its-leader-stands-still", |rng, plan| {
-        // Two, who know from each other alone where they are, and one of them speaks in two lives while the other hears nothing.
+        // Two members can learn addresses only from each other. One sends from two incarnations while the other is
+        // paused.
         plan.nodes = 3;
         if plan.is_late(1) || plan.is_late(2) {
             return;
@@ -454,7 +458,7 @@ const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((at + millis(rng, 1_000, 2_000), Fault::Move { node: 2, down: millis(rng, 50, 400) }));
     }),
     ("members-that-all-move-at-once", |rng, plan| {
-        // None is where any other has it.
+        // Every member's addresses of all the others are stale.
         plan.faults.retain(|(_, fault)| !matches!(fault, Fault::Move { .. }));
         let at = millis(rng, 1_000, 6_000);
         for node in (0..plan.nodes).filter(|node| !plan.is_late(*node)).collect::<Vec<_>>() {
@@ -463,13 +467,14 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("tasks-that-nothing-disturbs", |_, plan| {
-        // What ends or is lost here does so without a reason.
+        // Without faults, no attempt has a reason to be stopped or lost.
         plan.faults.clear();
         plan.weather = Weather::CALM;
         (plan.submitters, plan.tasks, plan.workers) = (3, 12, plan.workers.max(1));
     }),
     ("a-move-of-an-earlier-life", |rng, plan| {
-        // Of two, who know from each other alone where they are, one leads, and hears last of what the other said first.
+        // Two members can learn addresses only from each other. The leader receives the other's older announcement
+        // last.
         plan.nodes = 3;
         if plan.is_late(1) || plan.is_late(2) {
             return;
@@ -481,7 +486,8 @@ const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((Duration::from_millis(3_500), Fault::LateMove { node: 2, down, after }));
     }),
     ("commands-that-find-no-room-in-their-entry", |rng, plan| {
-        // There is no room for two that are loud, and they wait together whenever another begins to lead.
+        // Two read-heavy commands exceed one entry's read budget, and commands queue up together at each leadership
+        // transfer.
         (plan.clients, plan.pause) = (8, Duration::from_millis(30));
         (plan.keys, plan.operations, plan.one_endpoint) = (2, plan.operations.max(40), rng.chance(500));
         (plan.loud_permille, plan.entry_reads) = (600, LOUD_READS + LOUD_READS / 4);
@@ -493,7 +499,7 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("a-leader-that-is-asked-to-go-between-two-configurations", |rng, plan| {
-        // Two are to vote, which takes two configurations at once; the disk of who is to lead is held up meanwhile.
+        // Promoting two learners needs joint consensus. The transfer target's disk is stalled meanwhile.
         (plan.nodes, plan.voters_max) = (5, 5);
         let (at, to) = (millis(rng, 300, 3_000), rng.range(1, 3) as Place);
         for node in [3, 4] {
@@ -505,7 +511,7 @@ const AIMS: &[(&str, Aim)] = &[
         }
     }),
     ("disks-that-fail-while-a-member-starts", |rng, plan| {
-        // Until then all that it reads is in its memory.
+        // A running member reads from memory, so restart it to make it read the disk.
         for round in 0..3 {
             let (node, op) = (member(rng, plan), *rng.pick(&[DiskOp::Read, DiskOp::Read, DiskOp::Write, DiskOp::Sync]));
             let at = Duration::from_secs(2 + 8 * round) + millis(rng, 0, 3_000);
@@ -522,7 +528,7 @@ const AIMS: &[(&str, Aim)] = &[
             let at = millis(rng, 300, 3_000);
             plan.faults.push((at, Fault::Join { node, birth: None, removed: None, expected }));
             if rng.chance(700) {
-                // It starts anew on what it has of its log.
+                // The member restarts with a partial log.
                 let down = millis(rng, 10, 500);
                 plan.faults.push((at + millis(rng, 200, 2_500), Fault::Kill { node, down }));
             }
@@ -655,11 +661,11 @@ const AIMS: &[(&str, Aim)] = &[
     }),
 ];
 
-/// In how many seeds something is aimed at, in thousandths, and in how many of those nothing else happens.
+/// The fraction of seeds that have an aim, and the fraction of those that have no other faults, in thousandths.
 const AIMED_PERMILLE: u64 = 650;
 const ALONE_PERMILLE: u64 = 500;
 
-/// What finds something in fewest of the seeds that aim at it, so that more of them do.
+/// The aims that expose bugs in the fewest of their seeds, and are therefore drawn more often.
 const HARD: &[&str] = &[
     "reads-under-a-lease-of-a-leader-that-is-left-alone",
     "a-new-leader-whose-state-is-behind",
@@ -675,16 +681,16 @@ const HARD: &[&str] = &[
     "states-that-are-written-anew-while-they-change",
     "a-snapshot-whose-sender-leads-again",
 ];
-/// How often one of those is drawn for each time that another is.
+/// The weight of a `HARD` aim relative to the others.
 const HARD_TIMES: usize = 3;
 
-/// The names of what may be aimed at.
+/// The names of all aims.
 pub fn names() -> impl Iterator<Item = &'static str> {
     AIMS.iter().map(|(name, _)| *name)
 }
 
-/// Has a plan aim at something, or not; where one is wanted, at that, with the same draws otherwise. Says whether that is all that
-/// may happen.
+/// Applies a random aim to the plan, or none. `wanted` selects the aim without changing the other random draws. Returns
+/// true if the aim runs alone, so that nothing may be added to the plan.
 pub(super) fn aim(rng: &mut RngStream, plan: &mut Plan, wanted: Option<&str>) -> bool {
     let (drawn, alone, calm) = (rng.chance(AIMED_PERMILLE), rng.chance(ALONE_PERMILLE), rng.chance(700));
     let times = |(name, _): &&(&str, Aim)| if HARD.contains(name) { HARD_TIMES } else { 1 };
@@ -704,7 +710,7 @@ pub(super) fn aim(rng: &mut RngStream, plan: &mut Plan, wanted: Option<&str>) ->
     };
     if !alone && plan.nodes >= 3 {
         let among = aimed(plan);
-        // What else happens knows members and workers by their places.
+        // The other faults refer to hosts by place, so the aim must leave those places intact.
         if among.nodes == plan.nodes && among.workers >= plan.workers {
             *plan = among;
             return false;
@@ -718,7 +724,7 @@ pub(super) fn aim(rng: &mut RngStream, plan: &mut Plan, wanted: Option<&str>) ->
     true
 }
 
-/// A plan for each thing that may be aimed at, with its name. One more draws nothing else for the others.
+/// One plan per aim, with the aim's name. Each has its own random stream, so adding an aim does not change the others.
 pub fn one_of_each(rng: &Rng, plan: &Plan) -> Vec<(&'static str, Plan)> {
     let aimed = |(name, aim): &(&'static str, Aim)| {
         let mut plan = plan.clone();
@@ -729,7 +735,7 @@ pub fn one_of_each(rng: &Rng, plan: &Plan) -> Vec<(&'static str, Plan)> {
     AIMS.iter().map(aimed).collect()
 }
 
-/// Commands of one client, or of many through one member.
+/// Sets up many concurrent commands, either in one session or through one member.
 fn many_at_once(rng: &mut RngStream, plan: &mut Plan) {
     (plan.one_session, plan.one_endpoint) = if rng.chance(500) { (true, false) } else { (false, true) };
     (plan.clients, plan.pause) = (16, Duration::from_millis(30));
@@ -753,29 +759,29 @@ fn member(rng: &mut RngStream, plan: &Plan) -> Place {
     rng.range(0, plan.nodes as u64) as Place
 }
 
-/// Half of the time a log may end at each of its entries, for each is sent by itself.
+/// In half of the plans, replicates entries one by one, so that a follower's log can end at any entry.
 fn one_entry_at_a_time(rng: &mut RngStream, plan: &mut Plan) {
     if rng.chance(500) {
         (plan.flow.append_bytes, plan.flow.appends) = (1, 1);
     }
 }
 
-/// Somebody who runs tasks, where others do, too.
+/// Picks a host that runs tasks, member or worker-only node, and ensures that the plan has a worker and tasks.
 fn runner(rng: &mut RngStream, plan: &mut Plan) -> Place {
     (plan.workers, plan.submitters) = (plan.workers.max(1), plan.submitters.max(1));
     let members = (1..=2).find(|place| plan.idle >> place & 1 == 0);
     if rng.chance(500) { members.unwrap_or(plan.nodes) } else { plan.nodes }
 }
 
-/// Clients that write and read a few keys all the time, some from one member alone.
+/// Sets up frequent reads and writes of a few keys, with a reader pinned to each member.
 fn look_closely(plan: &mut Plan) {
     (plan.readers, plan.readers_pause) = (1, Duration::from_millis(60));
     (plan.clients, plan.pause) = (plan.clients.max(3), Duration::from_millis(300));
     (plan.keys, plan.operations) = (plan.keys.min(2), plan.operations.max(40));
 }
 
-/// Reads under leases, with the clocks as uneven as they may be; again and again one of three members is brought to lead, and then
-/// something happens to it and perhaps another, at so many milliseconds.
+/// Sets up lease reads on three members with the maximum allowed clock drift. Each round transfers leadership to the
+/// same member and then injects the faults that `happens` returns for it and a follower, at offsets in milliseconds.
 fn under_lease(
     rng: &mut RngStream,
     plan: &mut Plan,
@@ -783,19 +789,19 @@ fn under_lease(
 ) {
     run_elsewhere(plan);
     (plan.lease_reads, plan.nodes, plan.voters_max) = (true, 3, 3);
-    // What is wrong is so for a moment: one key, read all the time, and written by many who pause for about as long as it takes to have
-    // another leader. Whoever has asked the one before is stuck with it.
+    // The window for a stale read is short. So one key is read constantly, and written by many clients that pause for
+    // about one election: a client that has called the old leader is stuck waiting for it.
     (plan.clients, plan.pause, plan.operations, plan.idle_permille) = (16, Duration::from_millis(1_200), 60, 0);
     (plan.keys, plan.readers, plan.readers_pause) = (1, 1, Duration::from_millis(30));
-    // Who knows one member alone would wait for it, time after time, when that is gone.
+    // A client tied to one member would block each time that member is unreachable.
     (plan.foreign, plan.inside) = (0, 0);
     let leader = rng.range(0, 3) as Place;
-    // What leases count on, whatever it is, and whatever the leader's own is.
+    // Leases rely on the minimum election timeout, regardless of the leader's own setting.
     (plan.election_timeout, plan.patient) = (ELECTION_TIMEOUT_MIN, if rng.chance(500) { 1 << leader } else { 0 });
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let (bound, always) = (CLOCK_DRIFT_PPM_MAX as i64, Duration::from_secs(60));
     if rng.chance(500) {
-        // So that something is always under way; else all goes fast.
+        // Add latency so that messages are always in flight; without it everything completes quickly.
         plan.faults.push((Duration::ZERO, Fault::Far { delay: millis(rng, 25, 40), span: always }));
     }
     for (node, ppm) in [(leader, -bound), (one, bound), (other, bound)] {
@@ -812,7 +818,7 @@ fn under_lease(
     }
 }
 
-/// Members run nothing.
+/// Runs tasks only on worker-only nodes.
 fn run_elsewhere(plan: &mut Plan) {
     (plan.workers, plan.idle) = (plan.workers.max(1), (1 << plan.nodes) - 1);
 }

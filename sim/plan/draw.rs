@@ -1,4 +1,4 @@
-//! How a seed chooses what goes wrong: most enable some kinds of faults, some one, a few none.
+//! Generates a seed's faults. Most seeds enable a subset of the fault kinds, some a single kind, and a few none.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::sim::plan::fault::{Fault, Links, Place, Places};
 use crate::sim::record::mark::Marks;
 use crate::state::format;
 
-/// How often each of the members moves at most.
+/// The maximum number of address changes per member.
 pub const MOVES_MAX: u16 = 3;
-/// How many of the faults are losses at most.
+/// The maximum number of faults that lose a member's data.
 const LOSSES_MAX: usize = 4;
-/// How long a host waits for a marked place to crash at.
+/// How long a crash fault waits for its host to hit a mark.
 pub const CRASH_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What of a disk is slow: all of it, or so little that one side runs ahead of the other.
+/// The files that a stall affects: all, or only the log or the state, so that one runs ahead of the other.
 const STALLED: [Files; 4] = [Files::All, Files::All, Files::State, Files::Log];
 
-/// What the network is like.
+/// Draws the network conditions.
 pub(super) fn weather(rng: &mut RngStream) -> Weather {
     if rng.chance(200) { Weather::CALM } else { rough(rng) }
 }
@@ -48,7 +48,7 @@ fn rough(rng: &mut RngStream) -> Weather {
     }
 }
 
-/// A kind of fault, as a draw.
+/// Generates a random fault of one kind.
 type Kind = fn(&mut Draw<'_>) -> Fault;
 
 /// Kinds of faults; each seed has its own subset.
@@ -97,7 +97,7 @@ const KINDS: &[Kind] = &[
     |d| {
         let permille = *d.rng.pick(&[5, 50, 500]);
         let damage = *d.rng.pick(&[Damage::Flipped, Damage::Flipped, Damage::Lost, Damage::Misdirected, Damage::Row]);
-        // The log is what damage is mostly found in, so sometimes it is spared.
+        // Corruption is mostly detected in the log, so sometimes the log is spared.
         let files = *d.rng.pick(&[Files::All, Files::State, Files::Log]);
         Fault::Rot { node: d.place(), damage, files, permille, stopped: d.rng.chance(500), down: d.span() }
     },
@@ -136,7 +136,7 @@ const KINDS: &[Kind] = &[
     |d| {
         let birth = if d.rng.chance(500) { Some((d.rng.range(0, 16), d.cut())) } else { None };
         let removed = if d.rng.chance(400) { Some(Duration::from_millis(d.rng.range(0, 1_500))) } else { None };
-        // The founder was there before all others.
+        // The founder cannot join late.
         let node = d.rng.range(1, d.nodes.max(2)) as usize % d.nodes as usize;
         let expected = d.rng.chance(700).then(|| d.rng.chance(600));
         Fault::Join { node, birth, removed, expected }
@@ -145,9 +145,9 @@ const KINDS: &[Kind] = &[
     |d| Fault::Tidy { node: d.place() },
 ];
 
-/// What goes wrong with workers that keep no state: the draw gives their places, and [`Draw::other`] a member's.
+/// Kinds of faults for worker-only nodes. `Draw::place` picks a worker, and [`Draw::other`] a member.
 const WORKER_KINDS: &[Kind] = &[
-    // It comes back about when its lease is over for the cluster.
+    // The worker returns at about the time its lease expires.
     |d| Fault::Kill { node: d.place(), down: Duration::from_millis(d.rng.range(8_000, 12_000)) },
     |d| Fault::Kill { node: d.place(), down: d.span() },
     |d| Fault::Power { node: d.place(), cut: d.cut(), down: d.span() },
@@ -164,7 +164,7 @@ const WORKER_KINDS: &[Kind] = &[
         let period = Duration::from_millis(d.rng.range(50, 3_000));
         Fault::Cut { links: Links::Flap { one: d.place(), other: d.other(), period }, span: d.span() }
     },
-    // The one that it hears of the state falls behind.
+    // The member that sends the worker its updates falls behind.
     |d| Fault::Cut { links: Links::Isolate { node: d.other() }, span: d.span() },
     |d| Fault::Pause { node: d.other(), span: d.span() },
     |d| Fault::Stall { node: d.place(), files: *d.rng.pick(&STALLED), span: d.span() },
@@ -192,7 +192,7 @@ const WORKER_KINDS: &[Kind] = &[
 
 struct Draw<'a> {
     rng: &'a mut RngStream,
-    /// The first place, and how many there are.
+    /// Places are drawn from `first..first + nodes`.
     first: u64,
     nodes: u64,
 }
@@ -202,24 +202,24 @@ impl Draw<'_> {
         (self.first + self.rng.range(0, self.nodes)) as usize
     }
 
-    /// One of the places before the first.
+    /// A random place below `first`.
     fn other(&mut self) -> Place {
         self.rng.range(0, self.first) as usize
     }
 
-    /// One place and another, unless there is but one.
+    /// Two random places, distinct unless there is only one.
     fn link(&mut self) -> (Place, Place) {
         let one = self.rng.range(0, self.nodes);
         let other = (one + self.rng.range(1, self.nodes.max(2))) % self.nodes;
         ((self.first + one) as usize, (self.first + other) as usize)
     }
 
-    /// At least one.
+    /// A random non-empty set of places.
     fn places(&mut self) -> Places {
         self.rng.range(1, 1 << self.nodes) as Places
     }
 
-    /// Long ones outlast a worker's lease.
+    /// A random fault duration. Long ones outlast a worker's lease.
     fn span(&mut self) -> Duration {
         let (from, to) = if self.rng.chance(350) { (6_000, 25_000) } else { (1, 6_000) };
         Duration::from_millis(self.rng.range(from, to))
@@ -233,7 +233,7 @@ impl Draw<'_> {
     }
 }
 
-/// What goes wrong with members, in order of time.
+/// Draws the members' faults, sorted by time.
 pub(crate) fn faults(rng: &mut RngStream, nodes: usize) -> Vec<(Duration, Fault)> {
     let enabled: Vec<Kind> = match rng.range(0, 100) {
         0..8 => Vec::new(),
@@ -246,7 +246,7 @@ pub(crate) fn faults(rng: &mut RngStream, nodes: usize) -> Vec<(Duration, Fault)
         8..25 => (rng.range(2, 10), 2_000),
         _ => (rng.range(0, 14), 25_000),
     };
-    // Some things go wrong together.
+    // Some faults coincide.
     let together = *rng.pick(&[0, 0, 300, 600]);
     let mut last = 0;
     let count = if enabled.is_empty() { 0 } else { count };
@@ -261,20 +261,20 @@ pub(crate) fn faults(rng: &mut RngStream, nodes: usize) -> Vec<(Duration, Fault)
         })
         .collect();
     faults.sort_by_key(|(at, _)| *at);
-    // What others hear of a member tells whose disk is whose: nothing may disturb that.
+    // A wrong disk is detected through what peers hear from its owner, so no other fault may interfere.
     if faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. })) {
         faults
             .retain(|(_, fault)| nodes >= 3 && matches!(fault, Fault::WrongDisk { node, other, .. } if node != other));
     }
     bound(&mut faults, nodes, |fault, late| match fault {
-        // The founder cannot be late, nor may all others be.
+        // The founder cannot join late, and at most half of the members may.
         Fault::Join { node, .. } => *node > 0 && (late | 1 << node).count_ones() as usize <= nodes / 2,
         fault => !fault.is_loss() || nodes >= 3,
     });
     faults
 }
 
-/// Workers that keep no state, the members that run nothing because there are some, and what goes wrong with the workers.
+/// Draws the number of worker-only nodes, the members that leave all tasks to them, and the workers' faults.
 pub(super) fn workers(rng: &mut RngStream, nodes: usize) -> (usize, Places, Vec<(Duration, Fault)>) {
     let workers = *rng.pick(&[0, 0, 1, 1, 2, 3]);
     let all: Places = (1 << nodes) - 1;
@@ -298,8 +298,8 @@ pub(super) fn workers(rng: &mut RngStream, nodes: usize) -> (usize, Places, Vec<
     (workers, idle, faults)
 }
 
-/// Leaves out what would be too much: a place is late at most once, moves at most so often, and not too many are lost. `admits`
-/// says what else may be, after so many places are late.
+/// Drops excess faults: a host joins at most once and moves at most `MOVES_MAX` times, and there are at most
+/// `LOSSES_MAX` losses. `admits` is a further filter, which is given the late joiners so far.
 fn bound(faults: &mut Vec<(Duration, Fault)>, places: usize, admits: impl Fn(&Fault, Places) -> bool) {
     let (mut losses, mut late, mut moves) = (0, 0 as Places, vec![0; places]);
     faults.retain(|(_, fault)| {
@@ -323,10 +323,10 @@ fn bound(faults: &mut Vec<(Duration, Fault)>, places: usize, admits: impl Fn(&Fa
     });
 }
 
-/// What keys may take, and what is kept of their past.
+/// Draws the key quota or the history retention.
 pub(super) fn keeping(rng: &mut RngStream, plan: &mut Plan) {
-    // What lives fits: a row of the stock has some two thousand bytes, one of the others some fifty, what a holder has some hundred.
-    // What is staged leaves keys of its own.
+    // Live data must fit the quota: about 2,000 bytes per stock row, about 50 per other key, and a few hundred per
+    // lease holder. Staged faults leave keys of their own.
     let is_staged = |(_, fault): &&(Duration, Fault)| {
         matches!(fault, Fault::Diverge { .. } | Fault::Unanswered { .. } | Fault::LateUse { .. })
     };
@@ -337,10 +337,10 @@ pub(super) fn keeping(rng: &mut RngStream, plan: &mut Plan) {
         |plan: &Plan| plan.stock * 2_100 + 600 + SHARED_KEY_BYTES + 300 * plan.lease_holders as u64 + 2_500 * staged;
     let most = *rng.pick(&[300, 1_000, 4_000]);
     match rng.range(0, 100) {
-        // What is loud takes room.
+        // No quota with loud commands, whose values are large.
         0..15 if plan.loud_permille == 0 => {
             if rng.chance(400) {
-                // Some find at once that there is no room, and all together would take far more than there is.
+                // Several clients hit the quota at once, and together would write far more than it allows.
                 (plan.clients, plan.pause) = (8, Duration::from_millis(30));
                 (plan.operations, plan.lease_holders) = (plan.operations.max(80), 0);
             }
@@ -352,26 +352,27 @@ pub(super) fn keeping(rng: &mut RngStream, plan: &mut Plan) {
     }
 }
 
-/// Now and then clients ask for more than a session keeps of an answer.
+/// In some plans, makes clients request replies too large for a session to cache.
 pub fn loud(rng: &mut RngStream, plan: &mut Plan) {
     if plan.keys_quota.is_none() && plan.loud_permille == 0 && rng.chance(80) {
         plan.loud_permille = *rng.pick(&[30, 100]);
     }
 }
 
-/// Older members, which are upgraded one after another or at once, and some of which go back before all are.
+/// Draws members that start on an older version and are upgraded, one by one or at once. Some are rolled back before
+/// the upgrade is complete.
 pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
-    // What tells whose disk is whose, nothing may disturb; and where the last but one is to be removed by the last, no other may lead: it
-    // would be alone in knowing that it is removed.
+    // Upgrades must not interfere with the detection of a wrong disk. In `RemoveToLast` they must not change the
+    // leader: a leader that is being removed would be the only member to know of its removal.
     let is_delicate =
         |(_, fault): &(Duration, Fault)| matches!(fault, Fault::WrongDisk { .. } | Fault::RemoveToLast { .. });
-    // What aims at older members has them already.
+    // An aim that needs old members has already set them.
     if plan.early || plan.old > 0 || plan.faults.iter().any(is_delicate) || !rng.chance(300) {
         return;
     }
     let all: Places = (1 << plan.nodes) - 1;
     let some = rng.range(1, 1 << plan.nodes) as Places;
-    // While the founder is older, the cluster is in the first format, and all can join.
+    // An old founder keeps the cluster in an old format, so every member can join.
     plan.old = 1 | *rng.pick(&[all, all, some]);
     plan.old_format = rng.range(format::FIRST.into(), format::NEWEST.into()) as u32;
     if plan.is_undisturbed() {
@@ -383,7 +384,8 @@ pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
     let old: Vec<Place> = (0..plan.nodes).filter(|node| plan.old >> node & 1 == 1).collect();
     for node in old {
         let goes_back = rng.chance(300);
-        // Nobody hears that it went back, until it is too late to ask; those before it have heard of it, those after it come next.
+        // The rollback happens in isolation, so the others learn of it too late to ask. Earlier members have seen this
+        // one upgraded, and later ones are upgraded next.
         let alone = goes_back && rng.chance(500);
         let again: &[(u64, bool)] = match (goes_back, alone) {
             (false, _) => &[(0, false)],
@@ -399,11 +401,11 @@ pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
             let (exits, down) = (rng.chance(500), millis(rng.range(1, 2_000)));
             plan.faults.push((at + millis(*after), Fault::Upgrade { node, back: *back, exits, down }));
         }
-        // Else all would be upgraded before it has gone back.
+        // Otherwise all members would be upgraded before the rollback.
         at += if goes_back { pause.max(millis(6_000)) } else { pause };
     }
     if plan.nodes >= 3 && rng.chance(400) {
-        // Just when all are upgraded, and where it takes long until that is known.
+        // Remove members just as the last upgrade completes, while high latency delays the news of it.
         let far = Fault::Far { delay: millis(rng.range(50, 400)), span: millis(8_000) };
         plan.faults.push((last, far));
         for _ in 0..rng.range(1, 3) {
@@ -412,7 +414,7 @@ pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
         }
     }
     if plan.nodes >= 3 && plan.aim.is_none() && rng.chance(300) {
-        // One comes when all others have gone on, and is too old.
+        // An old member tries to join after all others are upgraded.
         let late = rng.range(1, plan.nodes as u64) as Place;
         plan.old |= 1 << late;
         plan.faults.retain(|(_, fault)| match fault {
@@ -425,7 +427,7 @@ pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
     plan.faults.sort_by_key(|(at, _)| *at);
 }
 
-/// Users, where all others can show that they are not.
+/// Draws users for some plans. All other clients then authenticate with the cluster's token.
 pub(super) fn users(rng: &mut RngStream, plan: &mut Plan) {
     if !plan.early && rng.chance(250) {
         plan.users = *rng.pick(&[1, 2, 3]);
@@ -453,7 +455,7 @@ pub(super) fn team(rng: &mut RngStream, plan: &mut Plan) {
     plan.faults.sort_by_key(|(at, _)| *at);
 }
 
-/// One fault of each kind, for a cluster of so many.
+/// One fault of each kind, for a cluster of `nodes` members.
 pub fn one_of_each_kind(rng: &mut RngStream, nodes: usize) -> Vec<Fault> {
     KINDS.iter().map(|kind| kind(&mut Draw { rng, first: 0, nodes: nodes as u64 })).collect()
 }

@@ -1,4 +1,4 @@
-//! What goes wrong, or what an operator does: each kind a value with its times, so that a plan is data.
+//! Faults and operator actions. Each is a plain value that includes its timing, so that a plan is data.
 
 use std::time::Duration;
 
@@ -10,371 +10,377 @@ use crate::sim::host::network::Weather;
 use crate::sim::plan::draw::CRASH_PATIENCE;
 use crate::sim::record::mark::Marks;
 
-/// A host of the cluster, by its place in it: 0 is the founder's, and after those that keep the state come the workers
-/// that keep none.
+/// The index of a host in the cluster. The founder is 0, the other members follow, and worker-only nodes come last.
 pub type Place = usize;
 
-/// Some of the hosts: bit `n` is place `n`.
+/// A set of hosts: bit `n` is place `n`.
 pub type Places = u16;
 
-/// What a fault touches.
+/// The part of the system that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Class {
-    /// Links, and the weather on them.
+    /// Partitions and network conditions.
     Network,
-    /// What is stored.
+    /// Storage faults.
     Disk,
-    /// What runs.
+    /// Crashes, restarts and pauses.
     Process,
-    /// What time it is.
+    /// Clock drift and jumps.
     Clock,
-    /// Who belongs to the cluster, and who leads it.
+    /// Membership and leadership changes.
     Membership,
 }
 
 impl Class {
-    /// All of them.
+    /// All classes.
     pub const ALL: [Self; 5] = [Self::Network, Self::Disk, Self::Process, Self::Clock, Self::Membership];
 }
 
-/// One thing that goes wrong, or that an operator does.
+/// A fault or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {
     /// The process is killed and started again.
     Kill {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// The node is stopped in order, and another version of it started.
+    /// The node shuts down gracefully and restarts as another version.
     Upgrade {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// It is the older one; only while the cluster is in the first format.
+        /// Downgrade instead. Happens only while another member is still old, so that the format cannot have been
+        /// raised.
         back: bool,
         /// Whether its process exits, so that all that it held open is closed.
         exits: bool,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// The power goes and comes back.
+    /// The host loses power and restarts.
     Power {
-        /// Which.
+        /// The affected host.
         node: Place,
         /// What becomes of unsynced writes.
         cut: PowerCut,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// The power goes, and again while the node recovers.
+    /// The host loses power, and loses it again while the node recovers.
     Recovery {
-        /// Which.
+        /// The affected host.
         node: Place,
         /// What becomes of unsynced writes, both times.
         cut: PowerCut,
-        /// Disk operations that the recovery gets through before.
+        /// The number of disk operations that recovery completes before the second power loss.
         operations: u64,
-        /// How long it stays off, both times.
+        /// How long the host stays down, each time.
         down: Duration,
     },
-    /// It is stopped in order and started again.
+    /// The node shuts down gracefully and restarts.
     Stop {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// Its process ends by itself then, and closes what it holds; or it is killed just after it has stopped.
+        /// Whether the process then exits and closes what it holds open. Otherwise it is killed right after the
+        /// shutdown.
         exits: bool,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// It is killed again and again as soon as it is up.
+    /// A crash loop: the node is killed repeatedly, soon after each start.
     Storm {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// How often.
+        /// The number of kills.
         times: u64,
-        /// How long it stays up and off, at most.
+        /// How long the host stays down, and then up, in each round.
         down: Duration,
     },
-    /// It stops answering while its clock runs.
+    /// The process is frozen while its clock keeps running.
     Pause {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// It gets the processor only now and then, and may stand still in the middle of starting a task.
+    /// The host is starved of CPU, and may freeze in the middle of starting a task.
     Slow {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Power for all at once.
+    /// All hosts lose power at once.
     Blackout {
         /// What becomes of unsynced writes.
         cut: PowerCut,
-        /// How long they stay off.
+        /// How long the hosts stay down.
         down: Duration,
-        /// One that stays off until everything is healed.
+        /// A host that stays down until the cluster is healed.
         gone: Option<Place>,
-        /// So long after two configurations were in force at once, if they ever are.
+        /// If set, waits for a joint configuration to end, if one occurs, and cuts the power this much later.
         after_joint: Option<Duration>,
     },
-    /// All that a member is told comes late for a while, and then it is cut off.
+    /// A node's calls are delayed for a while, and then the node is isolated.
     Strand {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// For how long, both together.
+        /// The duration of both phases together.
         span: Duration,
     },
     /// Links are cut.
     Cut {
-        /// Which.
+        /// The links to cut.
         links: Links,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Its disk is all but full.
+    /// The host's disk is almost full.
     Full {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// Bytes that are left.
+        /// The remaining free space, in bytes.
         left: u64,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Its disk is slow.
+    /// The host's disk is slow.
     Stall {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// Where on the disk.
+        /// The affected files.
         files: Files,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// An operation of its disk fails; a node that stops over it is started again.
+    /// A disk operation fails. If the node stops because of it, it is restarted.
     DiskError {
-        /// Which.
+        /// The affected host.
         node: Place,
         /// The kind of operation.
         op: DiskOp,
-        /// How long after.
+        /// The delay before the restart.
         down: Duration,
     },
-    /// What is stored is damaged while it is off. If its node does not start over that, an operator puts another host in its
-    /// place.
+    /// Stored data is corrupted while the host is down. If the node then refuses to start, an operator replaces the
+    /// host.
     Rot {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// How.
+        /// The kind of corruption.
         damage: Damage,
-        /// In which files.
+        /// The affected files.
         files: Files,
-        /// Pages, in thousandths.
+        /// The fraction of pages to corrupt, in thousandths.
         permille: u64,
-        /// It was stopped in order before.
+        /// Whether the node shuts down gracefully first.
         stopped: bool,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// Its disk is lost, and an operator puts another host in its place.
+    /// The host's disk is lost, and an operator replaces the host.
     Replace {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// How long that takes.
+        /// How long the replacement takes.
         down: Duration,
     },
-    /// Its power goes at the next of some marked places in the code that its node comes by, within [`CRASH_PATIENCE`].
+    /// The host loses power when its node next hits one of `marks`, if that happens within [`CRASH_PATIENCE`].
     Crash {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// Where.
+        /// The crash points.
         marks: Marks,
         /// What becomes of unsynced writes.
         cut: PowerCut,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// It starts from a copy of another's disk, which it must notice, until it gets its own back.
+    /// The node starts from a copy of another member's disk, which it must detect. Then it gets its own disk back.
     WrongDisk {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// Whose.
+        /// The host whose disk is copied.
         other: Place,
-        /// How old the copy is then.
+        /// The age of the copy when it is used.
         #[serde(default)]
         age: Duration,
     },
-    /// Its clock runs fast or slow, or stands still.
+    /// The host's clock runs fast, runs slow, or stops.
     Speed {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// By how many millionths it is fast.
+        /// The drift in ppm; positive is fast.
         ppm: i64,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Somebody sets its time of day.
+    /// The host's wall clock jumps.
     WallStep {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// By how much, in milliseconds.
+        /// The size of the jump, in milliseconds.
         millis: i64,
     },
-    /// An operator asks it to lead.
+    /// An operator requests a leadership transfer.
     Transfer {
-        /// Which.
+        /// The intended leader.
         to: Place,
     },
-    /// An operator has it take no new tasks for a while.
+    /// An operator drains the worker for a while, so that it gets no new tasks.
     Drain {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Two operators ask two members to lead, at once.
+    /// Two operators request leadership transfers concurrently.
     TransferRace {
-        /// Which.
+        /// The target of one transfer.
         to: Place,
-        /// And which.
+        /// The target of the other.
         other: Place,
     },
-    /// An operator removes it for ever.
+    /// An operator removes the member permanently.
     Remove {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// It is started again later.
+        /// Whether the removed node is restarted later.
         returns: bool,
-        /// So long after the operator is told that it is removed the power goes for all who are left.
+        /// If set, all remaining hosts lose power this long after the removal is acknowledged.
         cut: Option<(Duration, PowerCut)>,
     },
-    /// An operator removes whoever leads.
+    /// An operator removes the current leader.
     RemoveLeader,
-    /// It is killed and started again at another address.
+    /// The node is killed and restarted at another address.
     Move {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// It has not been there from the beginning: it joins now.
+    /// The host joins now instead of when the cluster forms.
     Join {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// After so many disk operations its power goes, and this becomes of unsynced writes.
+        /// If set, the host loses power after this many disk operations of its first start, with this effect on
+        /// unsynced writes.
         birth: Option<(u64, PowerCut)>,
-        /// Two operators remove it so long after it is a member: perhaps just when it is to get a vote.
+        /// If set, two operators remove the member this long after it has joined, which may race with its promotion.
         removed: Option<Duration>,
-        /// An operator has an id ready for it, perhaps one that stands by until it is promoted.
+        /// If set, an operator reserves an id first; `true` makes the member a standby until it is promoted.
         #[serde(default)]
         expected: Option<bool>,
     },
-    /// An operator has it write its state anew, into a file without anything free.
+    /// An operator defragments the member: its state is rewritten into a file without free space.
     Defragment {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// So long after its power goes, this becomes of unsynced writes, and it stays off as long again.
+        /// If set, the host loses power after at most this delay, with this effect on unsynced writes, and stays down
+        /// for the same duration.
         cut: Option<(Duration, PowerCut)>,
-        /// For so long it is asked for anew when it is done.
+        /// Without `cut`, defragmentation is repeated for this long.
         #[serde(default)]
         span: Duration,
     },
     /// An operator revokes a worker's credential, and later restarts it with a new join token.
     Revoke {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// How much later.
+        /// The delay before the restart.
         span: Duration,
     },
-    /// Somebody removes what the attempts of a host run in, or ran in, and tells nobody.
+    /// The directories of a host's running and finished attempts are deleted without the node's knowledge.
     Tidy {
-        /// Which.
+        /// The affected host.
         node: Place,
     },
-    /// An operator asks it to lead as soon as two configurations are in force at once, and its disk is held up.
+    /// An operator transfers leadership during joint consensus, to a member whose disk is stalled.
     TransferInJoint {
-        /// Which.
+        /// The intended leader.
         to: Place,
     },
-    /// Everything between hosts takes longer.
+    /// Latency increases between all hosts.
     Far {
-        /// By how much, one way.
+        /// The extra one-way latency.
         delay: Duration,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// One link has a weather of its own; the other direction keeps that of all.
+    /// One direction of a link gets its own network conditions; the other keeps the common ones.
     Link {
-        /// From.
+        /// The sender.
         from: Place,
-        /// To.
+        /// The receiver.
         to: Place,
-        /// What it is like.
+        /// The link's conditions.
         weather: Weather,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// They have too few processors: whenever one of their tasks has something to do it waits for its turn.
+    /// CPU contention: each async task on these hosts waits before it runs whenever it is woken.
     Crowded {
-        /// Which.
+        /// The affected hosts.
         these: Places,
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Whoever leads stops answering while its clock runs.
+    /// The current leader is frozen while its clock keeps running.
     PauseLeader {
-        /// For how long.
+        /// How long the fault lasts.
         span: Duration,
     },
-    /// Connections break when a command was carried out, before it is answered; with the first of them all members are killed.
+    /// Connections break after a command is applied but before its reply. After the first such break, all members are
+    /// killed.
     Unanswered {
-        /// What clients sent, not what members passed on.
+        /// Whether this hits requests from clients rather than those that members forward.
         direct: bool,
-        /// Clients speak the protocol of etcd's, and only who leads is killed: the others say what they know.
+        /// The client uses etcd's protocol, and only the leader is killed, so the other members report what they know
+        /// of the outcome.
         #[serde(default)]
         foreign: bool,
-        /// So long after.
+        /// The delay between the first break and the kill.
         after: Duration,
-        /// How long they stay off.
+        /// How long the hosts stay down, on top of the client's timeout.
         down: Duration,
     },
-    /// Whoever leads is cut off with many entries that nobody else has, another leads with few, and when these have replaced
-    /// those the power of the first goes.
+    /// Divergent logs: an isolated leader appends many entries while a new leader appends a few. The old leader loses
+    /// power right after the shorter tail has replaced its own.
     Diverge {
         /// What becomes of unsynced writes.
         cut: PowerCut,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// An operator removes a member while so many are off that the rest could not go on.
+    /// An operator tries to remove a voter while so many others are down that the removal would leave no quorum.
     RemoveInMinority {
-        /// How long they stay off at least, besides what it takes to notice.
+        /// The minimum downtime of those voters, on top of the time it takes to detect their failure.
         down: Duration,
     },
-    /// Operators remove all voters but one, and as soon as the last but one knows it the power of the last goes.
+    /// Operators remove all voters but one. The survivor loses power as soon as the last removed voter learns of its
+    /// removal.
     RemoveToLast {
-        /// The last one's disk is held up.
+        /// The survivor's disk is stalled.
         stalled: bool,
-        /// The last but one is started again meanwhile.
+        /// The last removed voter restarts while the survivor is down.
         again: bool,
-        /// It comes to lead before that is committed, so that it alone knows.
+        /// The last removed voter becomes leader before its removal commits, so that only it knows of the commit.
         #[serde(default)]
         leads: bool,
         /// What becomes of unsynced writes.
         cut: PowerCut,
-        /// How long it stays off.
+        /// How long the host stays down.
         down: Duration,
     },
-    /// It is killed, and again when it is up for a while; what was said to it in between comes again and again in its next
-    /// life, and nothing else does.
+    /// The node is killed twice. The messages that it received in between are replayed repeatedly to its next
+    /// incarnation, which receives nothing else meanwhile.
     Echo {
-        /// Which.
+        /// The affected host.
         node: Place,
-        /// For how long it is up.
+        /// How long messages are recorded, and then replayed.
         span: Duration,
-        /// How long it stays off, both times.
+        /// How long the host stays down, each time.
         down: Duration,
     },
     /// A member falls behind, and then it is the only one that a worker can reach.
@@ -388,54 +394,56 @@ pub enum Fault {
         /// For how long it is the only one.
         span: Duration,
     },
-    /// A worker's renewals are all held up, and come when its lease is just over for the cluster, to which everything takes long.
+    /// A worker's renewals are held back until its lease has just run out in cluster time, while latency is high.
     LateRenewals {
         /// The worker.
         node: Place,
-        /// By how much longer it takes, one way.
+        /// The extra one-way latency.
         delay: Duration,
     },
-    /// Sessions are used just when they have been idle for as long as they live, by a cluster to which everything takes long.
+    /// Idle sessions are used again just as they reach their TTL, while latency is high.
     LateUse {
-        /// By how much longer it takes, one way.
+        /// The extra one-way latency.
         delay: Duration,
     },
-    /// A worker is killed and comes back just before its lease is over for the cluster; that it is back comes late there, and what
-    /// the cluster wants of it since comes late to it.
+    /// A worker is killed and restarts just before its lease expires in cluster time. Its registration arrives only
+    /// after the expiry, and the cluster's updates to it are delayed too.
     LateReturn {
         /// The worker.
         node: Place,
-        /// So long before.
+        /// How long before the expiry the worker restarts.
         before: Duration,
-        /// So long after, its word comes through.
+        /// How long after the expiry its commands are delivered.
         after: Duration,
     },
-    /// A member moves and says so, loses its power before that is heard, and moves again; then the first is heard.
+    /// A member announces a new address, loses power before the announcement is delivered, and moves again. Then the
+    /// stale announcement arrives.
     LateMove {
         /// The member.
         node: Place,
         /// For how long it is down, each time.
         down: Duration,
-        /// So long after its second life has begun.
+        /// How long after the second restart the stale announcement is delivered.
         after: Duration,
     },
-    /// A worker is stopped in order, and killed before anyone hears that it leaves; that is heard when it is back.
+    /// A worker begins a graceful shutdown and is killed before its notice of leaving is delivered. The notice arrives
+    /// after its restart.
     LateWords {
         /// The worker.
         node: Place,
         /// For how long it is down.
         down: Duration,
-        /// For how long it leaves before it is killed, and for how long it is back before that is heard.
+        /// The time from the shutdown to the kill, and from the restart to the delivery.
         span: Duration,
     },
-    /// Whichever client has a lock next reaches nobody for a while.
+    /// The next client to hold a lock is partitioned from all members.
     CutLockHolder {
-        /// For how long, and how long one is waited for.
+        /// The duration of the partition, and the longest wait for a lock holder.
         span: Duration,
     },
-    /// An operator removes it for ever, and it is started again where nobody can be reached.
+    /// An operator removes the member permanently, and it is restarted in isolation.
     RemoveAndIsolate {
-        /// Which.
+        /// The affected host.
         node: Place,
     },
 }
@@ -443,48 +451,48 @@ pub enum Fault {
 /// Links between members to cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Links {
-    /// Messages from one to another are lost; the way back works.
+    /// Messages are lost in one direction only.
     OneWay {
-        /// From.
+        /// The sender.
         from: Place,
-        /// To.
+        /// The receiver.
         to: Place,
     },
-    /// It reaches no other member, nor they it. Clients do.
+    /// A member is partitioned from all others. Clients still reach it.
     Isolate {
-        /// Which.
+        /// The affected host.
         node: Place,
     },
-    /// Whoever leads at that time reaches nobody.
+    /// The current leader is isolated.
     Leader,
-    /// Whoever leads at that time hears nobody, and is heard.
+    /// The current leader can send but not receive.
     LeaderDeaf,
-    /// Whoever campaigns first from then on reaches nobody.
+    /// The next member to start an election is isolated.
     Candidate,
-    /// These from all others.
+    /// The cluster is split in two.
     Halves {
-        /// These.
+        /// One side of the partition.
         these: Places,
     },
-    /// These from all others but one, which reaches all.
+    /// The cluster is split in two, but one host reaches both sides.
     Bridge {
-        /// These.
+        /// One side of the partition.
         these: Places,
-        /// The one.
+        /// The host that reaches both sides.
         middle: Place,
     },
-    /// Both ways between two, again and again.
+    /// A link is repeatedly cut and restored, in both directions.
     Flap {
-        /// Between.
+        /// One end of the link.
         one: Place,
-        /// And.
+        /// The other end.
         other: Place,
-        /// How long they are cut, and then mended.
+        /// How long the link stays cut, and then restored.
         period: Duration,
     },
-    /// These are isolated one by one, and come back one by one in the reverse order.
+    /// Hosts are isolated one by one, and reconnected in reverse order.
     Swizzle {
-        /// These.
+        /// The affected hosts.
         these: Places,
     },
 }
@@ -504,7 +512,7 @@ impl Links {
 }
 
 impl Fault {
-    /// What it touches.
+    /// The fault's class.
     pub fn class(&self) -> Class {
         match self {
             Self::Kill { .. }
@@ -609,8 +617,8 @@ impl Fault {
         }
     }
 
-    /// Whether a member loses for good what it had made durable, or leaves with it. What it takes for that to do no harm is
-    /// looked at when it happens: see `oracle/budget.rs`.
+    /// Whether the cluster permanently loses a member's durable data, by damage or by removal. Whether it can tolerate
+    /// the loss is checked at injection time: see `oracle/budget.rs`.
     pub fn is_loss(&self) -> bool {
         matches!(
             self,
@@ -624,12 +632,12 @@ impl Fault {
         )
     }
 
-    /// How long it lasts; nothing for what is done once.
+    /// The fault's duration; zero for one-off actions.
     pub fn span(mut self) -> Duration {
         self.span_mut().map_or(Duration::ZERO, |span| *span)
     }
 
-    /// The same for another time.
+    /// Returns the fault with its duration, if it has one, set to `span`.
     pub fn with_span(mut self, span: Duration) -> Self {
         if let Some(old) = self.span_mut() {
             *old = span;

@@ -1,4 +1,5 @@
-//! A seed expanded: the cluster, the load, and every fault with its time. Printed before it runs.
+//! The plan generated from a seed: the cluster, the load, and every fault with its time. It is printed ahead of the
+//! run's report.
 
 pub mod aim;
 pub mod draw;
@@ -23,50 +24,50 @@ use crate::sim::load::keys::KeyLoad;
 use crate::sim::plan::fault::{Class, Fault, Place, Places};
 use crate::state::format;
 
-/// How long a patient member waits for a leader, at least: as long as anybody in any plan.
+/// The election timeout of `patient` members, and the longest that is drawn outside aims.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What a seed does.
+/// The configuration, load and faults of one run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Members, and those that become some only later.
+    /// The number of members, including those that join late.
     pub nodes: usize,
-    /// Workers that keep no state. The first of them is never removed for good, so that somebody can always run tasks.
+    /// The number of worker-only nodes. The first is never removed permanently, so that tasks can always run.
     pub workers: usize,
-    /// Members that run nothing; there are none without workers.
+    /// Members that run no tasks. Empty if there are no worker-only nodes.
     pub idle: Places,
     /// How many of the members may vote.
     pub voters_max: usize,
-    /// How long a follower waits for a leader, at least.
+    /// The election timeout: the minimum time that a follower waits for a leader.
     pub election_timeout: Duration,
-    /// Members that wait longer than others.
+    /// Members whose election timeout is `PATIENCE` instead.
     #[serde(default)]
     pub patient: Places,
-    /// The newest format of the state that an older version takes part in.
+    /// The newest state format that the older version supports.
     #[serde(default = "first_format")]
     pub old_format: u32,
-    /// Members that begin as that version.
+    /// Members that start on the older version.
     #[serde(default)]
     pub old: Places,
     /// Whether calls need a token.
     pub token: bool,
-    /// Clients, each on a host of its own, doing one thing at a time.
+    /// The number of key-value clients. Each has its own host and runs one operation at a time.
     pub clients: usize,
     /// Operations of each client.
     pub operations: u64,
-    /// How long a client pauses between two of them, at most.
+    /// The maximum pause between a client's operations.
     pub pause: Duration,
-    /// Whether they are copies of one client, with one session.
+    /// Whether the clients are clones that share one session.
     pub one_session: bool,
-    /// Each knows one member alone, which passes on what it does not decide.
+    /// Whether each client knows only one member, which forwards to the leader as needed.
     #[serde(default)]
     pub one_endpoint: bool,
-    /// How often, in thousandths, a client pauses for longer than a session lives.
+    /// The probability, in thousandths, that a client pauses for longer than the session TTL.
     pub idle_permille: u64,
-    /// Clients that speak the protocol of etcd's.
+    /// Clients that use etcd's protocol.
     #[serde(default)]
     pub foreign: u64,
-    /// Clients that are in the process of a member.
+    /// Clients embedded in a member's process.
     #[serde(default)]
     pub inside: usize,
     /// Clients that watch all keys.
@@ -75,48 +76,50 @@ pub struct Plan {
     /// Clients that hold leases on keys of their own.
     #[serde(default)]
     pub lease_holders: usize,
-    /// Clients that are users, who may do what an administrator says; all others have the cluster's token.
+    /// Clients that authenticate as users, with permissions set by an administrator. All others use the cluster's
+    /// token.
     #[serde(default)]
     pub users: usize,
-    /// Clients that read from one member alone, for each member.
+    /// The number of read-only clients pinned to each member.
     pub readers: usize,
-    /// How long they pause between two reads, at most.
+    /// The maximum pause between a reader's reads.
     pub readers_pause: Duration,
     /// Clients that submit tasks.
     pub submitters: usize,
-    /// Tasks of each.
+    /// Tasks per submitter.
     pub tasks: u64,
-    /// How many of them, in thousandths, ignore the signal to end; where it is most of them, most are long, too.
+    /// The fraction of tasks that ignore the termination signal, in thousandths. If most do, most are also long.
     pub stubborn_permille: u64,
-    /// How many fail soon after they have begun, in thousandths.
+    /// The fraction of tasks that fail soon after they start, in thousandths.
     #[serde(default)]
     pub brief_permille: u64,
-    /// Keys they share.
+    /// The number of keys that the clients share.
     pub keys: u64,
-    /// Bytes of what they put there; at least those of a number.
+    /// The size of written values in bytes. A value always has at least the 8 bytes of its number.
     #[serde(default)]
     pub value_bytes: usize,
-    /// How often, in thousandths, a client puts a large value and asks for it so often at once that no session keeps the answer.
+    /// The probability, in thousandths, of a loud command: one that puts a large value and reads it so many times that
+    /// the session cannot cache the reply.
     #[serde(default)]
     pub loud_permille: u64,
-    /// What the commands of one entry read at most, in bytes.
+    /// The read budget shared by the commands of one entry, in bytes.
     #[serde(default = "entry_reads")]
     pub entry_reads: u64,
-    /// Large values that are written once, before anything goes wrong, and must still be there at the end.
+    /// The number of large values that are written once, before any fault, and must still exist at the end.
     pub stock: u64,
-    /// Whether members that stop leave their tasks running for their next life.
+    /// Whether a stopping member leaves its tasks running, to adopt them after its restart.
     #[serde(default)]
     pub keeps_tasks: bool,
-    /// Whether clients use a VM. Otherwise they do in some runs.
+    /// Forces the VM load, which otherwise runs only in some seeds.
     #[serde(default)]
     pub has_vm: bool,
-    /// The same for services, which are then exercised more.
+    /// Forces the service load, and runs more rounds of it.
     #[serde(default)]
     pub has_services: bool,
-    /// The same for schedules, of which a sparse one must then not miss a time.
+    /// Forces the schedule load. A sparse schedule must then not miss a scheduled time.
     #[serde(default)]
     pub has_schedule: bool,
-    /// The same for workflows, whose operator is then busier.
+    /// Forces the workflow load, with a busier operator.
     #[serde(default)]
     pub has_workflows: bool,
     /// Whether a team deploys into a namespace, and workers get credentials of their own.
@@ -146,46 +149,47 @@ pub struct Plan {
     /// Whether workers have private networks, in which clients run VMs.
     #[serde(default)]
     pub has_networks: bool,
-    /// Whether leaders answer reads under a lease. Then clocks run as evenly as that demands.
+    /// Whether leaders serve reads under a lease. Clock drift then stays within the bound that leases require.
     #[serde(default)]
     pub lease_reads: bool,
-    /// How much of the log the members keep for those behind: less than what happens, so that snapshots are needed.
+    /// How much log the members keep for lagging followers. Often less than a run writes, so that snapshots are needed.
     pub retention: Retention,
-    /// How much of the log the members have under way at once.
+    /// The flow control limits of log replication.
     #[serde(default)]
     pub flow: Flow,
     /// Bytes of a snapshot's chunk.
     pub chunk_bytes: usize,
-    /// Changes that are read at once for those who watch.
+    /// The maximum number of events read in one batch for watchers.
     #[serde(default = "events_max")]
     pub events_max: usize,
-    /// What keys and their history may take; clients see to it that they take less again.
+    /// The quota for keys and their history, in bytes. Clients free space when it is exceeded.
     #[serde(default)]
     pub keys_quota: Option<u64>,
-    /// What is kept of their past. Where it is not all, clients compact nothing.
+    /// The retention of key history. Clients compact only if it is `History::All`.
     #[serde(default)]
     pub history: History,
-    /// What the network is like until it heals.
+    /// The network conditions until the cluster is healed.
     pub weather: Weather,
-    /// What happens, in order of time since the cluster was formed.
+    /// The faults, sorted by time since the cluster formed.
     pub faults: Vec<(Duration, Fault)>,
-    /// It goes wrong from the beginning on, while the cluster forms.
+    /// Whether faults start right away, while the cluster is still forming.
     pub early: bool,
-    /// More may be lost than a majority can make good: then nobody need serve again, but no answer may be wrong.
+    /// Allows more data loss than a quorum can tolerate. The cluster then need not recover, but must never give a wrong
+    /// reply.
     pub beyond_budget: bool,
-    /// What draws the majority that must serve while the others stay broken.
+    /// Seeds the choice of the quorum that must serve while the other members stay broken.
     pub core: u64,
-    /// What it [aims](aim::names) at, if anything: for whoever reads it.
+    /// The plan's [aim](aim::names), if any, for display.
     #[serde(default)]
     pub aim: Option<String>,
 }
 
-/// Of plans from before there was more than one to be older than.
+/// The default `old_format`, for saved plans that predate the field.
 fn first_format() -> u32 {
     format::FIRST
 }
 
-/// Mostly all that they may, and sometimes what little there is to have under way is more than that.
+/// Draws flow control limits: mostly the defaults, sometimes low enough for the simulator's small load to reach them.
 fn flow(rng: &mut RngStream) -> Flow {
     let all = Flow::default();
     let append_bytes = *rng.pick(&[all.append_bytes, all.append_bytes, 1, 500]);
@@ -206,20 +210,21 @@ fn events_max() -> usize {
 }
 
 impl Plan {
-    /// Gives seams what they need to call the cluster.
+    /// Adds the cluster's token to `io` if the plan requires one.
     pub fn admit(&self, io: Io) -> Io {
         if self.token { io.with_tokens(tokens("cluster")) } else { io }
     }
 
-    /// What each client of keys does.
+    /// The load of each key-value client.
     pub fn key_load(&self) -> KeyLoad {
         let Self { operations, pause, keys, idle_permille, loud_permille, .. } = *self;
-        // Where keys may take little, who sees to alarms makes room, and nobody else.
+        // Under a quota, only the client that handles alarms compacts.
         let compacts = self.history == History::All && self.keys_quota.is_none();
         KeyLoad { operations, pause, keys, compacts, idle_permille, loud_permille }
     }
 
-    /// Whether nothing comes of its faults long after the last repair, as messages would that come once more minutes later.
+    /// Whether the plan has faults, and none has effects long after the last repair, such as messages replayed minutes
+    /// later.
     pub fn is_soon_quiet(&self) -> bool {
         let of_links = self.faults.iter().filter_map(|(_, fault)| match fault {
             Fault::Link { weather, .. } => Some(weather),
@@ -229,23 +234,23 @@ impl Plan {
         !self.faults.is_empty() && !of_links.chain([&self.weather]).any(comes_again)
     }
 
-    /// How long a member waits for a leader, at least.
+    /// The election timeout of the member at `place`.
     pub fn election_timeout_of(&self, place: Place) -> Duration {
         if self.patient >> place & 1 == 1 { PATIENCE } else { self.election_timeout }
     }
 
-    /// How long any of them may wait.
+    /// The longest election timeout of any member.
     pub fn election_timeout_max(&self) -> Duration {
         if self.patient == 0 { self.election_timeout } else { PATIENCE }
     }
 
-    /// Whether nothing goes wrong at all.
+    /// Whether the plan has no faults and a calm network.
     pub fn is_undisturbed(&self) -> bool {
         self.faults.is_empty() && self.weather == Weather::CALM
     }
 
-    /// Whether nothing goes wrong but that hosts are far from each other, nothing is refused because too much is under
-    /// way, and a far follower can be sent as much as clients write: small messages, and few before an answer, cannot keep up.
+    /// Whether latency is the only fault, and flow control neither refuses proposals nor keeps a distant follower from
+    /// keeping up, as small appends combined with a small in-flight window would.
     pub fn is_only_far(&self) -> bool {
         let far = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::Far { .. });
         let Flow { append_bytes, appends, uncommitted_bytes, .. } = Flow::default();
@@ -254,7 +259,7 @@ impl Plan {
         self.faults.iter().all(far) && self.weather == Weather::CALM && room && keeps_up
     }
 
-    /// Whether all clocks run as evenly as leases demand.
+    /// Whether all clock drift stays within the bound that leases require.
     pub fn clocks_hold(&self) -> bool {
         let even =
             |fault: &Fault| !matches!(fault, Fault::Speed { ppm, .. } if ppm.unsigned_abs() > CLOCK_DRIFT_PPM_MAX);
@@ -266,7 +271,7 @@ impl Plan {
         0..self.nodes + self.workers
     }
 
-    /// What the node at a place does.
+    /// The role of the node at `place`.
     pub fn role(&self, place: Place) -> Role {
         match place {
             worker if worker >= self.nodes => Role::Worker,
@@ -275,19 +280,20 @@ impl Plan {
         }
     }
 
-    /// Whether a place is empty until its host joins.
+    /// Whether the host at `place` joins late, through a `Join` fault.
     pub fn is_late(&self, place: Place) -> bool {
         self.faults.iter().any(|(_, fault)| matches!(fault, Fault::Join { node, .. } if *node == place))
     }
 
-    /// How many come to vote while the cluster forms: an odd number of those that are there.
+    /// The number of voters once the cluster has formed: the largest odd number that the initial members and
+    /// `voters_max` allow.
     pub fn first_voters(&self) -> usize {
         let early = (0..self.nodes).filter(|place| !self.is_late(*place)).count();
         let most = early.min(self.voters_max);
         most - usize::from(most.is_multiple_of(2))
     }
 
-    /// A plan of so many members on a calm network, with some load and no faults.
+    /// A plan with `nodes` members on a calm network, with some load and no faults.
     pub fn quiet(nodes: usize) -> Self {
         Self {
             nodes,
@@ -351,7 +357,7 @@ impl Plan {
         }
     }
 
-    /// The same without the faults of a class.
+    /// Returns the plan without the faults of `class`.
     pub fn without(mut self, class: Class) -> Self {
         self.faults.retain(|(_, fault)| fault.class() != class);
         if class == Class::Network {
@@ -360,20 +366,20 @@ impl Plan {
         self
     }
 
-    /// The plan of a source of randomness; where an [aim](aim::names) is given, it is that one.
+    /// Generates a random plan. `wanted` selects its [aim](aim::names).
     pub fn draw(rng: &Rng, wanted: Option<&str>) -> Self {
         let mut cluster = rng.stream("plan/cluster");
-        // Two, four and six: the last one stays a learner.
+        // With an even number of members, the last stays a learner.
         let nodes = *cluster.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
         let voters_max = *cluster.pick(&[3, VOTERS_TARGET_MAX, VOTERS_TARGET_MAX, 7]);
         let timeouts = [ELECTION_TIMEOUT_MIN, ELECTION_TIMEOUT, ELECTION_TIMEOUT, PATIENCE];
         let election_timeout = *cluster.pick(&timeouts);
         let early = cluster.chance(150);
         let mut faults = draw::faults(&mut rng.stream("plan/faults"), nodes);
-        // While the cluster forms there is nobody yet to have what one member loses.
+        // While the cluster forms, no replica yet has the data that a member would lose.
         faults.retain(|(_, fault)| !(early && fault.is_loss()));
         let (workers, idle, more) = draw::workers(&mut rng.stream("plan/workers"), nodes);
-        // What a wrong disk is told by, nothing may disturb.
+        // No other fault may interfere with the detection of a wrong disk.
         if !faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. })) {
             faults.extend(more);
             faults.sort_by_key(|(at, _)| *at);
@@ -437,7 +443,7 @@ impl Plan {
             keys_quota: None,
             history: History::All,
             events_max: *rng.stream("plan/events").pick(&[1, 3, EVENTS_MAX]),
-            // What a wrong disk must be told by is heard on a calm network.
+            // Detecting a wrong disk needs a calm network.
             weather: match faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. })) {
                 true => Weather::CALM,
                 false => draw::weather(&mut rng.stream("plan/weather")),
@@ -448,7 +454,7 @@ impl Plan {
             core: rng.stream("plan/core").range(0, u64::MAX),
             aim: None,
         };
-        // Many that read all the time, for minutes, would take longer than a hundred other seeds.
+        // Limit the readers: many of them reading for minutes would cost more than a hundred other seeds.
         plan.readers = plan.readers.min(10 / nodes);
         if plan.idle_permille > 0 {
             plan.readers_pause = plan.readers_pause.max(Duration::from_secs(1));
@@ -478,7 +484,7 @@ impl Plan {
 /// The most bytes of keys that the load of actors has at once: records, claims and saved states.
 pub const ACTOR_KEY_BYTES: u64 = 5_000;
 
-/// Tokens that begin with a word; where several are given, the first is sent.
+/// Test tokens with the prefix `word`. If several are given, the first is sent.
 pub fn tokens(word: &str) -> Tokens {
     format!("{word}-0123456789abcdef").parse().expect("a word and some digits")
 }
