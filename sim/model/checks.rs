@@ -1,6 +1,6 @@
-//! The [oracles](crate::sim::oracle) of what consensus alone promises, and one of their own: operations take effect in an order that fits
-//! with when they were answered. Of a log that is simple: an answer names an index, and none goes back behind one that came before it was
-//! asked for (Herlihy and Wing, "Linearizability", 1990).
+//! The consensus [oracles](crate::sim::oracle), plus a linearizability check (Herlihy and Wing, "Linearizability",
+//! 1990). For a log that check is simple: every reply carries an index, which must not be below that of any reply
+//! received before the operation began.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -17,28 +17,28 @@ use crate::sim::oracle::membership::Membership;
 use crate::sim::oracle::{Applied, Disks, Oracles, Violations};
 use crate::sim::plan::fault::Place;
 
-/// All that is checked while a run goes on.
+/// The checks made during a run.
 pub struct Checks {
     inner: Mutex<Checked>,
-    /// What was found.
+    /// The violations found so far.
     pub violations: Violations,
 }
 
-/// What is known.
+/// The mutable state of the checks.
 pub struct Checked {
     /// The oracles.
     pub oracles: Oracles,
-    /// Where each operation was applied.
+    /// The log index at which each operation was applied.
     operations: BTreeMap<u64, Index>,
-    /// The last index that was answered.
+    /// The highest index in any reply so far.
     answered: Index,
 }
 
-/// The disks of members, as the oracles ask for them.
+/// Gives the oracles access to the members' disks.
 pub struct DisksOfMembers<'a, F> {
-    /// By their places.
+    /// The disks, indexed by place.
     pub disks: &'a [Disk],
-    /// Tells where a member is.
+    /// Maps a member id to its place.
     pub place_of: F,
 }
 
@@ -57,20 +57,20 @@ impl<F: Fn(NodeId) -> Option<Place>> Disks for DisksOfMembers<'_, F> {
 
     fn holds(&mut self, member: NodeId, leader: &Status) -> bool {
         let term = (self.place_of)(leader.id).and_then(|place| self.disks[place].term_at(leader.commit));
-        // One whose host has another disk since may have held it.
+        // A member whose disk has since been replaced may have held the entry.
         let place = (self.place_of)(member);
         place.is_none_or(|place| term.is_none_or(|term| self.disks[place].holds(leader.commit, term)))
     }
 }
 
-/// An operation of a client, while it is under way.
+/// A client operation in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
     /// Its number.
     pub number: u64,
-    /// It appends; else it only reads.
+    /// True for an append, false for a read.
     pub writes: bool,
-    /// The last index that was answered when it began.
+    /// The highest index in any reply when the operation began.
     after: Index,
 }
 
@@ -90,23 +90,23 @@ impl Default for Checks {
 }
 
 impl Checks {
-    /// What is known.
+    /// Locks the state.
     pub fn state(&self) -> MutexGuard<'_, Checked> {
         self.inner.lock().unwrap()
     }
 
-    /// A message leaves a member.
+    /// Called when a member sends a message.
     pub fn on_message(&self, message: &Message, disks: &mut dyn Disks) {
         let oracles = &mut self.state().oracles;
         oracles.each_mut().for_each(|oracle| oracle.on_message(message, disks, &self.violations));
     }
 
-    /// A member is given an entry to apply.
+    /// Called when a member's core hands out a committed entry to apply.
     pub fn on_committed(&self, member: NodeId, entry: &Entry, disks: &mut dyn Disks) {
         Membership::check_durable(member, entry, disks, &self.violations);
     }
 
-    /// A member has applied an entry.
+    /// Called when a member has applied an entry.
     pub fn on_applied(&self, member: NodeId, entry: &Entry, outcome: &Outcome, disks: &mut dyn Disks) {
         let state = &mut *self.state();
         if let Body::Commands { commands, .. } = &entry.body {
@@ -123,24 +123,24 @@ impl Checks {
         state.oracles.each_mut().for_each(|oracle| oracle.on_applied(&applied, disks, &self.violations));
     }
 
-    /// A member has gone over to a snapshot.
+    /// Called when a member has installed a snapshot.
     pub fn on_installed(&self, member: NodeId, index: Index, digest: u64) {
         let oracles = &mut self.state().oracles;
         oracles.each_mut().for_each(|oracle| oracle.on_installed(member, index, digest, &self.violations));
     }
 
-    /// A member says where it is.
+    /// Called when a member's status changes.
     pub fn on_status(&self, life: (NodeId, Incarnation), status: &Status, disks: &mut dyn Disks) {
         let oracles = &mut self.state().oracles;
         oracles.each_mut().for_each(|oracle| oracle.on_status(life, status, disks, &self.violations));
     }
 
-    /// An operation begins.
+    /// Records the start of an operation.
     pub fn begin(&self, number: u64, writes: bool) -> Operation {
         Operation { number, writes, after: self.state().answered }
     }
 
-    /// It was answered at an index.
+    /// Checks that the reply to `operation`, at `index`, is linearizable.
     pub fn on_answer(&self, operation: Operation, index: Index) {
         let state = &mut *self.state();
         let is_late = index > operation.after || !operation.writes && index == operation.after;
@@ -151,7 +151,7 @@ impl Checks {
         state.answered = state.answered.max(index);
     }
 
-    /// It was said to have been superseded, or not to have been taken: then it was not, nor ever will be.
+    /// Checks that operations reported as superseded or refused were never applied.
     pub fn check_not_done(&self, numbers: &[u64]) {
         let state = self.state();
         for number in numbers {

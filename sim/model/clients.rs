@@ -1,4 +1,4 @@
-//! Clients: each does one thing at a time, at a member that takes it.
+//! Model clients: each runs one operation at a time, against a member that can accept it.
 
 use std::time::Duration;
 
@@ -12,37 +12,37 @@ use crate::sim::plan::fault::Place;
 use crate::sim::run::Verdict;
 use crate::time::ClusterTime;
 
-/// How long after a refusal an operation is tried again, at most.
+/// The maximum delay before a refused operation is retried.
 const RETRY_MAX: Duration = Duration::from_millis(200);
 
-/// One of them.
+/// A model client.
 #[derive(Default)]
 pub struct Client {
-    /// What it is yet to do; the last one goes on until the end.
+    /// Operations left to start. The extra client that probes recovery never runs out.
     pub left: u64,
-    /// How often it has gone on.
+    /// Counts the client's steps, so that stale wake-up events are ignored.
     turn: u64,
     operation: Option<(Operation, Duration)>,
-    /// What it wants to do was taken, and may happen.
+    /// A member accepted the current operation, so it may take effect.
     is_taken: bool,
 }
 
 impl Client {
-    /// One that is to do so much.
+    /// Creates a client that runs `left` operations.
     pub fn new(left: u64) -> Self {
         Self { left, ..Self::default() }
     }
 }
 
 impl Model {
-    /// A client goes on: with what it wanted to do, or with something new.
+    /// Steps a client: retries its current operation or starts the next.
     pub(super) fn serve(&mut self, client: usize, turn: u64) -> Result<(), Verdict> {
         let Client { left, turn: current, operation, is_taken } = &mut self.clients[client];
         if *current != turn {
             return Ok(());
         }
         *current += 1;
-        // It has waited for long enough; what was taken may happen yet.
+        // The operation timed out. If a member accepted it, it may still take effect.
         if let Some((given_up, _)) = operation.take_if(|(_, deadline)| *is_taken || *deadline <= self.now)
             && !*is_taken
         {
@@ -69,7 +69,7 @@ impl Model {
         asked.map_or(Ok(()), |place| self.go_on(place))
     }
 
-    /// Asks a member for something; gives its place if it has taken that.
+    /// Submits an operation to a random usable member. Returns that member's place if it accepted.
     fn ask(&mut self, client: usize, operation: Operation) -> Option<Place> {
         let reached: Vec<Place> = self.running().map(|(place, _)| place).collect();
         let usable = |place: &Place| {
@@ -110,7 +110,8 @@ impl Model {
         answers.into_iter().for_each(|(client, operation, index)| self.answer(client, operation, Some(index)));
     }
 
-    /// An operation was answered, perhaps after its client has given up; without an index, another took its place.
+    /// Handles a reply, which may arrive after the client timed out. `index` is `None` if another entry superseded the
+    /// operation.
     pub(super) fn answer(&mut self, number: usize, operation: Operation, index: Option<Index>) {
         match index {
             Some(index) => self.checks.on_answer(operation, index),

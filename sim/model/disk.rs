@@ -1,4 +1,5 @@
-//! What a host keeps: a log whose writes become durable in order, and a state of which a crash leaves what was last made durable.
+//! A model of a host's storage: a log whose writes become durable in order, and a state that a crash rolls back to its
+//! last checkpoint.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,11 +19,12 @@ use crate::state::member::is_legal;
 /// A host's disk.
 #[derive(Default)]
 pub struct Disk {
-    /// What is durable of the log.
+    /// The durable part of the log.
     log: Image,
-    /// What was written to it since, in order.
+    /// Unsynced changes to the log, oldest first.
     written: VecDeque<Change>,
-    /// The durable states, by the index of the snapshot that each began with: the log says which of them counts.
+    /// The durable states, keyed by the index of the snapshot that each was built from. `log.installed` selects the
+    /// current one.
     states: BTreeMap<Index, State>,
     lives: u64,
 }
@@ -32,7 +34,7 @@ pub struct Disk {
 struct Image {
     hard_state: HardState,
     compacted: (Index, Term),
-    /// The snapshot that the state began with.
+    /// The index of the snapshot that the current state was built from.
     installed: Index,
     entries: VecDeque<RaftEntry>,
 }
@@ -74,26 +76,26 @@ impl Image {
 }
 
 impl Disk {
-    /// The log of a founder, which begins with an entry.
+    /// The disk of the founding member, whose log holds only the genesis entry.
     pub fn of_founder(genesis: RaftEntry) -> Self {
         let hard_state = HardState { term: genesis.term, commit: genesis.index, ..HardState::default() };
         let log = Image { hard_state, entries: [genesis].into(), ..Image::default() };
         Self { log, ..Self::default() }
     }
 
-    /// Writes a change of the log, which is durable when all before it are and [`Self::sync`] was called for it.
+    /// Queues a change to the log. Changes become durable in order, one per call of [`Self::sync`].
     pub fn write(&mut self, change: Change) {
         self.written.push_back(change);
     }
 
-    /// The next change that was written is durable.
+    /// Makes the oldest unsynced change durable.
     pub fn sync(&mut self) {
         if let Some(change) = self.written.pop_front() {
             self.log.change(change);
         }
     }
 
-    /// The host has stopped: of what was written so many changes last, and of the state, perhaps, what there was in memory.
+    /// Simulates a crash. The first `lasting` unsynced changes survive, and so does the in-memory `state` if given.
     pub fn crash(&mut self, lasting: usize, state: Option<State>) {
         (0..lasting).for_each(|_| self.sync());
         self.written.clear();
@@ -107,10 +109,10 @@ impl Disk {
         self.written.len()
     }
 
-    /// What the next life finds: the log, and the state that counts.
+    /// Returns the log and the current state, as a restart finds them.
     ///
     /// # Errors
-    /// That is not there.
+    /// The state that the log refers to is missing.
     pub fn recover(&mut self) -> Result<(Recovered, State), String> {
         self.lives += 1;
         let Image { hard_state, compacted, installed, entries } = &self.log;
@@ -140,20 +142,20 @@ impl Disk {
         self.states.insert(begun, State { begun, ..state });
     }
 
-    /// Goes over to a state that was staged, and lets go of the others.
+    /// Switches to a staged state and deletes the others.
     pub fn install(&mut self, index: Index) -> Option<State> {
         self.states.retain(|begun, _| *begun == index);
         self.states.get(&index).cloned()
     }
 
-    /// Removes a state that was staged in vain.
+    /// Removes a staged state that will not be installed.
     pub fn discard(&mut self, index: Index) {
         if index != self.log.installed {
             self.states.remove(&index);
         }
     }
 
-    /// Entries that are durable.
+    /// Reads durable entries.
     pub fn read(&self, fetch: &Fetch) -> Vec<RaftEntry> {
         let (mut bytes, range) = (0, self.log.upto(fetch.low.0 - 1)..self.log.upto(fetch.high.0 - 1));
         let fits = |entry: &&RaftEntry| {
@@ -164,27 +166,27 @@ impl Disk {
         self.log.entries.range(range).take_while(fits).cloned().collect()
     }
 
-    /// What the durable log promises.
+    /// The durable hard state and end of the log, against which outgoing messages are checked.
     pub fn promised(&self) -> Promised {
         Promised::new(self.log.hard_state.clone(), self.log.last())
     }
 
-    /// Where the durable log ends.
+    /// The last index of the durable log.
     pub fn last(&self) -> Index {
         self.log.last().0
     }
 
-    /// Up to where the durable log is known to be committed.
+    /// The durable commit index.
     pub fn commit(&self) -> Index {
         Index(self.log.hard_state.commit)
     }
 
-    /// Whether the durable log reaches an index, where it has an entry of that term or none any more.
+    /// Whether the durable log reaches `index`, and the entry there has `term` or was compacted.
     pub fn holds(&self, index: Index, term: Term) -> bool {
         self.last() >= index && self.log.term_at(index).is_none_or(|found| found == term)
     }
 
-    /// Of which term an entry of the log is, durable or not, if it is there.
+    /// The term of the entry at `index`, synced or not, if the log has it.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         let entries = self.written.iter().rev().filter_map(|change| match change {
             Change::Write(write) => Some(&write.entries),
@@ -195,18 +197,18 @@ impl Disk {
     }
 }
 
-/// A state of which only that is modelled which consensus needs: who belongs to the cluster, and a digest of all that was applied.
+/// A state machine reduced to what consensus needs: the membership and a digest of all applied entries.
 #[derive(Clone, Debug, Default)]
 pub struct State {
-    /// The snapshot that it began with.
+    /// The index of the snapshot that this state was built from.
     pub begun: Index,
     /// The last entry that it has applied.
     pub applied: (Index, Term),
     /// Raft's configuration.
     pub conf_state: Bytes,
-    /// Who belongs to the cluster, or did.
+    /// Current and former members, by id.
     pub members: BTreeMap<u64, Member>,
-    /// Of all that was applied.
+    /// A running hash of all applied entries.
     pub digest: u64,
 }
 
@@ -214,7 +216,7 @@ impl State {
     /// Applies an entry.
     ///
     /// # Errors
-    /// A member cannot become what it says.
+    /// A membership change is malformed or makes an illegal role transition.
     pub fn apply(&mut self, entry: &Entry) -> Result<Outcome, String> {
         let mut hash = Xxh3::new();
         [self.digest, entry.index.0, entry.term.0].iter().for_each(|number| hash.update(&number.to_le_bytes()));

@@ -1,4 +1,4 @@
-//! What is done with a member's core, in the order that [`Effects`] says: as `raft/manager` does it in a node.
+//! Drives a member's core and performs its [`Effects`] in their documented order, as `raft/manager` does in a node.
 
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ use crate::sim::host::network::REMEMBERED_MAX;
 use crate::sim::plan::fault::Place;
 use crate::sim::run::Verdict;
 
-/// How long a fetch of a snapshot takes at most, also one that fails.
+/// The maximum duration of a slow or failing snapshot fetch.
 const FETCH_MAX: Duration = Duration::from_secs(2);
 
 impl Model {
-    /// A message arrives at a host.
+    /// Delivers a message to a host.
     pub(super) fn deliver(&mut self, place: Place, message: Message) {
         let (now, from) = (self.clock(place), NodeId(message.from));
         let Some(sender) = self.place_of(from) else { return };
         let Some(member) = &mut self.hosts[place].member else {
-            // Whoever sent it hears that nobody is there.
+            // The host is down: report it to the sender as unreachable.
             let unreachable = Event::Unreachable(sender, self.hosts[sender].life, NodeId(message.to));
             let delay = self.links.delay(place, sender);
             return self.after(delay, unreachable);
@@ -42,11 +42,11 @@ impl Model {
         }
         let (kind, term, index) = (message.get_msg_type(), message.term, message.index);
         self.trace.event_at(self.now, format_args!("{from}>{} {kind:?} {term} {index}", message.to));
-        // What makes no sense is refused: it may be of another time.
+        // The core may reject the message, which can be stale.
         let _ = member.reads.step(&mut member.core, message, now);
     }
 
-    /// The clock of a host may have come to the next tick.
+    /// Ticks the member if a tick is due by its host's clock, and schedules the next.
     pub(super) fn tick(&mut self, place: Place) {
         let now = self.clock(place);
         let Some(member) = &mut self.hosts[place].member else { return };
@@ -63,7 +63,8 @@ impl Model {
         self.after(self.clocks[place].takes(left), tick);
     }
 
-    /// Has a change of members proposed that was decided on the state of whoever leads, perhaps a while ago.
+    /// Schedules the proposal of a membership change based on the leader's current state. It is sometimes delayed, so
+    /// that this state may be stale by then.
     pub(super) fn propose(&mut self, leader: Place, change: MemberChange) {
         let Some(based_on) = self.member(leader).map(|member| member.state.applied.0) else { return };
         let late = if self.choices.chance(200) { self.choices.range(0, 1_000) } else { 0 };
@@ -71,7 +72,7 @@ impl Model {
         self.after(Duration::from_millis(late), decided);
     }
 
-    /// Forgets what need not be kept, and gives learners a vote.
+    /// Compacts the log and promotes learners.
     fn keep_house(&mut self, place: Place) {
         let Some(member) = &mut self.hosts[place].member else { return };
         let compaction = member.core.compact();
@@ -96,7 +97,7 @@ impl Model {
         }
     }
 
-    /// Has something done for a member, in its turn.
+    /// Schedules background work for a member. Log work and state work each complete in order.
     fn do_for(&mut self, place: Place, done: Done) {
         let (quick, slow) = (self.draws.range(20, 1_000), self.draws.chance(20));
         let takes = Duration::from_micros(if slow { 50 * quick } else { quick });
@@ -110,7 +111,7 @@ impl Model {
         self.after(at - self.now, event);
     }
 
-    /// Something was done for a member.
+    /// Completes a piece of background work and reports it to the member's core.
     pub(super) fn on_done(&mut self, place: Place, done: Done) -> Result<(), Verdict> {
         let Some(member) = &mut self.hosts[place].member else { return Ok(()) };
         let (id, disk) = (member.life.0, &mut self.disks[place]);
@@ -183,7 +184,7 @@ impl Model {
         Ok(())
     }
 
-    /// A member knows that it was removed. Its host may come back as a new one.
+    /// Stops a member that has learned of its removal. Its host may rejoin as a new member.
     pub(super) fn leave(&mut self, place: Place) {
         self.stop(place, 0);
         self.hosts[place].gone = true;
@@ -193,7 +194,7 @@ impl Model {
         }
     }
 
-    /// Does all that can be done for a member now.
+    /// Performs all pending effects of a member and answers the reads that are ready.
     pub(super) fn go_on(&mut self, place: Place) -> Result<(), Verdict> {
         let now = self.clock(place);
         let Some(member) = &mut self.hosts[place].member else { return Ok(()) };
@@ -211,7 +212,7 @@ impl Model {
     fn perform(&mut self, place: Place, effects: Effects) {
         let Effects { send, write, install, apply, reads, fetch, stage, take } = effects;
         for message in send {
-            // Its host may be another member's by now.
+            // Find the disk by place, since the host may belong to another member by now.
             let sender = &mut DisksOfMembers { disks: &self.disks, place_of: |_| Some(place) };
             self.checks.on_message(&message, sender);
             let Some(to) = self.place_of(NodeId(message.to)) else { continue };
@@ -253,7 +254,7 @@ impl Model {
         }
     }
 
-    /// Fetches the snapshot that a member has, if it still has that.
+    /// Fetches an announced snapshot. The fetch fails if the sender is unreachable or has replaced the snapshot.
     fn fetch(&mut self, place: Place, announced: Announced) {
         let from = self.place_of(announced.from).filter(|from| {
             !self.links.is_cut(place, *from) && !self.links.is_cut(*from, place) && self.hosts[*from].paused == 0
@@ -271,7 +272,7 @@ impl Model {
         self.after(delay, event);
     }
 
-    /// Tells the checks where a member is, if that has changed.
+    /// Reports a member's status to the checks if it has changed.
     fn tell(&mut self, place: Place) {
         let Some(member) = &mut self.hosts[place].member else { return };
         let core = &member.core;

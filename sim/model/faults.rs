@@ -1,4 +1,4 @@
-//! What goes wrong, and what operators do.
+//! Faults and operator actions in the model.
 
 use std::time::Duration;
 
@@ -16,40 +16,41 @@ use crate::sim::plan::draw;
 use crate::sim::plan::fault::{Fault, Place};
 use crate::sim::run::Verdict;
 
-/// How long an operator waits before the same is tried again.
+/// The delay before an operator retries.
 const OPERATOR_PAUSE: Duration = Duration::from_millis(250);
-/// How often faults are drawn once more: half of them are not modelled, and time costs little.
+/// Extra rounds of fault generation: half of the faults are not modelled, and virtual time is cheap.
 const MORE: u32 = 3;
-/// How often an echo comes.
+/// How many times an echo replays each recorded message.
 const ECHOES: usize = 5;
-/// How often a removal is tried.
+/// The maximum number of attempts to remove a member.
 const REMOVALS_MAX: u32 = 40;
 
 /// One step of a fault, or of a repair.
 pub enum Act {
     /// A fault of the plan begins.
     Begin(Fault),
-    /// Nothing may run at a place, and of what was not durable this share is lost.
+    /// Crashes a host. Unsynced writes are lost with this probability, in thousandths.
     Stop(Place, u64),
-    /// A host starts.
+    /// Starts a host.
     Boot(Place),
-    /// It goes on.
+    /// Ends one pause of a host.
     Resume(Place),
-    /// Links are cut once more, or once less.
+    /// Adds (`true`) or removes (`false`) one cut on each link.
     Cut(Vec<Link>, bool),
-    /// Everything takes so much longer.
+    /// Sets the extra latency of all links.
     Far(Duration),
-    /// A link has a weather of its own, or no more.
+    /// Sets or clears a link's own network conditions.
     Weather(Link, Option<Weather>),
-    /// A clock runs at another speed.
+    /// Sets a clock's drift in ppm, or restores its default.
     Speed(Place, Option<i64>),
-    /// What is sent to a host from now on is remembered.
+    /// Starts recording the messages sent to a host.
     Remember(Place),
-    /// That comes again and again, within some time.
+    /// Replays the recorded messages several times within the given span.
     Echo(Place, Duration),
-    /// A host wants to become a member.
+    /// A host tries to join the cluster.
     Join(Place),
-    /// An operator wants who is there after so many others to be none any more, and has tried so often.
+    /// An operator tries to remove a member, identified by its place and `Host::before`. The last field counts earlier
+    /// attempts.
     Remove((Place, u64), u32),
     /// A member is told that it was removed.
     Leave(Place),
@@ -58,13 +59,13 @@ pub enum Act {
 }
 
 impl Act {
-    /// Whether it belongs to a fault; what operators want, and what comes of it, may take for ever.
+    /// Whether this is a step of a fault. Operator actions and their consequences are not, since they may never finish.
     pub fn is_of_fault(&self) -> bool {
         !matches!(self, Self::Join(_) | Self::Remove(..) | Self::Leave(_) | Self::Return(_))
     }
 }
 
-/// Whether a fault is modelled: it is one of what consensus is made for.
+/// Whether the model supports a fault: it covers the faults that consensus is designed to tolerate.
 fn is_modelled(fault: &Fault) -> bool {
     matches!(
         fault,
@@ -88,7 +89,7 @@ fn is_modelled(fault: &Fault) -> bool {
     )
 }
 
-/// What of a plan is modelled, and more of that.
+/// Reduces a plan to what the model supports, and adds more faults.
 pub fn plan(rng: &Rng, plan: Plan) -> Plan {
     let Plan { nodes, voters_max, election_timeout, patient, early, aim, core, .. } = plan;
     let Plan { clients, operations, pause, value_bytes, retention, flow, weather, mut faults, .. } = plan;
@@ -129,7 +130,7 @@ impl Model {
             Act::Join(place) => return self.join(place),
             Act::Remove(who, tried) => return self.remove(who, tried),
             Act::Leave(place) if self.hosts[place].member.is_some() => self.leave(place),
-            Act::Leave(_) => {} // it will be told when it is back
+            Act::Leave(_) => {} // it learns after its restart
             Act::Return(place) => {
                 let Host { life, before, .. } = self.hosts[place];
                 self.hosts[place] = Host { life: life + 1, before: before + 1, ..Host::default() };
@@ -230,7 +231,7 @@ impl Model {
         }
     }
 
-    /// A host asks whoever leads to be taken in, until it is (as `api::cluster` does it).
+    /// A host asks the leader to add it, and retries until it is a member (as in `api::cluster`).
     fn join(&mut self, place: Place) -> Result<(), Verdict> {
         if self.hosts[place].id.is_some() {
             return Ok(());
@@ -244,7 +245,7 @@ impl Model {
             self.hosts[place].id = Some(NodeId(known.id));
             return self.boot(place);
         }
-        // An operator may have an id ready for it.
+        // An operator may have reserved an id for the host.
         let is_awaited = |row: &&Member| row.role() == MemberRole::Expected && row.address == new.address;
         let new = match member.state.members.values().find(is_awaited) {
             Some(awaited) => Member { id: awaited.id, ..new },
@@ -255,7 +256,7 @@ impl Model {
         Ok(())
     }
 
-    /// An operator asks whoever leads to remove a member (as `api::cluster` does it).
+    /// An operator asks the leader to remove a member (as in `api::cluster`).
     fn remove(&mut self, (place, before): (Place, u64), tried: u32) -> Result<(), Verdict> {
         let is_meant = self.hosts[place].before == before && tried < REMOVALS_MAX;
         let Some(id) = self.hosts[place].id.filter(|_| is_meant) else { return Ok(()) };

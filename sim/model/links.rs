@@ -1,4 +1,5 @@
-//! What becomes of messages: the same [`Weather`] and the same cuts as on the simulated network, for whole messages alone.
+//! The model's network: the same [`Weather`] and partitions as on the simulated network, applied to whole messages
+//! only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,28 +8,28 @@ use crate::io::RngStream;
 use crate::sim::host::network::{REPLAY_MAX, Weather};
 use crate::sim::plan::fault::{Links as Cut, Place, Places};
 
-/// From one place to another; the other direction is another.
+/// A directed link: `(from, to)`.
 pub type Link = (Place, Place);
 
 /// The links between all places.
 pub struct Links {
     rng: RngStream,
     weather: Weather,
-    /// Those with a weather of their own.
+    /// Per-link overrides of `weather`.
     single: BTreeMap<Link, Weather>,
-    /// How many faults cut each.
+    /// The number of active faults that cut each link.
     cuts: BTreeMap<Link, u32>,
-    /// By how much longer everything takes.
+    /// Extra latency on all links.
     far: Duration,
 }
 
 impl Links {
-    /// Links of which none is cut.
+    /// Creates a fully connected network.
     pub fn new(rng: RngStream, weather: Weather) -> Self {
         Self { rng, weather, single: BTreeMap::new(), cuts: BTreeMap::new(), far: Duration::ZERO }
     }
 
-    /// Cuts some once more, or once less.
+    /// Adds or removes one cut on each of `links`.
     pub fn set_cut(&mut self, links: &[Link], cut: bool) {
         for link in links {
             let cuts = self.cuts.entry(*link).or_default();
@@ -36,12 +37,12 @@ impl Links {
         }
     }
 
-    /// Has everything take so much longer.
+    /// Sets the extra latency of all links.
     pub fn set_far(&mut self, far: Duration) {
         self.far = far;
     }
 
-    /// Has one have a weather of its own, or that of all others again.
+    /// Overrides a link's network conditions, or with `None` restores the common ones.
     pub fn set_weather(&mut self, link: Link, weather: Option<Weather>) {
         match weather {
             Some(weather) => self.single.insert(link, weather),
@@ -49,19 +50,19 @@ impl Links {
         };
     }
 
-    /// Mends all, and calms the weather.
+    /// Removes all cuts and restores calm network conditions.
     pub fn heal(&mut self) {
         (self.weather, self.far) = (Weather::CALM, Duration::ZERO);
         self.single.clear();
         self.cuts.clear();
     }
 
-    /// Whether one is cut.
+    /// Whether the link is cut.
     pub fn is_cut(&self, from: Place, to: Place) -> bool {
         self.cuts.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
     }
 
-    /// How long one message takes.
+    /// Draws the latency of one message.
     pub fn delay(&mut self, from: Place, to: Place) -> Duration {
         let weather = self.weather_of(from, to);
         self.delay_in(&weather)
@@ -80,8 +81,8 @@ impl Links {
         delay
     }
 
-    /// How long after it was sent a message arrives, each time; never, if it is lost. One that was changed on its way is refused, and so
-    /// is as good as lost.
+    /// Returns the delay of each delivery of a message: none if it is lost, several if it is duplicated. A corrupted
+    /// message counts as lost, since the receiver would reject it.
     pub fn send(&mut self, from: Place, to: Place) -> Vec<Duration> {
         let weather = self.weather_of(from, to);
         let mut rare = |per_100k: u64| per_100k > 0 && self.rng.range(0, 100_000) < per_100k;
@@ -106,22 +107,22 @@ fn all(places: usize) -> impl Iterator<Item = Link> {
     (0..places).flat_map(move |from| (0..places).map(move |to| (from, to))).filter(|(from, to)| from != to)
 }
 
-/// The links from a place and to it.
+/// All links to and from `node`.
 pub fn isolated(node: Place, places: usize) -> Vec<Link> {
     all(places).filter(|(from, to)| *from == node || *to == node).collect()
 }
 
 /// Links that are cut together, for a part of a fault's span.
 pub struct Phase {
-    /// Which.
+    /// The links to cut.
     pub links: Vec<Link>,
-    /// From when on.
+    /// The start of the cut, relative to the start of the fault.
     pub from: Duration,
-    /// Until when.
+    /// The end of the cut, relative to the start of the fault.
     pub until: Duration,
 }
 
-/// What a fault cuts.
+/// Expands a partition fault into the links to cut, and when.
 pub fn phases(fault: Cut, span: Duration, places: usize, leader: Option<Place>) -> Vec<Phase> {
     let all = || all(places);
     let isolated = |node| isolated(node, places);

@@ -1,4 +1,4 @@
-//! One life of a member: the core and its reads, and what has to be done for them.
+//! One incarnation of a member: its core, its reads and its background work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,37 +19,37 @@ use crate::raft::reads::{Reads, lease_span};
 use crate::raft::tail::Fetch;
 use crate::time::Monotonic;
 
-/// A member that runs.
+/// A running member.
 pub struct Member {
-    /// Who, in which life.
+    /// The member's id and incarnation.
     pub life: (NodeId, Incarnation),
-    /// What decides.
+    /// The consensus core.
     pub core: Core,
-    /// Who waits to read.
+    /// Pending linearizable reads.
     pub reads: Reads,
-    /// Its state.
+    /// The in-memory state.
     pub state: State,
-    /// The snapshot of it that others may fetch.
+    /// The latest snapshot, which other members may fetch.
     pub taken: Option<State>,
-    /// Operations that wait for what stands at an index, if it is of that term.
+    /// Pending writes by log index. A write succeeded if the entry applied there has the recorded term.
     pub writers: BTreeMap<Index, (Term, usize, Operation)>,
     /// Operations that wait to read.
     pub readers: Vec<(usize, Operation, oneshot::Receiver<Index>)>,
-    /// A checkpoint is under way that the log waits for.
+    /// Log compaction is waiting for a checkpoint in progress.
     pub checkpointing: bool,
-    /// The fetch that is under way.
+    /// The sequence number of the latest snapshot fetch.
     pub fetching: u64,
     /// When its next tick is due, by its own clock.
     pub next_tick: Monotonic,
-    /// What it last told of itself, in short.
+    /// The status last reported to the checks: term, whether leader, commit index, applied index.
     pub told: (Term, bool, Index, Index),
 }
 
-/// What was done for a member.
+/// Background work of a member, which takes effect when its event fires.
 pub enum Done {
     /// A write of the log is durable.
     Written(u64),
-    /// The log has forgotten something.
+    /// A log compaction is durable.
     Compacted,
     /// Old entries are to be read.
     Fetched(Fetch),
@@ -61,17 +61,17 @@ pub enum Done {
     Checkpointed,
     /// A snapshot of the state is made.
     Taken,
-    /// The members are to change, as was decided on the state at that index.
+    /// A membership change is to be proposed. It is based on the state at the given index.
     Decided(MemberChange, Index),
-    /// A snapshot was fetched, or could not be had.
+    /// A snapshot fetch has ended; the state is `None` if it failed.
     Staged(u64, Announced, Option<State>),
 }
 
 impl Member {
-    /// Starts from what is on a disk.
+    /// Recovers a member from its disk.
     ///
     /// # Errors
-    /// It makes no sense.
+    /// The disk's contents are inconsistent.
     pub fn start(
         config: CoreConfig,
         disk: &mut Disk,
@@ -101,7 +101,7 @@ impl Member {
         })
     }
 
-    /// Makes a snapshot of the state, and says what it is of.
+    /// Takes a snapshot of the state and returns its metadata.
     pub fn take(&mut self) -> RaftSnapshot {
         let State { applied, conf_state, digest, .. } = &self.state;
         let body = Some(SnapshotBody { digest: *digest, chunks: 1, bytes: 1 });
@@ -111,17 +111,18 @@ impl Member {
     }
 }
 
-/// Does one thing after the other, and all that comes meanwhile at once when that is done: as whoever owns a log or a state does.
+/// Models the batching of the log writer and the state machine: work that arrives during one batch completes together
+/// in the next.
 #[derive(Default)]
 pub struct Queue {
-    /// When what is under way is done.
+    /// When the current batch completes.
     ends: Duration,
-    /// When what has gathered since is.
+    /// When the next batch completes.
     next: Duration,
 }
 
 impl Queue {
-    /// When something is done that comes now, if it takes so long.
+    /// Queues work that arrives at `now` and returns its completion time. A new batch lasts `takes`.
     pub fn add(&mut self, now: Duration, takes: Duration) -> Duration {
         if now >= self.next {
             (self.ends, self.next) = (now + takes, now + takes);
@@ -136,7 +137,7 @@ impl Queue {
         self.next
     }
 
-    /// Nothing is done until then.
+    /// Stalls the queue until the given time.
     pub fn hold_up(&mut self, until: Duration) {
         (self.ends, self.next) = (self.ends.max(until), self.next.max(until));
     }

@@ -1,8 +1,8 @@
-//! The consensus core alone: what [`crate::raft::core`] and [`crate::raft::reads`] decide, on models of the log, the state and the
-//! network. It runs the same plans as the whole node, many times as fast, and finds what takes a rare order of events; what is wrong in
-//! what it leaves out it cannot find.
+//! Simulates only the consensus core: [`crate::raft::core`] and [`crate::raft::reads`] run against models of the log,
+//! the state and the network. It runs the same plans as the full simulation, many times faster, and so finds bugs that
+//! need a rare order of events. It cannot find bugs in the parts that it replaces.
 //!
-//! Everything happens one after the other, in the order of its time, on one thread.
+//! Events are processed in order of virtual time, on one thread.
 
 mod checks;
 mod clients;
@@ -44,14 +44,14 @@ use crate::sim::record::trace::Trace;
 use crate::sim::run::{LOAD_AFTER, LOAD_MIN, Mode, Report, Verdict};
 use crate::time::Monotonic;
 
-/// The sources of which it runs most.
+/// The source files that the model mostly covers.
 pub const RUNS: [&str; 3] = ["src/raft/core.rs", "src/raft/reads.rs", "src/raft/tail.rs"];
 
-/// How often it is looked whether something has come about.
+/// The polling interval when waiting for a condition.
 const LOOK: Duration = Duration::from_millis(100);
-/// How much of what a process has yet to write is lost when it is killed, in thousandths.
+/// The probability that an unsynced write is lost when a process is killed, in thousandths.
 const KILLED: u64 = 300;
-/// How many millionths clocks drift by themselves, as in the whole simulation.
+/// The maximum clock drift without a fault, in ppm, as in the full simulation.
 const DRIFT_PPM_MAX: u64 = 500;
 
 /// Runs a plan with the randomness of a seed.
@@ -82,39 +82,39 @@ pub fn run(seed: Seed, plan: Plan, mode: Mode) -> Report {
     }
 }
 
-/// What happens.
+/// A scheduled event.
 enum Event {
     /// A message arrives.
     Message(Box<Message>),
-    /// Something was done for a member, in this life of its host.
+    /// Background work completes. Ignored if the host's `life` has changed.
     Done(Place, u64, Done),
-    /// The clock of a host may have come to the next tick.
+    /// A tick may be due on a host.
     Tick(Place, u64),
-    /// A member was not reached.
+    /// A sender learns that a member is unreachable.
     Unreachable(Place, u64, NodeId),
-    /// A client goes on, unless it has since.
+    /// A client wakes up. Ignored if its `turn` has changed.
     Client(usize, u64),
-    /// Something goes wrong, or is repaired.
+    /// A step of a fault or a repair.
     Act(Act),
 }
 
-/// A place with what is there.
+/// A simulated machine.
 #[derive(Default)]
 struct Host {
-    /// What it is in the cluster, once it is.
+    /// The member id, once the host has joined.
     id: Option<NodeId>,
-    /// What runs on it.
+    /// The running member, if the host is up.
     member: Option<Member>,
-    /// How often something was started or stopped there.
+    /// Incremented on every start and stop, to invalidate pending events.
     life: u64,
-    /// It stands still, so often, and this waits.
+    /// The number of active pauses. While there are any, events queue in `waiting`.
     paused: u32,
     waiting: Vec<Event>,
-    /// What was sent to it, if that is remembered.
+    /// The messages sent to this host, while they are being recorded.
     heard: Option<Vec<Message>>,
-    /// It is off for good: it was removed.
+    /// The member was removed and never restarts.
     gone: bool,
-    /// How many were there before it.
+    /// The number of earlier members at this place.
     before: u64,
     log: Queue,
     state: Queue,
@@ -134,12 +134,12 @@ struct Model {
     operations: u64,
     answered: usize,
     not_done: Vec<u64>,
-    /// The last index at which the client was answered that goes on until the end.
+    /// The index of the latest reply to the client that probes recovery.
     served: Option<Index>,
-    /// Whom clients ask, if not anybody.
+    /// If set, clients contact only these hosts.
     asked: Option<Vec<Place>>,
     rng: Rng,
-    /// What disks and members take their time by, and what clients do.
+    /// Randomness for the timing of disks and members; `choices` is for the decisions of clients and operators.
     draws: RngStream,
     choices: RngStream,
     trace: Trace,
@@ -173,7 +173,7 @@ impl Model {
         }
     }
 
-    /// Forms a cluster, attacks it under load, heals it, and sees that it recovers.
+    /// Forms a cluster, injects faults under load, heals it, and checks that it recovers.
     fn live(&mut self) -> Result<(), Verdict> {
         let founder = row((0, 0), 1, MemberRole::Voter);
         self.disks[0] = Disk::of_founder(genesis(&founder));
@@ -207,13 +207,13 @@ impl Model {
         self.check()
     }
 
-    /// Has something happen after a while.
+    /// Schedules an event.
     fn after(&mut self, delay: Duration, event: Event) {
         self.scheduled += 1;
         self.events.insert((self.now + delay, self.scheduled), event);
     }
 
-    /// Lets time pass.
+    /// Advances virtual time by `span`, processing the events that fall due.
     fn pass(&mut self, span: Duration) -> Result<(), Verdict> {
         let until = self.now + span;
         while let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= until) {
@@ -244,7 +244,7 @@ impl Model {
         Ok(())
     }
 
-    /// All vote that should.
+    /// Whether the cluster has a leader and the planned number of voters.
     fn has_formed(&self) -> bool {
         let target = self.plan.first_voters();
         let statuses = self.running().map(|(_, member)| member.core.status());
@@ -252,7 +252,7 @@ impl Model {
             >= target
     }
 
-    /// Everyone who belongs to the cluster has what was written since.
+    /// Whether every member has applied the recovery probe's latest write.
     fn has_recovered(&self) -> bool {
         let Some(served) = self.served else { return false };
         let Some(leader) = self.leader() else { return false };
@@ -273,7 +273,7 @@ impl Model {
         self.hosts[place].member.as_ref()
     }
 
-    /// Who leads in the latest term.
+    /// The leader with the highest term.
     fn leader(&self) -> Option<Place> {
         let leaders = self.running().filter(|(_, member)| member.core.leads());
         leaders.max_by_key(|(_, member)| member.core.term()).map(|(place, _)| place)
@@ -283,7 +283,7 @@ impl Model {
         self.hosts.iter().position(|host| host.id == Some(id))
     }
 
-    /// What every host is like.
+    /// Describes the state of each host, one per line.
     fn describe(&self) -> String {
         let line = |(place, host): (Place, &Host)| {
             let id = host.id.map_or("nobody yet".into(), |id| format!("member {id}"));
@@ -302,7 +302,7 @@ impl Model {
         Monotonic::default() + self.clocks[place].ran(self.now)
     }
 
-    /// Starts what is on a host's disk.
+    /// Starts a host's member from its disk.
     fn boot(&mut self, place: Place) -> Result<(), Verdict> {
         let host = &self.hosts[place];
         let Some(id) = host.id.filter(|_| host.member.is_none() && !host.gone) else { return Ok(()) };
@@ -329,7 +329,7 @@ impl Model {
         self.go_on(place)
     }
 
-    /// Stops a host. Of what it was writing a part lasts.
+    /// Crashes a host. A random prefix of its unsynced writes survives.
     fn stop(&mut self, place: Place, drop_permille: u64) {
         let host = &mut self.hosts[place];
         let Some(member) = host.member.take() else { return };
@@ -343,7 +343,7 @@ impl Model {
         disk.crash(lasting, state);
     }
 
-    /// A majority of the voters is healed, the others are broken: it must serve.
+    /// Heals a quorum of voters, breaks all other hosts, and checks that the quorum serves writes.
     fn serve_in_core(&mut self) -> Result<(), Verdict> {
         if self.plan.is_undisturbed() {
             return Ok(());
@@ -369,8 +369,8 @@ impl Model {
         (self.served, self.asked) = (None, Some(core.clone()));
         let served = self.within("a healed majority serves", |model| model.served.is_some());
         (self.served, self.asked) = (None, None);
-        // A change of members that was under way may have made it less than a majority; as may one of which only the others know that
-        // it is committed.
+        // The healed members may have ceased to be a quorum: a membership change may have been in flight, or known to
+        // be committed only by the broken members.
         let is_healthy = |id: &NodeId| core.iter().any(|place| self.hosts[*place].id == Some(*id));
         let is_majority = |voters: Option<Vec<NodeId>>| {
             voters.is_some_and(|voters| 2 * voters.iter().filter(|id| is_healthy(id)).count() > voters.len())
@@ -378,21 +378,22 @@ impl Model {
         if is_majority(self.voters(&|_| true)) && is_majority(self.voters(&is_healthy)) { served } else { self.check() }
     }
 
-    /// Who votes, as those of some members know who have applied most; nothing while that is about to change.
+    /// The voters according to the member with the highest applied index among those that `some` selects. `None` during
+    /// joint consensus.
     fn voters(&self, some: &dyn Fn(&NodeId) -> bool) -> Option<Vec<NodeId>> {
         let known = self.running().map(|(_, member)| member).filter(|member| some(&member.life.0));
         let last = known.max_by_key(|member| member.core.applied())?.core.status();
         (!last.joint).then_some(last.voters)
     }
 
-    /// Nothing is broken any more.
+    /// Repairs all links and hosts.
     fn heal(&mut self) -> Result<(), Verdict> {
         self.trace.event_at(self.now, format_args!("heal"));
         self.links.heal();
         (0..self.hosts.len()).try_for_each(|place| self.mend(place))
     }
 
-    /// A host runs, as it should.
+    /// Restores a host's clock speed, resumes it, and starts it if it is down.
     fn mend(&mut self, place: Place) -> Result<(), Verdict> {
         self.clocks[place].set_speed(self.now, None);
         while self.hosts[place].paused > 0 {
@@ -401,7 +402,7 @@ impl Model {
         self.boot(place)
     }
 
-    /// One of those who had a host stand still lets go of it.
+    /// Ends one pause of a host. After the last one, its queued events are delivered.
     fn resume(&mut self, place: Place) {
         let host = &mut self.hosts[place];
         host.paused = host.paused.saturating_sub(1);
@@ -437,7 +438,7 @@ impl Model {
         self.go_on(place)
     }
 
-    /// Does something with whoever runs at a place.
+    /// Calls `what` on the member at `place`, if it is running.
     fn with(&mut self, place: Place, what: impl FnOnce(&mut Member)) {
         if let Some(member) = &mut self.hosts[place].member {
             what(member);
@@ -445,7 +446,7 @@ impl Model {
     }
 }
 
-/// What the cluster knows of who is at a place, after so many others.
+/// The membership row of the member at `place` that has `before` predecessors there.
 fn row((place, before): (Place, u64), id: u64, role: MemberRole) -> v1::Member {
     let uuid = [place as u64, before].map(u64::to_le_bytes).as_flattened().to_vec().into();
     v1::Member { id, uuid, address: format!("place{place}-{before}:1"), role: role.into(), ..Default::default() }
