@@ -1,4 +1,4 @@
-//! Does to the members what the plan says, and takes it back when its span is over.
+//! Injects the plan's attacks, and undoes each when its span is over.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,10 +16,10 @@ use super::member::Member;
 use super::plan::{Attack, How, MEMBERS, NODES, Planned, Way, Who, name};
 use super::watch::Watch;
 
-/// Longest pause of an operator between two wishes.
+/// The longest pause between an operator's leadership transfers.
 const OPERATOR_PAUSE: Duration = Duration::from_millis(500);
 
-/// What was done, with its times, for whoever reads the logs.
+/// A timestamped record of the run's actions, to read alongside the nodes' logs.
 pub struct Notes {
     began: std::time::Instant,
     lines: Mutex<Vec<String>>,
@@ -37,33 +37,33 @@ impl Notes {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
     }
 
-    /// All of them.
+    /// All lines as one text.
     pub fn text(&self) -> String {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).concat()
     }
 }
 
-/// Who attacks.
+/// The fault injector.
 pub struct Attacker {
-    /// Whom: the members, and the worker.
+    /// The targets: the members and the worker.
     pub members: Vec<Arc<Member>>,
-    /// What is between them.
+    /// The network links between the nodes.
     pub links: Arc<Links>,
-    /// Who knows which of them leads.
+    /// Tracks the current leader.
     pub watch: Arc<Watch>,
-    /// Move leadership.
+    /// The clients that request leadership transfers.
     pub operators: [Client; 2],
-    /// What operators want is drawn from it.
+    /// Randomness for the operators' requests.
     pub rng: Rng,
-    /// Told of everything.
+    /// The record of actions.
     pub notes: Arc<Notes>,
 }
 
 impl Attacker {
-    /// Inflicts all of the plan and waits until all of it is taken back.
+    /// Injects all attacks and waits until all are undone.
     ///
     /// # Errors
-    /// A member could not be started or stopped as it must.
+    /// A member failed to start or to stop properly.
     pub async fn run(&self, attacks: &[Planned]) -> Result<(), Verdict> {
         let began = Instant::now();
         let all = attacks.iter().enumerate().map(async |(number, planned)| {
@@ -81,7 +81,7 @@ impl Attacker {
         match attack {
             Attack::Kill(who) | Attack::Terminate(who) | Attack::Pause(who) => {
                 let member = &self.members[self.place(who)];
-                // What is down, or stands still, already: two attacks on one process would undo each other.
+                // Skip a process that is already down or paused: two attacks on it would undo each other.
                 let Ok(_held) = member.process.try_lock() else { return Ok(()) };
                 self.on_process(attack, member, until).await
             }
@@ -141,7 +141,7 @@ impl Attacker {
             Attack::Terminate(_) => {
                 self.notes.add(format!("{who} is terminated"));
                 let status = member.terminate().await.map_err(Verdict::Liveness)?;
-                // Without a majority nothing can be handed over, and it says that it could not stop in order.
+                // Status 1 is expected without a quorum: the node cannot hand over, and reports an unclean shutdown.
                 match status.filter(|status| !matches!(status.code(), Some(0 | 1))) {
                     Some(status) => {
                         let how = member.describe(status);
@@ -172,7 +172,8 @@ impl Attacker {
         self.notes.add(format!("mend {pairs:?}, {how:?}"));
     }
 
-    /// Wants some member to lead, again and again: one that it names, or whichever is furthest.
+    /// Requests leadership transfers repeatedly: to a random member if `names` is set, otherwise to the most up-to-date
+    /// one.
     async fn operate(&self, operator: &Client, names: bool, mut rng: RngStream, until: Instant) {
         while Instant::now() < until {
             let named = self.watch.id(rng.range(0, MEMBERS as u64) as Place).filter(|_| names);

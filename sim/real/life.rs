@@ -1,4 +1,5 @@
-//! The life of a run: form a cluster, attack it under load, heal it, see that it recovers, stop it, check what was seen.
+//! The phases of a run: form a cluster, attack it under load, heal it, wait for recovery, stop it, and check the
+//! history.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -28,24 +29,25 @@ use super::report::Report;
 use super::watch::{Watch, addresses};
 use super::work::{self, Work};
 
-/// How long all tasks together may take to end once nothing hinders them.
+/// The time limit for all tasks to end once the cluster is healed.
 const TASKS_MAX: Duration = Duration::from_secs(180);
-/// Pause between two looks at whether something has come about.
+/// The polling interval when waiting for a condition.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A cluster, who attacks it, and who uses it.
+/// A cluster with its fault injector and its clients.
 pub struct Run {
     plan: Plan,
     attacker: Attacker,
     work: Work,
     proxies: Vec<Arc<Proxy>>,
     began: Instant,
-    /// All clients have ended, so the history has everything that they did.
+    /// All clients have finished, so the history is complete.
     is_whole: Cell<bool>,
 }
 
 impl Run {
-    /// Members and a worker at these addresses, whose files are put into `dir`. Nothing runs yet but the proxies.
+    /// Prepares the members and the worker, with the addresses in `listen` and their files in `dir`. Starts only the
+    /// proxies.
     pub async fn new(
         (binary, before): (&Path, Option<&Path>),
         dir: &Path,
@@ -63,7 +65,7 @@ impl Run {
             members.push(Arc::new(Member::new(&setting, place, *listen, proxy.address)));
             proxies.push(proxy);
         }
-        // A worker without state says nothing of the state, and clients need not know it.
+        // The worker has no state to report, and clients do not need its address.
         let watch = Watch::new(&io, &listen[..MEMBERS])?;
         let endpoints = addresses(&listen[..MEMBERS])?;
         let operators = [(); 2].map(|()| Client::new(io.clone(), &endpoints, CLIENT_TIMEOUT));
@@ -72,7 +74,7 @@ impl Run {
         Ok(Self { plan, attacker, work, proxies, began, is_whole: Cell::new(false) })
     }
 
-    /// Lives, and says how it ended.
+    /// Runs all phases and returns the verdict.
     pub async fn live(&self) -> Verdict {
         let crashes = self.attacker.members.iter().map(|member| Box::pin(member.crashed()));
         let ended = tokio::select! {
@@ -86,7 +88,7 @@ impl Run {
             eprint!("\r\x1b[K");
         }
         self.attacker.notes.add(format!("the end: {}", ended.as_ref().err().unwrap_or(&Verdict::Passed)));
-        // What is wrong says more than that a member died of it, or that something took too long.
+        // A safety violation takes precedence over a crash or timeout that it may have caused.
         match (self.judge(), ended) {
             (Verdict::Passed, ended) => ended.err().unwrap_or(Verdict::Passed),
             (wrong, _) => wrong,
@@ -135,7 +137,7 @@ impl Run {
         Ok(())
     }
 
-    /// Everything is mended. Sees that the members serve, that all tasks end, and that all members come to the same state.
+    /// After all attacks are undone, checks that the members serve, that all tasks end, and that the states converge.
     async fn heal(&self) -> Result<(), Verdict> {
         self.attacker.notes.add("all is healed".into());
         let slow = |what: String| Verdict::Liveness(format!("{what}{}", self.attacker.watch.describe()));
@@ -160,7 +162,7 @@ impl Run {
         self.within("a healed cluster converges", RECOVERY_MAX, converged).await
     }
 
-    /// Those that are still older are upgraded, one after another; then the cluster comes to the newest format.
+    /// Upgrades the remaining old members one by one, then waits for the cluster to reach the newest format.
     async fn upgrade(&self) -> Result<(), Verdict> {
         for member in self.attacker.members.iter().filter(|member| member.is_old()) {
             self.attacker.notes.add(format!("{} is upgraded", name(member.place)));
@@ -174,7 +176,7 @@ impl Run {
         self.within("the cluster comes to the newest format", RECOVERY_MAX, newest).await
     }
 
-    /// Every member stops in order.
+    /// Checks that every member shuts down gracefully.
     async fn stop(&self) -> Result<(), Verdict> {
         self.attacker.notes.add("all are to stop".into());
         for (member, status) in
@@ -189,13 +191,13 @@ impl Run {
         Ok(())
     }
 
-    /// Checks the history, the tasks' ledger, and what was noticed on the way.
+    /// Checks the history and the task ledger, and includes the violations found during the run.
     fn judge(&self) -> Verdict {
         let violations = &self.attacker.watch.violations;
         let records = self.work.history.records();
         match self.is_whole.get() {
             true => self.attacker.watch.judge(&records, &self.work.loads),
-            // What was read may come from a write that a run cut short did not see the end of.
+            // In an aborted run, a read may have seen a write whose completion was never recorded.
             false => exactly_once::check(&records, violations),
         }
         match self.work.ledger() {
@@ -208,7 +210,7 @@ impl Run {
         }
     }
 
-    /// What it did.
+    /// Builds the run's report.
     pub fn report(&self, seed: u64, verdict: Verdict) -> Report {
         let attempts = self.work.ledger().unwrap_or_default().counts();
         let (history, notes) = (self.work.history.records(), self.attacker.notes.text());
@@ -227,7 +229,7 @@ impl Run {
         }
     }
 
-    /// Waits until something is there.
+    /// Polls `there` until it returns a value, for at most `patience`.
     async fn within<T>(
         &self,
         what: &str,
@@ -247,7 +249,7 @@ impl Run {
         })
     }
 
-    /// A line on the terminal that is written again and again.
+    /// Keeps redrawing a progress line, if stderr is a terminal.
     async fn show_progress(&self) -> Infallible {
         if !std::io::stderr().is_terminal() {
             return std::future::pending().await;

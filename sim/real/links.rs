@@ -1,4 +1,5 @@
-//! The links between members, which attacks cut and slow down, and the kernel's word on which member a connection is from.
+//! The links between members, which attacks cut and slow down, and the `/proc` lookup of which member opened a
+//! connection.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,14 +12,14 @@ use tokio::sync::Notify;
 
 use super::plan::{How, NODES};
 
-/// What a link does with bytes. Attacks overlap, so each adds its own and takes it back.
+/// The faults active on a link. Attacks overlap, so each adds its share and later subtracts it.
 #[derive(Clone, Copy, Default)]
 pub struct Flow {
-    /// Cuts that have bytes wait.
+    /// Active cuts that hold traffic back.
     pub stalls: u32,
-    /// Cuts that break connections.
+    /// Active cuts that reset connections.
     pub resets: u32,
-    /// How much longer bytes take.
+    /// The added latency.
     pub delay: Duration,
 }
 
@@ -30,7 +31,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// What it does now.
+    /// The currently active faults.
     pub fn flow(&self) -> Flow {
         *self.flow.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -40,10 +41,10 @@ impl Link {
         self.changed.notify_waiters();
     }
 
-    /// Waits until what it does is so.
+    /// Waits until the link's state satisfies `holds`.
     pub async fn until(&self, holds: impl Fn(Flow) -> bool) {
         loop {
-            // Enabled before the look: a change in between is not missed.
+            // Subscribe before checking, so that a change in between is not missed.
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             if holds(self.flow()) {
@@ -54,7 +55,7 @@ impl Link {
     }
 }
 
-/// All links between members, and whose processes are whose.
+/// All links between members, and each member's process id.
 #[derive(Default)]
 pub struct Links {
     links: [[Link; NODES]; NODES],
@@ -62,12 +63,12 @@ pub struct Links {
 }
 
 impl Links {
-    /// A member runs as this process from now on.
+    /// Records a member's current process id.
     pub fn set_process(&self, place: Place, pid: u32) {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner).insert(place, pid);
     }
 
-    /// Cuts a link; each cut wants to be mended.
+    /// Cuts a link. Each call needs a matching `mend`.
     pub fn cut(&self, from: Place, to: Place, how: How) {
         self.links[from][to].change(|flow| match how {
             How::Stall => flow.stalls += 1,
@@ -75,7 +76,7 @@ impl Links {
         });
     }
 
-    /// Takes a cut back.
+    /// Undoes one `cut`.
     pub fn mend(&self, from: Place, to: Place, how: How) {
         self.links[from][to].change(|flow| match how {
             How::Stall => flow.stalls -= 1,
@@ -83,17 +84,17 @@ impl Links {
         });
     }
 
-    /// Has what passes a link take longer.
+    /// Adds latency to a link.
     pub fn slow(&self, from: Place, to: Place, by: Duration) {
         self.links[from][to].change(|flow| flow.delay += by);
     }
 
-    /// Takes that back.
+    /// Removes latency added by `slow`.
     pub fn quicken(&self, from: Place, to: Place, by: Duration) {
         self.links[from][to].change(|flow| flow.delay -= by);
     }
 
-    /// The direction from one to another.
+    /// The directed link between two members.
     pub fn link(&self, from: Place, to: Place) -> &Link {
         &self.links[from][to]
     }
@@ -111,7 +112,7 @@ fn owns(pid: u32, local: SocketAddr, remote: SocketAddr) -> io::Result<bool> {
     let Some(inode) = inode(&table, local.port(), remote.port()) else { return Ok(false) };
     let name = format!("socket:[{inode}]");
     let mut files = std::fs::read_dir(format!("/proc/{pid}/fd"))?;
-    // A file that was closed meanwhile is not it.
+    // Skip descriptors that were closed in the meantime.
     Ok(files.any(|file| file.and_then(|file| std::fs::read_link(file.path())).is_ok_and(|to| to.as_os_str() == &*name)))
 }
 

@@ -1,7 +1,7 @@
-//! A member, or the worker, as a process of the operating system: started, signalled, and seen to end.
+//! Starts, signals and reaps the process of a member or of the worker.
 //!
-//! A process that ends though nobody here has told it to is what a run calls a crash. So every signal that ends one is
-//! noted before it is sent.
+//! An exit that the harness did not request counts as a crash, so every terminating signal is recorded before it is
+//! sent.
 
 use std::fs::{File, OpenOptions};
 use std::net::SocketAddr;
@@ -20,22 +20,22 @@ use nix::unistd::Pid;
 use super::links::Links;
 use super::plan::{MEMBERS, Plan, name};
 
-/// How often it is looked at whether a process has ended.
+/// The polling interval for process exit.
 const LOOK: Duration = Duration::from_millis(20);
 /// How long a process that was asked to stop may take: its own bound is ten seconds.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// Lines of a log that are shown of a process that ended by itself.
+/// The number of log lines shown for a process that exited unexpectedly.
 const TAIL_LINES: usize = 20;
 
 /// One member.
 pub struct Member {
-    /// Which.
+    /// The member's index in the cluster.
     pub place: Place,
-    /// Held by whatever is being done to the process, so that no two attacks undo each other.
+    /// Held during an attack on the process, so that two attacks cannot undo each other.
     pub process: tokio::sync::Mutex<()>,
     command: Vec<String>,
     binary: PathBuf,
-    /// What its first life is, if not the same program held at the first format of the state.
+    /// The executable for the first start. If `None`, `binary` is used, limited to the first state format.
     before: Option<PathBuf>,
     /// How often it was started.
     lives: AtomicU32,
@@ -46,26 +46,26 @@ pub struct Member {
 
 struct Running {
     child: Child,
-    /// It was told to end.
+    /// The harness has sent a terminating signal.
     ending: bool,
 }
 
 /// How to run members.
 pub struct Setting<'a> {
-    /// The program.
+    /// The node's executable.
     pub binary: &'a Path,
-    /// An older one, to begin with.
+    /// An older executable for each node's first start.
     pub before: Option<&'a Path>,
-    /// Where each has a directory, and its log.
+    /// The directory for the nodes' data directories and logs.
     pub dir: &'a Path,
-    /// Options.
+    /// The plan, which determines the nodes' options.
     pub plan: &'a Plan,
-    /// Who is told of processes.
+    /// Where process ids are registered.
     pub links: &'a Arc<Links>,
 }
 
 impl Member {
-    /// A member that listens there and is reached by others at `advertise`. It does not run yet.
+    /// Prepares a member that listens on `listen` and that peers reach at `advertise`. Does not start it.
     pub fn new(setting: &Setting<'_>, place: Place, listen: SocketAddr, advertise: SocketAddr) -> Self {
         let Setting { binary, before, dir, plan, links } = setting;
         let data = dir.join(format!("n{}", place + 1));
@@ -80,7 +80,7 @@ impl Member {
         if let Some(entries) = plan.log_entries.filter(|_| place < MEMBERS) {
             option("--log-entries", entries.to_string());
         }
-        // Tasks wait for room on any machine as they would on one with two processors.
+        // Fix the capacity, so that tasks queue on any machine as they would on one with two CPUs.
         option("--cpu", "2".into());
         option("--memory", "1Gi".into());
         option("--disk", "1Gi".into());
@@ -100,7 +100,7 @@ impl Member {
         }
     }
 
-    /// The file that has what all its lives said.
+    /// The log file, shared by all of the member's incarnations.
     pub fn log(&self) -> PathBuf {
         self.dir.join(format!("n{}.log", self.place + 1))
     }
@@ -109,7 +109,7 @@ impl Member {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts it: at first as an older version. Says why if that is impossible.
+    /// Starts the process, the first time as an older version. On failure, returns the reason.
     pub fn start(&self, origin: &[String]) -> Result<(), String> {
         let is_first = self.lives.fetch_add(1, Ordering::Relaxed) == 0;
         let (binary, held) = match &self.before {
@@ -129,24 +129,24 @@ impl Member {
         }
         command.env("CAIRN_LOG", "info").env("NO_COLOR", "1").stdin(Stdio::null());
         command.stdout(log.try_clone().map_err(failed)?).stderr(log);
-        // A group of its own: Ctrl-C is for us, and we end what we have started.
+        // Use a separate process group: Ctrl-C goes only to the harness, which then stops its children.
         let child = command.process_group(0).spawn().map_err(failed)?;
         self.links.set_process(self.place, child.id());
         *self.running() = Some(Running { child, ending: false });
         Ok(())
     }
 
-    /// Whether it is as old as at the beginning.
+    /// Whether the member is still on the version it first started with.
     pub fn is_old(&self) -> bool {
         self.lives.load(Ordering::Relaxed) <= 1
     }
 
-    /// Whether it runs, or is stopped by a signal.
+    /// Whether the process exists, running or paused.
     pub fn is_up(&self) -> bool {
         self.running().is_some()
     }
 
-    /// Has it stand still, or go on.
+    /// Sends a signal that pauses or resumes the process.
     pub fn signal(&self, signal: Signal) -> Result<(), String> {
         match &*self.running() {
             Some(running) => send(running, signal),
@@ -154,12 +154,12 @@ impl Member {
         }
     }
 
-    /// Kills it, and waits until it has ended.
+    /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(&self) -> Result<(), String> {
         self.end(Signal::SIGKILL).await.map(drop)
     }
 
-    /// Asks it to stop, and waits until it has ended; `None` if it did not run.
+    /// Sends SIGTERM and waits for the process to exit. Returns `None` if it was not running.
     pub async fn terminate(&self) -> Result<Option<ExitStatus>, String> {
         self.end(Signal::SIGTERM).await
     }
@@ -184,7 +184,7 @@ impl Member {
         }
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status if the process has exited.
     fn look(&self) -> Result<Option<ExitStatus>, String> {
         let mut running = self.running();
         let Some(Running { child, .. }) = &mut *running else { return Ok(None) };
@@ -195,7 +195,7 @@ impl Member {
         Ok(ended)
     }
 
-    /// Resolves when it has ended though nobody told it to, and says how.
+    /// Resolves with a description when the process exits unexpectedly.
     pub async fn crashed(&self) -> String {
         loop {
             let is_told = self.running().as_ref().is_none_or(|running| running.ending);
@@ -209,7 +209,7 @@ impl Member {
         }
     }
 
-    /// An exit status, with the last that its log says.
+    /// Formats an exit status with the tail of the member's log.
     pub fn describe(&self, status: ExitStatus) -> String {
         let how = match (status.code(), status.signal()) {
             (Some(code), _) => format!("exit status {code}"),
@@ -224,13 +224,13 @@ impl Member {
 }
 
 fn send(running: &Running, signal: Signal) -> Result<(), String> {
-    // It has not been waited for, so the number is still its own.
+    // The child has not been reaped, so its pid cannot have been reused.
     let pid = Pid::from_raw(running.child.id() as i32);
     kill(pid, signal).map_err(|error| format!("send {signal} to process {pid}: {error}"))
 }
 
 impl Drop for Member {
-    /// Whatever becomes of the run, nothing of it goes on.
+    /// Kills the process, however the run ended.
     fn drop(&mut self) {
         if let Some(Running { mut child, .. }) = self.running().take() {
             let _ = (child.kill(), child.wait());

@@ -1,10 +1,10 @@
 //! `sim real`: the simulator's load and oracles against three members and a worker as real processes over real sockets and files.
 //!
-//! The life of a run (`life`) is that of a seed in the simulator. Here the seed decides only what is attempted and when
-//! (`plan`); a disagreement between the two worlds is a bug of one of them.
+//! A run has the same phases (`life`) as a simulated one. Here the seed decides only what is attempted and when
+//! (`plan`). If real and simulated runs disagree, one of the two has a bug.
 //!
-//! All clients, proxies and attacks run on one thread, so nothing there may block: what does is done on another, or
-//! when nothing else is left to do.
+//! All clients, proxies and attacks share one thread, which must not block. Blocking work runs on another thread, or
+//! when nothing else is running.
 
 mod attack;
 mod life;
@@ -33,33 +33,33 @@ const INTERRUPTED: i32 = 130;
 /// Options of `sim real`.
 #[derive(clap::Args)]
 pub struct Options {
-    /// What is attempted, and when
+    /// The seed that determines the load and the attacks
     #[arg(long)]
     seed: u64,
     /// How long the members are attacked
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(SECONDS_MIN..=SECONDS_MAX))]
     seconds: u64,
-    /// The program to run as a member [default: release/node beside the directory of this one]
+    /// The executable to run as a member [default: release/node beside the directory of this one]
     #[arg(long)]
     node: Option<PathBuf>,
-    /// The program to begin with, of an older version; each member goes over to the other when it starts again [default: the same, held
+    /// Start with this older executable; each member switches to --node at its first restart [default: the same, held
     /// at the first format of the state]
     #[arg(long)]
     before: Option<PathBuf>,
-    /// Work in this directory and keep it, also if all is well
+    /// Work in this directory and keep it, even if the run passes
     #[arg(long)]
     keep: Option<PathBuf>,
-    /// Write a report there
+    /// Write a JSON report to this file
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
-/// Runs a seed. Gives the exit status.
+/// Runs a seed. Returns the exit status.
 ///
 /// # Errors
-/// What could not be done before anything was tested.
+/// Setup failed, or the output of a passing run could not be written.
 pub fn run(options: Options) -> Result<i32, String> {
-    // Here a panic is a bug of this program, which is to be seen.
+    // Restore the default panic hook: here a panic is a bug in the harness and must be visible.
     let _ = std::panic::take_hook();
     cairn::os::raise_file_limit();
     let Options { seed, seconds, node, before, keep, json } = options;
@@ -84,11 +84,11 @@ pub fn run(options: Options) -> Result<i32, String> {
             verdict = run.live() => Ok(Some(run.report(seed, verdict))),
         }
     });
-    // Nothing of the run goes on from here: its processes end when they are dropped.
+    // Dropping the runtime ends the run: the processes are killed when their handles are dropped.
     drop(runtime);
     let Some(report) = lived? else {
         if keep.is_none() {
-            // What still runs of tasks ends with its lease, and may write until then.
+            // Best effort: surviving tasks may write here until their lease ends.
             let _ = std::fs::remove_dir_all(&dir);
         }
         return Ok(INTERRUPTED);
@@ -97,7 +97,7 @@ pub fn run(options: Options) -> Result<i32, String> {
     match (write(&report, &dir, keep.is_some(), json.as_deref()), report.verdict.code()) {
         (Ok(()), code) => Ok(code),
         (Err(why), 0) => Err(why),
-        // What was found counts, though it could not be written.
+        // A failing verdict determines the exit status even if the report could not be written.
         (Err(why), code) => {
             eprintln!("error: {why}");
             Ok(code)
@@ -105,7 +105,7 @@ pub fn run(options: Options) -> Result<i32, String> {
     }
 }
 
-/// Leaves behind what is wanted of a run.
+/// Writes the reports. Removes `dir` if the run passed, unless `keep` is set.
 fn write(report: &Report, dir: &Path, keep: bool, json: Option<&Path>) -> Result<(), String> {
     json.map_or(Ok(()), |path| crate::cli::write_json(path, report))?;
     if report.verdict == Verdict::Passed && !keep {
@@ -118,19 +118,19 @@ fn write(report: &Report, dir: &Path, keep: bool, json: Option<&Path>) -> Result
 fn find_node(given: Option<PathBuf>) -> Result<PathBuf, String> {
     let beside = || std::env::current_exe().ok()?.parent()?.parent().map(|target| target.join("release/node"));
     let path = given.or_else(beside).ok_or("say with --node which program to run")?;
-    // The members' own directories are elsewhere.
+    // Make the path absolute, since the members' directories are elsewhere.
     path.canonicalize().map_err(|error| {
         format!("{}: {error}; build it with `cargo build --release`, or say with --node where it is", path.display())
     })
 }
 
-/// Ports on which nothing listens, and which the kernel gives to no outgoing connection while a member is down.
+/// Finds free ports below the ephemeral range, so that no outgoing connection takes one while its member is down.
 fn free_ports() -> Result<Vec<SocketAddr>, String> {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let end =
         range.split_whitespace().next().and_then(|low| low.parse().ok()).filter(|low| *low > 0).unwrap_or(32_768_u32);
     let begin = 10_000.min(end.saturating_sub(1));
-    // Two runs at once begin to look in different places.
+    // Concurrent runs start their search at different offsets.
     let offset = std::process::id().wrapping_mul(31) % (end - begin);
     let ports = (begin + offset..end).chain(begin..begin + offset);
     let free =

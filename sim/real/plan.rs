@@ -1,8 +1,9 @@
-//! What a run against real processes is to do, drawn from its seed: the cluster, the load, and every attack with its time.
+//! The plan of a run against real processes, generated from its seed: the cluster, the load, and every attack with its
+//! time.
 //!
-//! The plan is all that a seed decides here. What the operating system makes of it differs from run to run, so every
-//! attack restores what it took when its span is over, whatever became of the others, and all spans end with the attack
-//! phase: whatever was drawn, the cluster may recover.
+//! The seed determines only the plan; actual execution varies from run to run. So each attack is undone at the end of
+//! its span, independently of the others, and no span outlasts the attack phase. The cluster can therefore recover from
+//! any plan.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,56 +12,56 @@ use cairn::io::{Rng, RngStream};
 use cairn::sim::load::keys::KeyLoad;
 use cairn::sim::plan::fault::Place;
 
-/// Members that keep the state: they have the first places.
+/// The number of members that keep the state. They have the first places.
 pub const MEMBERS: usize = 3;
-/// All that run: the last is a worker without state.
+/// The number of nodes. The last is a worker-only node.
 pub const NODES: usize = MEMBERS + 1;
 /// Shortest attack phase, in seconds: less leaves no time for what happens during an attack.
 pub const SECONDS_MIN: u64 = 5;
 /// Longest attack phase, in seconds: the history is kept in memory, and checked as a whole.
 pub const SECONDS_MAX: u64 = 3_600;
-/// Time of the attack phase in which no attack begins.
+/// No attack starts this close to the end of the attack phase.
 const CALM_AT_END: Duration = Duration::from_secs(1);
-/// Kinds of attack.
+/// The number of kinds of attack.
 const KINDS: u64 = 8;
-/// The number of one of them.
+/// The kind number of `Attack::KillAll`.
 const KILL_ALL: u64 = 3;
 
-/// Who has a place, for people.
+/// The display name of the node at `place`.
 pub fn name(place: Place) -> String {
     if place < MEMBERS { format!("member {}", place + 1) } else { "the worker".into() }
 }
 
-/// Whom an attack is for.
+/// The target of an attack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Who {
-    /// Whoever leads at that time, if anybody is known to.
+    /// Target the current leader, if one is known.
     pub leader: bool,
-    /// Otherwise this one.
+    /// The target otherwise.
     pub place: Place,
 }
 
-/// What happens to bytes under way on a link that is cut.
+/// What happens to traffic on a cut link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
-    /// They wait.
+    /// Traffic is held back.
     Stall,
-    /// They are lost, with the connections that carried them; new ones are refused.
+    /// Connections are reset and their data is lost. New ones are refused.
     Reset,
 }
 
-/// Which of a member's links.
+/// The direction in which a member is isolated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// All.
+    /// Both directions.
     Both,
-    /// Those by which others hear it.
+    /// Outgoing traffic.
     From,
-    /// Those by which it hears others.
+    /// Incoming traffic.
     To,
 }
 
-/// Something that goes wrong.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attack {
     /// Killed with SIGKILL.
@@ -75,62 +76,62 @@ pub enum Attack {
     Isolate(Who, Way, How),
     /// One link is cut.
     Cut(Place, Place, How),
-    /// Bytes on one link take longer, by as much.
+    /// One link gets this much extra latency.
     Delay(Place, Place, Duration),
-    /// Two operators move leadership to and fro, each in its own way.
+    /// Two operators transfer leadership repeatedly, one with a named target and one without.
     Transfers,
 }
 
-/// When, what, and for how long.
+/// An attack with its timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// Since the beginning of the attack phase.
+    /// The start, relative to the beginning of the attack phase.
     pub at: Duration,
-    /// Restored after that.
+    /// The attack is undone after this time.
     pub span: Duration,
-    /// What.
+    /// The attack.
     pub attack: Attack,
 }
 
-/// What a run is to do.
+/// The configuration, load and attacks of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How long it is attacked.
+    /// The duration of the attack phase.
     pub length: Duration,
-    /// Of each member.
+    /// Each member's election timeout.
     pub election_timeouts: [Duration; MEMBERS],
-    /// Of every member; `None`: its default.
+    /// The number of log entries that every member keeps, or `None` for the default.
     pub log_entries: Option<u64>,
     /// Whether leaders answer reads under a lease.
     pub lease_reads: bool,
     /// How many clients use keys.
     pub clients: u64,
-    /// The first so many of them share a session.
+    /// Clients `1..=sharing` share a session.
     pub sharing: u64,
-    /// What each of them does.
+    /// The load of each client.
     pub load: KeyLoad,
-    /// Bytes of what they put there; at least those of a number.
+    /// The size of written values in bytes. A value always has at least the 8 bytes of its number.
     pub value_bytes: usize,
     /// How many clients submit tasks.
     pub submitters: u64,
-    /// In the order of their times.
+    /// The attacks, sorted by start time.
     pub attacks: Vec<Planned>,
 }
 
 impl Plan {
-    /// The plan of a seed for an attack of this length.
+    /// Generates a plan whose attack phase lasts `length`.
     pub fn draw(rng: &Rng, length: Duration) -> Self {
         let mut cluster = rng.stream("real/cluster");
         let election_timeouts = [*cluster.pick(&[500, 700, 1_000]); MEMBERS];
         let log_entries = *cluster.pick(&[None, Some(16), Some(100), Some(1_000)]);
-        // Who changes it changes it on one member after the other.
+        // Timeouts differ between members while an operator rolls out a change.
         let election_timeouts = match cluster.chance(300) {
             true => election_timeouts.map(|_| cluster.range(500, 1_500)),
             false => election_timeouts,
         };
         let mut load = rng.stream("real/load");
         let clients = *load.pick(&[3, 5, 8]);
-        // Checking a history takes the square of its length: a longer attack comes with a thinner load.
+        // Checking a history is quadratic in its length, so longer runs get a lighter load.
         let thinner = (length.as_secs() / 60).max(1);
         Self {
             length,
@@ -154,18 +155,18 @@ impl Plan {
     }
 }
 
-/// Some kinds of attack, some not: what one of them would hide shows in the seeds without it.
+/// Draws attacks from a random subset of kinds: a bug that one kind masks shows in the seeds without it.
 fn attacks(rng: &Rng, length: Duration) -> Vec<Planned> {
     let mut kinds = rng.stream("real/kinds");
-    // While all are down nothing else can go wrong, so that is the rarest.
+    // `KillAll` is the rarest, since no other attack has an effect while all nodes are down.
     let mut enabled: Vec<u64> =
         (0..KINDS).filter(|kind| kinds.chance(if *kind == KILL_ALL { 250 } else { 600 })).collect();
     if enabled.is_empty() {
         enabled = (0..KINDS).collect();
     }
     let gap_max = *kinds.pick(&[1_500, 4_000, 8_000]);
-    // Shorter than an election timeout, longer than one, longer than a worker's lease. Many at once are short, or nothing
-    // would ever be answered.
+    // Spans are shorter than an election timeout, longer than one, or longer than a worker lease. Frequent attacks are
+    // kept short, or no request would ever complete.
     let spans: &[(u64, u64)] = match gap_max {
         1_500 => &[(50, 500), (50, 500), (500, 3_000)],
         _ => &[(50, 500), (1_500, 5_000), (1_500, 5_000), (11_500, 16_000)],

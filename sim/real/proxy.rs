@@ -1,11 +1,10 @@
-//! A loopback proxy before each member, which obeys the links between members.
+//! A loopback proxy in front of each member, which applies the link faults.
 //!
-//! Members advertise their proxies, so all that one says to another goes through here. Who dials is told by the kernel: the
-//! socket at the other end of an accepted connection belongs to a process, and the processes of the members are known. A
-//! connection of anybody else is carried as it is. A connection dialled by `a` to `b` has its bytes on the link `a→b` in one
-//! direction and on `b→a` in the other, and obeys both.
+//! Members advertise their proxies, so all peer traffic passes through here. The proxy identifies the caller by asking
+//! the kernel which member's process owns the other end of the connection. Connections from other processes pass
+//! unaffected. A connection from `a` to `b` is subject to the link `a→b` in one direction and to `b→a` in the other.
 //!
-//! What waits here is bounded: a buffer for each direction of a connection, and connections up to a number.
+//! Memory is bounded: one buffer per direction of a connection, and a limited number of connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,15 +20,15 @@ use super::links::{Flow, Link, Links};
 
 /// Connections that one proxy carries at once; more are refused.
 const CONNECTIONS_MAX: usize = 256;
-/// Bytes of one direction of a connection that may wait here; the kernel's buffers come on top.
+/// The buffer size per direction of a connection, in addition to the kernel's buffers.
 const BUFFER_BYTES: usize = 16 * 1024;
-/// Pause after a connection that could not be taken.
+/// The pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What stands before one member.
+/// The proxy in front of one member.
 pub struct Proxy {
     place: Place,
-    /// Where it listens: what the member advertises.
+    /// The listen address, which the member advertises.
     pub address: SocketAddr,
     target: SocketAddr,
     links: Arc<Links>,
@@ -37,7 +36,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Listens, and carries what comes to the member at `target`.
+    /// Starts listening, and forwards connections to the member at `target`.
     pub async fn start(place: Place, target: SocketAddr, links: Arc<Links>) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -73,7 +72,7 @@ impl Proxy {
         };
         let is_reset = |flow: Flow| flow.resets > 0;
         let connect = async {
-            // What does not arrive does not connect either.
+            // A stalled link also delays new connections.
             there.until(|flow| flow.stalls == 0).await;
             TcpStream::connect(self.target).await
         };
@@ -94,7 +93,7 @@ impl Proxy {
                 biased;
                 () = there.until(is_reset) => true,
                 () = back.until(is_reset) => true,
-                // A connection that is closed at one end is closed as soon as the other may know.
+                // A close at one end is passed on as soon as the link allows.
                 _ = pump(from_dialler, to_target, there) => false,
                 _ = pump(from_target, to_dialler, back) => false,
             }
@@ -106,13 +105,13 @@ impl Proxy {
     }
 }
 
-/// Has a connection break when it is dropped, instead of being closed in order.
+/// Makes dropping the stream reset the connection instead of closing it gracefully.
 fn reset(stream: &TcpStream) {
-    // If it is broken already, it needs no more.
+    // An error means that the connection is already broken.
     let _ = stream.set_zero_linger();
 }
 
-/// Carries bytes until there are no more, as the link permits.
+/// Copies bytes until end of stream, applying the link's delays and stalls.
 async fn pump(from: ReadHalf<'_>, to: WriteHalf<'_>, link: &Link) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -146,7 +145,7 @@ mod tests {
     use super::super::plan::How;
     use super::*;
 
-    /// A member at place 1 that answers every byte with the same, and its proxy; this process is the member at place 0.
+    /// An echo server at place 1 with its proxy. This process acts as the member at place 0.
     async fn pair() -> (Arc<Links>, Arc<Proxy>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (links, target) = (Arc::<Links>::default(), listener.local_addr().unwrap());
@@ -201,7 +200,7 @@ mod tests {
             links.mend(from, to, How::Stall);
             assert_eq!(receive(&stream).await.unwrap(), 2, "what waited was lost");
         }
-        // A link to another member is another link, and one that is made while it is cut waits.
+        // Cutting the link to another member has no effect. A connection opened during a cut waits.
         links.cut(0, 2, How::Stall);
         send(&stream, 3).await;
         assert_eq!(receive(&stream).await.unwrap(), 3);
@@ -240,7 +239,7 @@ mod tests {
         assert_eq!(receive(&stream).await.unwrap(), 1);
         assert!(began.elapsed() >= by);
         links.quicken(1, 0, by);
-        // Who is no member is carried whatever is cut.
+        // Cuts do not affect connections from non-members.
         links.set_process(0, 0);
         links.cut(0, 1, How::Stall);
         let client = TcpStream::connect(proxy.address).await.unwrap();

@@ -1,4 +1,4 @@
-//! What came of a run against real processes, for people and for programs.
+//! The report of a run against real processes, as text and as JSON.
 
 use std::fmt;
 use std::path::Path;
@@ -9,7 +9,7 @@ use cairn::sim::record::history::Record;
 use cairn::sim::run::Verdict;
 use serde::{Serialize, Serializer};
 
-/// What a run did.
+/// The results of a run.
 #[derive(Serialize)]
 pub struct Report {
     /// Its seed.
@@ -17,12 +17,12 @@ pub struct Report {
     /// How it ended.
     #[serde(serialize_with = "as_text")]
     pub verdict: Verdict,
-    /// How long the members were to be attacked.
+    /// The planned duration of the attack phase.
     pub seconds: u64,
-    /// How long all of it took.
+    /// The duration of the whole run.
     #[serde(serialize_with = "as_seconds")]
     pub elapsed: Duration,
-    /// Operations on keys that ended with a known outcome, and all.
+    /// The number of key operations with a known outcome, and the total.
     pub operations: (usize, usize),
     /// Terms in which a leader was seen.
     pub leaders: usize,
@@ -33,7 +33,7 @@ pub struct Report {
     /// What clients did and saw.
     #[serde(skip)]
     pub history: Vec<Record>,
-    /// What was done when.
+    /// The timestamped record of the harness's actions.
     #[serde(skip)]
     pub notes: String,
 }
@@ -50,7 +50,7 @@ impl Report {
     /// Writes history and notes into a directory.
     ///
     /// # Errors
-    /// What the file system says.
+    /// A file could not be written.
     pub fn write(&self, dir: &Path) -> Result<(), String> {
         crate::cli::write(&dir.join("history.jsonl"), export::json_lines(&self.history))?;
         crate::cli::write(&dir.join("notes"), format!("{}{self}\n", self.notes))

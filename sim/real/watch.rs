@@ -1,5 +1,5 @@
-//! What members say of themselves, asked again and again: who leads, and whether equal logs gave equal states. The
-//! oracles are the simulator's (`sim/oracle/election`, `sim/oracle/digest`), fed from outside.
+//! Polls the members' status to track the leader and to check that equal logs produce equal states. The replies feed
+//! the simulator's oracles (`sim/oracle/election`, `sim/oracle/digest`).
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,30 +21,30 @@ use cairn::state::format;
 use cairn::time::ClusterTime;
 use futures_util::future::{join_all, select_all};
 
-/// How long a member may take to say how it is before it counts as silent.
+/// The timeout of a status request, after which the member counts as unresponsive.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two questions.
+/// The pause between status requests.
 const PERIOD: Duration = Duration::from_millis(50);
 
-/// What all members said.
+/// Collects the status of all members.
 pub struct Watch {
-    /// What must not be.
+    /// The violations found so far.
     pub violations: Violations,
     clients: Vec<Client>,
     seen: Mutex<Seen>,
 }
 
 struct Seen {
-    /// Those that can be shown something are those of elections and digests.
+    /// Only the election and digest oracles are fed from status replies.
     oracles: Oracles,
-    /// Cluster time when the newest format was first heard of.
+    /// The cluster time at which a member first reported the newest format.
     newest_since: Option<ClusterTime>,
     /// The last answer of each member; `None` while it gives none.
     latest: Vec<Option<StatusReply>>,
 }
 
 impl Watch {
-    /// Watches the members that listen there.
+    /// Creates a poller for the members at these addresses.
     pub fn new(io: &Io, members: &[SocketAddr]) -> Result<Arc<Self>, String> {
         let addresses = addresses(members)?;
         let clients =
@@ -57,7 +57,7 @@ impl Watch {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks all members, each at its own pace, for ever.
+    /// Polls each member independently, forever.
     pub async fn run(&self) -> Infallible {
         let each = (0..self.clients.len()).map(async |place| {
             loop {
@@ -86,12 +86,12 @@ impl Watch {
         status
     }
 
-    /// Asks all members at once; `None` if one is silent.
+    /// Requests the status of all members concurrently. Returns `None` if any does not reply.
     pub async fn ask_all(&self) -> Option<Vec<StatusReply>> {
         join_all((0..self.clients.len()).map(|place| self.ask(place))).await.into_iter().collect()
     }
 
-    /// Who led when last heard of, in the latest term if there were several.
+    /// The leader according to the latest replies. If several claim to lead, the one with the highest term.
     pub fn leader(&self) -> Option<Place> {
         let seen = self.seen();
         let statuses = seen.latest.iter().enumerate().filter_map(|(place, status)| Some((place, status.as_ref()?)));
@@ -99,31 +99,31 @@ impl Watch {
         leaders.max_by_key(|(_, status)| status.term).map(|(place, _)| place)
     }
 
-    /// The member's id, if it has ever said it and answers now.
+    /// The member's id, if it replied to the latest request.
     pub fn id(&self, place: Place) -> Option<NodeId> {
         self.seen().latest[place].as_ref().map(|status| NodeId(status.id))
     }
 
-    /// Terms in which somebody was seen to lead.
+    /// The number of terms in which a leader was seen.
     pub fn leaders(&self) -> usize {
         self.seen().oracles.get::<Elections>().leaders()
     }
 
-    /// Has the oracles check what clients saw.
+    /// Runs the oracles on the client history.
     pub fn judge(&self, records: &[Record], loads: &Loads) {
         let oracles = &self.seen().oracles;
-        // Nothing is special about these members that an oracle would have to know.
+        // A default plan will do: the oracles need no details of this cluster.
         let plan = Plan::quiet(self.clients.len());
         let evidence = Evidence { plan: &plan, records, loads, oracles, full_disks: &[] };
         oracles.each().for_each(|oracle| oracle.at_end(&evidence, &self.violations));
     }
 
-    /// By when the newest format was begun; nothing, if nobody has said that it is.
+    /// A cluster time by which the newest format was active, or `None` if no member has reported it.
     pub fn newest_since(&self) -> Option<ClusterTime> {
         self.seen().newest_since
     }
 
-    /// What each said last, for people.
+    /// Formats each member's latest status, one per line.
     pub fn describe(&self) -> String {
         let seen = self.seen();
         let lines = seen.latest.iter().enumerate().map(|(place, status)| match status {
@@ -143,7 +143,7 @@ impl Watch {
     }
 }
 
-/// Socket addresses as a client wants them.
+/// Converts socket addresses to client endpoints.
 pub fn addresses(of: &[SocketAddr]) -> Result<Vec<Address>, String> {
     of.iter().map(|address| address.to_string().parse().map_err(|error| format!("{address}: {error}"))).collect()
 }

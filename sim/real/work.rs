@@ -1,8 +1,8 @@
-//! What clients do while the members are attacked: the simulator's load on keys, and tasks.
+//! The client load during the attacks: the simulator's key-value load, and tasks.
 //!
-//! A task's program is a script that takes a lock and writes to a ledger, both outside of what any node knows. Two live
-//! attempts at one task meet at the lock: the second finds it busy and says so. Only the script's own shell holds the lock,
-//! so what it started and what ends a moment later cannot be mistaken for it.
+//! Each task runs a script that takes a file lock and appends to a ledger, both unknown to the nodes. If two attempts
+//! of a task overlap, the second finds the lock busy and records that. Only the script's own shell holds the lock, so a
+//! child process that briefly outlives it is not mistaken for a live attempt.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,9 +27,9 @@ use tokio::task::JoinHandle;
 
 use super::plan::Plan;
 
-/// The number of the client that sees whether a healed cluster serves.
+/// The id of the client that checks that the healed cluster serves.
 const LAST_CLIENT: u64 = 99;
-/// How long a client that only reads pauses between two questions, at least sometimes.
+/// The lower bound on a reader's maximum pause between reads.
 const READER_PAUSE: Duration = Duration::from_millis(60);
 /// What a task runs: `sh task.sh STATUS SECONDS plain|stubborn`.
 const SCRIPT: &str = r#"code=$1
@@ -45,7 +45,7 @@ exit "$code"
 
 /// The clients of a run, and what they saw.
 pub struct Work {
-    /// What clients did on keys.
+    /// The history of key operations.
     pub history: Arc<History>,
     /// The simulator's loads. Those of keys, tasks and watches run here.
     pub loads: Loads,
@@ -57,7 +57,7 @@ pub struct Work {
 }
 
 impl Work {
-    /// Clients of the members there, whose clock is the time since `began`; what tasks need is put into `dir`.
+    /// Prepares clients for `endpoints`, with times measured from `began`, and writes the task script to `dir`.
     pub fn new(io: Io, endpoints: Vec<Address>, rng: Rng, dir: &Path, began: Instant) -> Result<Self, String> {
         let script = format!("dir='{}'\n{SCRIPT}", dir.display().to_string().replace('\'', r"'\''"));
         let path = dir.join("task.sh");
@@ -77,7 +77,7 @@ impl Work {
         let clients = (1..=plan.clients).map(|id| {
             let protocol = match id {
                 _ if id <= plan.sharing => Protocol::Cairn(one.clone()),
-                // Every third of the others speaks the protocol of etcd's clients.
+                // Every third of the remaining clients uses etcd's protocol.
                 _ if id % 3 == 0 => {
                     let io = json::every_other(id, self.io.clone());
                     Protocol::Etcd(EtcdClient::new(io, &self.endpoints, CLIENT_TIMEOUT))
@@ -114,7 +114,7 @@ impl Work {
         clients.chain(submitters).chain(readers).collect()
     }
 
-    /// Reads from one member alone.
+    /// A read-only client pinned to one member.
     fn reader(&self, place: Place, load: KeyLoad, until: Duration) -> impl Future<Output = ()> + use<> {
         let protocol = Protocol::Cairn(Client::new(self.io.clone(), &self.endpoints[place..=place], READER_TIMEOUT));
         let rng = self.rng.stream(&format!("real/reader {place}"));
@@ -123,14 +123,14 @@ impl Work {
         async move { readers::read(&protocol, what, rng, &|| began.elapsed() < until, notes).await }
     }
 
-    /// Where a client of this number notes what it does with keys.
+    /// The recorder for a client's key operations.
     fn notes(&self, client: u64) -> Notes {
         let (history, began) = (self.history.clone(), self.began);
         let (elapsed, ended) = (move || began.elapsed(), move |record| history.add(record));
         Notes { client, value_bytes: 0, elapsed: Box::new(elapsed), ended: Box::new(ended) }
     }
 
-    /// Reads and writes every key; what did not end well, if anything did not.
+    /// Reads and writes every key. Returns the first failed operation as the error.
     pub async fn serve(&self, keys: u64, patience: Duration) -> Result<(), String> {
         let protocol = Protocol::Cairn(self.client(patience));
         let notes = self.notes(LAST_CLIENT);
@@ -146,7 +146,7 @@ impl Work {
         Ok(())
     }
 
-    /// What really ran, by what the tasks themselves wrote.
+    /// Reads the ledger in which the tasks recorded what actually ran.
     pub fn ledger(&self) -> Result<Ledger, String> {
         let path = self.dir.join("ledger");
         match std::fs::read_to_string(&path) {
@@ -158,7 +158,7 @@ impl Work {
 }
 
 fn draw_spec(rng: &mut RngStream, mark: u64, script: &Path) -> TaskSpec {
-    // Some outlive the lease of a worker that stands still.
+    // Some tasks outlive the lease of a paused worker.
     let millis = *rng.pick(&[50, 500, 3_000, 8_000, 20_000]);
     let millis = rng.range(millis / 2, millis);
     let code = u64::from(rng.chance(200));
@@ -180,8 +180,8 @@ fn draw_spec(rng: &mut RngStream, mark: u64, script: &Path) -> TaskSpec {
     }
 }
 
-/// Enters what tasks wrote into the simulator's ledger. An attempt that was killed says nothing of its end: that the next one
-/// got the lock does.
+/// Parses the tasks' records into the simulator's ledger. A killed attempt records no end; its end is inferred when the
+/// next attempt gets the lock.
 fn read_ledger(text: &str) -> Result<Ledger, String> {
     let ledger = Ledger::default();
     for line in text.lines() {
@@ -197,7 +197,8 @@ fn read_ledger(text: &str) -> Result<Ledger, String> {
                     ledger.end(task, before, None);
                 }
                 let again = before.is_some_and(|(_, before, _)| before == token);
-                // How much its worker has is not known here, nor how much of that runs: what was killed does not say when.
+                // Resources are not checked: the worker's capacity is unknown here, and killed attempts record no end
+                // time.
                 let nothing = Resources::default();
                 ledger.begin(task, token, (worker, &nothing), nothing, again);
             }
@@ -212,7 +213,7 @@ fn read_ledger(text: &str) -> Result<Ledger, String> {
     Ok(ledger)
 }
 
-/// What the ledger noticed, for a verdict.
+/// Adds the ledger's violations to `violations`.
 pub fn judge(ledger: &Ledger, violations: &Violations) {
     for violation in ledger.violations.all() {
         violations.add(violation.oracle, violation.what);
