@@ -11,7 +11,7 @@ use cairn::sim::run::shrink::Case;
 
 use super::{child, usage, write_json};
 
-/// Plants bugs and prints how many seeds it takes to notice each. Gives the exit status.
+/// Plants bugs and prints how many seeds it takes to detect each. Returns the exit status.
 pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
     let all = mutant::all();
     if let Some(unknown) = names.iter().find(|name| !all.iter().any(|mutant| mutant.name == **name)) {
@@ -54,7 +54,7 @@ pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
     i32::from(!wrong.is_empty())
 }
 
-/// Runs each scenario with its bug switched on. Gives the exit status.
+/// Runs each scenario with its planted bug enabled. Returns the exit status.
 ///
 /// # Errors
 /// A scenario could not be read, run or written.
@@ -78,7 +78,7 @@ pub fn scenarios(folder: &Path, effort: Effort, mode: Mode) -> Result<i32, Strin
             println!("{name}: {bug} is noticed ({})", noticed.unwrap_or_default());
             continue;
         }
-        // The same plan under another seed, with which the code passes as it is.
+        // Look for another seed under which the same plan detects the bug, and passes without it.
         let notices = |seed, _| {
             let noticed = run(&broken, seed)?.filter(shows);
             Ok(if noticed.is_some() && run(&sound, seed)?.is_none() { noticed } else { None })

@@ -20,7 +20,7 @@ fn find_case(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> Result<Case,
     case.map_err(|why| format!("read {}: {why}", path.display()))
 }
 
-/// Runs a case and says what happened. Gives the exit status.
+/// Runs a case and prints its report. Returns the exit status.
 pub fn run(seed: Option<u64>, case: Option<&Path>, files: &Files, mode: Mode) -> i32 {
     let run = || {
         let case = find_case(seed, case, mode)?;
@@ -46,14 +46,14 @@ pub fn run(seed: Option<u64>, case: Option<&Path>, files: &Files, mode: Mode) ->
     run().unwrap_or_else(|why| usage(&why))
 }
 
-/// Where a replay is to stop.
+/// Parses the stop condition of a replay from `--until` or `--break`.
 ///
 /// # Errors
-/// What was typed is no such place.
+/// Neither is given, or `until` is neither a time nor an event number.
 pub fn stop(until: Option<String>, text: Option<String>) -> Result<Stop, String> {
     let bad = |until: &str| format!("--until {until}: neither seconds, as in 12.5, nor an event, as in #1234");
     match (until, text) {
-        // One string for the life of the process.
+        // Leaked once; the string is needed until the process exits.
         (_, Some(text)) => Ok(Stop::Text(text.leak())),
         (Some(until), None) => match until.strip_prefix('#') {
             Some(number) => number.parse().map(Stop::Event).map_err(|_| bad(&until)),
@@ -66,7 +66,7 @@ pub fn stop(until: Option<String>, text: Option<String>) -> Result<Stop, String>
     }
 }
 
-/// Runs a case up to a point and says what everything is like there. Gives the exit status.
+/// Runs a case up to its stop condition and prints the state at that point. Returns the exit status.
 pub fn replay(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> i32 {
     match find_case(seed, case, mode) {
         Ok(case) => {
@@ -89,7 +89,8 @@ fn size(case: &Case) -> String {
     format!("{} faults, {operations} operations, {nodes} nodes", case.plan.faults.len())
 }
 
-/// The smallest case found that fails as what a seed means does, and what came of it. None if that passes.
+/// Shrinks the seed's case to the smallest one found that fails in the same way, and returns it with its result.
+/// Returns `None` if the seed passes.
 ///
 /// # Errors
 /// No process could be started for a run.
@@ -99,7 +100,7 @@ pub fn smallest(seed: u64, go_on: &dyn Fn(usize) -> bool, mode: Mode) -> Result<
     let way = |done: child::Done| Some(failure(&done.symptom?, &done.verdict));
     let Some(failed) = way(run(&case)?) else { return Ok(None) };
     eprintln!("seed {seed}: {}", size(&case));
-    // A case shows a planted bug only if the code passes it without.
+    // A case detects a planted bug only if it passes with the bug disabled.
     let correct = mode.mutant.map(|_| child::Pool::new(Mode { mutant: None, ..mode }));
     let passes =
         |pool: &child::Pool, case: &Case| pool.run(child::Job::of(case)).is_ok_and(|done| done.symptom.is_none());
@@ -113,7 +114,7 @@ pub fn smallest(seed: u64, go_on: &dyn Fn(usize) -> bool, mode: Mode) -> Result<
     Ok(Some((small, done)))
 }
 
-/// Writes the smallest case that fails as a seed does. Gives the exit status.
+/// Shrinks a failing seed and writes the resulting case to `out`. Returns the exit status.
 ///
 /// # Errors
 /// A run could not be started, or the case not written.

@@ -1,7 +1,6 @@
-//! Runs in processes of their own: whatever a run does to its process, the others go on, and none leaves anything behind in
-//! memory.
+//! Runs seeds in child processes, so that a run that crashes, hangs or leaks memory does not take the others down.
 //!
-//! A child is this program again, with the same mode. It reads jobs, a line each, and answers each with a line.
+//! A child is this executable, started in the same mode. It reads one job per line and writes one result per line.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
@@ -20,53 +19,53 @@ use cairn::sim::run::{Mode, Report, Verdict, run_plan};
 use nix::sys::resource::UsageWho;
 use serde::{Deserialize, Serialize};
 
-/// How much of the processor one run may take: many times what any takes.
+/// CPU time limit of one run, far above what any run needs.
 const RUN_MAX: Duration = Duration::from_secs(120);
-/// How often is looked at what it has taken since, and how often in a row that may be nothing: it waits for what does not come, and
-/// not for a busy machine.
+/// The interval at which the watchdog samples CPU time. After `LOOKS_MAX` consecutive samples without progress, the run
+/// is considered blocked rather than slowed by a busy machine.
 const LOOK: Duration = Duration::from_secs(10);
 const LOOKS_MAX: u32 = 30;
-/// What whoever looks takes itself, and more.
+/// Less CPU time than this between samples counts as no progress. It exceeds the watchdog's own use.
 const NOTHING: Duration = Duration::from_millis(1);
-/// Runs after which a child ends.
+/// The number of runs after which a child is replaced.
 const RUNS_MAX: u64 = 200;
-/// The word on the command line that makes a process a child.
+/// The subcommand that starts a process as a child.
 pub const WORD: &str = "child";
 
-/// What to run.
+/// A run for a child to execute.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Job {
     /// The seed.
     pub seed: u64,
-    /// The plan, if it is not the one that the seed means.
+    /// Overrides the plan generated from the seed.
     pub plan: Option<Plan>,
     /// A class of faults that is left out.
     pub without: Option<Class>,
 }
 
 impl Job {
-    /// A case as it is.
+    /// The job that runs `case` unchanged.
     pub fn of(case: &Case) -> Self {
         Self { seed: case.seed, plan: Some(case.plan.clone()), without: None }
     }
 }
 
-/// What came of it.
+/// The result of a job.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Done {
-    /// What was run.
+    /// The job's seed.
     pub seed: u64,
-    /// The oracle that noticed something, or crash, or liveness.
+    /// The name of the oracle that failed, or `crash` or `liveness`. `None` if the run passed.
     pub symptom: Option<String>,
-    /// The exit status for it.
+    /// The verdict's exit status.
     pub code: i32,
-    /// In words.
+    /// The verdict as text.
     pub verdict: String,
-    /// All that there is to say.
+    /// The full report.
     pub text: String,
     /// Virtual time that passed, in seconds.
     pub virtual_seconds: f64,
-    /// What it took of the processor, in seconds.
+    /// CPU time used, in seconds.
     pub seconds: f64,
     /// How often each mark was hit.
     pub marks: BTreeMap<String, u64>,
@@ -86,7 +85,7 @@ impl Done {
         }
     }
 
-    /// The run's process ended before it had said anything.
+    /// The result for a child that died before it replied.
     fn of_death(seed: u64, how: &str) -> Self {
         let verdict = Verdict::Crash(format!("the process of the run ended: {how}"));
         let text = format!("seed {seed}: {verdict}");
@@ -103,7 +102,7 @@ impl Done {
     }
 }
 
-/// The command line of this program that does something in a mode.
+/// The arguments that make this executable run `command` in `mode`.
 pub fn arguments(mode: Mode, command: &str) -> Vec<String> {
     let mutant = mode.mutant.map(|name| format!("--mutant={name}"));
     let aim = mode.aim.map(|name| format!("--aim={name}"));
@@ -111,10 +110,10 @@ pub fn arguments(mode: Mode, command: &str) -> Vec<String> {
     mutant.into_iter().chain(aim).chain(model).chain([command.into()]).collect()
 }
 
-/// What a child does.
+/// The child's main loop: reads jobs from stdin and writes results to stdout.
 ///
 /// # Errors
-/// Its parent is gone, or says what no parent says.
+/// The parent is gone, or sent a malformed job.
 pub fn serve(mode: Mode) -> Result<(), String> {
     let (runs, watched) = mpsc::channel();
     thread::spawn(move || watch(&watched));
@@ -136,13 +135,13 @@ pub fn serve(mode: Mode) -> Result<(), String> {
     Ok(())
 }
 
-/// A run that is watched over.
+/// The watchdog's record of the current run.
 struct Watched {
     seed: u64,
-    /// What the process had taken of the processor when it began, and when it was looked at last.
+    /// The process's CPU time at the start of the run; `last` is that of the latest sample.
     began: Duration,
     last: Duration,
-    /// How often in a row it had taken nothing since.
+    /// Consecutive samples without progress.
     still: u32,
 }
 
@@ -152,7 +151,7 @@ impl Watched {
         Self { seed, began: now, last: now, still: 0 }
     }
 
-    /// Whether it does not end, now that the process has taken so much.
+    /// Records the CPU time sample `now` and returns whether the run is blocked or over its limit.
     fn is_endless(&mut self, now: Duration) -> bool {
         let is_still = now.saturating_sub(self.last) < NOTHING;
         (self.last, self.still) = (now, if is_still { self.still + 1 } else { 0 });
@@ -160,8 +159,8 @@ impl Watched {
     }
 }
 
-/// Ends the process if a run does not end: one in which time stands still would go on for ever. Told of each seed that begins, and
-/// of each end.
+/// The watchdog: aborts the process if a run hangs, as it would if virtual time stopped advancing. Receives
+/// `Some(seed)` when a run starts and `None` when it ends.
 fn watch(runs: &Receiver<Option<u64>>) {
     let mut running: Option<Watched> = None;
     loop {
@@ -189,19 +188,19 @@ struct Child {
     runs: u64,
 }
 
-/// Children, as many as there are runs at once.
+/// A pool of child processes, one per concurrent run.
 pub struct Pool {
     arguments: Vec<String>,
     idle: Mutex<Vec<Child>>,
 }
 
 impl Pool {
-    /// Children that run in this mode.
+    /// Creates an empty pool whose children run in `mode`.
     pub fn new(mode: Mode) -> Self {
         Self { arguments: arguments(mode, WORD), idle: Mutex::default() }
     }
 
-    /// Runs a job and waits for it. A child that dies of it has answered, too.
+    /// Runs a job and waits for its result. If the child dies, the result is a crash.
     ///
     /// # Errors
     /// No child could be started.
@@ -251,7 +250,7 @@ impl Drop for Pool {
 }
 
 impl Child {
-    /// Has it end, and says how it did.
+    /// Closes the child's stdin, waits for it to exit, and returns its exit status as text.
     fn end(self) -> String {
         let Self { mut process, jobs, .. } = self;
         drop(jobs);
@@ -266,7 +265,7 @@ mod tests {
     #[test]
     fn a_run_is_given_up_when_it_takes_nothing_or_far_too_much() {
         let new = || Watched { seed: 1, began: Duration::ZERO, last: Duration::ZERO, still: 0 };
-        // On a machine that is busy with other things it gets on slowly.
+        // On a busy machine a run makes slow progress.
         let mut slow = new();
         assert!((1..=10_000).all(|look| !slow.is_endless(look * 2 * NOTHING)));
         let (still, gets_on) = (slow.last, slow.last + NOTHING);

@@ -20,10 +20,10 @@ use cairn::sim::run::Mode;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
 
-/// How long a sweep makes its first failure smaller.
+/// How long a sweep spends shrinking its first failure.
 const SHRINKING: Duration = Duration::from_secs(60);
 
-/// Runs the real node on simulated hosts, under faults. Every run follows from one number.
+/// Run the real node on simulated hosts, under faults. Every run is determined by its seed
 #[derive(Parser)]
 #[command(
     name = "sim",
@@ -33,38 +33,38 @@ struct Cli {
     /// Switch on a planted bug; see sim/bugs/mutants.toml
     #[arg(long, global = true)]
     mutant: Option<String>,
-    /// Have all seeds aim at one rare situation; see sim/plan/aim.rs
+    /// Make all seeds aim at one rare situation; see sim/plan/aim.rs
     #[arg(long, global = true, hide_possible_values = true, value_parser = PossibleValuesParser::new(aim::names()))]
     aim: Option<String>,
-    /// Run the consensus core alone, on models of all else: many times as fast; see sim/model
+    /// Run only the consensus core, with everything else modelled, which is many times faster; see sim/model
     #[arg(long, global = true)]
     model: bool,
     #[command(subcommand)]
     command: Command,
 }
 
-/// What to write of a run.
+/// The output files of a run.
 #[derive(clap::Args)]
 struct Files {
-    /// Write seed and plan there, as `shrink` does
+    /// Write the seed and plan to this file, as `shrink` does
     #[arg(long)]
     save: Option<PathBuf>,
-    /// Write a page there that shows what happened
+    /// Write an HTML diagram of the run to this file
     #[arg(long)]
     html: Option<PathBuf>,
-    /// Write there what clients did and saw, in lines of JSON, or as EDN if it ends in .edn; see sim/record/export.rs
+    /// Write the client history to this file as JSON lines, or as EDN if it ends in .edn; see sim/record/export.rs
     #[arg(long)]
     history: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run one seed and say what happened
+    /// Run one seed and print its report
     Run {
-        /// Which
+        /// The seed to run
         #[arg(long, required_unless_present = "case", conflicts_with = "case")]
         seed: Option<u64>,
-        /// A file that `shrink` wrote, instead
+        /// Run a case file written by `shrink` instead of a seed
         #[arg(long)]
         case: Option<PathBuf>,
         /// Print every event to standard error
@@ -73,19 +73,19 @@ enum Command {
         #[command(flatten)]
         files: Files,
     },
-    /// Run one seed up to a point, and say what everything is like there
+    /// Run one seed up to a given point and print the state there
     #[command(group = clap::ArgGroup::new("where").required(true))]
     Replay {
-        /// Which
+        /// The seed to replay
         #[arg(long, required_unless_present = "case", conflicts_with = "case")]
         seed: Option<u64>,
-        /// A file that `shrink` wrote, instead
+        /// Replay a case file written by `shrink` instead of a seed
         #[arg(long)]
         case: Option<PathBuf>,
-        /// Up to this time, in virtual seconds, or this event, as in #1234
+        /// Stop at this time, in virtual seconds, or at this event, as in #1234
         #[arg(long, group = "where")]
         until: Option<String>,
-        /// Up to the first event that has this in its line
+        /// Stop at the first event whose trace line contains this text
         #[arg(long = "break", group = "where")]
         text: Option<String>,
         /// Print every event to standard error
@@ -94,103 +94,103 @@ enum Command {
     },
     /// Run a range of seeds
     Sweep {
-        /// The first
+        /// The first seed
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// How many
+        /// Number of seeds
         #[arg(long)]
         count: u64,
-        /// At once
+        /// Number of parallel runs
         #[arg(long, default_value_t = cores())]
         jobs: usize,
         /// Fail unless every mark is hit
         #[arg(long)]
         all_marks: bool,
-        /// Write a report there
+        /// Write a JSON report to this file
         #[arg(long)]
         json: Option<PathBuf>,
     },
     /// From a seed that fails, find the smallest plan that fails in the same way
     Shrink {
-        /// Which
+        /// The failing seed
         #[arg(long)]
         seed: u64,
-        /// Candidates to try at most
+        /// Maximum number of candidate plans to try
         #[arg(long, default_value_t = 400)]
         runs: usize,
-        /// Where to write it [default: case-SEED.json]
+        /// Write the resulting case to this file [default: case-SEED.json]
         #[arg(long)]
         out: Option<PathBuf>,
     },
-    /// Attack three members and a worker, as real processes, under the same load, and check them in the same way
+    /// Inject faults into three members and a worker running as real processes, with the simulator's load and checks
     Real(crate::real::Options),
-    /// Plant bugs and see how many seeds it takes to notice each
+    /// Plant bugs and count how many seeds it takes to detect each
     Mutants {
-        /// Only these
+        /// Plant only these bugs
         names: Vec<String>,
         /// The first seed
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// Seeds of a bug at most; a control has 400
+        /// Maximum number of seeds per bug; a control gets 400
         #[arg(long, default_value_t = 10_000)]
         seeds: u64,
-        /// Seeds that notice it after which a bug counts as known
+        /// Stop testing a bug once this many seeds have detected it
         #[arg(long, default_value_t = 5)]
         kills: usize,
-        /// Run those seeds again without each class of faults
+        /// Rerun the detecting seeds without each class of faults in turn
         #[arg(long)]
         ablation: bool,
-        /// At once
+        /// Number of parallel runs
         #[arg(long, default_value_t = cores())]
         jobs: usize,
     },
     /// Check that the sources compile with all bugs planted, without building them
     CheckMutants,
-    /// Bring back what was wrong in each saved run, as a planted bug, and see that it shows
+    /// Run each saved scenario with its original bug planted, and check that the bug is detected
     Scenarios {
-        /// Where they are
+        /// The directory of the scenarios
         #[arg(long, default_value = "sim/bugs/scenarios")]
         folder: PathBuf,
-        /// Where it does not: look for a seed under which the same plan shows it, among so many, and save that
+        /// If a scenario misses its bug, try its plan with up to this many seeds and save one that detects it
         #[arg(long, value_name = "SEEDS", default_value_t = 0)]
         renew: u64,
-        /// The first of them
+        /// The first seed for --renew
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// At once
+        /// Number of parallel runs
         #[arg(long, default_value_t = cores())]
         jobs: usize,
     },
     /// Measure how fast seeds run, and where the time goes
     Report {
-        /// The first
+        /// The first seed
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// How many of each kind
+        /// Number of seeds with generated plans; the fixed workloads run a fraction of it
         #[arg(long, default_value_t = 100)]
         count: u64,
-        /// Write it there, too
+        /// Also write the report to this file, as JSON
         #[arg(long)]
         json: Option<PathBuf>,
     },
-    /// Run what the parent process says, in this one
+    /// Run jobs sent by the parent process
     #[command(name = child::WORD, hide = true)]
     Child,
     /// Run each seed of a range twice, the second time after all others, and compare
     Meta {
-        /// The first
+        /// The first seed
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// How many
+        /// Number of seeds
         #[arg(long)]
         count: u64,
     },
 }
 
-/// Does what the command line says. Gives the exit status.
+/// Parses and executes the command line. Returns the exit status.
 pub fn run() -> i32 {
     if std::env::var_os("CAIRN_LOG").is_some() {
-        cairn::os::start_logging(); // what all nodes of all hosts say, as it comes
+        cairn::os::start_logging(); // the logs of all nodes, interleaved
     }
     std::panic::set_hook(Box::new(|_| {})); // panics of simulated nodes are findings, reported with their seed
     let Cli { mutant, aim, model, command } = Cli::parse();
@@ -213,7 +213,7 @@ pub fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), Stri
     write(path, serde_json::to_string_pretty(value).expect("numbers and names become JSON") + "\n")
 }
 
-/// Writes a text.
+/// Writes text to a file.
 ///
 /// # Errors
 /// The file could not be written.
@@ -234,7 +234,7 @@ fn mode(mutant: Option<String>, aim: Option<String>) -> Result<Mode, String> {
     let known = |name: &String| mutant::all().iter().any(|mutant| mutant.name == *name);
     match mutant {
         Some(name) if !known(&name) => Err(format!("there is no bug {name} in sim/bugs/mutants.toml")),
-        // Strings for the life of the process.
+        // Leaked once; the strings are needed until the process exits.
         mutant => {
             let [mutant, aim] = [mutant, aim].map(|name| name.map(|name| &*name.leak()));
             Ok(Mode { mutant, aim, ..Mode::default() })
@@ -242,7 +242,7 @@ fn mode(mutant: Option<String>, aim: Option<String>) -> Result<Mode, String> {
     }
 }
 
-/// Some things can be had of whole nodes alone.
+/// Rejects `--model` with commands and options that need whole nodes.
 fn only_whole(command: &Command, mode: Mode) -> Result<Mode, String> {
     let what = match command {
         Command::Run { files: Files { html: Some(_), .. }, .. } => "--html",

@@ -10,35 +10,36 @@ use cairn::sim::run::{Mode, Report, run_plan};
 use nix::sys::resource::UsageWho;
 use serde::Serialize;
 
-/// One kind of runs, on one thread.
+/// Measurements of one workload, run on one thread.
 #[derive(Serialize)]
 pub struct Kind {
-    /// What kind.
+    /// The workload's name.
     name: &'static str,
-    /// Runs.
+    /// The number of runs.
     seeds: u64,
-    /// Of them, those that did not pass.
+    /// The number of runs that failed.
     failed: u64,
     /// Virtual time that passed, in seconds.
     virtual_seconds: f64,
-    /// Time of the processor that it took, in seconds; on a machine with nothing else to do that is the real time.
+    /// CPU time used, in seconds. On an otherwise idle machine this equals wall-clock time.
     processor_seconds: f64,
-    /// Virtual seconds in one of those.
+    /// Virtual seconds per CPU second.
     speed: f64,
-    /// Things that happened in one of those.
+    /// Trace events per CPU second.
     events_per_second: f64,
-    /// Operations of clients in a virtual second.
+    /// Client operations per virtual second.
     operations_per_virtual_second: f64,
-    /// Shares of the processor's time; what is in none is the rest.
+    /// Each measured component's fraction of the CPU time. The remainder is not attributed.
     shares: BTreeMap<&'static str, f64>,
 }
 
-/// Five members under a steady load of so many clients, on a calm network and without faults.
+/// Five members under a steady load from `clients` clients, on a calm network and without faults.
 fn loaded(clients: usize, pause: Duration) -> Plan {
     Plan { clients, operations: 400, pause, keys: 20, submitters: 0, tasks: 0, stock: 0, ..Plan::quiet(5) }
 }
 
-/// Runs `count` seeds of each kind from `from` on.
+/// Measures each workload, starting at seed `from`: `count` seeds with generated plans, and a fraction of that for the
+/// fixed workloads.
 pub fn run(from: u64, count: u64, mode: Mode) -> Vec<Kind> {
     let few = count.div_ceil(20);
     vec![
@@ -77,7 +78,7 @@ fn measure(name: &'static str, from: u64, count: u64, mode: Mode, plan: &dyn Fn(
     }
 }
 
-/// The same for people.
+/// Prints the measurements as text.
 pub fn print(kinds: &[Kind]) {
     for kind in kinds {
         println!(

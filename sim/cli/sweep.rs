@@ -1,4 +1,4 @@
-//! A range of seeds, on all cores, and what came of it.
+//! Runs a range of seeds in parallel and collects the results.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::child::{self, Done, Job, Pool};
 
-/// The exit status of a sweep that passed and never came by some mark, if it was to come by all.
+/// The exit status when all seeds passed, but `--all-marks` was given and a mark was never hit.
 pub const MARK_MISSED: i32 = 14;
 
 /// A sweep's outcome, as `--json` writes it.
@@ -22,17 +22,17 @@ pub struct Outcome {
     pub from: u64,
     /// Seeds that ran.
     pub seeds: u64,
-    /// Those that passed.
+    /// Seeds that passed.
     pub passed: u64,
-    /// Virtual time that passed in all of them, in seconds.
+    /// Total virtual time of all runs, in seconds.
     pub virtual_seconds: f64,
     /// Real time, in seconds.
     pub real_seconds: f64,
-    /// The seed that took most of the processor, and how much, in seconds.
+    /// The seed that used the most CPU time, and that time in seconds.
     pub slowest: (u64, f64),
-    /// How often each mark was hit, those that were not included.
+    /// The hit count of every mark, including those never hit.
     pub marks: BTreeMap<String, u64>,
-    /// What failed.
+    /// The seeds that failed.
     pub failures: Vec<Failure>,
     #[serde(skip)]
     code: i32,
@@ -41,11 +41,11 @@ pub struct Outcome {
 /// A seed that failed.
 #[derive(Debug, Serialize)]
 pub struct Failure {
-    /// Which.
+    /// The seed.
     pub seed: u64,
-    /// The oracle that noticed, or crash, or liveness.
+    /// The name of the oracle that failed, or `crash` or `liveness`.
     pub symptom: String,
-    /// In its words.
+    /// The verdict as text.
     pub verdict: String,
 }
 
@@ -78,10 +78,10 @@ impl Outcome {
     }
 }
 
-/// Runs `count` seeds from `from` on, `jobs` at once, and tells of it as it goes.
+/// Runs `count` seeds starting at `from`, `jobs` in parallel, and prints progress and failures.
 ///
 /// # Errors
-/// They cannot be run.
+/// A child process could not be started.
 pub fn run(from: u64, count: u64, jobs: usize, mode: Mode) -> Result<Outcome, String> {
     let began = Instant::now();
     let next = AtomicU64::new(from);
@@ -139,7 +139,7 @@ pub fn run(from: u64, count: u64, jobs: usize, mode: Mode) -> Result<Outcome, St
     Ok(outcome)
 }
 
-/// A line on the terminal that is written again and again; elsewhere, a line each minute.
+/// A progress line: redrawn in place on a terminal, otherwise printed once a minute.
 struct Progress {
     began: Instant,
     count: u64,
