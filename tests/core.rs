@@ -1,4 +1,5 @@
-//! The consensus core alone, on models of all else: a seed takes milliseconds, so a longer range is run than of whole nodes.
+//! Simulates only the consensus core, with everything else modelled. A seed takes milliseconds, so this runs more seeds
+//! than the whole-node tests.
 
 #![allow(clippy::unwrap_used)] // tests are the outside world
 #![cfg(feature = "sim")]

@@ -1,5 +1,5 @@
-//! Golden scripts: commands in, what came of them out. `UPDATE_GOLDENFILES=1 cargo test --features sim --test golden`
-//! writes them anew; read the difference before you keep it.
+//! Golden scripts: commands with their expected output. `UPDATE_GOLDENFILES=1 cargo test --features sim --test golden`
+//! regenerates them; review the diff before you commit it.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -76,7 +76,7 @@ fn spec(args: &mut ArgumentConsumer<'_>) -> Result<v1::TaskSpec, Box<dyn Error>>
     })
 }
 
-/// Runs the scheduler on tasks and workers that it is told of.
+/// Runs the scheduler on the tasks and workers that the script declares.
 #[derive(Default)]
 struct SchedulerRunner {
     tasks: Vec<v1::Task>,
@@ -320,7 +320,7 @@ impl Runner for StateRunner {
                 return Ok(events.iter().map(line).collect());
             }
             "lead" => {
-                // What a leader would propose on what it sees.
+                // Apply the commands that a leader would propose in this state.
                 let (head, rows) = self.state.reader().view()?;
                 let mut due = controller::Schedules::default().due(&head, &rows, ClusterTime(self.time))?;
                 due.extend(controller::Services::default().due(&head, &rows, ClusterTime(self.time))?);
@@ -432,7 +432,7 @@ fn show_run(run: &v1::Run, rows: &View) -> String {
     text
 }
 
-/// What users and hosts do with runs of workflows.
+/// Parses a workflow command of a user or a host.
 fn of_runs(command: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<dyn Error>> {
     Ok(match command {
         "host" | "leave" => {
@@ -489,7 +489,7 @@ fn of_runs(command: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<d
     })
 }
 
-/// A job whose steps are written as `name`, `name:before`, or `name:!before` for one that runs if that has failed.
+/// Parses a job. A step is `name`, `name:before`, or `name:!before` if it runs when `before` has failed.
 fn job_spec(args: &mut ArgumentConsumer<'_>) -> Result<v1::JobSpec, Box<dyn Error>> {
     let (schedule, timezone) = (args.take_key("run").unwrap_or_default(), args.take_key("zone").unwrap_or_default());
     let (schedule, timezone) = (schedule.to_owned(), timezone.to_owned());
@@ -557,7 +557,7 @@ fn show_instance(task: &v1::Task) -> String {
     format!("{} in place {place}, version {version}: {phase:?} {on}{marks}\n", task.id)
 }
 
-/// What users may do.
+/// Formats the users, roles and permissions.
 fn rights(auth: &Auth) -> String {
     let user = |name: &String| format!("{name} has {:?}\n", auth.user(name).unwrap().roles);
     let says = |permission: &Permission| {
@@ -623,11 +623,11 @@ fn state() {
     });
 }
 
-/// Runs cores against each other; nothing moves unless the script says so.
+/// Runs several consensus cores. Nothing happens except on the script's commands.
 #[derive(Default)]
 struct CoreRunner {
     nodes: BTreeMap<u64, CoreNode>,
-    /// Messages that left, in order.
+    /// Messages in flight, in the order sent.
     wire: Vec<Message>,
 }
 
@@ -638,7 +638,7 @@ struct CoreNode {
 }
 
 impl CoreRunner {
-    /// Performs what the core asks for, as far as it can be done at once, and says what that was.
+    /// Performs the core's immediate effects, queues its messages and writes, and returns a trace of them.
     fn perform(&mut self, id: u64) -> Outcome {
         let node = self.nodes.get_mut(&id).ok_or("no such node")?;
         let mut out = String::new();

@@ -1,4 +1,4 @@
-//! The journal in a file against a naive model, under power cuts at any operation and damage anywhere.
+//! Tests the journal file against a naive model, with power cuts at any operation and corruption anywhere.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -23,26 +23,26 @@ enum Change {
         fill: u8,
         len: usize,
     },
-    /// Appends so many records of this length.
+    /// Appends `count` records of `len` bytes.
     Append {
         count: u64,
         fill: u8,
         len: usize,
     },
-    /// Replaces what stands behind `back` records before the end.
+    /// Replaces the last `back` records with one.
     Replace {
         back: u64,
         fill: u8,
         len: usize,
     },
-    /// Removes all but so many.
+    /// Removes all but the last `keep` records.
     Compact {
         keep: u64,
     },
 }
 
 impl Change {
-    /// Has its records consist of these bytes.
+    /// Sets the byte that this change's records are filled with.
     fn fill_with(&mut self, byte: u8) {
         match self {
             Self::Name { fill, .. } | Self::Append { fill, .. } | Self::Replace { fill, .. } => *fill = byte,
@@ -93,7 +93,7 @@ impl Model {
         batch
     }
 
-    /// Whether a journal holds just this.
+    /// Whether the journal's contents equal the model's.
     fn is(&self, journal: &Journal) -> bool {
         let mut numbered = BTreeMap::new();
         let mut each = |number, record: &[u8]| {
@@ -120,9 +120,9 @@ fn change() -> impl Strategy<Value = Change> {
 #[derive(Clone, Debug)]
 enum Step {
     Commit(Vec<Change>),
-    /// A batch in the middle of which the power goes, after so many operations of the disk.
+    /// A commit interrupted by a power cut after the given number of disk operations.
     Crash(Vec<Change>, u64, PowerCut, u64),
-    /// It is opened again.
+    /// Reopens the journal.
     Reopen,
 }
 
@@ -146,7 +146,7 @@ fn open(disk: &SimDisk) -> io::Result<Journal> {
     Ok(journal)
 }
 
-/// What is in the file.
+/// The bytes of the journal file.
 fn content(disk: &SimDisk) -> Vec<u8> {
     let file = disk.boot().open(FILE).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
@@ -154,7 +154,7 @@ fn content(disk: &SimDisk) -> Vec<u8> {
     bytes
 }
 
-/// A disk with this in the file.
+/// A disk whose journal file contains `bytes`.
 fn holding(bytes: &[u8]) -> SimDisk {
     let disk = SimDisk::new("damaged".into());
     let file = disk.boot().open(FILE).unwrap();
@@ -169,7 +169,7 @@ fn seed(number: u64) -> Rng {
     Rng::from_seed(seed)
 }
 
-/// What a client may have stored: a whole frame, and at which place in eight bytes it begins.
+/// Client data that looks like a valid frame, preceded by `skip` bytes to vary its 8-byte alignment.
 fn forged(number: u64, skip: usize) -> Vec<u8> {
     let mut frame = vec![0; 32];
     frame[..4].copy_from_slice(&8_u32.to_le_bytes());
@@ -190,7 +190,7 @@ fn a_record_that_looks_like_a_frame_is_none() {
         let disk = SimDisk::new("forged".into());
         let mut journal = open(&disk).unwrap();
         journal.set_salt(salt);
-        // Long enough for some of it to lie in blocks that are free when all of it is removed.
+        // Write enough that some forged frames end up in free blocks once the records are removed.
         for number in 1..=40 {
             let record: Vec<u8> = (0..8).flat_map(|skip| forged(1_000, skip).repeat(100)).collect();
             commit(&mut journal, &mut |batch| batch.put(number, record.clone()));
@@ -201,14 +201,14 @@ fn a_record_that_looks_like_a_frame_is_none() {
         }
         open(&disk).is_ok_and(|journal| journal.last() == Some(44))
     };
-    // Who knows the salt, can do it.
+    // The forgery works only with the salt that it was made for.
     assert_eq!([opens(7), opens(0)], [true, false]);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// What was committed is there; of what was under way when the power went there is all or nothing.
+    /// Committed batches survive, and a batch interrupted by a power cut is atomic.
     #[test]
     fn a_journal_holds_what_was_committed(steps in prop::collection::vec(step(), 1..40)) {
         let disk = SimDisk::new("disk".into());
@@ -238,7 +238,7 @@ proptest! {
         }
     }
 
-    /// So is a page that is what it was long ago, because a write to it never reached the disk, or is another page.
+    /// A stale page (lost write) or a copy of another page (misdirected write) is detected or harmless.
     #[test]
     fn lost_and_misdirected_writes_are_found(
         commits in prop::collection::vec(prop::collection::vec(change(), 1..4), 3..30),
@@ -257,7 +257,7 @@ proptest! {
                 images.push(content(&disk));
             }
         }
-        // What was written lately cannot be told from what never was.
+        // The loss of a recent write is indistinguishable from the write never having happened.
         let [images @ .., settled, _, last] = &images[..] else { return Ok(()) };
         for (number, other, is_lost) in pages {
             let number = number.index(last.len() / PAGE);
@@ -272,7 +272,7 @@ proptest! {
                 let mut damaged = last.clone();
                 damaged[page].copy_from_slice(&other);
                 match open(&holding(&damaged)) {
-                    // A page of nothing but zeros may look settled, and have the last bytes of the last batch.
+                    // An all-zero page may look unchanged and yet hold the last bytes of the last batch.
                     Ok(journal) => {
                         prop_assert!(model.is(&journal) || before.is(&journal), "damage of page {} is believed", number);
                     }
@@ -282,8 +282,8 @@ proptest! {
         }
     }
 
-    /// A bit that turns is found, or changes nothing that is read, unless it is in the last batch: that is then taken for one
-    /// that was never whole.
+    /// A bit flip is detected or does not affect what is read. The exception is the last batch, which is then treated
+    /// as a torn write.
     #[test]
     fn damage_is_found(
         commits in prop::collection::vec(prop::collection::vec(change(), 1..4), 2..20),
@@ -316,7 +316,8 @@ proptest! {
     }
 }
 
-/// A process that is killed between a write and its sync leaves a batch to the next one, which may count on it from then on.
+/// A process killed between a write and its sync leaves an unsynced batch. The next process may rely on it, so opening
+/// must make it durable.
 #[test]
 fn what_was_read_outlives_the_power() {
     let disk = SimDisk::new("disk".into());
@@ -329,7 +330,7 @@ fn what_was_read_outlives_the_power() {
     assert!(model.is(&open(&disk).unwrap()), "what was there once is there no more");
 }
 
-/// However long it goes on, a journal of which little is kept stays small.
+/// A journal that retains few records stays small however much is written.
 #[test]
 fn blocks_are_used_again() {
     let disk = SimDisk::new("disk".into());
@@ -343,7 +344,7 @@ fn blocks_are_used_again() {
     assert!(model.is(&journal));
     drop(journal);
     assert!(len() < 400_000, "{} bytes for 80,000", len());
-    // What grew gives most of it back.
+    // After a burst, the file shrinks by most of its growth.
     let mut journal = open(&disk).unwrap();
     journal.commit(&model.apply(&[Change::Append { count: 100, fill: 8, len: 100_000 }])).unwrap();
     for _ in 0..400 {

@@ -38,7 +38,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    // Few keys and sequences, so that retries meet.
+    // Few keys and sequence numbers, so that commands collide and look like retries.
     let seq = prop::option::weighted(0.5, 1u64..12);
     prop_oneof![
         6 => (0u8..4, any::<u8>(), seq.clone()).prop_map(|(key, value, seq)| Step::Put { key, value, seq }),
@@ -152,8 +152,8 @@ fn commands(stamp: u64, commands: Vec<Bytes>) -> Body {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever is asked in whatever order, over whatever crashes: the answers and the rows are the model's, the digest
-    /// is that of the rows, and a member that applies the same log in other batches has the same digest.
+    /// For any commands and crashes, the replies and rows match the model and the digest matches the rows. A member
+    /// that applies the same log in different batches gets the same digest.
     #[test]
     fn the_state_is_the_models(steps in proptest::collection::vec(step(), 1..60), batch in 1usize..5) {
         let disk = SimDisk::new("disk".into());
@@ -170,7 +170,7 @@ proptest! {
                     let durable = state.durable();
                     drop(state);
                     state = State::open(disk.boot(), Index(0)).unwrap();
-                    // It is as of some point since the last checkpoint, and the log brings it back.
+                    // The state recovers to the last checkpoint or later, and replaying the log restores the rest.
                     let at = state.applied().0;
                     prop_assert!(at >= durable, "a checkpoint at {durable} came back as {at}");
                     state.apply(&log[at.0 as usize..]).unwrap();
@@ -194,7 +194,7 @@ proptest! {
         prop_assert_eq!(other.digest(), state.digest());
     }
 
-    /// Commands that go together do and answer what they do one by one, refusals and all.
+    /// A batch has the same effects and replies as its commands applied one by one, including rejections.
     #[test]
     fn a_batch_is_its_commands(puts in proptest::collection::vec((0u8..4, any::<u8>(), 0i64..3), 1..20)) {
         let kinds = puts.iter().map(|(key, value, what)| match what {
@@ -224,8 +224,8 @@ proptest! {
         prop_assert_eq!(&answered[0], &answered[1]);
     }
 
-    /// A state built from a snapshot is the one that was replayed, on a member that had another one before, and stays so;
-    /// a snapshot with one bit changed, or one chunk missing or twice, is never taken for another.
+    /// Installing a snapshot over a member's state durably reproduces the source state. A snapshot with a flipped bit,
+    /// or a missing or duplicated chunk, never yields a different state.
     #[test]
     fn a_snapshot_is_the_state(
         steps in proptest::collection::vec(step(), 1..30),
@@ -273,7 +273,7 @@ proptest! {
         match build(&damaged) {
             Err(ImportError::Invalid(_)) => {}
             Err(ImportError::Fault(fault)) => prop_assert!(false, "damage stopped the node: {fault}"),
-            // A flipped bit may hit what means nothing.
+            // The flipped bit may be insignificant.
             Ok(()) => prop_assert!(damage.2 >= 150, "damage passed"),
         }
         build(&chunks).unwrap();
@@ -287,7 +287,7 @@ proptest! {
         prop_assert_eq!((after.applied(), after.digest()), (state.applied(), state.digest()));
     }
 
-    /// A state that is written anew while it changes is the one that is not, also after power cuts at any time.
+    /// A state that is defragmented during writes equals one that is not, even with power cuts at any point.
     #[test]
     fn a_state_written_anew_is_the_state(
         steps in proptest::collection::vec((step(), 0usize..6, prop::option::weighted(0.3, 0u64..40)), 1..40),
@@ -319,7 +319,7 @@ proptest! {
                 match defragmenter.step(step_bytes).unwrap() {
                     Progress::More => {}
                     Progress::Whole => {
-                        // The power may go in the middle.
+                        // The power may fail during the switch to the new file.
                         let goes = goes_after.take();
                         goes.into_iter().for_each(|operations| disk.cut_after(operations));
                         match state.go_over() {
@@ -353,14 +353,14 @@ proptest! {
         }
     }
 
-    /// What the log was told to keep it has after any crash; a suffix that was replaced never comes back.
+    /// Completed log writes survive any crash, and a replaced suffix never reappears.
     #[test]
     fn the_log_is_the_models(
         writes in proptest::collection::vec((0u64..6, 1u64..6, 1u64..3, any::<bool>(), any::<u8>()), 1..40),
     ) {
         let disk = SimDisk::new("disk".into());
         let mut log = Log::open(&*disk.boot()).unwrap();
-        // What follows `compacted`.
+        // The entries after `compacted`.
         let mut model: Vec<(u64, u8)> = Vec::new();
         let (mut compacted, mut installed) = ((0, 0), 0);
         let mut hard_state = HardState::default();
@@ -377,7 +377,7 @@ proptest! {
                     log.write(&[Change::Compact(Index(compacted.0), Term(compacted.1))]).unwrap();
                 }
                 1 => {
-                    // A snapshot takes the place of everything, also of entries beyond it.
+                    // A snapshot replaces the whole log, including entries beyond its index.
                     compacted = (last + back, hard_state.term);
                     installed = compacted.0;
                     model.clear();
@@ -426,8 +426,8 @@ fn a_restart_is_counted_before_anything_is_said() {
     }
 }
 
-/// The power goes in the middle of the first start of a member, at any operation of its disk: what is left can be opened, and
-/// what was acknowledged is there.
+/// After a power cut at any disk operation of a member's first start, its files can be opened and acknowledged writes
+/// are intact.
 #[test]
 fn a_first_start_that_is_cut_short_leaves_what_can_be_started() {
     let mut anew = 0;
@@ -468,7 +468,7 @@ fn only_a_snapshot_in_a_newer_format_stops_the_node() {
     assert!(matches!(import(u32::MAX), Err(ImportError::Fault(_))));
 }
 
-/// Rows in another layout would be read as damage, or as what they are not.
+/// Rows in another layout would be misread or reported as corruption.
 #[test]
 fn a_state_of_another_version_is_refused_and_left_as_it_is() {
     const HEAD: redb::TableDefinition<'static, (), &[u8]> = redb::TableDefinition::new("head");

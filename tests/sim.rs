@@ -1,4 +1,4 @@
-//! Seeds in CI: first that a seed means one run, then seeds that once found something, then a range.
+//! The simulator in CI: determinism, regression scenarios, and a range of seeds.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -15,7 +15,7 @@ use cairn::sim::plan::Plan;
 use cairn::sim::run::shrink::{Case, shrink};
 use cairn::sim::run::{Mode, Report, Verdict, run_seed};
 
-/// Seeds run in CI, from the first.
+/// The seeds that CI runs.
 const SEEDS: std::ops::Range<u64> = 0..80;
 
 fn passes(report: &Report) {
@@ -35,7 +35,7 @@ fn a_seed_is_one_run_in_this_process_and_in_a_fresh_one_that_logs() {
     for seed in [3, 11, 42, with_objects] {
         let first = run_seed(Seed(seed), Mode::default());
         assert!(first.trace.1 > 100, "seed {seed} did nothing: {first}");
-        // After other seeds, on a thread that ran them:
+        // Repeat the seed after this thread has run another.
         run_seed(Seed(seed + 1), Mode::default());
         assert_eq!(
             run_seed(Seed(seed), Mode::default()).trace,
@@ -60,7 +60,7 @@ fn what_once_failed_passes() {
     for (file, scenario) in scenarios {
         let report = scenario.case.run(Mode::default());
         assert_eq!(report.verdict, Verdict::Passed, "{}: {}\n{report}", file.display(), scenario.what);
-        // That it fails with this one is seen where it can be switched on: `sim scenarios`.
+        // `sim scenarios` checks that the scenario fails with its bug, which needs a build with planted bugs.
         let known = bugs.iter().any(|known| known.name == scenario.bug && !known.control);
         assert!(known, "{}: sim/bugs/mutants.toml has no bug {}", file.display(), scenario.bug);
     }
@@ -92,7 +92,7 @@ fn a_range_of_seeds_passes() {
     });
     let reports = reports.into_inner().unwrap();
     reports.iter().for_each(passes);
-    // That the range was worth running: leaders fell, answers were lost, promises were compared with disks.
+    // Check the range's coverage: leaders changed, replies were lost, and messages were checked against durable state.
     let elections: usize = reports.iter().map(|report| report.leaders.saturating_sub(1)).sum();
     let unanswered: usize = reports.iter().map(|report| report.operations.1 - report.operations.0).sum();
     let promises: u64 = reports.iter().map(|report| report.promises).sum();
@@ -105,7 +105,7 @@ fn a_range_of_seeds_passes() {
 
 #[test]
 fn a_plan_shrinks_to_what_it_takes() {
-    // Two elections after the first: something has to bring down two leaders, and nothing else has to happen.
+    // Three leaders need faults that depose two of them. Everything else can be shrunk away.
     let shows = |case: &Case| {
         let report = case.run(Mode::default());
         report.verdict == Verdict::Passed && report.leaders >= 3
@@ -119,7 +119,7 @@ fn a_plan_shrinks_to_what_it_takes() {
     assert!((1..=3).contains(&faults.len()), "{small:?}");
     assert!(clients as u64 * operations + submitters as u64 * tasks <= 20, "{small:?}");
     assert_eq!((weather.lose_permille, weather.repeat_permille), (0, 0), "{small:?}");
-    // What is written down is the same run.
+    // A saved case reproduces the same run.
     let read: Case = serde_json::from_str(&serde_json::to_string(&small).unwrap()).unwrap();
     assert_eq!(read.run(Mode::default()).trace, small.run(Mode::default()).trace);
     assert!(shows(&read));

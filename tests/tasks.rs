@@ -1,4 +1,4 @@
-//! Tasks and workers on the real apply path: whatever is asked in whatever order, by whoever saw whatever state.
+//! Tasks and workers on the real apply path, with arbitrary commands in any order, including ones based on stale state.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -51,14 +51,14 @@ enum Step {
     Stop {
         task: u64,
     },
-    /// The leader looks and decides; what it decides is carried out `later` steps afterwards.
+    /// The leader runs the scheduler, and its decision is applied `later` steps afterwards.
     Schedule {
         later: usize,
     },
     Expire {
         later: usize,
     },
-    /// A worker reports of an attempt, by its place among all that ever were.
+    /// A worker reports on an attempt, chosen by index among all attempts so far.
     Report {
         attempt: usize,
         exit: Option<(v1::exit::Reason, i32)>,
@@ -153,7 +153,7 @@ impl Driver {
         see(&view, &head)
     }
 
-    /// Applies one command and checks what it did to everything.
+    /// Applies one command and checks all invariants.
     fn apply(&mut self, kind: Kind) -> v1::Reply {
         let before = self.seen();
         let command = command::plain("", kind).encode_to_vec().into();
@@ -201,7 +201,7 @@ impl Driver {
                 assert!(after.now.since(ClusterTime(was.renewed_ms)) < WORKER_LEASE, "placed beyond the lease");
                 assert!(spec.features.iter().all(|name| was.features.contains(name)), "placed without its features");
                 let (used, capacity) = (is.used.unwrap(), is.capacity.unwrap());
-                // A worker may have shrunk under what it has; then it gets nothing more of what it lacks.
+                // A worker's capacity may have shrunk below its usage. It then gets no task that needs that resource.
                 let over = |want: u64, used: u64, capacity: u64| want > 0 && used > capacity;
                 let want = task::wanted(task);
                 assert!(
@@ -222,7 +222,7 @@ impl Driver {
         }
     }
 
-    /// What a worker that says this gets to hear is what the state says of its attempt.
+    /// Reports on an attempt, and checks that the reply agrees with the attempt's state.
     fn report(&mut self, at: usize, exit: Option<(v1::exit::Reason, i32)>) {
         let before = self.seen();
         let attempts: Vec<(u64, u64)> =
@@ -260,7 +260,7 @@ impl Driver {
         }
     }
 
-    /// The power goes; the log brings back what was lost.
+    /// Cuts the power, reopens the state and replays the log.
     fn restart(&mut self) {
         let before = self.seen();
         let lose = PowerCut { drop_permille: 700, tear_permille: 100 };
@@ -291,7 +291,7 @@ impl Driver {
     }
 
     fn run(&mut self, steps: &[Step]) {
-        // What leaders have decided and not proposed yet, by the step at which they do.
+        // Leader decisions not yet proposed, keyed by the step at which they will be.
         let mut decided: BTreeMap<usize, Vec<Kind>> = BTreeMap::new();
         for (number, step) in steps.iter().enumerate() {
             let mut decide = |later: usize, command: Option<v1::Command>| {
@@ -395,8 +395,8 @@ proptest! {
         prop_assert_eq!(controller::assign(&head, &view).unwrap(), controller::assign(&other_head, &other_view).unwrap());
     }
 
-    /// What the scheduler proposes on the state that it saw is carried out whole, and what it leaves has a reason with
-    /// every worker.
+    /// On an unchanged state, all of the scheduler's assignments are applied. Each unplaced task has a reason for every
+    /// worker.
     #[test]
     fn the_scheduler_places_what_can_be_placed(steps in proptest::collection::vec(step(), 1..60)) {
         let mut driver = Driver::new();
@@ -443,7 +443,7 @@ fn submit(features: &[&str]) -> Kind {
     Kind::SubmitTask(v1::SubmitTask { spec: Some(spec) })
 }
 
-/// Its lease lasts on, and what it runs it may end.
+/// A removed worker keeps its lease and may finish its running tasks.
 #[test]
 fn who_was_removed_is_given_nothing_more() {
     let mut driver = Driver::new();
@@ -459,7 +459,7 @@ fn who_was_removed_is_given_nothing_more() {
     assert_eq!(plan(&driver), None);
 }
 
-/// What a leader decided holds only as long as what it assumed.
+/// A leader's decision is applied only if its assumptions still hold.
 #[test]
 fn a_decision_on_an_older_state_is_not_carried_out() {
     let plan = |driver: &Driver| {
@@ -479,7 +479,7 @@ fn a_decision_on_an_older_state_is_not_carried_out() {
     driver.apply(register(&[]));
     assert_eq!(assigned(&mut driver, decided), 0);
 
-    // It was offline and came back: another epoch, though everything looks the same.
+    // The worker went offline and came back. Only its epoch differs.
     let mut driver = Driver::new();
     driver.apply(register(&[]));
     driver.apply(submit(&[]));
@@ -505,7 +505,7 @@ fn a_decision_on_an_older_state_is_not_carried_out() {
     assert_eq!(driver.seen().workers[&1].status(), WorkerStatus::Online);
 }
 
-/// What a worker said in another life may come late: nothing comes of it, or the worker has to register anew.
+/// A delayed command from a worker's earlier incarnation is either ignored or forces the worker to register again.
 #[test]
 fn what_was_said_in_another_life_does_not_last() {
     let mut driver = Driver::new();
@@ -524,10 +524,10 @@ fn what_was_said_in_another_life_does_not_last() {
     };
     driver.apply(Kind::RegisterWorker(of_life(1, &[])));
     driver.apply(Kind::RegisterWorker(of_life(2, &["gpu"])));
-    // That the one before was to leave.
+    // Stale status changes are rejected.
     assert!(!status(&mut driver, 1, WorkerStatus::Draining) && !status(&mut driver, 1, WorkerStatus::Offline));
     assert_eq!(now(&driver), (WorkerStatus::Online, vec!["gpu".to_owned()]));
-    // What it had.
+    // A stale registration is applied, but the next renewal is then refused.
     driver.apply(Kind::RegisterWorker(of_life(1, &[])));
     assert_eq!(now(&driver).1, [""; 0]);
     let registered = Some(of_life(2, &["gpu"]));
@@ -537,7 +537,7 @@ fn what_was_said_in_another_life_does_not_last() {
     assert_eq!(renewed.kind, Some(reply::Kind::Rejection(refused)));
     driver.apply(Kind::RegisterWorker(of_life(2, &["gpu"])));
     assert_eq!(now(&driver), (WorkerStatus::Online, vec!["gpu".to_owned()]));
-    // That an attempt was given back, which has begun since.
+    // A stale report that gives back an attempt, which has since started, is ignored.
     driver.apply(submit(&[]));
     let (head, view) = driver.view();
     let assign = controller::assign(&head, &view).unwrap().unwrap();
@@ -553,7 +553,7 @@ fn what_was_said_in_another_life_does_not_last() {
     assert_eq!(report(&mut driver, 4, lost), TaskPhase::Pending);
     assert!(status(&mut driver, 2, WorkerStatus::Draining));
     assert_eq!(now(&driver).0, WorkerStatus::Draining);
-    // What an operator wishes is of no life.
+    // An operator's request is not tied to an incarnation.
     let wish = v1::SetWorkerStatus { worker: 1, status: WorkerStatus::Online.into(), wish: true, ..Default::default() };
     driver.apply(Kind::SetWorkerStatus(wish));
     assert_eq!(now(&driver).0, WorkerStatus::Online);

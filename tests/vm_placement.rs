@@ -1,5 +1,6 @@
-//! Virtual machines on the real apply path, with workers that do what they are told, late or never: whatever users ask for at once, no disk
-//! has two guests, and none is removed under its guest. The workers know volumes by name only, as released ones do.
+//! VM placement on the real apply path, with workers that follow their assignments late or never. Under any concurrent
+//! user requests, no disk has two guests, and none is removed while its guest runs. The workers know volumes by name
+//! only, as released versions do.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -27,7 +28,7 @@ enum Step {
     Wait {
         ms: u64,
     },
-    /// A user starts the machine, or changes it.
+    /// A user starts or changes the VM.
     Put {
         mebibytes: u64,
     },
@@ -35,13 +36,13 @@ enum Step {
         remove: bool,
         suspend: bool,
     },
-    /// The leader looks and decides.
+    /// The leader runs its controllers.
     Lead,
-    /// A worker renews its lease, and does what it is told to.
+    /// A worker renews its lease and acts on its assignments.
     Work {
         worker: u64,
     },
-    /// What runs on a worker ends by itself, or cannot be started.
+    /// A worker's attempt exits by itself or fails to start.
     End {
         worker: u64,
         reason: Reason,
@@ -60,10 +61,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a worker really has.
+/// A worker's actual state.
 #[derive(Default)]
 struct Host {
-    /// Attempts that run: by token, the task and its disk.
+    /// The running attempts by token: each one's task and disk.
     runs: BTreeMap<u64, (u64, String)>,
     disks: BTreeSet<String>,
 }
@@ -72,7 +73,7 @@ struct World {
     state: State,
     time: u64,
     hosts: BTreeMap<u64, Host>,
-    /// Where each disk was first used, once the state knew.
+    /// The worker on which each disk was first used, once the replicated state has recorded it.
     homes: BTreeMap<String, u64>,
     begun: usize,
 }
@@ -160,7 +161,7 @@ impl World {
     }
 
     fn step(&mut self, step: &Step) {
-        // Nobody does two things within a millisecond: a disk is called by when its machine was created.
+        // Each step takes a millisecond, because a disk is named after its VM's creation time.
         self.time += 1;
         match step {
             Step::Wait { ms } => self.time += ms,
@@ -242,7 +243,7 @@ proptest! {
             }
             world.step(step);
         }
-        // Whatever has happened, it can run again.
+        // After any history, the VM can run again.
         world.step(&Step::Put { mebibytes: 32 });
         let before = world.begun;
         for _ in 0..40 {

@@ -1,4 +1,4 @@
-//! The worker's rules at its one seam: whatever it is shown of the state, what it begins, keeps and ends.
+//! Tests the worker through `Desired`: which attempts it starts, keeps and stops for a given view of the state.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -24,7 +24,7 @@ use cairn::worker::{self, Desired, Look, Refusal, Worker, WorkerConfig};
 use futures_util::future::BoxFuture;
 use madsim::time::TimeHandle;
 
-/// What is shown to the worker, and what it is told of its lease: always granted, in this epoch.
+/// A fake source of the worker's desired state. It grants leases in `epoch`.
 #[derive(Default)]
 struct Shown {
     look: Mutex<Option<Look>>,
@@ -87,8 +87,8 @@ fn look(epoch: u64, tasks: &[u64], live: bool) -> Option<Look> {
     Some(Look { index: Index(1), epoch: Some(epoch), tasks, live })
 }
 
-/// Shows a worker with a lease in epoch 2, on a machine that may be [`Sick`], one thing after another for a while each. Gives the attempts
-/// that run after each, and what was reported when.
+/// Runs a worker with a lease in epoch 2, on a machine that may be [`Sick`], and presents each view for its duration.
+/// Returns the running attempts after each view, and the worker's reports with their times.
 fn show(sick: Option<u64>, shown: Vec<(Option<Look>, Duration)>) -> (Vec<Vec<u64>>, Vec<(Duration, ReportAttempt)>) {
     let all = run(Seed(1), Trace::default(), move |world: Arc<World>| async move {
         let mut io = world.host().boot().0;
@@ -116,7 +116,7 @@ fn runs_after(shown: Vec<(Option<Look>, Duration)>) -> Vec<Vec<u64>> {
     show(None, shown).0
 }
 
-/// The same, from a time on in which no lease can be renewed.
+/// Like `look`, but lease renewals fail while this view is presented.
 fn unrenewed(tasks: &[u64]) -> Option<Look> {
     look(2, tasks, true).map(|look| Look { index: Index(2), ..look })
 }
@@ -141,7 +141,7 @@ fn what_is_seen_of_another_epoch_keeps_nothing_alive() {
 fn while_no_word_gets_through_nothing_begins_and_nothing_is_ended() {
     let runs = runs_after(vec![
         (look(2, &[1], true), MOMENT),
-        // It goes on for as long as its lease is renewed.
+        // The running attempt continues as long as the lease is renewed.
         (look(2, &[1, 2], false), LONG),
         (look(2, &[1, 2], true), MOMENT),
     ]);
@@ -153,7 +153,7 @@ fn to_know_nothing_is_not_to_want_nothing() {
     let runs = runs_after(vec![
         (look(2, &[1], true), MOMENT),
         (None, MOMENT),
-        // Nobody looks after it, so its deadline comes.
+        // Without a view, the attempt's deadline is not extended, and expires.
         (None, LONG),
     ]);
     assert_eq!(runs, [&[1u64] as &[u64], &[1], &[]]);
@@ -161,7 +161,7 @@ fn to_know_nothing_is_not_to_want_nothing() {
     assert_eq!(runs, [&[1u64] as &[u64], &[]], "what is no longer wanted ends at once");
 }
 
-/// A machine that cannot start anything for so many times, and never stop anything.
+/// A launcher whose first `times` launches fail, and which can never stop an attempt.
 struct Sick {
     machine: Arc<dyn Launcher>,
     times: Mutex<u64>,
@@ -232,7 +232,7 @@ fn what_cannot_be_stopped_ends_with_its_lease() {
 
 #[test]
 fn nothing_begins_just_before_the_end_of_the_lease() {
-    // It is given something when less and less is left of the lease.
+    // Assign a task ever closer to the end of the lease.
     for wait in (6_000..11_000).step_by(100).map(Duration::from_millis) {
         let shown = vec![(look(2, &[], true), MOMENT), (unrenewed(&[]), wait), (unrenewed(&[1]), LONG)];
         let (_, reported) = show(None, shown);

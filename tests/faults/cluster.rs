@@ -1,4 +1,4 @@
-//! Faults of a cluster: what each does to members, links, disks and clocks, how long it lasts, and that it ends.
+//! Checks each cluster fault: its effect on members, links, disks and clocks, its duration, and that it ends.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -30,15 +30,15 @@ use redb::StorageBackend;
 use super::{now, simulate};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// How often is looked.
+/// The sampling interval.
 const LOOK: Duration = Duration::from_millis(5);
-/// How long is looked after a fault has ended.
+/// How long sampling continues after a fault has ended.
 const AFTER: Duration = Duration::from_secs(15);
 /// A fault that changes nothing.
 const NOTHING: Fault = Fault::WallStep { node: 1, millis: 0 };
 const KEPT: PowerCut = PowerCut { drop_permille: 0, tear_permille: 0 };
 
-/// A cluster before a fault, with or without nodes on its hosts.
+/// Creates a cluster. If `forms` is set, boots its nodes and waits until it has formed.
 async fn cluster(world: Arc<World>, plan: Plan, forms: bool) -> Arc<Cluster> {
     let watch = Watch::new(world.trace.clone());
     let cluster = Cluster::new(world, plan, watch);
@@ -65,8 +65,7 @@ async fn until(holds: impl Fn() -> bool) {
     panic!("not within a minute");
 }
 
-/// What is seen of a cluster through a fault and after it: each look that differs from the one before, and for how long it
-/// stayed so.
+/// Samples `look` during and after a fault. Returns each successive value and how long it lasted.
 fn through<T: PartialEq + Debug + Send + 'static>(
     plan: &Plan,
     fault: Fault,
@@ -95,7 +94,7 @@ fn through<T: PartialEq + Debug + Send + 'static>(
     })
 }
 
-/// Asserts what is seen one after another, and for how long; for whatever time at the end.
+/// Asserts the sequence of values and their durations, except the duration of the last.
 #[track_caller]
 fn assert_seen<T: PartialEq + Debug>(seen: &[(T, Duration)], expected: &[(T, Duration)]) {
     let near = |one: Duration, other: Duration| one.abs_diff(other) <= 4 * LOOK;
@@ -155,7 +154,7 @@ fn a_link_that_flaps_comes_and_goes_for_its_span() {
 fn members_are_cut_off_one_after_another_and_come_back_from_the_last() {
     let links = Links::Swizzle { these: 0b1011 };
     let seen = through(&Plan::quiet(4), Fault::Cut { links, span: 6 * SECOND }, false, |cluster| cuts(cluster).len());
-    // One of four has six links, two have ten between them, and three have all.
+    // Isolating one of four members cuts six links, two cuts ten, and three cuts all twelve.
     let expected = [(6, SECOND), (10, SECOND), (12, 2 * SECOND), (10, SECOND), (6, SECOND), (0, SECOND)];
     assert_seen(&seen, &expected);
 }
@@ -171,7 +170,7 @@ fn the_leader_of_the_time_is_cut_off_or_deaf() {
         let mut expected = between(&[*first], &others);
         expected.retain(|(_, to)| !deaf || to == first);
         assert_eq!(*cut, expected, "{links:?}");
-        // Another leads meanwhile, and the links stay those of the first until the end.
+        // A new leader is elected, but the cut stays on the old leader's links.
         let cut_for: Duration = seen.iter().take_while(|((_, cuts), _)| cuts == cut).map(|(_, span)| *span).sum();
         assert!(cut_for.abs_diff(span) <= 4 * LOOK, "{links:?}: {seen:?}");
         assert!(seen.iter().any(|((now, cuts), _)| now.is_some_and(|now| now != *first) && cuts == cut), "{seen:?}");
@@ -274,9 +273,10 @@ fn a_host_is_replaced_by_one_that_is_another_member() {
     assert!(voters.as_ref().is_some_and(|voters| voters.len() == 3 && !voters.contains(&first)), "{seen:?}");
 }
 
-/// How many pages or rows a member's disk lost, of 400 kB in 200 rows, and why its node did not start. Its host is replaced.
+/// Corrupts the disk of a member that holds 400 kB in 200 rows, and waits until its host is replaced. Returns the
+/// number of damaged pages or rows, and why the node refused to start.
 fn rotten(damage: Damage) -> (u64, String) {
-    // A state has rows when it was closed; one that is killed mostly has them in the log alone.
+    // Rows are in the state's file after a clean shutdown. After a kill they are mostly only in the log.
     let stopped = damage == Damage::Row;
     let rot = Fault::Rot { node: 1, damage, files: Files::All, permille: 1_000, stopped, down: 2 * SECOND };
     simulate(move |world| async move {
@@ -315,10 +315,10 @@ fn leadership_goes_where_it_is_to_go() {
     let to = (first.unwrap() + 1) % 3;
     let seen = through(&Plan::quiet(3), Fault::Transfer { to }, true, |cluster| leader(cluster));
     assert_eq!(seen.iter().filter_map(|(leader, _)| *leader).collect::<Vec<_>>(), [first.unwrap(), to]);
-    // While votes are cast nobody leads; an election timeout would be a second.
+    // There is no leader during the vote, but for much less than the election timeout of one second.
     let without = seen.iter().filter(|(leader, _)| leader.is_none()).map(|(_, span)| *span).sum::<Duration>();
     assert!(without < SECOND / 10, "{seen:?}");
-    // Of two that are asked at once, one.
+    // One of two concurrent transfers wins.
     let other = (to + 1) % 3;
     let seen = through(&Plan::quiet(3), Fault::TransferRace { to, other }, true, |cluster| leader(cluster));
     assert!(seen.last().unwrap().0.is_some_and(|last| [to, other].contains(&last)), "{seen:?}");
@@ -354,7 +354,7 @@ fn members_come_and_are_removed() {
     let (voters, gone, now) = last(Fault::RemoveLeader);
     assert_eq!((voters, gone), (all_but(first), none_but(first)));
     assert!(now.is_some_and(|now| now != first));
-    // Of four, three vote, and the fourth is a learner.
+    // Of two members only one votes. Once the third joins, all three do.
     let seen = through(
         &Plan::quiet(3),
         Fault::Join { node: 2, birth: None, removed: None, expected: None },
@@ -386,7 +386,7 @@ fn a_worker_reaches_only_a_member_that_has_fallen_behind() {
 #[test]
 fn the_power_goes_for_all_when_two_configurations_were_in_force_at_once() {
     let after = Duration::from_millis(20);
-    // Of one voter and two learners all three come to vote at once.
+    // Both learners are promoted at once, which needs joint consensus.
     let join = Fault::Join { node: 2, birth: None, removed: None, expected: None };
     let plan = Plan { faults: vec![(Duration::ZERO, join)], ..Plan::quiet(3) };
     simulate(move |world| async move {
@@ -430,7 +430,7 @@ fn a_worker_is_drained_and_takes_tasks_again() {
     assert!(drained[1].is_empty(), "{drained:?}");
 }
 
-/// What is measured on a host without a node: before a fault, when it has begun, and when it has ended; and how long it took.
+/// Calls `measure` on a host without a node before, during and after a fault. Also returns the fault's duration.
 fn around<T: Send + 'static>(fault: Fault, mut measure: impl FnMut(&Io) -> T + Send + 'static) -> ([T; 3], Duration) {
     simulate(move |world| async move {
         let cluster = cluster(world, Plan::quiet(2), false).await;
@@ -524,7 +524,7 @@ fn a_paused_host_stands_still_and_a_slow_one_gets_on_slowly() {
     assert!(full > 990 && paused <= 1 && slow > 30 && slow < full / 3, "{full}, {paused} and {slow}");
 }
 
-/// What it starts while it is slow begins too late now and then, and is not started then.
+/// On a slow host, some launches miss their deadline and are not started.
 #[test]
 fn a_slow_host_stands_still_in_the_middle_of_launches() {
     let mut next = 0;
@@ -559,7 +559,7 @@ fn a_slow_host_stands_still_in_the_middle_of_launches() {
     assert!(started[0] == 100 && started[2] == 100 && (50..90).contains(&started[1]), "{started:?}");
 }
 
-/// The log of a member goes on while its state does not, for far longer than jobs for the state may be outstanding.
+/// A member with a stalled state machine keeps acknowledging entries, far beyond the limit on outstanding apply jobs.
 #[test]
 fn whose_state_is_slow_goes_on_acknowledging() {
     let plan = Plan { flow: Flow { committed_bytes: 1, ..Flow::default() }, ..Plan::quiet(3) };
@@ -569,7 +569,7 @@ fn whose_state_is_slow_goes_on_acknowledging() {
         let leading = leader(&cluster).unwrap();
         let (slow, other) = ((leading + 1) % 3, (leading + 2) % 3);
         let span = 60 * SECOND;
-        // Nothing is committed without the slow one.
+        // Isolate the other follower, so that every commit needs the slow one.
         let cut = madsim::task::spawn(cluster.inflict(Fault::Cut { links: Links::Isolate { node: other }, span }));
         let stall = madsim::task::spawn(cluster.inflict(Fault::Stall { node: slow, files: Files::State, span }));
         let member = &cluster.members[leading];
@@ -590,7 +590,7 @@ fn whose_state_is_slow_goes_on_acknowledging() {
     assert!(ahead > 2 * APPLY_JOBS_MAX as u64, "acknowledged only {ahead} entries more than were applied");
 }
 
-/// Whose log or state hangs answers nobody: another is to lead, and does.
+/// A leader whose log or state is stalled cannot serve, so it must give up leadership.
 #[test]
 fn a_leader_that_does_not_get_on_gives_up_leading() {
     let moved = |files: Option<Files>| {
@@ -619,8 +619,8 @@ fn a_leader_that_does_not_get_on_gives_up_leading() {
     assert!(log.max(state) < 60 * SECOND && nothing >= 60 * SECOND, "{log:?}, {state:?}, and {nothing:?} without");
 }
 
-/// What there is no room for in its entry is done in another: nobody is refused for what others ask at the same time, and few of a client's
-/// requests are under way at once, however many there are.
+/// A command that exceeds what is left of its entry's read budget is retried in a later entry. No request is refused
+/// because of concurrent ones, and a client keeps only a few in flight however many it has.
 #[test]
 fn what_reads_much_is_done_one_after_another() {
     const COUNT: usize = 2_500;

@@ -1,5 +1,5 @@
-//! Every fault does what it says: what the simulator claims to put a node through is measured here, on its own network,
-//! hosts and clocks, without a node.
+//! Checks that the simulator's faults have their documented effects, by measuring its network, hosts and clocks without
+//! a node.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -36,7 +36,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-/// The stream of Raft messages, which meet their fate one by one, and one that is like TCP.
+/// On the Raft stream, faults hit individual messages. The `BYTES` stream behaves like TCP.
 const MESSAGES: &str = "/cairn.v1.Peer/Raft";
 const BYTES: &str = "/bytes";
 /// The stream of a snapshot's chunks.
@@ -44,7 +44,7 @@ const CHUNKS: &str = "/cairn.v1.Peer/Snapshot";
 /// The call that carries commands.
 const COMMANDS: &str = "/cairn.v1.Store/Execute";
 
-/// What arrived: when, and the message without its frame.
+/// The received messages: arrival time, and payload without framing.
 type Arrived = Arc<Mutex<Vec<(Duration, Bytes)>>>;
 
 fn simulate<T: Send + 'static, F: Future<Output = T>>(body: impl FnOnce(Arc<World>) -> F + Send + 'static) -> T {
@@ -59,7 +59,7 @@ fn at(host: &Host) -> Address {
     host.address(0)
 }
 
-/// Boots a host that notes what comes to it; its clients get an empty answer when they have said everything.
+/// Boots a server that records the messages it receives, and sends an empty reply at the end of each request.
 async fn listen(host: &Arc<Host>, arrived: &Arrived) {
     let (io, node) = host.boot();
     let note = |arrived: Arrived| {
@@ -101,7 +101,7 @@ struct Talk {
     server: Arc<Host>,
     client: Arc<Host>,
     arrived: Arrived,
-    /// The client's.
+    /// The client's I/O.
     io: Io,
     sender: mpsc::Sender<Bytes>,
 }
@@ -115,7 +115,7 @@ async fn talk(world: &Arc<World>, path: &str) -> Talk {
     Talk { server, client, arrived, io, sender }
 }
 
-/// A message that is a number, this many bytes long.
+/// Encodes `n` as a message, padded to `len` bytes.
 fn number(n: u64, len: usize) -> Bytes {
     let mut bytes = n.to_be_bytes().to_vec();
     bytes.resize(len.max(8), 7);
@@ -127,8 +127,8 @@ fn number_of(message: &[u8]) -> Option<u64> {
     rest.iter().all(|byte| *byte == 7).then_some(u64::from_be_bytes(*head))
 }
 
-/// Sends `count` messages a millisecond apart in some weather. Gives the numbers that arrived and how long each took, in
-/// the order of arrival; `None` for what was no longer a number.
+/// Sends `count` messages a millisecond apart under `weather`. Returns the number and latency of each in order of
+/// arrival. The number is `None` if the message was corrupted.
 async fn send(world: Arc<World>, path: &str, weather: Weather, count: u64, len: usize) -> Vec<(Option<u64>, Duration)> {
     let Talk { arrived, sender, .. } = talk(&world, path).await;
     sleep(Duration::from_millis(100)).await;
@@ -342,7 +342,7 @@ fn a_cut_works_one_way_and_holds_up_bytes_until_it_is_mended() {
         let [messages, bytes] = [MESSAGES, BYTES].map(|path| stream(&io, &at(&server), path));
         sleep(Duration::from_millis(100)).await;
         let count = |from: u64| arrived.lock().unwrap().iter().filter(|(_, m)| number_of(m) == Some(from)).count();
-        // The way back is another link.
+        // The reverse direction is a separate link.
         world.network.set_cut(server.id, client.id, true);
         messages.send(number(1, 8)).await.unwrap();
         sleep(Duration::from_millis(100)).await;
@@ -387,7 +387,7 @@ fn calls_and_answers_are_held_up() {
     assert!(took.iter().max().unwrap() > &STALL_MAX);
 }
 
-/// Makes a call without a body; says whether it was answered, and how long that took.
+/// Makes a call without a body. Returns whether it was answered, and its duration.
 async fn ask(io: &Io, to: &Address, path: &str) -> (bool, Duration) {
     let began = now();
     let request = http::Request::post(format!("http://{to}{path}")).body(Body::empty()).unwrap();
@@ -540,7 +540,7 @@ fn the_tasks_of_a_crowded_host_wait_for_their_turns() {
     assert!(crowded > 2 * alone && crowded < alone + 101 * TURN_MAX, "{alone:?} and {crowded:?}");
 }
 
-/// Writes a byte to a file of a host, and syncs it if told to.
+/// Writes and syncs a page of ones, then overwrites it with twos, which are synced only if `synced` is set.
 fn write(host: &Arc<Host>, io: &Io, synced: bool) {
     let file = io.disk.open("file").unwrap();
     redb::StorageBackend::write(&file, 0, &[1; 4096]).unwrap();
@@ -661,7 +661,7 @@ fn a_clock_runs_fast_or_slow_or_stands_still_and_timers_go_by_it() {
         assert_eq!(ran(Some(FROZEN_PPM)).await, 0);
         assert!(ran(None).await.abs_diff(10_000) <= 5);
 
-        // A timer that was set before the clock stood still fires when the clock, not the world, gets there.
+        // A timer set before the clock froze fires by the host's clock, not by simulation time.
         let (clock, fired) = (io.clock.clone(), Arc::new(Mutex::new(None)));
         let noted = fired.clone();
         let due = clock.now() + Duration::from_secs(1);
@@ -691,7 +691,7 @@ fn a_host_crashes_where_it_is_told_to() {
         assert!(hit.try_recv().is_err(), "another host set it off");
         pass(&node).await.unwrap();
         assert!(names.contains(&hit.await.unwrap()));
-        // Its disk lets through two operations more at most.
+        // The disk completes at most two more operations.
         assert!((0..3).any(|_| io.disk.list().is_err()), "its disk works on");
 
         let mut again = host.crash_at(Marks::Drawn(7));
@@ -705,7 +705,7 @@ fn a_host_crashes_where_it_is_told_to() {
     });
 }
 
-/// Does nothing, so many times.
+/// Runs the given number of empty jobs, then signals completion.
 struct Jobs(u32, Option<oneshot::Sender<()>>);
 
 impl BlockingLoop for Jobs {

@@ -1,4 +1,4 @@
-//! Faults of whole plans: each is survived, and something comes of it.
+//! Runs whole plans to check that each fault has an effect and that the cluster survives it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn every_kind_of_fault_alone_is_survived_and_does_something() {
         let span = fault.span().min(Duration::from_secs(8));
         let report = run_with(fault.with_span(span));
         assert_eq!(report.verdict, Verdict::Passed, "{fault:?}: {report}");
-        // Weather as it is anyway does nothing, for the same time.
+        // The baseline is a no-op fault of the same duration.
         let nothing = run_with(Fault::Link { from: 0, to: 1, weather: base.weather, span });
         report.trace.0 != nothing.trace.0
     };
@@ -33,7 +33,7 @@ fn every_kind_of_fault_alone_is_survived_and_does_something() {
         [3, 4, 5, 6].map(|seed| draw::one_of_each_kind(&mut Rng::from_seed([seed; 32]).stream("kinds"), base.nodes));
     assert!(drawn[0].len() > 25);
     for kind in 0..drawn[0].len() {
-        // Some are of what nobody needs at the time, as a link between two that follow.
+        // Try several draws, since a fault may hit something unused, such as a link between two followers.
         let faults = drawn.each_ref().map(|faults| &faults[kind]);
         assert!(faults.into_iter().any(does_something), "nothing came of any of {faults:?}");
     }
@@ -92,7 +92,7 @@ fn a_leader_that_was_paused_hears_an_earlier_life_last() {
     assert!((0..50).any(is_heard_late));
 }
 
-/// The marks that a plan comes by with these faults, which it must survive.
+/// Runs a plan with these faults, asserts that it passes, and returns the marks that it hit.
 fn marks_with(faults: &[Fault]) -> Vec<&'static str> {
     let at = Duration::from_secs(2);
     let plan = Plan { faults: faults.iter().map(|fault| (at, *fault)).collect(), ..Plan::quiet(3) };
@@ -153,9 +153,10 @@ fn the_power_goes_for_all_just_after_a_removal() {
 
 #[test]
 fn who_is_behind_waits_while_there_is_no_room_for_a_snapshot() {
-    // All that could lead have little space, though enough for what they write, when one comes back to whom the log is gone.
+    // When the member that needs a snapshot returns, both possible leaders have only enough free space for ordinary
+    // writes.
     let little = |node| Fault::Full { node, left: FREE_SPACE_FLOOR + 20_000, span: Duration::from_secs(15) };
-    // It is away for so long that no earlier snapshot is of use any more.
+    // The member is away so long that no earlier snapshot is usable.
     let away = Fault::Cut { links: Links::Isolate { node: 2 }, span: Duration::from_secs(30) };
     let faults = [(2_000, away), (30_000, little(0)), (30_000, little(1))];
     let faults = faults.map(|(at, fault)| (Duration::from_millis(at), fault)).to_vec();
@@ -172,7 +173,7 @@ fn members_are_upgraded_one_after_another_and_may_go_back_until_all_are() {
     let upgrade = |node, back| Fault::Upgrade { node, back, exits: true, down: Duration::from_millis(200) };
     let faults = [(2, 0, false), (5, 1, false), (8, 1, true), (11, 1, false), (14, 2, false)];
     let faults = faults.map(|(at, node, back)| (Duration::from_secs(at), upgrade(node, back))).to_vec();
-    // What goes back does so only while the cluster is in the first format: two of three do not change it.
+    // A rollback needs the cluster to be in the first format. Upgrading two of three members does not raise it.
     let marks_of = |old| {
         let report = run_plan(Seed(7), Plan { faults: faults.clone(), old, ..Plan::quiet(3) }, Mode::default());
         assert_eq!(report.verdict, Verdict::Passed, "{old:b}: {report}");

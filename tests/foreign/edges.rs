@@ -1,4 +1,4 @@
-//! What etcdctl asks for seldom or never, and other clients may: the same codes, texts and headers.
+//! Requests that etcdctl rarely or never sends but other clients may. Codes, messages and headers must match etcd's.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use cairn::proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::*;
 
-/// An answer as far as both give the same: the revision of its header, or its code and its text.
+/// The comparable part of a reply: the header's revision, or the error's code and message.
 type Said = Result<i64, (tonic::Code, String)>;
 
 fn said<T>(answer: Result<tonic::Response<T>, Status>, header: fn(T) -> Option<ResponseHeader>) -> Said {
@@ -22,7 +22,7 @@ fn said<T>(answer: Result<tonic::Response<T>, Status>, header: fn(T) -> Option<R
     }
 }
 
-/// Locks and elections of who has no lease, does not lead, or says too little.
+/// Lock and election requests, including ones with an unknown lease, from a non-leader, or with missing fields.
 async fn lines(channel: Channel) -> Vec<Said> {
     let (mut locks, mut elections) = (LockClient::new(channel.clone()), ElectionClient::new(channel.clone()));
     let lease = LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl: 60, id: 7 }).await.unwrap();
@@ -46,7 +46,7 @@ async fn lines(channel: Channel) -> Vec<Said> {
     ]
 }
 
-/// What one whose password is changed, or whose token was never good, is told on a stream of watches.
+/// The replies on a watch stream with an invalid token, and after the user's password has changed.
 async fn watched_by_users(channel: Channel) -> Vec<(i64, bool, bool, String)> {
     use tonic::metadata::MetadataValue;
     let mut auth = AuthClient::new(channel.clone());
@@ -82,7 +82,7 @@ async fn watched_by_users(channel: Channel) -> Vec<(i64, bool, bool, String)> {
             change.metadata_mut().insert("token", shown);
             auth.user_change_password(change).await.unwrap();
             create().await.unwrap();
-            // A node ends the watch that there was, too; etcd's server lets it be.
+            // Cairn also cancels the existing watch, whereas etcd keeps it.
             let (mut answer, refused) = (next().await, (-1, true));
             while (answer.0, answer.1) != refused {
                 answer = next().await;
@@ -93,7 +93,7 @@ async fn watched_by_users(channel: Channel) -> Vec<(i64, bool, bool, String)> {
     told
 }
 
-/// Values that are too large, each by more than the one before.
+/// Puts oversized values of increasing size.
 async fn large(channel: Channel) -> Vec<Said> {
     let mut answers = Vec::new();
     for bytes in [1_600_000, 3_000_000] {
@@ -103,7 +103,7 @@ async fn large(channel: Channel) -> Vec<Said> {
     answers
 }
 
-/// What a watch tells whose client asks for nothing more.
+/// The values that a watch delivers after its client has closed the request stream.
 async fn listened(channel: Channel) -> Vec<Bytes> {
     let create = WatchCreateRequest { key: "heard".into(), ..WatchCreateRequest::default() };
     let request_union = Some(watch_request::RequestUnion::CreateRequest(create));
@@ -135,7 +135,7 @@ fn what_is_odd_is_refused_as_etcd_refuses_it() {
         assert_eq!(lines(ours.clone()).await, lines(theirs.clone()).await);
         assert_eq!(large(ours.clone()).await, large(theirs.clone()).await);
         assert_eq!(listened(ours.clone()).await, listened(theirs.clone()).await);
-        // What it is a hash of is each server's own business; that it is one of what there is, is not.
+        // Hashes are not comparable with etcd's, but must be stable and change with the data.
         let mut maintenance = MaintenanceClient::new(ours.clone());
         let before = maintenance.hash(HashRequest {}).await.unwrap().into_inner().hash;
         assert_eq!(maintenance.hash(HashRequest {}).await.unwrap().into_inner().hash, before);
@@ -145,7 +145,7 @@ fn what_is_odd_is_refused_as_etcd_refuses_it() {
     });
 }
 
-/// The status and the body of what is got.
+/// Sends an HTTP GET and returns the status and body.
 fn got(address: &str, path: &str) -> (u16, String) {
     let mut socket = TcpStream::connect(address).unwrap();
     write!(socket, "GET {path} HTTP/1.1\r\nHost: any\r\nConnection: close\r\n\r\n").unwrap();
@@ -164,7 +164,7 @@ fn who_keeps_watch_over_http_is_told_the_same() {
     assert_eq!(got(&first.address, "/health"), got(&etcd.address, "/health"));
     assert_eq!(got(&first.address, "/version").0, got(&etcd.address, "/version").0);
     assert_eq!(got(&first.address, "/nowhere").0, got(&etcd.address, "/nowhere").0);
-    // Alone it cannot read, and says so.
+    // Without a quorum the member cannot read, and reports itself unhealthy.
     drop(members);
     until("the others are missed", || {
         got(&first.address, "/health") == (503, r#"{"health":"false","reason":"linearizable_read"}"#.into())

@@ -1,4 +1,4 @@
-//! What grpc-gateway gives etcd's clients that speak no gRPC: the same answers as JSON, in the same statuses of HTTP.
+//! Compares the JSON API with etcd's grpc-gateway: bodies and HTTP statuses must match.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// What is said to a request that was posted, whose connection ends with the answer.
+/// Sends a POST and returns a reader for the response, after which the connection closes.
 fn post(address: &str, path: &str, headers: &str, body: &str) -> BufReader<TcpStream> {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -22,7 +22,7 @@ fn post(address: &str, path: &str, headers: &str, body: &str) -> BufReader<TcpSt
     BufReader::new(socket)
 }
 
-/// The status, and all lines before what was said.
+/// Consumes the response headers and returns the status.
 fn status(answer: &mut impl BufRead) -> u16 {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -31,7 +31,7 @@ fn status(answer: &mut impl BufRead) -> u16 {
     head.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
-/// The status, and what was said, if it is JSON.
+/// Sends a POST and returns the status and the normalised body, which is null if it is not JSON.
 fn posted(address: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let mut answer = post(address, path, headers, body);
     let status = status(&mut answer);
@@ -40,13 +40,13 @@ fn posted(address: &str, path: &str, headers: &str, body: &str) -> (u16, Value) 
     (status, anonymous(serde_json::from_str(&body).unwrap_or_default(), true))
 }
 
-/// The same without who says it, and without what is different from one second to the next.
+/// Normalises a reply by removing the server's identity and time-dependent fields.
 fn anonymous(value: Value, outer: bool) -> Value {
     match value {
         Value::Object(fields) => {
             let fields = fields.into_iter().filter_map(|(name, value)| match &*name {
                 "header" => outer.then(|| (name, json!({ "revision": value.get("revision") }))),
-                // For clients of etcd 3.4, which later versions do not answer.
+                // This field is for etcd 3.4 clients; later versions of etcd omit it.
                 "error" if value.is_string() => None,
                 "details" => None,
                 "TTL" if value.as_str().is_some_and(|ttl| ttl.parse::<i64>().unwrap() > 0) => None,
@@ -91,7 +91,7 @@ fn request(asked: &Asked) -> (&'static str, String) {
     }
 }
 
-/// A thousand requests of all kinds, sensible and not.
+/// Over a thousand random requests of all kinds, valid and invalid.
 #[test]
 fn json_is_answered_as_etcd_answers_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -112,7 +112,7 @@ fn json_is_answered_as_etcd_answers_it() {
     assert!(kinds.iter().all(|count| *count > 100), "refused and answered: {kinds:?}");
 }
 
-/// What takes more than clients of gRPC take at once.
+/// A reply may exceed the default message size limit of gRPC clients.
 #[test]
 fn answers_are_as_large_as_what_there_is() {
     let dir = tempfile::tempdir().unwrap();
@@ -131,7 +131,7 @@ fn answers_are_as_large_as_what_there_is() {
     assert_eq!(ours, theirs);
 }
 
-/// What is no request is refused, and with the same status. How the text puts it is another matter.
+/// Malformed requests get the same status as from etcd. The messages may differ.
 #[test]
 fn what_is_no_json_is_refused() {
     let dir = tempfile::tempdir().unwrap();
@@ -150,14 +150,14 @@ fn what_is_no_json_is_refused() {
         let expected = posted(&etcd.address, path, "", body).0;
         assert_eq!(posted(&node.address, path, "", body).0, expected, "{path} {body}");
     }
-    // A page in a browser speaks in the name of whoever looks at it.
+    // Cross-origin requests are refused, since a web page would act with its visitor's access.
     let of_a_page = posted(&node.address, "/v3/kv/put", "Origin: http://elsewhere\r\n", r#"{"key":"YQ=="}"#);
     assert_eq!(of_a_page.0, 403);
-    // etcd ignores an order that does not exist.
+    // etcd ignores an unknown sort order.
     assert_eq!(posted(&node.address, "/v3/kv/range", "", r#"{"key":"YQ==","sort_order":"UP"}"#).0, 400);
 }
 
-/// Watches tell, line by line, while the client goes on.
+/// Watches stream one JSON line per response while the client keeps writing.
 #[test]
 fn streams_are_lines() {
     let dir = tempfile::tempdir().unwrap();
@@ -198,7 +198,7 @@ fn streams_are_lines() {
     assert_eq!(story(&node.address), story(&etcd.address));
 }
 
-/// Who gives only so much time is told when it is over, and not as if all were well.
+/// A request that exceeds its `Grpc-Timeout` gets an error, not a success.
 #[test]
 fn what_takes_too_long_is_said_to() {
     let dir = tempfile::tempdir().unwrap();
@@ -216,7 +216,7 @@ fn what_takes_too_long_is_said_to() {
     assert_eq!(story(&node.address), expected);
 }
 
-/// What is no request is said after what came of those before.
+/// A malformed request in a stream is reported after the replies to earlier requests.
 #[test]
 fn a_stream_that_is_spoilt_gives_what_came_before() {
     let dir = tempfile::tempdir().unwrap();
@@ -228,7 +228,7 @@ fn a_stream_that_is_spoilt_gives_what_came_before() {
     assert_eq!((&lines[0]["result"]["ID"], &lines[1]["error"]["grpc_code"]), (&json!("7"), &json!(3)));
 }
 
-/// Users get a token, and show it in the header that browsers know.
+/// Users get a token and send it in the `Authorization` header.
 #[test]
 fn users_come_by_json() {
     let dir = tempfile::tempdir().unwrap();
@@ -250,7 +250,7 @@ fn users_come_by_json() {
         ] {
             let headers = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
             if path == "/v3/auth/authenticate" {
-                // Not even where the members are is told before that.
+                // Even the member list requires authentication.
                 answers.push((path, posted(address, "/v3/cluster/member/list", "", "").0, Value::Null));
             }
             if path == "/v3/auth/disable" {

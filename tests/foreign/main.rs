@@ -1,5 +1,5 @@
-//! Beside etcd: the same requests, and the same command lines of its own client, to a server of etcd's and to a node, and the
-//! same answers of both. etcd's programs are built first, which needs Go (see `peer.rs`); the crate etcd-client needs
+//! Differential tests against etcd: the same requests and etcdctl commands go to etcd and to a node, and the replies
+//! must match. etcd's programs are built first, which needs Go (see `peer.rs`). The etcd-client crate needs
 //! protobuf-compiler and libprotobuf-dev.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
@@ -38,14 +38,14 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Addresses that nobody listens on.
+/// Unused loopback addresses.
 fn free<const N: usize>() -> [String; N] {
-    // All at once, else the same may come twice.
+    // Bind all at once, or the same port could be returned twice.
     let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.map(|listener| listener.local_addr().unwrap().to_string())
 }
 
-/// A server of etcd's, killed when dropped.
+/// An etcd server, killed when dropped.
 struct Etcd {
     child: Child,
     address: String,
@@ -75,7 +75,7 @@ impl Etcd {
     }
 }
 
-/// A server of etcd's, and a node, each alone.
+/// Starts etcd and a node, each as a single-member cluster.
 fn both(dir: &Path) -> (Etcd, Running) {
     (Etcd::start(dir), Running::member(dir, "n1", "127.0.0.1:0", &["--bootstrap"]))
 }
@@ -91,7 +91,7 @@ impl Drop for Etcd {
     }
 }
 
-/// Runs etcd's own client to its end.
+/// Runs etcdctl to completion.
 fn etcdctl(endpoints: &str, args: &[&str]) -> Output {
     fed(endpoints, args, "")
 }
@@ -117,7 +117,7 @@ fn connect(address: &str) -> Clients {
     Clients { kv: KvClient::new(channel.clone()), lease: LeaseClient::new(channel) }
 }
 
-/// What both are asked.
+/// A request sent to both servers.
 #[derive(Clone, Debug)]
 enum Asked {
     Alone(Request),
@@ -129,15 +129,15 @@ enum Asked {
     Leases,
 }
 
-/// What they answered.
+/// A normalised reply.
 #[derive(Clone, Debug, PartialEq)]
 enum Answered {
     Keys(Response),
-    /// The revision, lease, time and the time it was granted for, and the keys in some order.
+    /// The revision, lease id, TTL, granted TTL and sorted keys.
     Lease(i64, i64, i64, i64, Vec<Bytes>),
 }
 
-/// Also what makes no sense, or not now.
+/// Generates requests, including ones that are malformed or invalid in the current state.
 fn asked() -> impl Strategy<Value = Asked> {
     let request = |operation: RequestOp| operation.request.unwrap();
     let txn = requests::txn_of(requests::operation().boxed()).prop_map(Request::RequestTxn);
@@ -189,7 +189,7 @@ fn spoil(request: Request, how: u8) -> Request {
     }
 }
 
-/// Whether a transaction might remove a key and then ask for its value to be kept: etcd's server dies of that.
+/// Whether a transaction might delete a key and then put it with `ignore_value` or `ignore_lease`, which crashes etcd.
 fn is_deadly(asked: &Asked) -> bool {
     fn any(txn: &TxnRequest, is: fn(&Request) -> bool) -> bool {
         txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref()).any(|request| {
@@ -226,7 +226,7 @@ async fn ask(Clients { kv: client, lease }: &mut Clients, asked: Asked) -> Resul
         Asked::TimeToLive(asked) => {
             let mut reply = lease.lease_time_to_live(asked).await.map_err(said)?.into_inner();
             reply.keys.sort();
-            // Seconds go by while the other is asked.
+            // The remaining TTL is not compared, since time passes between the two requests.
             assert!(
                 reply.ttl <= reply.granted_ttl && reply.granted_ttl - reply.ttl < 60 || reply.ttl == -1,
                 "{reply:?}"
@@ -262,7 +262,8 @@ async fn ask(Clients { kv: client, lease }: &mut Clients, asked: Asked) -> Resul
     Ok(Answered::Keys(answer))
 }
 
-/// Leaves out who answered. Inner answers are of the transaction's revision, whatever they say of it; inner transactions say nothing.
+/// Removes the server's identity from a reply. Headers of inner operations are dropped, since the transaction's
+/// revision applies to them. Those of nested transactions are kept, and carry no revision.
 fn anonymous(answer: &mut Response, outer: bool) {
     let is_txn = matches!(answer, Response::ResponseTxn(_));
     let header = match answer {
@@ -279,7 +280,7 @@ fn anonymous(answer: &mut Response, outer: bool) {
     *header = (outer || is_txn).then_some(ResponseHeader { revision, ..ResponseHeader::default() });
 }
 
-/// Thousands of requests of all kinds, sensible and not, one after the other: both answer the same, to the letter.
+/// Thousands of sequential requests of all kinds, valid and invalid, get identical replies from both servers.
 #[test]
 fn answers_are_those_of_etcd() {
     let dir = tempfile::tempdir().unwrap();
@@ -304,16 +305,16 @@ fn answers_are_those_of_etcd() {
     });
 }
 
-/// What a watch was told, whatever came in which message.
+/// Everything that a watch received, regardless of how it was split into messages.
 #[derive(Debug, Default, PartialEq)]
 struct Story {
-    /// Whether it was created, and what was said when it was canceled.
+    /// The creation and cancellation responses.
     said: Vec<(bool, bool, i64, String)>,
     events: Vec<Event>,
 }
 
-/// Asks for all of these watches on one stream, and takes what comes until each that is not canceled was told that the key `end`
-/// was removed.
+/// Creates the watches on one stream, and collects responses until each is canceled or has seen the deletion of the key
+/// `end`.
 async fn watch(address: &str, creates: &[WatchCreateRequest]) -> BTreeMap<i64, Story> {
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     let (asks, outgoing) = tokio::sync::mpsc::channel(creates.len());
@@ -352,7 +353,7 @@ async fn watch(address: &str, creates: &[WatchCreateRequest]) -> BTreeMap<i64, S
     stories
 }
 
-/// How a watch ends that wants its member to know a leader.
+/// Returns the error that ends a watch with `hasleader` set.
 async fn ended(address: &str) -> (tonic::Code, String) {
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     let (asks, outgoing) = tokio::sync::mpsc::channel(1);
@@ -370,7 +371,8 @@ async fn ended(address: &str) -> (tonic::Code, String) {
     (status.code(), status.message().to_owned())
 }
 
-/// Watches from all over the history, with and without what was before, filtered, too late, and such that make no sense.
+/// Covers watches from many revisions, with and without `prev_kv`, with filters, from compacted revisions, and invalid
+/// ones.
 #[test]
 fn watches_tell_what_those_of_etcd_tell() {
     let dir = tempfile::tempdir().unwrap();
@@ -422,7 +424,8 @@ fn watches_tell_what_those_of_etcd_tell() {
             WatchCreateRequest { range_end: Bytes::from_static(b"A"), ..all.clone() },
             WatchCreateRequest { start_revision: 1, watch_id: 78, fragment: true, ..all.clone() },
         ];
-        // One that is filtered sees the end without what the others see of it.
+        // A watch that filters deletions would never see `end` deleted. Start it at a compacted revision, so that it is
+        // canceled.
         let creates = creates.map(|create| match create.filters[..] {
             [filter] if filter == i32::from(FilterType::Nodelete) => WatchCreateRequest { start_revision: 1, ..create },
             _ => create,
@@ -439,7 +442,7 @@ fn watches_tell_what_those_of_etcd_tell() {
     });
 }
 
-/// What etcd's own client prints, and says when it fails, is the same.
+/// etcdctl prints the same output and errors for both servers.
 #[test]
 fn its_own_client_prints_the_same() {
     let dir = tempfile::tempdir().unwrap();
@@ -498,7 +501,7 @@ fn its_own_client_prints_the_same() {
     }
 }
 
-/// A lease that nobody keeps alive ends, and not too soon; one that is kept alive does not, also when the leader dies.
+/// A lease without keep-alives expires, but not early. One with keep-alives survives, even when the leader dies.
 #[test]
 fn its_own_client_has_leases() {
     let dir = tempfile::tempdir().unwrap();
@@ -533,7 +536,7 @@ fn its_own_client_has_leases() {
     nodes.remove(place).kill();
     until("a new leader takes what is written", || etcdctl(&all, &["put", "after", "it"]).status.success());
     let died = std::time::Instant::now();
-    // For longer than it lasts, and than it is left alone because the term is young.
+    // Wait for longer than the TTL and the new term's grace period.
     until("time goes by", || died.elapsed() > std::time::Duration::from_secs(8));
     assert!(there("kept"), "it is kept alive");
     keeper.kill().unwrap();
@@ -543,12 +546,12 @@ fn its_own_client_has_leases() {
     assert!(!revoked.status.success(), "it is gone");
 }
 
-/// A JSON document that etcd's own client printed.
+/// Parses etcdctl's JSON output.
 fn json(output: &Output) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)))
 }
 
-/// Many who count under a lock lose nothing; who campaigns leads when those before have gone.
+/// Concurrent increments under a lock lose no update, and a candidate is elected once its predecessors are gone.
 #[test]
 fn its_own_client_locks_and_elects() {
     let dir = tempfile::tempdir().unwrap();
@@ -579,21 +582,22 @@ fn its_own_client_locks_and_elects() {
         text(&etcdctl(&all, &["get", "seat/", "--prefix", "--print-value-only"]).stdout).contains("second")
     });
     assert_eq!(leader(), "first");
-    // It is gone without a word: with its lease its key goes.
+    // The first candidate dies without resigning. Revoking its lease deletes its key.
     first.kill().unwrap();
     first.wait().unwrap();
     let seats = json(&etcdctl(&all, &["get", "seat/", "--prefix", "--sort-by=CREATE", "-w", "json"]));
     let lease = seats["kvs"][0]["lease"].as_i64().unwrap();
     assert!(etcdctl(&all, &["lease", "revoke", &format!("{lease:x}")]).status.success());
     until("the second leads", || leader() == "second");
-    // It gives its seat back when it is asked to end.
+    // The second candidate resigns on SIGINT.
     let asked = Command::new("kill").args(["-INT", &second.id().to_string()]).status().unwrap();
     assert!(asked.success());
     second.wait().unwrap();
     until("nobody leads", || leader().is_empty());
 }
 
-/// Members are listed, compared, asked to lead, and removed; what is there is mirrored from a server of etcd's and to one.
+/// etcdctl lists members, compares their hashes, transfers leadership, removes a member, and mirrors keys to and from
+/// etcd.
 #[test]
 fn its_own_client_sees_members_and_mirrors() {
     let dir = tempfile::tempdir().unwrap();
@@ -621,7 +625,7 @@ fn its_own_client_sees_members_and_mirrors() {
     let moved = etcdctl(&all, &["move-leader", &format!("{to:x}")]);
     assert!(moved.status.success(), "{}", text(&moved.stderr));
     assert_eq!(leader(), to);
-    // In both directions.
+    // Mirror in both directions.
     let etcd = Etcd::start(dir.path());
     assert!(etcdctl(&etcd.address, &["put", "from them", "y"]).status.success());
     let mirrors = [(&nodes[0].address, &etcd.address, "from us"), (&etcd.address, &nodes[1].address, "from them")];
@@ -637,7 +641,7 @@ fn its_own_client_sees_members_and_mirrors() {
         mirror.kill().unwrap();
         mirror.wait().unwrap();
     }
-    // What it saves is a backup like any other.
+    // A snapshot saved by etcdctl restores like any other backup.
     let (file, new) = (dir.path().join("backup"), dir.path().join("new"));
     let (file, new) = (file.to_str().unwrap(), new.to_str().unwrap());
     let saved = etcdctl(&nodes[0].address, &["snapshot", "save", file]);
@@ -659,7 +663,7 @@ fn its_own_client_sees_members_and_mirrors() {
         let again = etcdctl(&all, &["member", "remove", &format!("{:x}", gone.unwrap())]);
         text(&again.stderr).contains("etcdserver: member not found")
     });
-    // Without a majority it gets what there is, before it gives up.
+    // Without a quorum, etcdctl gets the member's local state before it times out.
     let mut others = nodes.into_iter().zip(1..).filter(|(_, id)| Some(*id) != gone).map(|(node, _)| node);
     let (last, other) = (others.next().unwrap(), others.next().unwrap());
     other.kill();
@@ -667,7 +671,8 @@ fn its_own_client_sees_members_and_mirrors() {
     assert!(saved.status.success(), "{}", text(&saved.stderr));
 }
 
-/// When keys take more than they may, both refuse the same with the same words, and take it again once room was made.
+/// Over the quota, both servers refuse the same requests with the same messages, and accept them again once space is
+/// freed.
 #[test]
 fn its_own_client_sees_want_of_space() {
     let dir = tempfile::tempdir().unwrap();
@@ -676,7 +681,7 @@ fn its_own_client_sees_want_of_space() {
     let value = "x".repeat(100_000);
     let story = |at: &str| {
         let mut story = Vec::new();
-        // Whose the alarm is differs.
+        // The alarm's member id differs.
         let anyone = |said: String| {
             said.split("memberID:").map(|part| part.trim_start_matches(char::is_numeric).to_owned()).collect()
         };
@@ -696,7 +701,7 @@ fn its_own_client_sees_want_of_space() {
         tell(&["txn"], "mod(\"small\") = \"0\"\n\nput small x\n\n\n");
         let newest = json(&etcdctl(at, &["get", "big", "-w", "json"]))["header"]["revision"].to_string();
         assert!(etcdctl(at, &["compact", &newest, "--physical"]).status.success());
-        // Of etcd's own, what was compacted takes its space until then.
+        // etcd frees compacted space only on defragmentation.
         let defragmented = text(&etcdctl(at, &["defrag"]).stdout);
         assert!(defragmented.starts_with(&format!("Finished defragmenting etcd member[{at}]")), "{defragmented}");
         tell(&["put", "small", "x"], "");
@@ -711,7 +716,7 @@ fn its_own_client_sees_want_of_space() {
     assert!(format!("{ours:?}").contains("database space exceeded"));
 }
 
-/// What it measures it can measure here, too, and it cleans up. (How fast it should be is not asked: that is for benchmarks.)
+/// `etcdctl check perf` runs and cleans up. Speed is not asserted; that is for the benchmarks.
 #[test]
 fn its_own_client_checks_performance() {
     let dir = tempfile::tempdir().unwrap();
@@ -721,11 +726,12 @@ fn its_own_client_checks_performance() {
     for words in ["Throughput", "Slowest request", "Stddev"] {
         assert!(said.contains(words), "{words}: {said}");
     }
-    // It compacts at the revision of its removal: until the next compaction there is yet to be told what was removed.
+    // etcdctl compacts at the revision of its deletion, so the tombstones remain for watchers until the next
+    // compaction.
     until("what it wrote is gone", || nodes[0].status()["keys_bytes"].as_u64().unwrap() < 4 * 1024 * 1024);
 }
 
-/// What programs written with the crate etcd-client are told is the same, also by three members.
+/// A program using the etcd-client crate gets the same replies from three members as from etcd.
 #[test]
 fn the_crate_etcd_client_is_told_the_same() {
     let dir = tempfile::tempdir().unwrap();
@@ -752,7 +758,7 @@ fn the_crate_etcd_client_is_told_the_same() {
     assert!(ours.ends_with("anybody: ()\n"), "{ours}");
 }
 
-/// Users and roles are kept, and what they may not do is refused, with the words that etcd has for it.
+/// User and role management and permission checks match etcd's, including the messages.
 #[test]
 fn its_own_client_is_a_user() {
     let dir = tempfile::tempdir().unwrap();
@@ -830,7 +836,7 @@ fn its_own_client_is_a_user() {
             tell(alice, line);
         }
         tell("bob:b", "get web/1");
-        // What is taken from them they have no more.
+        // Revocations take effect immediately.
         tell(root, "role revoke-permission web mine");
         tell(alice, "put mine 3");
         tell(root, "role delete web");
@@ -850,7 +856,7 @@ fn its_own_client_is_a_user() {
     assert!(format!("{ours:?}").contains("etcdserver: permission denied"), "{ours:#?}");
 }
 
-/// Members are announced, join, stand by and are promoted, with the words that etcd has for it.
+/// Members are added, join, stand by and are promoted, with etcd's error messages.
 #[test]
 fn its_own_client_adds_members() {
     let dir = tempfile::tempdir().unwrap();
@@ -877,7 +883,7 @@ fn its_own_client_adds_members() {
     assert_eq!(row(4)["name"], serde_json::Value::Null, "it has not started");
     let learner = etcdctl(&all, &["member", "add", "n5", "--learner", &url(&other)]);
     assert!(learner.status.success(), "{}", text(&learner.stderr));
-    // It will be elsewhere.
+    // Change the learner's address before it starts.
     let moved = etcdctl(&all, &["member", "update", "5", &url(&fifth)]);
     assert!(moved.status.success(), "{}", text(&moved.stderr));
     assert_eq!(row(5)["peerURLs"][0], format!("http://{fifth}"));
@@ -891,7 +897,7 @@ fn its_own_client_adds_members() {
     refused(&["member", "update", "4", &url(&other)], "member 4 says itself where it is");
 }
 
-/// Every member serves; when the leader's machine dies, the client goes on with the others, and nothing is lost.
+/// Every member serves. When the leader dies, the client continues with the others and no write is lost.
 #[test]
 fn its_own_client_goes_on_when_the_leader_dies() {
     let dir = tempfile::tempdir().unwrap();
@@ -906,19 +912,19 @@ fn its_own_client_goes_on_when_the_leader_dies() {
     let to_nobody = etcdctl(&nodes[place].address, &["move-leader", "0"]);
     assert!(text(&to_nobody.stderr).contains("bad leader transferee"), "{}", text(&to_nobody.stdout));
     nodes.remove(place).kill();
-    // It asks once; the member waits until somebody leads.
+    // etcdctl does not retry; the member waits for a new leader.
     let put = etcdctl(&nodes[0].address, &["put", "after", "the leader died"]);
     assert_eq!(text(&put.stdout), "OK\n", "{}", text(&put.stderr));
     for node in &nodes {
         let got = etcdctl(&node.address, &["get", "", "--prefix", "--print-value-only"]);
         assert_eq!(text(&got.stdout), "the leader died\nv0\nv1\nv2\n", "{}", text(&got.stderr));
     }
-    // One alone leads nobody: who wants a leader is told so.
+    // The last member has no quorum, so requests with `hasleader` fail.
     nodes.remove(0).kill();
     let runtime = runtime();
     let no_leader = (tonic::Code::Unavailable, "etcdserver: no leader".to_owned());
     assert_eq!(runtime.block_on(ended(&nodes[0].address)), no_leader);
-    // Even for what needs none.
+    // That includes serializable reads, which need no leader.
     let range = RangeRequest { key: "after".into(), serializable: true, ..RangeRequest::default() };
     let mut request = tonic::Request::new(range.clone());
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());

@@ -1,4 +1,4 @@
-//! A node that is restored from etcd's snapshot goes on as that etcd does.
+//! A node restored from an etcd snapshot behaves like the etcd server that it came from.
 
 use super::*;
 

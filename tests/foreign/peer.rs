@@ -22,7 +22,7 @@ fn build() -> PathBuf {
         if path.exists() {
             continue;
         }
-        // Under another name until it is whole, for builds that are interrupted or run side by side.
+        // Build under a temporary name, in case builds are interrupted or run concurrently.
         let partial = programs.join(format!("{program}.{}", std::process::id()));
         let mut go = Command::new("go");
         go.current_dir(&module)

@@ -1,4 +1,4 @@
-//! Virtual machines, as a user types them, with the real QEMU. It needs qemu-system-x86, qemu-utils, busybox-static and cpio of Debian.
+//! Tests VMs through the CLI, with real QEMU. Needs Debian's qemu-system-x86, qemu-utils, busybox-static and cpio.
 //! The tests of private networks also need root, iproute2 and nftables.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
@@ -25,7 +25,7 @@ use small::{boot, free_port, small_guest};
 /// For a guest that boots, starts a node and runs tasks on it, without KVM.
 const EMULATED_NODE_PATIENCE: Duration = Duration::from_secs(300);
 
-/// A node with its virtual machines, which are gone with it.
+/// A node whose VMs are killed when it is dropped.
 struct Host {
     node: Running,
     data: PathBuf,
@@ -75,7 +75,7 @@ impl Host {
         said
     }
 
-    /// A command that fails and says why.
+    /// Runs a command that must fail, and returns its stderr.
     fn refused(&self, args: &[&str]) -> String {
         let output = self.vm(args);
         assert_eq!(output.status.code(), Some(1), "{args:?}: {}", text(&output.stdout));
@@ -102,7 +102,7 @@ fn signal_emulators(dir: &Path, signal: &str) {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // They would outlive the node.
+        // The QEMU processes would outlive the node.
         signal_emulators(&self.data, "-KILL");
     }
 }
@@ -124,7 +124,7 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     let first = boot(port).unwrap();
     assert!(host.done(&["logs", "tiny"]).contains("the guest is up"));
 
-    // It goes on without its node, and the next one takes it over.
+    // The guest survives the death of its node, and the restarted node adopts it.
     let address = host.node.address.clone();
     let data = host.data.to_str().unwrap().to_owned();
     host.node.child.kill().unwrap();
@@ -134,7 +134,7 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     until("it is running", || host.done(&["list"]).contains("running"));
     assert_eq!(boot(port).as_ref(), Some(&first));
 
-    // Its memory outlives it, too.
+    // The guest's memory survives snapshot, restore and suspend.
     host.done(&["snapshot", "tiny", "early"]);
     assert!(host.done(&["snapshots", "tiny"]).contains("early"));
     assert!(host.refused(&["restore", "tiny", "late"]).contains("there is no snapshot late"));
@@ -157,13 +157,13 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     assert!(suspend.wait().unwrap().success() && start.wait().unwrap().success());
     assert_eq!(boot(port).as_ref(), Some(&first));
 
-    // Powered off, it has said so, and begins anew.
+    // A stop powers the guest off cleanly, and the next start boots it afresh.
     host.done(&["stop", "tiny"]);
     assert!(host.done(&["logs", "tiny"]).contains("Power down"), "{}", host.done(&["logs", "tiny"]));
     host.done(&["start", "tiny"]);
     assert_ne!(boot(port).unwrap(), first);
 
-    // A stop that a start has overtaken says so.
+    // A stop that is superseded by a start reports it.
     signal_emulators(&host.data, "-STOP");
     let mut stop = host.begin(&["stop", "tiny"]);
     until("it powers off", || host.done(&["list"]).contains("powering off"));
@@ -174,7 +174,7 @@ fn a_guest_lives_as_long_as_its_user_wants() {
     assert!(start.wait().unwrap().success());
     let second = boot(port).unwrap();
 
-    // What kills it does not keep it from running.
+    // The VM is restarted if QEMU is killed.
     let killed = emulators(&host.data);
     assert!(Command::new("kill").args(["-KILL", &killed[0]]).status().unwrap().success());
     until("it runs again", || boot(port).is_some_and(|third| third != second));
@@ -247,7 +247,7 @@ fn console(mut segment: &[u8]) -> String {
     text(&bytes)
 }
 
-/// Most machines that run tests have no cgroup v2 to give, and a guest has its own.
+/// Runs inside a guest, because most test machines cannot delegate a cgroup v2.
 #[test]
 fn limits_are_enforced_where_there_is_cgroup_v2() {
     let (dir, guest) = (tempfile::tempdir().unwrap(), small_guest());
@@ -296,7 +296,7 @@ fn what_cannot_run_says_why() {
     let said = host.refused(&["create", "c", "--kernel", kernel, "--port", &ports]);
     assert!(said.contains("is taken by another program on this worker"), "{said}");
 
-    // Where there is no emulator, nothing begins, and it is said what helps.
+    // Without QEMU the task stays pending, and `task why` says what to install.
     let mut bare = node();
     let data = dir.path().join("bare");
     bare.args(["start", "--bootstrap", "--listen", "127.0.0.1:0", "--data-dir"]).arg(data).env("PATH", "/nowhere");

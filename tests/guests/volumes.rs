@@ -113,7 +113,7 @@ impl Site {
             console.wait().unwrap();
         };
         let number = QUESTIONS.fetch_add(1, Ordering::Relaxed);
-        // The console echoes what is typed, but not what the shell makes of it.
+        // The console echoes the input, so look for text that only the shell's expansion produces.
         until("the guest has a shell", || {
             type_line(format!("echo up$(({number}))."));
             logs().contains(&format!("up{number}."))

@@ -1,4 +1,4 @@
-//! What commands may read at once and what sessions keep of their answers, from the format on that bounds it.
+//! Tests the read budget of commands and the limits on sessions' cached replies, which apply from format `BOUNDED` on.
 
 use cairn::io::Wanted;
 use cairn::limits::{LOOK_BYTES, READ_BYTES_MAX, SESSION_ANSWER_BYTES_MAX, SESSION_ANSWERS_BYTES_MAX};
@@ -18,7 +18,7 @@ fn raise(real: &mut Real, to: u32) {
     );
 }
 
-/// Carries out the commands of one entry.
+/// Applies the commands as one entry.
 fn entry(real: &mut Real, commands: Vec<v1::Command>) -> Vec<v1::Reply> {
     real.index += 1;
     let commands = commands.iter().map(|command| command.encode_to_vec().into()).collect();
@@ -56,7 +56,7 @@ fn operations(requests: Vec<Request>) -> Vec<RequestOp> {
     requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
 }
 
-/// So many bytes under keys of their own; says what it takes to read all of them.
+/// Stores at least `bytes` bytes under distinct keys. Returns the read budget needed to read them all.
 fn fill(real: &mut Real, bytes: u64) -> u64 {
     for number in 0..bytes.div_ceil(LARGE as u64) {
         real.run(put(&format!("key-{number:04}"), LARGE)).unwrap();
@@ -92,7 +92,7 @@ fn what_reads_too_much_is_refused_and_changes_nothing() {
         assert!(matches!(refusal, Err(KvReject::ReadsTooMuch(bytes)) if bytes > READ_BYTES_MAX), "{refusal:?}");
         assert_eq!(real.versions(), before);
     }
-    // What is not chosen is not read, nor what nobody is told of.
+    // The branch not taken does not count, nor do values that are not returned.
     let few = RangeRequest { limit: 3, ..all() };
     let count = RangeRequest { count_only: true, ..all() };
     let unread = TxnRequest {
@@ -124,7 +124,7 @@ fn commands_of_one_entry_share_what_they_read() {
     assert_eq!(refused(&entry(&mut real, vec![look()])[0]), None, "the next entry begins anew");
 }
 
-/// What a transaction sets it may read, too, and often.
+/// Reads of a value that the same transaction has put count each time.
 #[test]
 fn what_is_set_and_read_counts() {
     let mut real = Real::new();
@@ -136,7 +136,7 @@ fn what_is_set_and_read_counts() {
         Request::RequestTxn(TxnRequest { success, ..TxnRequest::default() })
     };
     let set = PutRequest { key: key(), value: vec![b'v'; LARGE].into(), ..PutRequest::default() };
-    // Before the first revision is the newest, too.
+    // A revision of zero or less means the newest.
     for revision in [0, -1] {
         let all = vec![Request::RequestPut(set.clone()), looks(120, revision), looks(120, revision)];
         let txn = TxnRequest { success: operations(all), ..TxnRequest::default() };
@@ -144,7 +144,7 @@ fn what_is_set_and_read_counts() {
     }
     assert_eq!(real.range(&all()).unwrap().count, 0);
     real.run(put("k", LARGE)).unwrap();
-    // So it does where a value is compared; what a version is like is known without reading it.
+    // Comparing a value counts too. Comparing a version or revision does not read the value.
     let compare = |target: CompareTarget| Compare { key: key(), target: target as i32, ..Compare::default() };
     let asks = |target| {
         let inner = || TxnRequest { compare: vec![compare(target); 120], ..TxnRequest::default() };
@@ -157,7 +157,7 @@ fn what_is_set_and_read_counts() {
     }
 }
 
-/// What is removed makes room for what stands behind it.
+/// Deleting keys lets a range with a limit reach the keys after them, which count.
 #[test]
 fn what_stands_behind_what_is_removed_counts() {
     let mut real = Real::new();
@@ -174,7 +174,7 @@ fn what_stands_behind_what_is_removed_counts() {
     let txn = |requests| Kind::Txn(TxnRequest { success: operations(requests), ..TxnRequest::default() });
     let set = || vec![Request::RequestPut(PutRequest { key: "d".into(), ..PutRequest::default() })];
     assert!(real.run(txn([set(), looks.clone()].concat())).is_ok());
-    // Where nothing is removed it hides nothing.
+    // A deletion outside the range does not raise its cost.
     let few = RangeRequest { key: "b".into(), range_end: "c".into(), limit: 1, ..RangeRequest::default() };
     let elsewhere = DeleteRangeRequest { key: "a-1".into(), range_end: "b".into(), ..DeleteRangeRequest::default() };
     let both = vec![Request::RequestDeleteRange(elsewhere)];
@@ -184,7 +184,7 @@ fn what_stands_behind_what_is_removed_counts() {
     assert_eq!(real.range(&all()).unwrap().count, 111);
 }
 
-/// A key that does not exist any more is looked at, too, until it is swept away.
+/// A deleted key counts until it is swept.
 #[test]
 fn what_does_not_exist_any_more_counts() {
     const COMPARISONS: usize = 120;
@@ -214,7 +214,7 @@ fn what_does_not_exist_any_more_counts() {
     assert!(real.run(asks()).is_ok(), "there is one key");
 }
 
-/// However often it is asked for again at once, what was answered is not more in one entry than any may read.
+/// Cached replies to retried commands count against the entry's read budget.
 #[test]
 fn what_is_told_again_counts() {
     let mut real = Real::new();
@@ -230,7 +230,7 @@ fn what_is_told_again_counts() {
     let put_off = Some(Reject::Kv(KvReject::EntryFull));
     assert!(replies[told..].iter().all(|reply| command::is_put_off(reply) && refused(reply) == put_off));
     assert_eq!(session.ask(&mut real, 2, 0, put("k", LARGE)), Ok(first), "and it is told later");
-    // Where so much was asked for in vain nothing more is looked for.
+    // Once retries have exhausted the budget, later commands in the entry are deferred too.
     let next = Some(v1::SessionHeader { session: session.0, seq: 3, acknowledged: 0 });
     let next = v1::Command { session: next, ..command::plain("", put("k", 1)) };
     let replies = entry(&mut real, [vec![again; 200], vec![next.clone()]].concat());
@@ -238,7 +238,7 @@ fn what_is_told_again_counts() {
     assert_eq!(refused(&entry(&mut real, vec![next])[0]), None);
 }
 
-/// What was put off was not done: it is when it is asked for again, once.
+/// A deferred command has no effect, and takes effect exactly once when retried.
 #[test]
 fn what_is_put_off_is_done_later() {
     let mut real = Real::new();
@@ -263,7 +263,7 @@ fn what_is_put_off_is_done_later() {
     }
 }
 
-/// Whoever has something looked up and does not wait for it any more is shown nothing more.
+/// Reads are aborted once their caller is gone.
 #[test]
 fn what_nobody_waits_for_is_not_looked_up() {
     let mut real = Real::new();
@@ -276,7 +276,7 @@ fn what_nobody_waits_for_is_not_looked_up() {
     assert!(Store::of(&head, &rows).hash(0).is_err());
 }
 
-/// What a put tells of the value before, or keeps of it, is read.
+/// A put that returns or keeps the previous value counts as reading it.
 #[test]
 fn a_put_that_looks_back_counts() {
     let mut real = Real::new();
@@ -291,7 +291,7 @@ fn a_put_that_looks_back_counts() {
     }
 }
 
-/// Entries with long answers are applied one after another, however many there are.
+/// Entries with large replies are applied one per call, however many are passed.
 #[test]
 fn long_answers_are_given_in_parts() {
     let mut real = Real::new();
@@ -379,7 +379,7 @@ fn a_session_keeps_no_more_than_it_may() {
     raise(&mut real, BOUNDED);
     let mut session = Session::open(&mut real);
     let kept = SESSION_ANSWERS_BYTES_MAX / LARGE as u64;
-    // The first is told of nothing before.
+    // The first put has no previous value, so its reply is small.
     for _ in 0..kept + 2 {
         session.next(&mut real, put("a", LARGE)).unwrap();
     }
@@ -403,7 +403,8 @@ fn a_session_keeps_no_more_than_it_may() {
         .unwrap();
         bytes
     };
-    // Where there is no room at all, a refusal is still none that it was done, even if it says more than that would.
+    // Even with a full cache, a retried rejection stays a rejection. `AnswerNotKept` would be shorter, but implies that
+    // the command took effect.
     let left = (SESSION_ANSWERS_BYTES_MAX - rows(&real)) as usize;
     for (seq, bytes) in [left - 100].into_iter().chain([1; 20]).enumerate() {
         session.ask(&mut real, kept + 3 + seq as u64, 0, put("b", bytes)).ok();
@@ -413,7 +414,7 @@ fn a_session_keeps_no_more_than_it_may() {
     let refused = session.ask(&mut real, compacted, 0, refuse());
     assert!(matches!(refused, Err(Reject::Kv(KvReject::Future { .. }))), "{refused:?}");
     assert_eq!(session.ask(&mut real, compacted, 0, refuse()), refused);
-    // What the client has is forgotten, and makes room.
+    // Acknowledged replies are dropped, which frees space.
     let next = kept + 25;
     assert!(is_kept(&mut real, next, compacted));
     assert!(is_kept(&mut real, next, compacted));

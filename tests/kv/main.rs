@@ -1,4 +1,4 @@
-//! The key-value store against a naive model of etcd's: whole copies of all keys for each revision, and no index.
+//! Tests the key-value store against a naive model of etcd: a full copy of all keys per revision, and no index.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 #![cfg(feature = "sim")]
@@ -33,16 +33,16 @@ mod requests;
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
-/// What etcd would have.
+/// The state that etcd would have.
 struct Model {
     /// All keys as of each revision, from 1 on.
     states: Vec<Keys>,
     compacted: i64,
     /// Every change there ever was, in order: the key, the revision, and whether the key exists then.
     changes: Vec<(Bytes, i64, bool)>,
-    /// The time of each lease, and when it ends, in seconds.
+    /// Each lease's TTL and expiry time, in seconds.
     leases: BTreeMap<i64, (i64, i64)>,
-    /// Now, and when the term began.
+    /// The current time and the start of the term.
     time: (i64, i64),
     /// Members and types of the alarms that are raised.
     alarms: BTreeSet<(u64, i32)>,
@@ -64,7 +64,8 @@ fn is_in(key: &[u8], start: &[u8], end: &[u8]) -> bool {
 }
 
 impl Model {
-    /// Why something about keys is not done; `adds`: it may set keys, or is a lease that they could be under.
+    /// The rejection that the raised alarms cause, if any. `adds` is true if the request may put keys or grants a
+    /// lease.
     fn refusal(&self, adds: bool) -> Option<KvReject> {
         let raised = |kind: AlarmType| self.alarms.iter().any(|(_, other)| *other == kind as i32);
         if raised(AlarmType::Corrupt) {
@@ -106,7 +107,7 @@ impl Model {
             .filter(|row| high(range.max_create_revision, row.create_revision))
             .cloned()
             .collect();
-        // Equal ones stay in the order of their keys, also if the greatest comes first.
+        // Ties stay in key order, even in a descending sort.
         let rank = |row: &KeyValue| match range.sort_target() {
             SortTarget::Key => (0, row.key.clone()),
             SortTarget::Version => (row.version, Bytes::new()),
@@ -159,7 +160,7 @@ impl Model {
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
     }
 
-    /// What cannot be read of what would be.
+    /// Validates the reads in the branch taken.
     fn refuse_reads(&self, txn: &TxnRequest) -> Result<(), KvReject> {
         self.branch(txn).1.iter().try_for_each(|operation| match operation.request.as_ref().unwrap() {
             Request::RequestRange(range) => self.check_revision(range.revision),
@@ -168,7 +169,7 @@ impl Model {
         })
     }
 
-    /// What cannot be set of what would be.
+    /// Validates the puts in the branch taken.
     fn refuse(&self, txn: &TxnRequest, gone: &mut Vec<(Bytes, Bytes)>) -> Result<(), KvReject> {
         for operation in self.branch(txn).1 {
             match operation.request.as_ref().unwrap() {
@@ -235,7 +236,7 @@ impl Model {
                     let header = header(change.revision);
                     Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted, prev_kvs })
                 }
-                // The revision stands in the outer one's header.
+                // Only the outer transaction's header has the revision.
                 Request::RequestTxn(txn) => Response::ResponseTxn(TxnResponse {
                     header: Some(ResponseHeader::default()),
                     ..self.run(txn, change)
@@ -274,7 +275,7 @@ impl Model {
         Ok(ttl)
     }
 
-    /// Ends a lease; its keys go at one revision, if there are any.
+    /// Revokes a lease and deletes its keys, if any, in one revision.
     fn revoke(&mut self, lease: i64) -> Result<i64, KvReject> {
         self.leases.remove(&lease).ok_or(KvReject::LeaseNotFound(LeaseId(lease)))?;
         let next = self.newest() + 1;
@@ -292,20 +293,20 @@ impl Model {
         *ttl
     }
 
-    /// When a lease is over: some time after the term began, too.
+    /// A lease's expiry time, including the grace period at the start of a term.
     fn over(&self, (ttl, end): (i64, i64)) -> i64 {
         end.max(self.time.1 + ttl.min(10))
     }
 
-    /// What is over, in the order in which it ends.
+    /// The expired leases, in order of expiry.
     fn ended(&self) -> Vec<i64> {
         let mut ended: Vec<(i64, i64)> = self.leases.iter().map(|(id, lease)| (lease.1, *id)).collect();
         ended.sort_unstable();
         ended.into_iter().map(|(_, id)| id).filter(|id| self.over(self.leases[id]) <= self.time.0).collect()
     }
 
-    /// How many versions are left when all is swept: what the compacted revision changed and what came after it, for those who are
-    /// told of changes, and of what came before what it still sees.
+    /// The number of versions left after a full sweep: those at or after the compacted revision, which watchers need,
+    /// and older ones still visible at that revision.
     fn versions_left(&self) -> usize {
         let mut keys: BTreeMap<&Bytes, Vec<(i64, bool)>> = BTreeMap::new();
         for (key, revision, exists) in &self.changes {
@@ -333,7 +334,7 @@ impl Model {
     }
 }
 
-/// Whether some path through the transaction changes a key twice in a way that etcd never allows: it sets it twice.
+/// Whether some path through the transaction puts a key twice, which etcd forbids.
 fn sets_twice(operations: &[RequestOp], before: &[Bytes]) -> bool {
     let Some((first, rest)) = operations.split_first() else { return false };
     match first.request.as_ref().unwrap() {
@@ -351,7 +352,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
-/// What is done to the store.
+/// An operation on the store.
 #[derive(Clone, Debug)]
 enum Step {
     Txn(TxnRequest),
@@ -361,9 +362,9 @@ enum Step {
     Grant(i64, i64),
     Revoke(i64),
     KeepAlive(i64),
-    /// Seconds go by, and another leader may have come first.
+    /// Advances time by this many seconds, after a leader change if the flag is set.
     Wait(i64, bool),
-    /// What is over ends, or whatever a leader takes for it.
+    /// Expires the leases that are due, or tries to expire the given one, due or not.
     Expire(Option<i64>),
     /// An alarm of a member is raised, or disarmed.
     Alarm(bool, u64, AlarmType),
@@ -438,7 +439,7 @@ impl Real {
         leases::time_to_live(&head, &rows, &asked, ClusterTime(self.time as u64 * 1000)).unwrap()
     }
 
-    /// A single operation goes the way that it goes alone.
+    /// Runs a transaction. A lone put or delete is sent as a plain command.
     fn txn(&mut self, txn: &TxnRequest) -> Result<TxnResponse, KvReject> {
         let reply = match txn.success.first().and_then(|op| op.request.clone()) {
             Some(Request::RequestPut(put)) if is_single(txn) => self.run(Kind::Put(put))?,
@@ -489,8 +490,8 @@ fn is_single(txn: &TxnRequest) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Every answer is the model's, and so is every range at every revision that can still be read, whatever was compacted,
-    /// swept away or opened anew; and what can be swept away is.
+    /// Every reply, and every range at every readable revision, matches the model across compactions, sweeps and
+    /// reopening. Sweeping removes every version that it may.
     #[test]
     fn the_store_is_the_models(
         steps in prop::collection::vec(step(), 1..40),
@@ -589,13 +590,13 @@ proptest! {
                         real.term += 1;
                     }
                     (real.time, model.time.0) = (real.time + span, model.time.0 + span);
-                    // Whatever comes next has the stamp.
+                    // Apply any command, so that the state sees the new time.
                     real.run(Kind::ExpireWorkers(v1::ExpireWorkers::default())).unwrap();
                 }
                 Step::Expire(one) => {
                     let ended = model.ended();
                     prop_assert_eq!(&real.ended(), &ended);
-                    // A leader that sees old things may be wrong.
+                    // A leader with a stale view may name a lease that is not due.
                     let leases: Vec<i64> = one.map_or(ended.clone(), |one| vec![one]);
                     let expected: Vec<i64> = leases.iter().copied().filter(|lease| ended.contains(lease)).collect();
                     let reply::Kind::ExpireLeases(reply) =
@@ -640,7 +641,7 @@ fn puts(operation: &RequestOp) -> bool {
     }
 }
 
-/// How many operations of a transaction change something, with those of inner ones.
+/// The number of writes in a transaction, including nested ones.
 fn changes(txn: &TxnRequest) -> usize {
     let operations = txn.success.iter().chain(&txn.failure);
     let each = operations.map(|operation| match operation.request.as_ref().unwrap() {
@@ -651,7 +652,7 @@ fn changes(txn: &TxnRequest) -> usize {
     each.sum()
 }
 
-/// More versions than one command sweeps away, of one key and of many: all go, a bounded number at a time.
+/// Sweeping removes a bounded number of versions per command and eventually all, whether of one key or of many.
 #[test]
 fn sweeping_is_bounded_and_ends() {
     let mut real = Real::new();

@@ -1,4 +1,4 @@
-//! Requests about keys, drawn: few keys, revisions and values, so that they meet.
+//! Generators of key-value requests. They use few keys, revisions and values, so that requests collide.
 
 use bytes::Bytes;
 use cairn::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -18,7 +18,7 @@ fn range_end() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// A lease that there may be.
+/// A lease id, which may or may not exist.
 pub fn lease() -> impl Strategy<Value = i64> {
     1i64..4
 }
@@ -31,7 +31,7 @@ pub fn range() -> impl Strategy<Value = RangeRequest> {
     (plain, prop::bool::weighted(0.3), (bound(), bound(), bound(), bound())).prop_map(
         |((key, range_end, revision, (keys_only, count_only), (sort_order, sort_target, limit)), bounded, bounds)| {
             let (min_mod, max_mod, min_create, max_create) = if bounded { bounds } else { (0, 0, 0, 0) };
-            // Which keys a limit lets through before they are sorted by something else depends on no rule worth a model.
+            // Without a sort order, which keys pass the limit before sorting by another target is not worth modelling.
             let sort_target = if sort_order == 0 { 0 } else { sort_target };
             RangeRequest {
                 key,

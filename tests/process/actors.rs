@@ -1,4 +1,4 @@
-//! Actors, applications and tuples as a user meets them: the two examples, and the command line.
+//! End-to-end tests of actors, applications and tuples: the two examples, and the CLI.
 
 use std::path::{Path, PathBuf};
 

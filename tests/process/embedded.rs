@@ -1,4 +1,4 @@
-//! A node within a program.
+//! A node embedded in a program.
 
 use cairn::node::{NodeBuilder, Origin};
 use cairn::os::Tls;
@@ -49,14 +49,14 @@ async fn a_watch_ends_with_its_node_and_another_may_start_in_its_place() {
     let client = cairn::os::client_io(None).unwrap();
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     let asks = tokio_stream::iter([WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
-    // The client would listen for ever.
+    // The client never closes its stream.
     let asks = asks.chain(tokio_stream::pending());
     let mut told = WatchClient::new(client.network.connect(node.address())).watch(asks).await.unwrap().into_inner();
     assert!(told.message().await.unwrap().unwrap().created);
     node.stop().await;
     let ended = tokio::time::timeout(PATIENCE, told.message()).await.expect("a watch outlives its node");
     assert_eq!(ended.unwrap_err().message(), "etcdserver: server stopped");
-    // Its connection ends, too, and with it the last hold on the directory.
+    // The watch's connection closes too, which releases the last hold on the data directory.
     let again = async {
         loop {
             match builder() {
@@ -75,7 +75,7 @@ async fn who_accepts_and_never_answers_in_tls_is_given_up() {
     let dir = tempfile::tempdir().unwrap();
     assert!(run(&["credentials", "--dir", dir.path().to_str().unwrap(), "localhost"]).status.success());
     let authorities = std::fs::read_to_string(dir.path().join("ca.pem")).unwrap();
-    // The kernel takes connections, and nobody reads from them.
+    // The kernel accepts connections on this socket, but nothing reads from them.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("localhost:{}", silent.local_addr().unwrap().port()).parse().unwrap();
     let client = cairn::os::client_io(Some(Tls::trusting(&authorities).unwrap())).unwrap();

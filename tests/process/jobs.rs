@@ -1,4 +1,4 @@
-//! Jobs, as a user types them.
+//! Jobs through the CLI.
 
 use std::fs;
 use std::path::Path;

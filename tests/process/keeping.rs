@@ -1,4 +1,4 @@
-//! What keys may take, what is kept of their past, and who may come to vote, as it is typed.
+//! The key quota, history retention and member promotion, through the CLI.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -31,7 +31,7 @@ fn keys_take_what_they_may_until_room_is_made() {
     assert_eq!(raised["keys_quota"], 256 << 10);
     assert!(raised["keys_bytes"].as_u64() > Some(200_000), "{raised}");
     assert_eq!(text(&run(&["alarm", "list", "-o", "simple", "--endpoints", at]).stdout), "1\tNOSPACE\n");
-    // What takes no space goes on.
+    // Requests that need no space still work.
     assert!(node.kv(&["get", "k0"]).status.success());
     assert!(node.kv(&["delete", "k1"]).status.success());
     fails(1, &["cairn alarm disarm"], &["lease", "grant", "9", "--endpoints", at]);
@@ -61,7 +61,7 @@ fn answers_are_as_long_as_what_was_asked_for() {
     }
     let listed = json(follower, &["kv", "list", "--prefix", "long/"]);
     assert_eq!(listed.as_array().unwrap().len(), 18);
-    // A follower passes it on, and what the leader answers back.
+    // The follower forwards the request and relays the leader's large reply.
     let deleted = json(follower, &["kv", "delete", "long/", "--prefix", "--prev"]);
     assert_eq!(deleted["deleted"], 18);
     assert_eq!(deleted["previous"].as_array().unwrap().len(), 18);
@@ -87,7 +87,7 @@ fn what_is_free_in_files_is_given_back() {
         let [before, after] = ["bytes_before", "bytes_after"].map(|name| row[name].as_u64().unwrap());
         assert!(before > 5_000_000 && after < 2_000_000, "{row}");
     }
-    // All that was there is there, also after a start.
+    // No data is lost, even after a restart.
     let digest = nodes[1].status()["digest"].clone();
     let [_, second, third] = <[Running; 3]>::try_from(nodes).ok().unwrap();
     let address = second.address.clone();
@@ -131,7 +131,7 @@ fn of_the_past_only_so_much_is_kept() {
         let got = node.kv(&["get", "k", "--revision", revision]);
         !got.status.success() && text(&got.stderr).contains("is compacted")
     };
-    // The newest is 11.
+    // The newest revision is 11.
     until("what is five revisions old is compacted", || gone(&by_number, "5"));
     assert!(by_number.kv(&["get", "k", "--revision", "6"]).status.success());
     until("what is two seconds old is compacted", || gone(&by_age, "10"));
@@ -157,7 +157,7 @@ fn a_cluster_comes_to_a_new_format_when_all_of_it_take_part() {
         Running::member(dir.path(), name, &address, options)
     };
     for (name, newest) in [("n1", 1), ("n2", 1), ("n3", NEWEST)] {
-        // While one is held, nothing changes; a held one joins.
+        // The format stays while any member has `--format-max 1`, and such members can join.
         assert_eq!(nodes[0].status()["format"], 1);
         let upgraded = restart(nodes.remove(0), name, &[]);
         until("it is known in which format all are", || upgraded.status()["format"] == newest);
@@ -167,7 +167,7 @@ fn a_cluster_comes_to_a_new_format_when_all_of_it_take_part() {
     until("all are there", || nodes.iter().all(|node| node.status()["format"] == NEWEST));
     let got = nodes[2].kv(&["get", "written"]);
     assert!(text(&got.stdout).contains("before"), "{}", text(&got.stderr));
-    // Nobody goes back, and nobody joins who could not come along.
+    // Once the format is raised, older versions can neither restart nor join.
     let (address, at) = (nodes[0].address.clone(), nodes[1].address.clone());
     let mut stopped = nodes.remove(0);
     stopped.signal("-INT");
@@ -209,7 +209,7 @@ fn who_is_expected_joins_and_who_stands_by_is_promoted() {
     until("it has caught up and is promoted", || run(&["cluster", "promote", "4", "--endpoints", at]).status.success());
     until("it votes", || row()["role"] == "voter" && row()["standby"] == false);
     fails(1, &["no member 9"], &["cluster", "promote", "9", "--endpoints", at]);
-    // With the fifth there would be an odd number of voters, but it stands by.
+    // Promoting the fifth member would make the number of voters odd, but it is a standby.
     let fifth = nodes[0].status()["members"].as_array().unwrap().iter().find(|row| row["id"] == 5).cloned().unwrap();
     assert_eq!((&fifth["role"], &fifth["standby"]), (&"learner".into(), &true.into()));
 }

@@ -1,4 +1,4 @@
-//! What stays of tasks when their node stops, and when they have ended.
+//! Tasks that survive a node's restart, and what is retained of finished tasks.
 
 use std::fs;
 

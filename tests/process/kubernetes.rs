@@ -1,5 +1,5 @@
-//! What kubeadm and kube-apiserver ask of a store: certificates of clients, progress notifications, and backups whose restore
-//! ends watches.
+//! Features that kubeadm and kube-apiserver need: client certificates, progress notifications, and restores that cancel
+//! existing watches.
 
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,8 +13,8 @@ use super::running::{PATIENCE, Running, run, text};
 use super::users::told;
 use super::{fails, http};
 
-/// The status of a JSON call over TLS. The client shows the certificate and the key of these files, if any; `None` if its
-/// certificate is not accepted.
+/// Returns the status of a JSON call over TLS, or `None` if the client certificate is rejected. `shown` has the paths
+/// of that certificate and its key, if any.
 fn call(ca: &str, address: &str, shown: Option<[&str; 2]>, path: &str) -> Option<u16> {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
@@ -61,7 +61,7 @@ fn a_client_with_a_certificate_needs_no_token() {
     assert_eq!((read(None), read(Some("clients")), read(Some("others"))), (Some(401), Some(200), None));
     let [pem, key] = ["clients/alice.pem", "clients/alice.key"].map(path);
     assert_eq!(call(&ca, &node.address, Some([&pem, &key]), "/metrics"), Some(401));
-    // Once users are enabled it is the user of its common name.
+    // With authentication enabled, the certificate's common name is the user.
     let operator = |args: &[&str]| {
         let at =
             ["--endpoints", &node.address.replace("127.0.0.1", "localhost"), "--tls-ca", &ca, "--token-file", &token];
@@ -83,7 +83,7 @@ fn a_client_with_a_certificate_needs_no_token() {
     assert_eq!(read(Some("clients")), Some(200));
 }
 
-/// Creates a watch of the key `k` and gives what it is told, line by line.
+/// Watches the key `k` and returns the responses, one per line.
 fn watch(address: &str, mut create: Value) -> impl Iterator<Item = Value> {
     create["key"] = "aw==".into();
     let body = json!({ "create_request": create }).to_string();

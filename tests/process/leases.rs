@@ -1,4 +1,4 @@
-//! Leases, locks, elections and backups, as they are typed.
+//! Leases, locks, elections and backups through the CLI.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -65,7 +65,7 @@ fn a_lock_has_one_holder_and_an_election_one_leader() {
     assert_eq!(std::fs::read_to_string(&count).unwrap().trim(), "6");
     assert_eq!(lock("exit 7").wait().unwrap().code(), Some(7));
     fails(127, &["start no-such-program"], &["lock", "count", "--endpoints", at, "--", "no-such-program"]);
-    // What is killed without a word holds it until its lease is over; who waits gets it then.
+    // A killed holder keeps the lock until its lease expires. Then the next waiter gets it.
     let pid = dir.path().join("pid");
     let script = format!("echo $$ > {0}.part; mv {0}.part {0}; exec sleep 100", pid.display());
     let mut killed = start(&["lock", "count", "--ttl", "2"]).args(["--", "sh", "-c", &script]).spawn().unwrap();
@@ -77,7 +77,7 @@ fn a_lock_has_one_holder_and_an_election_one_leader() {
         std::fs::read(&process).is_ok_and(|line| line.is_empty()) || !std::path::Path::new(&process).exists()
     });
     assert!(lock("exit 0").wait().unwrap().success());
-    // One that is asked to end ends what it has started, too, and gives the lock back only then.
+    // On SIGTERM, the holder stops its child processes before it releases the lock.
     let script = format!("sleep 100 & echo $! > {0}.part; mv {0}.part {0}.2; wait", pid.display());
     let mut asked = lock(&script);
     let pid = dir.path().join("pid.2");
@@ -87,7 +87,7 @@ fn a_lock_has_one_holder_and_an_election_one_leader() {
     assert_eq!(asked.wait().unwrap().code(), Some(128 + 15));
     until("what it started has ended", || !std::path::Path::new(&process).exists());
     assert!(lock("exit 0").wait().unwrap().success());
-    // A leader that is asked to go is followed by the next.
+    // An interrupted leader resigns, and the next candidate takes over.
     let mut first = start(&["elect", "seat", "first"]).spawn().unwrap();
     let leads = |child: &mut Child, name: &str| {
         let mut line = String::new();
@@ -111,7 +111,7 @@ fn a_lock_has_one_holder_and_an_election_one_leader() {
     assert_eq!(leader(), "second");
     interrupt(&second);
     assert_eq!(second.wait().unwrap().code(), Some(0));
-    // Who cannot know any more that it leads says so, and no more than that.
+    // A leader that cannot renew its lease reports the loss of leadership in one line.
     let mut third = start(&["elect", "seat", "third", "--ttl", "2"]).spawn().unwrap();
     leads(&mut third, "third");
     member.kill();
@@ -132,7 +132,7 @@ fn a_backup_becomes_a_new_cluster() {
     assert!(old.kv(&["delete", "k3"]).status.success());
     let saved = json(&old.address, &["snapshot", "save", &path("backup")]);
     assert_eq!(saved["revision"], 7);
-    // What of one that was given up is left does not stand in the way of the next.
+    // The partial file of an aborted backup does not block the next one.
     std::fs::write(path("again.part"), vec![0; 1 << 20]).unwrap();
     json(&old.address, &["snapshot", "save", &path("again")]);
     assert!(!dir.path().join("again.part").exists());
@@ -141,7 +141,7 @@ fn a_backup_becomes_a_new_cluster() {
     assert_eq!(std::fs::metadata(path("again")).unwrap().len(), std::fs::metadata(path("backup")).unwrap().len());
     fails(1, &["is there already"], &["snapshot", "save", &path("backup"), "--endpoints", &old.address]);
     assert_eq!(json(&old.address, &["snapshot", "status", &path("backup")]), saved);
-    // Written after it, so not in it.
+    // This write is not in the backup.
     assert!(old.kv(&["put", "late", "x"]).status.success());
     let whole = std::fs::read(path("backup")).unwrap();
     std::fs::write(path("short"), &whole[..whole.len() - 1]).unwrap();
@@ -151,7 +151,7 @@ fn a_backup_becomes_a_new_cluster() {
     std::fs::write(path("damaged"), damaged).unwrap();
     fails(1, &["damaged", "frame"], &["snapshot", "restore", &path("damaged"), "--data-dir", &path("new")]);
     assert!(!dir.path().join("new").exists(), "nothing is made of a damaged backup");
-    // What came of that is no member: the directory will do.
+    // The failed restore created no member, so the same directory can be used.
     let restored = run(&["snapshot", "restore", &path("backup"), "--data-dir", &path("new")]);
     assert!(restored.status.success(), "{}", text(&restored.stderr));
     fails(1, &["holds member 2"], &["snapshot", "restore", &path("backup"), "--data-dir", &path("new")]);
@@ -161,7 +161,7 @@ fn a_backup_becomes_a_new_cluster() {
     assert_eq!(keys(new.kv(&["get", "k3", "--revision", "5"])), "v3\n");
     assert_eq!(json(&new.address, &["kv", "list"]).as_array().unwrap().len(), 4);
     assert_eq!(json(&new.address, &["kv", "put", "next", "x"])["revision"], 8);
-    // Attempts since the backup have had the tokens after its last.
+    // Fencing tokens skip ahead, since the old cluster may have issued more after the backup.
     let token = run(&["run", "--endpoints", &new.address, "--", "sh", "-c", "echo $CAIRN_TASK_TOKEN"]);
     assert!(text(&token.stdout).trim().parse::<u64>().unwrap() > 1 << 32, "{}", text(&token.stdout));
     assert_ne!(new.status()["cluster_id"], old.status()["cluster_id"]);
@@ -183,7 +183,7 @@ fn what_is_left_of_a_lost_majority_begins_anew() {
         let said = text(&status.stdout);
         said.contains("not serving") && said.contains("No leader: 2 of 3 voters are needed, and 1 answer.")
     });
-    // Nobody says that it is all, so it is not given as if it were.
+    // Without a quorum the state may be stale, so a backup requires `--serializable`.
     let at = ["--endpoints", &left.address, "--command-timeout", "2s"];
     let refused = run(&[&["snapshot", "save", &path("confirmed")][..], &at].concat());
     assert!(!refused.status.success() && !dir.path().join("confirmed").exists(), "{}", text(&refused.stdout));

@@ -55,7 +55,7 @@ fn example(name: &str) -> Command {
     Command::new(program)
 }
 
-/// Runs a command that must fail with this status and say these words.
+/// Runs a command that must exit with `code` and print all of `words` to stderr.
 fn fails(code: i32, words: &[&str], args: &[&str]) {
     let output = run(args);
     let said = text(&output.stderr);
@@ -73,7 +73,7 @@ fn one_node_keeps_what_it_acknowledged_and_stops_in_order() {
     let node = Running::start(&args);
     assert!(node.kv(&["put", "greeting", "hello"]).status.success());
     assert_eq!(text(&node.kv(&["get", "greeting"]).stdout), "hello\n");
-    // Whoever can read what is there can read every key.
+    // The files must be private, since they contain every key.
     let files = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     for (path, mode) in files.map(|path| (path, 0o600)).chain([(data.clone(), 0o700)]) {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode, "{}", path.display());
@@ -144,7 +144,7 @@ fn a_killed_leader_costs_nothing_and_comes_back() {
     }
     let name = (1..=3).map(|i| format!("n{i}")).find(|name| {
         let try_dir = dir.path().join(name);
-        // The data directory of the killed node is the one that nobody holds.
+        // The killed node's data directory is the only one that is not locked.
         !text(&run(&["start", "--data-dir", try_dir.to_str().unwrap(), "--listen", &nodes[0].address]).stderr)
             .contains("in use by another node")
     });
@@ -196,7 +196,7 @@ fn a_member_that_is_behind_the_log_gets_a_snapshot() {
     }
     until("the log is compacted", || first.status()["first_index"].as_u64().is_some_and(|first| first > 1));
     let second = start("n2", &["--join", &first.address]);
-    // Nothing but a snapshot can have told it the first keys.
+    // The new member can have got the first keys only from a snapshot.
     until("the snapshot is there", || second.kv(&["get", "k0"]).stdout.len() == big.len() + 1);
     assert!(second.status()["first_index"].as_u64().unwrap() > 1);
     until("the same state", || {
@@ -222,7 +222,7 @@ fn leadership_moves_on_request_and_a_removed_member_ends() {
     let leader = status["leader"].as_u64().unwrap();
     let next = (1..=3).find(|id| *id != leader).unwrap();
     let to = next.to_string();
-    // Whoever is asked, the leader does it.
+    // The request reaches the leader through any member.
     let at = |id: u64| nodes.iter().position(|node| node.status()["answered_by"] == id).unwrap();
     let last = nodes[at(6 - leader - next)].address.clone();
     fails(2, &["\"0\"", "from 1 to"], &["cluster", "--endpoints", &last, "transfer-leader", "0"]);
@@ -231,7 +231,7 @@ fn leadership_moves_on_request_and_a_removed_member_ends() {
     until("all know the new leader", || nodes.iter().all(|node| node.status()["leader"] == next));
     fails(1, &["there is no member 9"], &["cluster", "--endpoints", &last, "remove", "9"]);
 
-    // The leader itself is removed: it hands over, goes, and says so.
+    // A removed leader transfers leadership and exits with an error.
     let at = at(next);
     let name = ["n1", "n2", "n3"][at];
     let mut gone = nodes.remove(at);
@@ -240,7 +240,7 @@ fn leadership_moves_on_request_and_a_removed_member_ends() {
     assert_eq!(gone.child.wait().unwrap().code(), Some(1));
     assert!(nodes[0].kv(&["put", "after", "removal"]).status.success());
     until("two voters are left", || voters(&nodes[1].status()) == 2);
-    // It never comes back under its old name.
+    // A removed member cannot restart with its old id.
     let data = dir.path().join(name);
     fails(
         1,
@@ -255,10 +255,10 @@ fn without_a_majority_nothing_is_acknowledged() {
     let mut nodes = three(dir.path());
     let gone: Vec<String> = nodes[1..].iter().map(|node| node.address.clone()).collect();
     nodes.drain(1..).for_each(Running::kill);
-    // It may have been on its way when the others went.
+    // The outcome may be unknown, if the put was proposed before the loss of quorum was noticed.
     let put = nodes[0].kv(&["put", "a", "b", "--command-timeout", "2"]);
     assert!(matches!(put.status.code(), Some(3 | 4)), "{:?} {}", put.status, text(&put.stderr));
-    // Who asks all of them hears who is gone, and that the one that is there knows of no majority.
+    // A client with all endpoints learns which are down, and that the survivor has no quorum.
     let all = format!("{},{}", gone.join(","), nodes[0].address);
     until("it knows", || nodes[0].kv(&["get", "a", "--command-timeout", "2"]).status.code() == Some(3));
     for what in [&["get", "a"][..], &["put", "a", "c"]] {
@@ -331,7 +331,7 @@ fn corrupt_files_are_found_before_anything_is_served() {
     let args = ["start", "--data-dir", data.to_str().unwrap(), "--listen", "127.0.0.1:0", "--bootstrap"];
     let node = Running::start(&args);
     assert!(node.kv(&["put", "k", "find-me-in-the-log"]).status.success());
-    // Damage in the very last batch looks as if the power had gone while it was written.
+    // Write more, because corruption in the last batch would look like a torn write.
     (0..3).for_each(|i| assert!(node.kv(&["put", "other", &i.to_string()]).status.success()));
     node.kill();
     let log = data.join("log");
@@ -370,7 +370,7 @@ fn a_copy_of_a_data_directory_does_not_become_a_second_member() {
     }
     assert!(original.kv(&["put", "still", "here"]).status.success());
 
-    // The data themselves may go to another place.
+    // Moving the original data directory is allowed.
     original.kill();
     fs::rename(dir.path().join("n3"), dir.path().join("moved")).unwrap();
     let moved = Running::member(dir.path(), "moved", "127.0.0.1:0", &[]);
@@ -382,7 +382,7 @@ fn a_copy_of_a_data_directory_does_not_become_a_second_member() {
     assert_eq!(text(&moved.kv(&["get", "still"]).stdout), "here\n");
 }
 
-/// One that stayed is enough: nobody need say where the others are.
+/// One member with an unchanged address is enough for the others to find each other without `--join`.
 #[test]
 fn a_member_and_its_leader_may_move_while_it_is_away() {
     let dir = tempfile::tempdir().unwrap();
@@ -444,7 +444,7 @@ fn two_of_three_go_on_after_all_have_gone_down_right_after_forming() {
     });
     let addresses: Vec<String> = all.iter().map(|node| node.address.clone()).collect();
     all.into_iter().for_each(Running::kill);
-    // The founder alone could vote before. Readiness needs an election.
+    // Initially only the founder was a voter. Readiness needs an election.
     let dir_of_second = dir.path().join("n2");
     let mut second = node();
     second.args([
@@ -456,7 +456,7 @@ fn two_of_three_go_on_after_all_have_gone_down_right_after_forming() {
         "--listen",
         &addresses[1],
     ]);
-    // What it says is told if the other waits for it in vain.
+    // Inherit stderr, to diagnose a failure in which the third node waits for this one.
     let _second = Killed(second.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap());
     let third = start("n3", &addresses[2], &[]);
     assert!(third.kv(&["put", "a", "b"]).status.success());
@@ -487,7 +487,7 @@ fn a_member_of_another_cluster_is_not_mistaken() {
 fn a_node_whose_files_cannot_grow_stops_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("n");
-    // Half a kilobyte each; the first refused byte is an error of the write, as on a full disk.
+    // `ulimit -f` counts 512-byte blocks. With SIGXFSZ ignored, a write past the limit fails as on a full disk.
     let limited = format!("trap '' XFSZ; ulimit -f 8000; exec {} \"$@\"", env!("CARGO_BIN_EXE_node"));
     let args = ["start", "--data-dir", data.to_str().unwrap(), "--listen", "127.0.0.1:0", "--bootstrap"];
     let mut shell = Command::new("sh");
@@ -522,7 +522,7 @@ fn without_space_nothing_that_grows_is_taken_and_all_else_goes_on() {
         put.status.code() == Some(3) && text(&put.stderr).contains("the floor is 1048576000 MiB")
     });
     assert_eq!(text(&node.kv(&["get", "a"]).stdout), "1\n");
-    // Whoever makes room goes on.
+    // Requests that free space still work.
     assert!(node.kv(&["delete", "a"]).status.success());
     assert!(node.kv(&["compact", "2"]).status.success());
     assert!(!dir.path().join("n/ballast").exists(), "the ballast was kept");
@@ -550,7 +550,7 @@ fn a_cluster_with_certificates_and_a_token_answers_nobody_else() {
     let (certificate, key) = (path("credentials/localhost.pem"), path("credentials/localhost.key"));
     let (tls, admitted) = (["--tls-ca", ca.as_str()], ["--token-file", token.as_str()]);
     let shown = [&tls[..], &admitted, &["--tls-cert", &certificate, "--tls-key", &key]].concat();
-    // Beyond this machine, and without --insecure.
+    // With these credentials, listening beyond loopback does not need `--insecure`.
     let first = Running::member(
         dir.path(),
         "n1",
@@ -566,7 +566,7 @@ fn a_cluster_with_certificates_and_a_token_answers_nobody_else() {
     assert!(put.status.success(), "{}", text(&put.stderr));
     let there = ["--endpoints", second.address.as_str()];
     assert_eq!(text(&kv(&[&there[..], &tls, &admitted].concat(), &["get", "a"]).stdout), "b\n");
-    // Who speaks JSON need not speak HTTP/2.
+    // JSON clients may use HTTP/1.1.
     for protocols in [&["http/1.1"][..], &[]] {
         let (agreed, answer) = health_by_tls(&ca, &at, protocols);
         assert_eq!((agreed.as_deref(), answer.as_str()), (protocols.first().copied(), "HTTP/1.1 200"));
@@ -586,7 +586,7 @@ fn a_cluster_with_certificates_and_a_token_answers_nobody_else() {
     let unnamed = format!("127.0.0.2:{port}");
     refused(3, &["not valid for name"], &[&["--endpoints", unnamed.as_str()], &tls[..], &admitted].concat());
 
-    // What a node is started with is looked at before anything else.
+    // A node validates its credentials first when it starts.
     let start = |code: i32, words: &[&str], more: &[&str]| {
         fails(
             code,
@@ -606,7 +606,7 @@ fn a_cluster_with_certificates_and_a_token_answers_nobody_else() {
     start(1, &["wrong", "line 1", "5 characters"], &["--token-file", &wrong]);
 }
 
-/// What a plain HTTP/1.1 client gets.
+/// Sends a plain HTTP/1.1 GET and returns the raw response.
 fn http_get(address: &str, path: &str, headers: &str) -> String {
     http(address, &format!("GET {path}"), headers, "")
 }
@@ -620,8 +620,8 @@ fn http(address: &str, what: &str, headers: &str, body: &str) -> String {
     answer
 }
 
-/// What a server that shows a certificate of this authority speaks with a client that speaks these protocols, and, if that is
-/// HTTP/1.1, whether it is healthy.
+/// Connects over TLS, trusting `ca` and offering `protocols` by ALPN. Returns the negotiated protocol and, for
+/// HTTP/1.1, the start of the status line of `/health`.
 fn health_by_tls(ca: &str, address: &str, protocols: &[&str]) -> (Option<String>, String) {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
@@ -658,11 +658,11 @@ fn metrics_count_what_happens_and_need_the_token() {
     for i in 0..5 {
         assert!(node.kv(&[&admitted[..], &["put", "k", &i.to_string()]].concat()).status.success());
     }
-    // Each of them opens a session and puts.
+    // Each put is two commands, since it opens a session first.
     assert!(value("cairn_command_seconds_count") >= before + 10.0);
     assert!(value("cairn_log_write_seconds_sum") > 0.0);
     assert_eq!((value("cairn_raft_leads"), value("cairn_tasks_pending")), (1.0, 0.0));
-    // Who keeps watch over members need not be among them.
+    // Health checks need no token.
     let health = http_get(&node.address, "/health", "");
     assert!(health.starts_with("HTTP/1.1 200") && health.ends_with(r#"{"health":"true","reason":""}"#), "{health}");
     for path in ["/livez", "/readyz"] {

@@ -9,7 +9,7 @@ use tonic::transport::server::TcpIncoming;
 
 use super::*;
 
-/// A Prometheus that scrapes these nodes, with the packaged rules but for their waiting times.
+/// Starts a Prometheus that scrapes these nodes, using the packaged rules without their `for` durations.
 fn prometheus(dir: &std::path::Path, nodes: &[&Running]) -> Running {
     let rules = include_str!("../../packaging/prometheus/alerts.yml").lines().filter(|line| !line.contains(" for: "));
     fs::write(dir.join("alerts.yml"), rules.collect::<Vec<_>>().join("\n")).unwrap();
@@ -77,7 +77,7 @@ pub struct Collector(Arc<Mutex<Received>>);
 struct Received {
     spans: Vec<Span>,
     headers: tonic::metadata::MetadataMap,
-    /// The answers to the next calls, the first last.
+    /// The errors for the next calls, in reverse order.
     refusals: Vec<tonic::Status>,
 }
 

@@ -13,7 +13,7 @@ use super::{http, http_get};
 const RANGE: &str = "POST /v3/kv/range";
 const LOG_IN: &str = "POST /v3/auth/authenticate";
 
-/// Sends a request, of whose body so many bytes are missing.
+/// Sends a request whose body is `missing` bytes shorter than its `Content-Length`.
 fn send(node: &Running, what: &str, body: &str, missing: usize) -> TcpStream {
     let mut stream = TcpStream::connect(&node.address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();

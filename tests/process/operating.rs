@@ -1,10 +1,10 @@
-//! What an operator meets: founding, lost directories, files that change under a node, and bug reports.
+//! Operator scenarios: bootstrapping, lost directories, files that change while a node runs, and bug reports.
 
 use std::path::{Path, PathBuf};
 
 use super::*;
 
-/// A node as a service runs it: without a terminal, and with its log in a file. Paths are relative to the directory.
+/// A node run like a system service: without a terminal, and logging to a file. Paths are relative to the directory.
 struct Service {
     node: Running,
     log: PathBuf,
@@ -91,7 +91,7 @@ fn certificates_tokens_and_the_log_level_change_without_a_restart() {
         "--config cairn.toml --tls-ca ca.pem --tls-cert 127.0.0.1.pem --tls-key 127.0.0.1.key --token-file token";
     let first = Service::start(dir, "n1", &format!("{files} --bootstrap"));
     let second = Service::start(dir, "n2", &format!("{files} --join {}", first.node.address));
-    // At the second member, which forwards with its own credentials.
+    // Call the second member, which forwards with its own credentials.
     let call = |what: &str, ca: &str, token: &str| {
         run_in(
             dir,

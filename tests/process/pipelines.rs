@@ -1,4 +1,4 @@
-//! `cairn run` between other programs: what it reads, what it writes, and what it says when either is incomplete.
+//! `cairn run` in shell pipelines: its input, its output, and its messages when either is incomplete.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use super::*;
 
-/// The program by its own name, whose exit statuses differ.
+/// Runs the `cairn` executable, whose exit statuses differ from those of `node`.
 fn cairn(address: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
     command.env_remove("CAIRN_USER").env_remove("CAIRN_PASSWORD").args(["run", "--endpoints", address]).args(args);
@@ -93,7 +93,7 @@ fn the_status_says_whether_anything_ran() {
     assert_eq!(code(&["--file", "/no/such/file"]), Some(2));
     let nobody = cairn("127.0.0.1:1", &["--command-timeout", "1", "true"]).output().unwrap();
     assert_eq!(nobody.status.code(), Some(126), "{}", text(&nobody.stderr));
-    // By its first name it says what it always did.
+    // The `node` executable keeps its original exit status.
     let nobody = run(&["run", "--endpoints", "127.0.0.1:1", "--command-timeout", "1", "--", "true"]);
     assert_eq!(nobody.status.code(), Some(3));
 }

@@ -1,4 +1,4 @@
-//! What is printed: bytes that are no text, rows for scripts, and what cannot be printed at all.
+//! CLI output: binary data, rows for scripts, and failures to write output.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -21,7 +21,7 @@ fn kv(node: &Running) -> Command {
     command
 }
 
-/// What is written to a pipe, line by line; who waits for a line does so for as long as it may take, and no longer.
+/// Returns a function that reads the pipe's next line, waiting at most `PATIENCE`.
 fn lines(pipe: impl Read + Send + 'static) -> impl FnMut() -> String {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -51,7 +51,7 @@ fn bytes_that_are_no_text_come_back_as_they_were() {
         (&listed[0]["key"], &listed[0]["value"]),
         (&json!({ "base64": "a//+" }), &json!({ "base64": "AP8KCcBlbmQ=" }))
     );
-    // What looks the same and is text, is a string, and does not look the same where programs read rows.
+    // A text key that looks like the escaped binary key is a string in JSON, and is escaped differently in `-o simple`.
     assert!(node.kv(&["put", r"k\xff\xfe", "text"]).status.success());
     let rows = kv(&node).args(["list", "-o", "simple"]).output().unwrap();
     assert_eq!(text(&rows.stdout), concat!(r"k\\xff\\xfe	3	text", "\n", r"k\xff\xfe	2	\x00\xff\n\t\xc0end", "\n"));
@@ -98,7 +98,7 @@ fn scripts_get_rows() {
     );
     watch.kill().unwrap();
     watch.wait().unwrap();
-    // Nothing is left out in silence, and what was not there is said in every form.
+    // A truncated list prints a warning, and a missing key is an error in every output format.
     assert!(node.kv(&["put", "c", "v"]).status.success());
     let some = node.kv(&["list", "--limit", "1", "-o", "json"]);
     assert!(text(&some.stderr).contains("more keys than these 1"), "{}", text(&some.stderr));
@@ -135,7 +135,7 @@ fn what_cannot_be_printed_is_said() {
     assert_eq!(full.status.code(), Some(1));
     assert!(text(&full.stderr).contains("the command succeeded, but"), "{}", text(&full.stderr));
     assert_eq!(text(&node.kv(&["get", "a"]).stdout), "v\n");
-    // Whoever looks on ends when nobody reads what it sees.
+    // A watch exits when its stdout is closed.
     let mut watch = kv(&node).args(["watch", "a", "--revision", "2"]).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(watch.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -155,7 +155,7 @@ fn who_looks_on_is_told_that_nobody_answers() {
     let mut node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);
     let mut watch = kv(&node).args(["watch", "a", "--command-timeout", "1"]).spawn().unwrap();
     let (mut said, mut event) = (lines(watch.stderr.take().unwrap()), lines(watch.stdout.take().unwrap()));
-    // It has begun when it tells of something; how soon that is, nobody knows.
+    // Keep writing until the first event, the only sign that the watch has started.
     let first = std::thread::scope(|scope| {
         let told = scope.spawn(&mut event);
         while !told.is_finished() {
@@ -179,7 +179,7 @@ fn who_looks_on_is_told_that_nobody_answers() {
     fails(2, &["HOST:PORT alone"], &["kv", "get", "a", "--endpoints", "http://127.0.0.1:7400"]);
 }
 
-/// What a node writes its log to may have gone, or stand still.
+/// The reader of a node's stderr may be gone or stalled.
 #[test]
 fn a_node_whose_log_nobody_reads_goes_on() {
     for is_gone in [true, false] {

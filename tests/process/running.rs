@@ -30,7 +30,7 @@ pub fn node() -> Command {
     command
 }
 
-/// Runs a command to its end, which must come.
+/// Runs a command to completion, killing it after 60 seconds.
 pub fn run(args: &[&str]) -> Output {
     let node = node();
     let mut command = Command::new("timeout");
@@ -69,7 +69,7 @@ impl Running {
         })
     }
 
-    /// The same where standard error is somebody else's; what was wrong if it does not get ready.
+    /// Like `spawn`, but leaves stderr as the caller set it. Returns the reason if the node does not become ready.
     pub fn spawn_saying(command: &mut Command) -> Result<Self, &'static str> {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -139,7 +139,7 @@ pub fn three(dir: &Path) -> Vec<Running> {
     let join = ["--join", &first.address.clone()];
     let others = ["n2", "n3"].map(|name| Running::member(dir, name, "127.0.0.1:0", &join));
     let all: Vec<Running> = [first].into_iter().chain(others).collect();
-    // While the change is under way the founder cannot be done without.
+    // During joint consensus, the quorum still depends on the founder.
     let votes = |status: Value| voters(&status) == 3 && status["joint"] == false;
     until("three voters", || all.iter().all(|node| votes(node.status())));
     all

@@ -1,4 +1,4 @@
-//! Services, as a user types them: they survive their node, follow a lost worker, and are updated under load.
+//! Services through the CLI: they survive their node, move off a lost worker, and are updated under load.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// Answers every request with 200 and what it is told, one after the other.
+/// An HTTP server that answers every GET with 200 and its second argument as the body.
 const SERVER: &str = r#"
 import http.server, sys
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -50,7 +50,7 @@ fn published(address: &str) -> Vec<u16> {
     rows.iter().filter_map(port).map(|port| port as u16).collect()
 }
 
-/// What a server answers; an error if it does not.
+/// Sends a GET and returns the body, or an error unless the status is 200.
 fn ask(port: u16) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -76,7 +76,7 @@ fn updates_under_load_lose_no_request() {
             let mut failed = Vec::new();
             while goes_on.load(Ordering::Relaxed) {
                 let ports = published(&address);
-                // What was looked up is asked for a while, as clients do.
+                // Keep using the discovered ports for a while, as real clients do.
                 for port in ports.iter().cycle().take(200) {
                     failed.extend(ask(*port).err().map(|error| format!("port {port}: {error}")));
                     asked.fetch_add(1, Ordering::Relaxed);

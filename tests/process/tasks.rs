@@ -1,4 +1,4 @@
-//! Tasks on real processes: what a user types, and what machines and people do to it.
+//! Tasks as real processes: through the CLI, and under machine failures and outside interference.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -70,7 +70,7 @@ fn send(signal: &str, process: u32) {
     assert!(Command::new("kill").args([signal, &process.to_string()]).status().unwrap().success());
 }
 
-/// The processes of the attempt in a directory, as its environment tells.
+/// The processes of the attempt in a directory, found by their environment.
 fn processes_of(attempt: &Path) -> Vec<u32> {
     processes_with(&format!("CAIRN_TASK_DIR={}", attempt.display()))
 }
@@ -89,20 +89,20 @@ fn a_command_runs_and_ends_as_it_does() {
     assert_eq!(missing.status.code(), Some(127));
     assert!(text(&missing.stderr).contains("no-such-program-anywhere"), "{}", text(&missing.stderr));
 
-    // Each in a directory of its own, with the environment it was given.
+    // Each task runs in its own directory, with the given environment.
     let output =
         node.run_task(&["--env", "COLOUR=green", "--", "sh", "-c", "pwd; echo $COLOUR $CAIRN_TASK_NAME; ls -A"]);
     let said = text(&output.stdout);
     assert!(said.contains("/tasks/") && said.contains("green task-6\n") && said.ends_with("task-6\n"), "{said}");
 
-    // It fails twice, then it works: the file it leaves tells it how often it was there.
+    // The script fails twice and then succeeds. It counts its runs in a file.
     let count = dir.path().join("count");
     let script = format!("echo x >> {0}; [ $(wc -l < {0}) -gt 2 ]", count.display());
     let output = node.run_task(&["--retries", "2", "--", "sh", "-c", &script]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     assert_eq!(fs::read_to_string(&count).unwrap().lines().count(), 3);
 
-    // Output larger than a piece arrives whole and in order.
+    // Output larger than one chunk arrives complete and in order.
     let output = node.run_task(&["--", "seq", "1", "100000"]);
     let lines: Vec<String> = text(&output.stdout).lines().map(str::to_owned).collect();
     assert_eq!((lines.len(), lines[99_999].as_str()), (100_000, "100000"));
@@ -121,13 +121,13 @@ fn names_are_unique_among_live_tasks_and_what_is_stopped_ends() {
     assert_eq!(other.status.code(), Some(1));
     assert!(text(&other.stderr).contains("another specification"), "{}", text(&other.stderr));
     node.until_phase("nightly", "running");
-    // Its shim is there; the program takes its place a moment later.
+    // The task counts as running once its shim exists; the program starts a moment later.
     until("the program is there", || !processes_with("MARK=names-are-unique").is_empty());
     assert!(node.task(&["stop", "nightly"]).status.success());
     node.until_phase("nightly", "stopped");
     assert_eq!(processes_with("MARK=names-are-unique"), [] as [u32; 0]);
 
-    // It ignores the signal to end, and its child has left its process group: both go.
+    // The program ignores SIGTERM, and its child leaves the process group. Both are killed.
     let script = "trap '' TERM; setsid sleep 1000 & while :; do sleep 1; done";
     node.submit(&[
         "--name",
@@ -147,7 +147,7 @@ fn names_are_unique_among_live_tasks_and_what_is_stopped_ends() {
     node.until_phase("stubborn", "stopped");
     assert_eq!(processes_with("MARK=stubborn-one"), [] as [u32; 0]);
 
-    // What fits nowhere waits, and says why.
+    // A task that fits no worker stays pending, and its status gives the reason.
     let name = node.submit(&["--cpu", "1000", "--", "true"]);
     let waiting = node.task_status(&name)["waiting_for"].as_str().unwrap().to_owned();
     assert!(waiting.starts_with("1 worker: cpu short by "), "{waiting}");
@@ -241,7 +241,7 @@ fn a_node_that_stops_in_order_ends_its_tasks_and_runs_them_again() {
     node.until_phase("service", "stopped");
 }
 
-/// What attempts wrote to a file all can see: when each was seen alive, by attempt.
+/// Parses the shared ledger: the first and last time at which each attempt was alive, by token.
 fn alive(ledger: &Path) -> BTreeMap<u64, (f64, f64)> {
     let mut seen: BTreeMap<u64, (f64, f64)> = BTreeMap::new();
     for line in fs::read_to_string(ledger).unwrap_or_default().lines() {
@@ -265,7 +265,7 @@ fn a_lost_worker_is_replaced_only_when_its_tasks_are_dead() {
     );
     nodes[0].submit(&["--name", "watched", "--", "sh", "-c", &script]);
     nodes[0].until_phase("watched", "running");
-    // First its worker is frozen, then the next one killed. Neither can do anything about its task itself.
+    // Freeze the task's first worker, then kill its second. Neither can stop the task itself.
     for frozen in [true, false] {
         let status = nodes[0].task_status("watched");
         let attempts = status["attempts"].as_array().unwrap().clone();
@@ -330,7 +330,7 @@ fn no_task_is_lost_or_doubled_when_the_leader_is_killed() {
             "task {i} ran as {tokens:?} with {lost} lost workers"
         );
     }
-    // What a dead worker wrote is named, not made up.
+    // Asking for output on a dead worker fails with an error that names the worker.
     let gone =
         tasks().into_iter().find(|task| task["attempts"].as_array().unwrap().last().unwrap()["worker"] == leader);
     if let Some(task) = gone {
@@ -403,7 +403,7 @@ fn who_ends_all_that_is_called_like_the_node_ends_no_task() {
     ["-TERM", "-INT", "-HUP", "-QUIT"].into_iter().for_each(|signal| send(signal, shim));
     node.kill();
     let node = dev(dir.path());
-    // Its signals reach the program as before.
+    // The shim's signal handling does not carry over to the program.
     assert_eq!(text(&node.run_task(&["--", "sh", "-c", "kill -TERM $$; echo no"]).stdout), "");
     let status = node.task_status("steady");
     assert_eq!((&status["phase"], &status["losses"]), (&Value::from("running"), &Value::from(0)));
@@ -411,12 +411,12 @@ fn who_ends_all_that_is_called_like_the_node_ends_no_task() {
     assert!(node.task(&["stop", "steady"]).status.success());
     node.until_phase("steady", "stopped");
     assert_eq!(processes_of(&attempt), [] as [u32; 0]);
-    // Nor has one failed that such a signal has ended, too.
+    // If the signal reaches both shim and program, the attempt counts as drained, not failed.
     node.submit(&["--name", "ended", "--", "sleep", "982"]);
     node.until_phase("ended", "running");
     let attempt = dir.path().join("dev/tasks/3");
-    // A task runs from when its worker has started it: its program may still be on its way.
-    // The process that becomes it has the same last arguments, and none during the exec.
+    // A task counts as running before its program has been exec'd. Until then the process has the same trailing
+    // arguments, and none during the exec.
     let is_program = |pid: &u32| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(b"sleep"));
     let program = || processes_with("sleep\0982\0").into_iter().filter(is_program).collect::<Vec<_>>();
     until("its program runs", || program().len() == 1);
@@ -433,7 +433,7 @@ fn who_ends_all_that_is_called_like_the_node_ends_no_task() {
 fn what_has_ended_beside_a_program_is_reaped_while_that_runs() {
     let dir = tempfile::tempdir().unwrap();
     let node = dev(dir.path());
-    // Its parent is the shim, and so is that of those whose own is gone.
+    // The shim is the program's parent, and also adopts its orphaned descendants.
     let script = "for i in 1 2 3 4 5; do (true & echo $!); done > pids; \
         while for pid in $(cat pids); do test -e /proc/$pid && echo $pid; done | grep -q .; do :; done; echo none";
     let output = node.run_task(&["--timeout", "60s", "--", "sh", "-c", script]);
@@ -449,13 +449,13 @@ fn an_attempt_whose_directory_is_removed_is_dead_before_the_next() {
     node.until_phase("tidied", "running");
     let attempt = dir.path().join("dev/tasks/1");
     until("its children run", || processes_of(&attempt).len() >= 3);
-    // Its node may write there meanwhile.
+    // Retry, since the node may be writing to the directory.
     until("its directory is gone", || fs::remove_dir_all(&attempt).is_ok() || !attempt.exists());
     node.until_attempts("tidied", 2);
     assert_eq!(processes_of(&attempt), [] as [u32; 0], "the first attempt is not dead");
     let status = node.task_status("tidied");
     assert_eq!((&status["losses"], &status["attempts"][0]["exit"]["reason"]), (&Value::from(1), &Value::from("lost")));
-    // Nor is one that removes it itself started again under its token.
+    // An attempt that deletes its own directory is not restarted with the same token either.
     let script = "echo $CAIRN_TASK_TOKEN >> $0; test $(wc -l < $0) -gt 1 || rm -rf \"$CAIRN_TASK_DIR\"";
     let tokens = dir.path().join("tokens");
     let output = node.run_task(&["--", "sh", "-c", script, tokens.to_str().unwrap()]);
@@ -467,7 +467,7 @@ fn an_attempt_whose_directory_is_removed_is_dead_before_the_next() {
 fn a_shim_whose_directory_is_removed_needs_no_node_to_end_what_it_runs() {
     let dir = tempfile::tempdir().unwrap();
     let node = dev(dir.path());
-    // At the end of its lease it would be asked first.
+    // Lease expiry would send SIGTERM first, so the trap tells the two causes apart.
     let (asked, script) = (dir.path().join("asked"), "trap 'echo > $0' TERM; echo up; while :; do sleep 0.1; done");
     node.submit(&["--name", "orphan", "--", "sh", "-c", script, asked.to_str().unwrap()]);
     until("it runs", || text(&node.task(&["logs", "orphan"]).stdout) == "up\n");
@@ -483,12 +483,12 @@ fn a_shim_whose_directory_is_removed_needs_no_node_to_end_what_it_runs() {
 fn an_attempt_cannot_hurt_its_node() {
     let dir = tempfile::tempdir().unwrap();
     let node = dev(dir.path());
-    // It forges what its shim would say, at a length that no log takes.
+    // The task forges its shim's error file, with a message too large for the log.
     let script = "head -c 6000000 /dev/zero | tr '\\0' a > ../not-started; exit 127";
     let output = node.run_task(&["--", "sh", "-c", script]);
     assert_eq!(output.status.code(), Some(127));
     assert!(output.stderr.len() < 10_000, "{} bytes of message", output.stderr.len());
-    // Its directory is damaged while nobody looks.
+    // Corrupt an attempt's directory while both node and shim are down.
     node.submit(&["--name", "damaged", "--", "sleep", "1000"]);
     node.until_phase("damaged", "running");
     let attempt = dir.path().join("dev/tasks/2");
@@ -546,7 +546,7 @@ fn a_worker_without_state_runs_what_a_server_tells_it() {
     let id = pure_worker(&server);
     assert_eq!((id, voters(&server.status())), (2, 1), "{}", server.status());
 
-    // What it writes can be read through the server, and at the worker itself; commands it sends on to nobody.
+    // Task output is readable through the server and at the worker. The worker forwards no commands.
     let output = server.run_task(&["--feature", "gpu", "--", "sh", "-c", "echo hello from $CAIRN_WORKER"]);
     assert_eq!(text(&output.stdout), "hello from 2\n", "{}", text(&output.stderr));
     let logs = server.task(&["logs", "task-1"]);
@@ -559,7 +559,8 @@ fn a_worker_without_state_runs_what_a_server_tells_it() {
     assert_eq!(refused.status.code(), Some(3));
     assert!(text(&refused.stderr).contains("worker 2 keeps no state"), "{}", text(&refused.stderr));
 
-    // It is killed and started elsewhere with no flag but its role: it takes up what its shims kept alive.
+    // The worker is killed and restarted at a new address without `--join`. It adopts the attempts that its shims kept
+    // alive.
     let done = dir.path().join("done");
     let script = format!("echo begun; while [ ! -e {} ]; do sleep 0.05; done; echo ended", done.display());
     server.submit(&["--name", "long", "--", "sh", "-c", &script]);
@@ -572,7 +573,7 @@ fn a_worker_without_state_runs_what_a_server_tells_it() {
     server.until_phase("long", "succeeded");
     assert_eq!(server.task_status("long")["attempts"].as_array().unwrap().len(), 1, "it was run again");
 
-    // A copy of its data does not run beside it.
+    // A copy of the data directory refuses to start while the original runs.
     let copy = dir.path().join("copy");
     fs::create_dir(&copy).unwrap();
     fs::copy(dir.path().join("w1/log"), copy.join("log")).unwrap();
@@ -583,7 +584,7 @@ fn a_worker_without_state_runs_what_a_server_tells_it() {
         &["start", "--role", "worker", "--data-dir", copy, "--listen", "127.0.0.1:0"],
     );
 
-    // Another name by which the same socket is reached is no copy either.
+    // Advertising the same socket under another name is not mistaken for a copy.
     let port = first.address.rsplit(':').next().unwrap().to_owned();
     let named = format!("localhost:{port}");
     let listen = first.address.clone();
@@ -596,7 +597,7 @@ fn a_worker_without_state_runs_what_a_server_tells_it() {
     until("it is known by its name", known);
     assert_eq!(text(&server.run_task(&["--", "echo", "here"]).stdout), "here\n");
 
-    // It is removed: it says so and ends, and when it is started again, too. Another id is another worker.
+    // A removed worker exits with an error, also when restarted. A new worker gets a new id.
     assert!(run(&["cluster", "remove", "2", "--endpoints", &server.address]).status.success());
     let mut first = first;
     assert_eq!(first.child.wait().unwrap().code(), Some(1));
@@ -636,7 +637,7 @@ fn what_a_killed_worker_without_state_ran_runs_elsewhere_when_it_is_dead() {
     assert_eq!((&status["failures"], &status["losses"]), (&Value::from(0), &Value::from(1)), "{status}");
     let spans: Vec<(f64, f64)> = alive(&ledger).into_values().collect();
     assert!(spans[0].1 < spans[1].0, "two attempts were alive at once: {spans:?}");
-    // Who follows sees the new attempt from its beginning, and is told what cannot be seen.
+    // A client following the logs gets the new attempt from its start, and a warning about the unreachable output.
     assert_eq!(lines.collect::<Vec<_>>(), ["first of 2", "second of 2"]);
     let told = text(&follower.wait_with_output().unwrap().stderr);
     assert!(told.contains("the rest of the output of attempt 1 of task watched cannot be reached"), "{told}");
@@ -649,11 +650,11 @@ fn a_worker_without_state_finds_servers_that_came_after_it() {
     let join = ["--join", &first.address.clone(), "--role", "server"];
     let mut hand = worker(dir.path(), "w1", "127.0.0.1:0", &join[..2]);
     let second = Running::member(dir.path(), "n2", "127.0.0.1:0", &join);
-    // Whoever is given this task has seen the second server.
+    // Once the worker has run this task, it knows the second server.
     assert!(second.run_task(&["--", "true"]).status.success());
     hand.signal("-TERM");
     assert!(hand.child.wait().unwrap().success());
-    // The only server that it was told of when it joined is elsewhere when it comes back.
+    // The only server that the worker knew when it joined moves while the worker is down.
     first.kill();
     let _first = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--join", &second.address, "--role", "server"]);
     let _hand = worker(dir.path(), "w1", "127.0.0.1:0", &[]);

@@ -1,4 +1,4 @@
-//! Users and roles, as they are typed.
+//! Users and roles through the CLI.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Output, Stdio};
@@ -46,10 +46,10 @@ fn users_do_what_they_may() {
     refused("does not have the role root", &["auth", "enable"], &operator);
     done(&["auth", "user", "grant", "root", "root"], &operator, "");
     assert!(done(&["auth", "status"], &operator, "").contains("not enabled"));
-    // A user's password is no token while it is not looked at users.
+    // While authentication is disabled, a password is no substitute for the cluster's token.
     refused("those who have its token", &["kv", "get", "k"], &["--user", "root:secret"]);
     done(&["auth", "enable"], &operator, "");
-    // Whoever can speak as a member is root.
+    // The cluster's token has root's permissions.
     done(&["kv", "put", "web/k", "v"], &operator, "");
     let root = ["--user", "root:secret"];
     done(&["auth", "role", "add", "web"], &root, "");
@@ -62,7 +62,7 @@ fn users_do_what_they_may() {
     let permissions = done(&["auth", "role", "get", "web", "-o", "simple"], &root, "");
     assert_eq!(permissions, "read\ta\tc\nreadwrite\tweb/\tweb0\n");
     assert_eq!(done(&["auth", "status", "-o", "simple"], &root, "").split('\t').next(), Some("true"));
-    // What is wrong, and with whom.
+    // Errors name the user or role concerned.
     for (why, args) in [
         (r#"role "web": the role already exists"#, &["role", "add", "web"][..]),
         (r#"role "no": there is no such role"#, &["role", "get", "no"]),
@@ -85,7 +85,7 @@ fn users_do_what_they_may() {
     assert_eq!(done(&["auth", "user", "list"], &root, ""), "alice\nroot\n");
     let alice = ["--user", "alice:a"];
     assert_eq!(done(&["kv", "get", "web/k"], &alice, ""), "v\n");
-    // The password is asked for.
+    // Without a password in `--user`, the CLI asks for it.
     assert_eq!(done(&["kv", "get", "web/k"], &["--user", "alice"], "a"), "v\n");
     assert_eq!(done(&["auth", "user", "get", "alice"], &alice, ""), "web\n");
     done(&["lease", "grant", "60"], &alice, "");
@@ -100,7 +100,7 @@ fn users_do_what_they_may() {
     refused("authentication failed", &["kv", "get", "web/k"], &["--user", "alice:b"]);
     refused("the user may not do that", &["kv", "watch", "other"], &alice);
     refused("authentication failed", &["kv", "watch", "web/k"], &["--user", "alice:b"]);
-    // By JSON the same, with the cluster's token or a user's.
+    // The JSON API applies the same rules, with the cluster's token or a user's.
     let post = |path: &str, headers: &str, body: &str| http(&server.address, &format!("POST {path}"), headers, body);
     let get = |headers: &str, key: &str| post("/v3/kv/range", headers, &format!(r#"{{"key":"{key}"}}"#));
     let (web_k, other) = ("d2ViL2s=", "b3RoZXI=");
@@ -112,7 +112,7 @@ fn users_do_what_they_may() {
     ] {
         assert!(get(headers, key).starts_with(answer), "{headers} {}", get(headers, key));
     }
-    // Who may not ask is not listened to for long.
+    // An unauthenticated request is refused without waiting for its body.
     for (shown, bytes) in [("nonsense", 9000), ("Bearer nonsense", 9000), ("Bearer nonsense", 90_000_000)] {
         let mut silent = std::net::TcpStream::connect(&server.address).unwrap();
         let length = format!("Authorization: {shown}\r\nContent-Length: {bytes}");
@@ -129,14 +129,14 @@ fn users_do_what_they_may() {
         assert!(get(&headers, web_k).contains(r#""value":"dg==""#), "{}", get(&headers, web_k));
         assert!(get(&headers, other).starts_with("HTTP/1.1 403"), "{}", get(&headers, other));
         assert!(post("/v3/auth/user/list", &headers, "").starts_with("HTTP/1.1 403"));
-        // That is all that it is good for.
+        // An ordinary user's token gives no access to the metrics.
         assert!(http(&server.address, "GET /metrics", &headers, "").starts_with("HTTP/1.1 401"));
     }
     let logged_in = post("/v3/auth/authenticate", "", r#"{"name":"root","password":"secret"}"#);
     let of_root = logged_in.split_once(r#""token":""#).unwrap().1.split('"').next().unwrap();
     let metrics = http(&server.address, "GET /metrics", &format!("Authorization: Bearer {of_root}\r\n"), "");
     assert!(metrics.starts_with("HTTP/1.1 200"), "{metrics}");
-    // Who may not write does not fill the store up either, and roles do not grow without bound.
+    // A denied write does not count against the quota, and the size of roles is limited.
     let large = "x".repeat(100_000);
     refused("may not do that", &["kv", "put", "other", &large], &alice);
     done(&["kv", "put", "web/k", "v"], &root, "");
@@ -144,7 +144,7 @@ fn users_do_what_they_may() {
     let grants = ["a", "b", "c"]
         .map(|first| run(&grant(&(first.to_owned() + &large)).iter().map(String::as_str).collect::<Vec<_>>()));
     assert!(grants[1].status.success() && text(&grants[2].stderr).contains("are limited to 262144"));
-    // Another password, and another role. Who waits for a lock meanwhile leaves the line.
+    // Change the password, then the role. The password change removes the user's waiter from the lock queue.
     let headers = format!("Authorization: {of_alice}\r\n");
     let lock = || {
         let granted = post("/v3/lease/grant", &headers, r#"{"TTL":600}"#);

@@ -1,10 +1,10 @@
-//! Workflows, as a user meets them: `examples/orders.rs` with hosts and leaders that are killed.
+//! End-to-end workflow tests: `examples/orders.rs`, while hosts and leaders are killed.
 
 use std::path::PathBuf;
 
 use super::*;
 
-/// The program that `examples/orders.rs` is, serving a cluster.
+/// A workflow host process that runs `examples/orders.rs`.
 struct Host {
     child: Child,
     said: PathBuf,

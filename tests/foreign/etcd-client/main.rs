@@ -1,11 +1,11 @@
-//! Does with the crate etcd-client what programs do with it, and prints what it is told, but for what differs from cluster to cluster.
-//! The arguments are the endpoints.
+//! Makes typical calls with the etcd-client crate and prints the replies, without cluster-specific fields. The
+//! arguments are the endpoints.
 
 use std::fmt::Debug;
 
 use etcd_client::*;
 
-/// What came of a step.
+/// Prints the result of a step.
 fn tell<T: Debug>(step: &str, told: Result<T, Error>) {
     match told {
         Ok(told) => println!("{step}: {told:?}"),
@@ -89,7 +89,7 @@ async fn watches(client: &mut Client) -> Result<(), Error> {
     let options = WatchOptions::new().with_prefix().with_start_revision(5).with_prev_key();
     let mut watch = client.watch("b/", Some(options)).await?;
     let mut events = 0;
-    // Two came into being, one was removed in a transaction, and the rest together.
+    // Two creations, one deletion in a transaction, and a range deletion of the rest.
     while events < 5 {
         let Some(answer) = watch.message().await? else { break };
         println!("watch: created {} canceled {}", answer.created(), answer.canceled());
