@@ -1,8 +1,11 @@
-//! Compiles `proto/` with protox, a protobuf compiler in Rust: no `protoc` is needed. Lists the files of `ui/`, which are embedded.
+//! The build script of `cairn-model`. It compiles `proto/` with protox, a protobuf compiler in Rust: no `protoc` is needed.
 
-#![allow(clippy::disallowed_methods)] // what is built has no disk but this
+#![allow(clippy::disallowed_methods)] // a build script uses the real disk
 
 use std::path::{Path, PathBuf};
+
+/// Relative to `crates/model`, where Cargo runs this script.
+const PROTO: &str = "../../proto";
 
 /// Messages that a volume, an attempt's directory or an exported VM holds as JSON. Their field names are stored formats.
 const STORED_AS_JSON: [&str; 10] = [
@@ -47,15 +50,14 @@ const HASHED: [&str; 24] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto");
+    println!("cargo:rerun-if-changed={PROTO}");
     let mut files = Vec::new();
-    collect(Path::new("proto"), &mut files)?;
+    collect(Path::new(PROTO), &mut files)?;
     files.sort();
-    let mut compiler = protox::Compiler::new(["proto"])?;
+    let mut compiler = protox::Compiler::new([PROTO])?;
     compiler.include_imports(true).open_files(&files)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    std::fs::write(out.join("ui.rs"), dashboard()?)?;
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
     let mut builder = tonic_prost_build::configure();
     for name in STORED_AS_JSON {
@@ -71,20 +73,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .compile_fds(compiler.file_descriptor_set())?;
     Ok(())
-}
-
-/// An array with name and text of each file of the dashboard.
-fn dashboard() -> std::io::Result<String> {
-    println!("cargo:rerun-if-changed=ui");
-    let mut rows = Vec::new();
-    for entry in std::fs::read_dir("ui")? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') && [".html", ".css", ".js", ".svg"].iter().any(|end| name.ends_with(end)) {
-            rows.push(format!("({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/ui/\", {name:?})))"));
-        }
-    }
-    rows.sort();
-    Ok(format!("[{}]", rows.join(",")))
 }
 
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use cairn::io::{Backend, Disk};
+use cairn_model::io::{Backend, Disk};
 use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
 

@@ -41,6 +41,5 @@
 //!
 //! `docs/executors.md` covers upgrades, permissions, limits and tests under faults.
 
-pub use crate::client::executors::{ExecutorClient, ExecutorError};
 #[doc(inline)]
-pub use crate::state::executor::{Abort, CommandExecutor, RowError, Rows};
+pub use cairn_sdk::executor::*;

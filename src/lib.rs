@@ -9,8 +9,8 @@
 //! | write, serve and test durable workflows and objects | [`workflow`] |
 //! | run actors, supervision trees and applications | [`actor`], and [`release`] to configure them from a file |
 //!
-//! The other modules have the types that these take and return. `cargo doc --features doc-internals` also shows the
-//! internal modules, which `ARCHITECTURE.md` maps.
+//! The other modules have the types that these take and return. A program that embeds no node builds faster on
+//! `cairn-sdk`, which has the same client, workflows and actors. `ARCHITECTURE.md` maps the internal crates.
 //!
 //! # Embedding a node
 //!
@@ -93,75 +93,22 @@
 //! directory locked until it is dropped, even after the node has stopped. A node that cannot continue safely exits the
 //! process: see [`NodeBuilder::start`](node::NodeBuilder::start).
 
-#[macro_use]
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod mark;
-
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod entry;
-pub mod error;
-pub mod ids;
-pub mod limits;
-mod natural;
-pub mod time;
-
-pub mod io;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod metrics;
-pub mod proto;
-
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod raft;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod state;
-
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod controller;
-mod problems;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod scheduler;
-mod supervisor;
-
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod worker;
-
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod batcher;
+pub mod actor;
+pub mod cli;
 pub mod client;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod pool;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod server;
-
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub mod api;
-#[doc(hidden)]
-pub mod invoker;
+pub mod executor;
+pub mod node;
+pub mod os;
+pub mod release;
+mod released;
+pub mod testing;
 pub mod workflow;
 
-pub mod actor;
-pub mod executor;
-
-pub mod node;
-
-pub mod cli;
-pub mod release;
-pub mod testing;
-
-pub mod os;
-
-pub use os::open;
-
-mod released;
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use released::*;
-
-#[cfg(all(feature = "sim", not(madsim)))]
-compile_error!(
-    "the feature `sim` needs `--cfg madsim`, which `.cargo/config.toml` sets; the environment variable RUSTFLAGS \
-     replaces it: unset RUSTFLAGS, or add `--cfg madsim` to it"
-);
-
+#[doc(inline)]
+pub use cairn_model::{error, ids, io, limits, proto, time};
 #[cfg(feature = "sim")]
-#[path = "../sim/mod.rs"]
-pub mod sim;
+pub use cairn_sim as sim;
+
+pub use self::os::open;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::released::*;

@@ -1,6 +1,45 @@
 //! Paths of earlier releases, which programs that embed a node or host workflows may import.
 //!
-//! The crate's root exports the public modules of this file. Each `in_*` module is exported by the module that it names.
+//! The crate's root exports the public items of this file. Of the internal crates, only the items that a release had at
+//! these paths are promised; `.ci/released api` checks them.
+
+pub use cairn_control::{controller, scheduler};
+pub use cairn_metrics as metrics;
+pub use cairn_model::{batcher, entry, mark};
+pub use cairn_node::api;
+pub use cairn_server as server;
+pub use cairn_server::{forward, invoker, pool};
+
+/// Is [`cairn_raft`].
+pub mod raft {
+    pub use cairn_raft::*;
+
+    /// Is [`cairn_raft::owner`].
+    pub mod owner {
+        pub use cairn_raft::owner::{StateMachine as Machine, *};
+    }
+}
+
+/// Is [`cairn_state`].
+pub mod state {
+    pub use cairn_state::{vm as guest, workflow as run, *};
+}
+
+/// Is [`cairn_worker`].
+pub mod worker {
+    pub use cairn_worker::*;
+
+    /// When an attempt counts as healthy.
+    pub mod health {
+        pub use cairn_worker::supervisor::health::{PERIOD, TIMEOUT as PATIENCE, Verdict};
+    }
+
+    /// The blob store of a node.
+    pub mod files {
+        pub use cairn_model::transfer::hex;
+        pub use cairn_worker::blobs::BlobStore as FileStore;
+    }
+}
 
 /// Is [`crate::workflow`].
 pub mod host {
@@ -10,11 +49,6 @@ pub mod host {
     pub mod trial {
         pub use crate::workflow::testing::{TestCluster as Trial, seeds};
     }
-}
-
-/// Is [`crate::server::forward`].
-pub mod forward {
-    pub use crate::server::forward::*;
 }
 
 /// Is [`crate::batcher`].
@@ -41,39 +75,8 @@ pub mod threads {
     pub use crate::pool::Pool as Threads;
 }
 
-pub(crate) mod in_io {
-    pub use crate::io::Blobs as Files;
-}
-
-pub(crate) mod in_node {
-    /// The replicated state as Raft's state machine.
-    pub mod machine {
-        pub use crate::node::state_machine::*;
-    }
-}
-
 pub(crate) mod in_os {
-    pub use crate::os::process::child;
-    pub use crate::os::storage::user_files as file;
-    pub use crate::os::terminal::{console, stderr, stdout};
-}
-
-pub(crate) mod in_raft_owner {
-    pub use crate::raft::owner::StateMachine as Machine;
-}
-
-pub(crate) mod in_state {
-    pub use crate::state::{vm as guest, workflow as run};
-}
-
-pub(crate) mod in_worker {
-    /// When an attempt counts as healthy.
-    pub mod health {
-        pub use crate::supervisor::health::{PERIOD, TIMEOUT as PATIENCE, Verdict};
-    }
-
-    /// The blob store of a node.
-    pub mod files {
-        pub use crate::worker::blobs::{BlobStore as FileStore, hex};
-    }
+    pub use cairn_drivers::storage::user_files as file;
+    pub use cairn_sys::process::child;
+    pub use cairn_sys::terminal::{console, stderr, stdout};
 }

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use cairn::proto::etcdserverpb::RangeRequest;
 use cairn::proto::etcdserverpb::cluster_client::ClusterClient;
 use cairn::proto::etcdserverpb::kv_client::KvClient;
 use cairn::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use cairn::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest};
+use cairn::proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
 use tonic::transport::{Channel, Endpoint};
 
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use cairn::entry::{Body, Entry};
-use cairn::ids::{Index, Term};
-use cairn::state::machine::State;
-use cairn::time::ClusterTime;
 use cairn_fuzz::MemoryDisk;
+use cairn_model::entry::{Body, Entry};
+use cairn_model::ids::{Index, Term};
+use cairn_model::time::ClusterTime;
+use cairn_state::machine::State;
 use libfuzzer_sys::fuzz_target;
 
 fn state() -> State {

@@ -3,14 +3,14 @@
 
 #![no_main]
 
-use cairn::ids::{Index, NodeId, Term};
-use cairn::io::Rng;
-use cairn::proto::v1::{self, RaftFrame};
-use cairn::raft::codec;
-use cairn::raft::core::{Core, CoreConfig, Flow};
-use cairn::raft::log::Recovered;
-use cairn::raft::tail::Retention;
-use cairn::time::ClusterTime;
+use cairn_model::ids::{Index, NodeId, Term};
+use cairn_model::io::Rng;
+use cairn_model::proto::v1::{self, RaftFrame};
+use cairn_model::time::ClusterTime;
+use cairn_raft::codec;
+use cairn_raft::core::{Core, CoreConfig, Flow};
+use cairn_raft::log::Recovered;
+use cairn_raft::tail::Retention;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use raft::eraftpb::{ConfState, Entry, HardState};
@@ -27,7 +27,7 @@ fn core() -> Core {
         entry
     };
     let recovered = Recovered {
-        incarnation: cairn::ids::Incarnation(1),
+        incarnation: cairn_model::ids::Incarnation(1),
         hard_state,
         compacted: (Index(4), Term(1)),
         entries: (5..=10).map(entry).collect(),

@@ -5,11 +5,11 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use cairn::error::ImportError;
-use cairn::state::etcd::{APPLIED, Snapshot};
-use cairn::state::machine::State;
-use cairn::state::snapshot::Import;
 use cairn_fuzz::MemoryDisk;
+use cairn_model::error::ImportError;
+use cairn_state::etcd::{APPLIED, Snapshot};
+use cairn_state::machine::State;
+use cairn_state::snapshot::Import;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|file: &[u8]| {

@@ -3,9 +3,9 @@
 
 #![no_main]
 
-use cairn::invoker::commands::replayed;
-use cairn::invoker::discovery;
-use cairn::invoker::frame::{Decoder, Frame};
+use cairn_server::invoker::commands::replayed;
+use cairn_server::invoker::discovery;
+use cairn_server::invoker::frame::{Decoder, Frame};
 use libfuzzer_sys::fuzz_target;
 
 fn frames<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Result<Frame, String>> {

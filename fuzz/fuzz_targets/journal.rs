@@ -4,9 +4,9 @@
 
 use std::ops::ControlFlow;
 
-use cairn::io::Disk;
-use cairn::raft::journal::{Batch, Journal};
 use cairn_fuzz::MemoryDisk;
+use cairn_model::io::Disk;
+use cairn_raft::journal::{Batch, Journal};
 use libfuzzer_sys::fuzz_target;
 use redb::StorageBackend;
 

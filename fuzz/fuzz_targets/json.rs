@@ -4,7 +4,7 @@
 #![no_main]
 
 use bytes::Bytes;
-use cairn::api::gateway::{Method, Objects, of_json, to_json};
+use cairn_node::api::gateway::{Method, Objects, of_json, to_json};
 use futures_util::{FutureExt as _, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;

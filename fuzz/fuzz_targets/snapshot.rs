@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use cairn::error::ImportError;
-use cairn::ids::Index;
-use cairn::proto::v1::SnapshotPart;
-use cairn::state::format;
-use cairn::state::machine::{State, head_digest};
-use cairn::state::snapshot::Import;
 use cairn_fuzz::MemoryDisk;
+use cairn_model::error::ImportError;
+use cairn_model::ids::Index;
+use cairn_model::proto::v1::SnapshotPart;
+use cairn_state::format;
+use cairn_state::machine::{State, head_digest};
+use cairn_state::snapshot::Import;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 

@@ -8,8 +8,8 @@ use std::sync::Mutex;
 
 use serde::Deserialize;
 
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::Class;
+use crate::plan::Plan;
+use crate::plan::fault::Class;
 
 /// Whether this simulator was built from the copy, in which this constant is replaced.
 pub const PLANTED: bool = false;
@@ -87,9 +87,10 @@ pub fn is_on(name: &str) -> bool {
 /// # Errors
 /// An edit whose `old` does not occur exactly once, or two edits that overlap.
 pub fn plant(file: &str, text: &str, mutants: &[Mutant]) -> Result<String, String> {
+    let model = if file.starts_with("crates/model/") { "crate" } else { "cairn_model" };
     let mut edits: Vec<(usize, &str, String)> = Vec::new();
     for mutant in mutants {
-        let switch = format!("crate::sim::bugs::mutant::is_on({:?})", mutant.name);
+        let switch = format!("{model}::mark::is_bug_on({:?})", mutant.name);
         for Edit { old, new, .. } in mutant.edits.iter().filter(|edit| edit.file == file) {
             let mut found = text.match_indices(&**old);
             let (Some((at, _)), None) = (found.next(), found.next()) else {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::sim::run::shrink::Case;
+use crate::run::shrink::Case;
 
 /// A file in `sim/bugs/scenarios`.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cairn_model::io::Io;
+use cairn_model::limits::JOIN_TOKEN_TTL_MAX;
+use cairn_model::proto::v1::change_access::Change;
+
 use super::{Cluster, wait};
-use crate::io::Io;
-use crate::limits::JOIN_TOKEN_TTL_MAX;
-use crate::proto::v1::change_access::Change;
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::Down;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::teams;
-use crate::sim::plan::fault::Place;
+use crate::host::timer::sleep;
+use crate::host::world::Down;
+use crate::oracle::jobs::Patience;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::teams;
+use crate::plan::fault::Place;
 
 impl Cluster {
     /// Gives a node the token in its file.

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cairn_model::limits::WORKER_RENEWAL;
+use cairn_simdisk::{Files, PowerCut};
 use futures_util::future::join;
 use madsim::time::TimeHandle;
 
 use super::{Cluster, JOINT_PATIENCE, wait, wait_closely};
-use crate::limits::WORKER_RENEWAL;
-use crate::sim::host::disk::{Files, PowerCut};
-use crate::sim::host::network::STALL_MAX;
-use crate::sim::host::timer::{sleep, timeout};
-use crate::sim::host::world::{CLEAN_CUT, Down};
-use crate::sim::oracle::disks;
-use crate::sim::oracle::promise::Promised;
-use crate::sim::plan::draw::CRASH_PATIENCE;
-use crate::sim::plan::fault::{Fault, Place};
-use crate::sim::record::trace::Note;
+use crate::host::network::STALL_MAX;
+use crate::host::timer::{sleep, timeout};
+use crate::host::world::{CLEAN_CUT, Down};
+use crate::oracle::disks;
+use crate::oracle::promise::Promised;
+use crate::plan::draw::CRASH_PATIENCE;
+use crate::plan::fault::{Fault, Place};
+use crate::record::trace::Note;
 
 /// How long a node may take to notice that its disk has free space again. It checks every second, but its clock may be
 /// frozen.

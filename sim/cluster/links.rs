@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::raft::core::Role;
-use crate::sim::cluster::{Cluster, wait};
-use crate::sim::host::timer::sleep;
-use crate::sim::plan::fault::{Links, Place, Places};
+use cairn_model::consensus::Role;
+
+use crate::cluster::{Cluster, wait};
+use crate::host::timer::sleep;
+use crate::plan::fault::{Links, Place, Places};
 
 impl Cluster {
     /// A running member that last reported being a candidate.

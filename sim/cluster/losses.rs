@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::ids::{Index, NodeId, Term};
-use crate::raft::log::{self, LOG_FILE};
-use crate::sim::cluster::{Cluster, Condemned, Member, wait, wait_closely};
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::budget::Budget;
-use crate::sim::oracle::canonical::Canonical;
-use crate::sim::plan::fault::Place;
+use cairn_model::consensus::LOG_FILE;
+use cairn_model::ids::{Index, NodeId, Term};
+use cairn_raft::log;
+
+use crate::cluster::{Cluster, Condemned, Member, wait, wait_closely};
+use crate::host::timer::sleep;
+use crate::oracle::budget::Budget;
+use crate::oracle::canonical::Canonical;
+use crate::plan::fault::Place;
 
 /// How long a fault waits until the cluster can tolerate the loss.
 const LOSS_PATIENCE: Duration = Duration::from_secs(3);

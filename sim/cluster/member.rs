@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
+use cairn_model::ids::{Address, NodeId};
+use cairn_model::io::{Channel, ChannelError};
 use tokio::sync::oneshot;
 use tower::{ServiceExt, service_fn};
 
-use crate::ids::{Address, NodeId};
-use crate::io::{Channel, ChannelError};
-use crate::sim::host::world::Host;
-use crate::sim::plan::draw::MOVES_MAX;
+use crate::host::world::Host;
+use crate::plan::draw::MOVES_MAX;
 
 /// One member's host, and the handle for a graceful stop of its node.
 pub struct Member {

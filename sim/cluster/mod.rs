@@ -15,35 +15,35 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::controller::History;
+use cairn_model::history::History;
+use cairn_model::ids::{Address, NodeId};
+use cairn_model::limits::KEYS_QUOTA;
+use cairn_model::proto::etcdserverpb::ResponseHeader;
+use cairn_node::{NodeBuilder, Offer, Origin};
+use cairn_sdk::client::Client;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use tokio::sync::{RwLock, oneshot};
 
 pub use self::member::Member;
-use crate::client::Client;
-use crate::ids::{Address, NodeId};
-use crate::limits::KEYS_QUOTA;
-use crate::node::{NodeBuilder, Offer, Origin};
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::sim::host::network::HostId;
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::{Down, FailStop, Host, World};
-use crate::sim::load::executors::Journal;
-use crate::sim::load::protocol::Witness;
-use crate::sim::oracle::executors::Versions;
-use crate::sim::oracle::placement::{GPU, GPUS};
-use crate::sim::oracle::promise::Promised;
-use crate::sim::oracle::watch::Watch;
-use crate::sim::oracle::{answered, fail_stops};
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::{Fault, Place};
-use crate::sim::record::history::Interval;
+use crate::host::network::HostId;
+use crate::host::timer::sleep;
+use crate::host::world::{Down, FailStop, Host, World};
+use crate::load::executors::Journal;
+use crate::load::protocol::Witness;
+use crate::oracle::executors::Versions;
+use crate::oracle::placement::{GPU, GPUS};
+use crate::oracle::promise::Promised;
+use crate::oracle::watch::Watch;
+use crate::oracle::{answered, fail_stops};
+use crate::plan::Plan;
+use crate::plan::fault::{Fault, Place};
+use crate::record::history::Interval;
 
 /// How long a client tries one operation.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a fault waits for a step of a membership change, such as the joint configuration.
-pub(super) const JOINT_PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const JOINT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A member that is to be removed.
 #[derive(Clone, Copy, Debug)]
@@ -72,14 +72,14 @@ pub struct Cluster {
     pub watch: Arc<Watch>,
     condemned: Mutex<Vec<Condemned>>,
     /// A host runs on a cloned disk, or did recently.
-    pub(super) misleading: AtomicBool,
+    pub(crate) misleading: AtomicBool,
     full_disks: Mutex<Vec<Interval>>,
     /// The join token in the token file of each worker that has no cluster's token.
     join_tokens: Mutex<BTreeMap<Place, String>>,
     /// The host of the client that believes it holds the lock.
-    pub(super) holding: Mutex<Option<HostId>>,
+    pub(crate) holding: Mutex<Option<HostId>>,
     /// Upgrades share this lock; a downgrade takes it exclusively.
-    pub(super) upgrading: RwLock<()>,
+    pub(crate) upgrading: RwLock<()>,
 }
 
 impl Cluster {
@@ -151,7 +151,7 @@ impl Cluster {
 
     /// Records a pending removal. It replaces an earlier record: a member that has since lost its disk cannot report
     /// its removal.
-    pub(super) fn condemn(&self, member: Condemned) {
+    pub(crate) fn condemn(&self, member: Condemned) {
         let mut condemned = self.condemned.lock().unwrap();
         condemned.retain(|other| other.id != member.id);
         condemned.push(member);
@@ -214,7 +214,9 @@ impl Cluster {
         let builder =
             if self.plan.has_objects && place < self.plan.nodes { builder.ingress(member.ingress()) } else { builder };
         let counted = self.plan.has_placement.then(|| (GPU.into(), GPUS)).into_iter().collect();
-        let builder = builder.offer(Offer { counted, ..Offer::default() });
+        let mut offer = Offer::default();
+        offer.counted = counted;
+        let builder = builder.offer(offer);
         // A node that joins during the faults has the executor's new version, too: the cluster may need it by then.
         let joins_later = place > 0 && (self.plan.early || self.plan.is_late(place));
         let is_upgraded = member.has_booted.swap(true, Ordering::Relaxed) || joins_later || place % 2 == 1;
@@ -272,7 +274,7 @@ impl Cluster {
     }
 
     /// Takes a member down and restarts it at a new address.
-    pub(super) async fn move_away(self: &Arc<Self>, place: Place, how: Down, down: Duration) {
+    pub(crate) async fn move_away(self: &Arc<Self>, place: Place, how: Down, down: Duration) {
         self.members[place].host.down(how);
         self.members[place].moves.fetch_add(1, Ordering::Relaxed);
         sleep(down).await;
@@ -280,12 +282,12 @@ impl Cluster {
     }
 
     /// The leader's place, according to the members' last reports.
-    pub(super) fn leader(&self) -> Option<Place> {
+    pub(crate) fn leader(&self) -> Option<Place> {
         let leader = self.watch.leader()?;
         self.members.iter().position(|member| member.id() == Some(leader))
     }
 
-    pub(super) fn id(&self, place: Place) -> HostId {
+    pub(crate) fn id(&self, place: Place) -> HostId {
         self.members[place].host.id
     }
 
@@ -332,12 +334,12 @@ impl Cluster {
 }
 
 /// Waits until `holds` is true, for at most `patience`. Returns the remaining time.
-pub(super) async fn wait(patience: Duration, holds: impl Fn() -> bool) -> Duration {
+pub(crate) async fn wait(patience: Duration, holds: impl Fn() -> bool) -> Duration {
     wait_closely(patience, Duration::from_millis(10), holds).await
 }
 
 /// Like `wait`, with the polling interval `look`.
-pub(super) async fn wait_closely(patience: Duration, look: Duration, holds: impl Fn() -> bool) -> Duration {
+pub(crate) async fn wait_closely(patience: Duration, look: Duration, holds: impl Fn() -> bool) -> Duration {
     let mut left = patience;
     while !holds() && !left.is_zero() {
         sleep(look).await;

@@ -1,23 +1,23 @@
-//! Operator actions other than [upgrades](crate::sim::cluster::upgrade): adding and removing members, stopping nodes,
+//! Operator actions other than [upgrades](crate::cluster::upgrade): adding and removing members, stopping nodes,
 //! transferring leadership, draining workers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cairn_model::ids::{Address, NodeId};
+use cairn_model::proto::v1::{self, Worker, WorkerStatus};
+use cairn_node::state_machine::open_state;
+use cairn_raft::log::Log;
+use cairn_state::{format, member};
 use madsim::time::TimeHandle;
 
-use crate::ids::{Address, NodeId};
-use crate::node::state_machine::open_state;
-use crate::proto::v1::{self, Worker, WorkerStatus};
-use crate::raft::log::Log;
-use crate::sim::cluster::{Cluster, Condemned, JOINT_PATIENCE, Member, wait};
-use crate::sim::host::timer::{sleep, timeout};
-use crate::sim::host::world::{Down, Host};
-use crate::sim::oracle::budget;
-use crate::sim::oracle::promise::Promised;
-use crate::sim::plan::fault::Place;
-use crate::state::{format, member};
+use crate::cluster::{Cluster, Condemned, JOINT_PATIENCE, Member, wait};
+use crate::host::timer::{sleep, timeout};
+use crate::host::world::{Down, Host};
+use crate::oracle::budget;
+use crate::oracle::promise::Promised;
+use crate::plan::fault::Place;
 
 /// How long to wait for a member to learn of its removal. After that it is not restarted.
 const REMOVAL_TOLD: Duration = Duration::from_secs(20);

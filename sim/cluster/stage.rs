@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::ids::{Address, Index, NodeId};
+use cairn_model::io::Io;
+use cairn_model::limits::{BATCH_BYTES_MAX, SESSION_TTL};
+use cairn_model::proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, PutResponse, RequestOp, TxnRequest, compare, request_op,
+};
+use cairn_sdk::client::Client;
+use cairn_simdisk::{Files, PowerCut};
 use futures_util::future::join_all;
 use madsim::runtime::NodeHandle;
 
-use crate::client::Client;
-use crate::ids::{Address, Index, NodeId};
-use crate::io::Io;
-use crate::limits::{BATCH_BYTES_MAX, SESSION_TTL};
-use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, PutResponse, RequestOp, TxnRequest, compare, request_op,
-};
-use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster, wait, wait_closely};
-use crate::sim::host::disk::{Files, PowerCut};
-use crate::sim::host::network::{HostId, Words};
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::Down;
-use crate::sim::load::protocol::{EtcdClient, Protocol};
-use crate::sim::oracle::sessions::Sessions;
-use crate::sim::oracle::worker_leases::{LEASE_OVER, WorkerLeases};
-use crate::sim::plan::fault::{Fault, Place};
-use crate::sim::record::history::Seen;
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, wait, wait_closely};
+use crate::host::network::{HostId, Words};
+use crate::host::timer::sleep;
+use crate::host::world::Down;
+use crate::load::protocol::{EtcdClient, Protocol};
+use crate::oracle::sessions::Sessions;
+use crate::oracle::worker_leases::{LEASE_OVER, WorkerLeases};
+use crate::plan::fault::{Fault, Place};
+use crate::record::history::Seen;
 
 /// The polling interval for short-lived conditions.
 const CLOSELY: Duration = Duration::from_millis(1);

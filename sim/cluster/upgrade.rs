@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::sim::cluster::{Cluster, Member};
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::Down;
-use crate::sim::oracle::formats::Formats;
-use crate::sim::oracle::membership::Membership;
-use crate::sim::plan::fault::Place;
-use crate::state::format;
+use cairn_state::format;
+
+use crate::cluster::{Cluster, Member};
+use crate::host::timer::sleep;
+use crate::host::world::Down;
+use crate::oracle::formats::Formats;
+use crate::oracle::membership::Membership;
+use crate::plan::fault::Place;
 
 /// How long upgrades are blocked after a downgrade. By then the leader has learned the member's version, or considers
 /// it unreachable.

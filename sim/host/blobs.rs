@@ -8,10 +8,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::io::{Blobs, Readiness};
-use crate::proto::v1::{File, Guest, Package};
-use crate::time::Monotonic;
+use cairn_model::io::{Blobs, Readiness};
+use cairn_model::proto::v1::{File, Guest, Package};
+use cairn_model::time::Monotonic;
 
 pub(crate) const SLOW: &str = "slow";
 pub(crate) const DAMAGED: &str = "damaged";

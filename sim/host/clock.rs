@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_model::io::{Clock, RngStream};
+use cairn_model::time::{Monotonic, WallTime};
 use futures_util::future::BoxFuture;
 use madsim::time::TimeHandle;
 
-use crate::io::{Clock, RngStream};
-use crate::sim::host::timer::sleep;
-use crate::time::{Monotonic, WallTime};
+use crate::host::timer::sleep;
 
 /// A host's clock. It shows its reading at the last speed change, plus the time since then scaled by the current speed.
 #[derive(Clone)]

@@ -9,6 +9,26 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::features::VM;
+use cairn_model::ids::Token;
+use cairn_model::io::{
+    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Overlay, Readiness, Rendered, Rng,
+    RngStream, SnapshotOrder, Volumes,
+};
+use cairn_model::limits::WORKER_LEASE;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{
+    AttemptReading, ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeOrder,
+    WorkerReading,
+};
+use cairn_model::rules::package::{CONTAINER, WASM};
+use cairn_model::rules::task::NAMESPACES;
+use cairn_model::time::Monotonic;
+use cairn_state::{network, vm};
+use cairn_worker::resolve::{Directories, resolve};
+use cairn_worker::supervisor::Orders;
+use cairn_worker::supervisor::health::Status;
+use cairn_worker::supervisor::vm::Answer;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use madsim::runtime::NodeHandle;
@@ -18,30 +38,11 @@ use super::overlay::SimOverlay;
 use super::shim::{AttemptDir, Shim};
 pub use super::shim::{Program, program};
 use super::volumes::SimVolumes;
-use crate::ids::Token;
-use crate::io::{
-    Blobs, Clock, FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, Overlay, Readiness, Rendered, Rng,
-    RngStream, SnapshotOrder, Volumes,
-};
-use crate::limits::WORKER_LEASE;
-use crate::proto::v1::{
-    AttemptReading, ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeOrder,
-    WorkerReading, exit::Reason,
-};
-use crate::scheduler::VM;
-use crate::sim::host::clock::SimClock;
-use crate::sim::host::network::HostId;
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::{networks, placement};
-use crate::sim::record::trace::Trace;
-use crate::state::package::{CONTAINER, WASM};
-use crate::state::task::NAMESPACES;
-use crate::state::{network, vm};
-use crate::supervisor::Orders;
-use crate::supervisor::health::Status;
-use crate::supervisor::vm::Answer;
-use crate::time::Monotonic;
-use crate::worker::resolve::{Directories, resolve};
+use crate::host::clock::SimClock;
+use crate::host::network::HostId;
+use crate::oracle::attempts::Ledger;
+use crate::oracle::{networks, placement};
+use crate::record::trace::Trace;
 
 /// The resources of every simulated host. A host may advertise twice as much, or less, but always enough for any task.
 pub const RESOURCES: Resources = Resources { cpu_milli: 1_000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
@@ -360,10 +361,7 @@ impl Launcher for SimLauncher {
     }
 
     fn first_rendering(&self, token: Token) -> io::Result<FirstRendering> {
-        self.with(token, |attempt| FirstRendering {
-            env: attempt.launch.env.clone(),
-            fixed_hash: attempt.files.fixed_hash,
-        })
+        self.with(token, |attempt| FirstRendering::new(attempt.launch.env.clone(), attempt.files.fixed_hash))
     }
 
     fn replace_files(&self, token: Token, files: &Rendered) -> io::Result<()> {

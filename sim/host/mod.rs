@@ -1,9 +1,9 @@
-//! Simulated hosts. Each seam of [`crate::io`] is a file here, with the faults that can hit it; a [`world::World`] owns the hosts and
+//! Simulated hosts. Each seam of [`cairn_model::io`] is a file here, with the faults that can hit it; a [`world::World`] owns the hosts and
 //! their network.
+pub use cairn_simdisk as disk;
 
 pub(crate) mod blobs;
 pub mod clock;
-pub mod disk;
 pub mod launcher;
 pub mod network;
 pub(crate) mod overlay;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard};
 
-use crate::ids::Token;
-use crate::io::{Overlay, RngStream, Shortfall, Topology};
-use crate::proto::v1::Interface;
+use cairn_model::ids::Token;
+use cairn_model::io::{Overlay, RngStream, Shortfall, Topology};
+use cairn_model::proto::v1::Interface;
 
 /// How many of 1,000 reconciliations begin a streak of failures.
 const FAILS_PERMILLE: u64 = 60;
@@ -65,9 +65,7 @@ impl Overlay for SimOverlay {
         topology.clone_from(wanted);
         let mut fails = |_: &mut _| faults.as_mut().is_some_and(|rng| rng.chance(UNRESOLVED_PERMILLE));
         let unresolved = topology.others.peers.extract_if(.., &mut fails);
-        Ok(Shortfall {
-            unreached: unresolved.map(|peer| (peer.node, "no such name".into())).collect(),
-            ..Shortfall::default()
-        })
+        let unreached = unresolved.map(|peer| (peer.node, "no such name".into())).collect();
+        Ok(Shortfall::new(Default::default(), unreached))
     }
 }

@@ -14,16 +14,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use cairn_model::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{Exit, OrderResult, Shape, VmStatus, VolumeOrder};
+use cairn_model::rules::vm::{EMULATOR, FIRECRACKER};
+use cairn_model::rules::volume::manifest::check_create;
+use cairn_model::time::Monotonic;
+use cairn_worker::supervisor::{Config, Effect, Event, Orders, Supervisor, Termination, health, vm};
+
 use super::vm::SimVm;
 use super::volumes::Volume;
-use crate::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
-use crate::proto::v1::{Exit, OrderResult, Shape, VmStatus, VolumeOrder, exit::Reason};
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::served::Served;
-use crate::state::vm::{EMULATOR, FIRECRACKER};
-use crate::state::volume::manifest::check_create;
-use crate::supervisor::{Config, Effect, Event, Orders, Supervisor, Termination, health, vm};
-use crate::time::Monotonic;
+use crate::oracle::attempts::Ledger;
+use crate::oracle::served::Served;
 
 /// When a program starts to pass its health probes.
 const READY_AFTER: Duration = Duration::from_secs(1);

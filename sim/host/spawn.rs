@@ -7,16 +7,17 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use cairn_model::error::Fault;
+use cairn_model::io;
+use cairn_model::io::{BlockingLoop, Rng, Spawn, TaskHandle};
+use cairn_raft::manager::{APPLY_THREAD, LOG_THREAD, SNAPSHOT_THREAD};
+use cairn_simdisk::Files;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use madsim::runtime::NodeHandle;
 
-use crate::error::Fault;
-use crate::io::{BlockingLoop, Rng, Spawn, TaskHandle};
-use crate::raft::manager::{APPLY_THREAD, LOG_THREAD, SNAPSHOT_THREAD};
-use crate::sim::host::disk::Files;
-use crate::sim::host::timer::{Sleep, sleep};
-use crate::sim::record::cost;
+use crate::host::timer::{Sleep, sleep};
+use crate::record::cost;
 
 /// The callback for a node's fail-stop.
 pub type FailStop = Arc<dyn Fn(Fault) + Send + Sync>;
@@ -80,7 +81,7 @@ impl Future for Queued {
         if this.turn.is_none() && this.crowd.0.load(Ordering::Relaxed) {
             this.turns += 1;
             let draw = this.rng.draw("turn", this.lane, this.turns);
-            let micros = if draw.is_multiple_of(2) { 0 } else { crate::io::scale(draw, TURN_MAX.as_micros() as u64) };
+            let micros = if draw.is_multiple_of(2) { 0 } else { io::scale(draw, TURN_MAX.as_micros() as u64) };
             this.turn = (micros > 0).then(|| Box::pin(sleep(Duration::from_micros(micros))));
         }
         if let Some(turn) = &mut this.turn {
@@ -141,7 +142,7 @@ fn delay(rng: &Rng, held_up: bool, lane: u64, counter: u64) -> Duration {
         _ => 1_000 + draw / 100 % 1_500,
     };
     let held_up = match held_up {
-        true => crate::io::scale(rng.draw("held up", lane, counter), STALLED_MAX.as_micros() as u64),
+        true => io::scale(rng.draw("held up", lane, counter), STALLED_MAX.as_micros() as u64),
         false => 0,
     };
     Duration::from_micros(micros + held_up)

@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use cairn_model::io::Elapsed;
 use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
 use madsim::time::{Instant, TimeHandle};
-
-use crate::io::Elapsed;
 
 /// Waits until `span` has passed, at least a millisecond.
 pub fn sleep(span: Duration) -> Sleep {

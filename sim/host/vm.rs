@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_model::io::{LaunchRequest, RngStream};
+use cairn_model::proto::v1::{Manifest, Placement, Revert, Shape};
+use cairn_model::rules::volume::manifest::check_create;
+use cairn_model::time::Monotonic;
+use cairn_worker::supervisor::vm::{Command, Reply, RunState};
+use cairn_worker::supervisor::{Event, Termination, vm};
+
 use super::volumes::{Saved, Volume};
-use crate::io::{LaunchRequest, RngStream};
-use crate::proto::v1::{Manifest, Placement, Revert, Shape};
-use crate::sim::oracle::guest::{Contents, Guests};
-use crate::state::volume::manifest::check_create;
-use crate::supervisor::vm::{self, Command, Reply, RunState};
-use crate::supervisor::{Event, Termination};
-use crate::time::Monotonic;
+use crate::oracle::guest::{Contents, Guests};
 
 /// How many of 1,000 commands fail, and in how many the hypervisor crashes. Loads fail more often.
 const FAILS_PERMILLE: u64 = 30;

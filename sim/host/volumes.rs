@@ -6,14 +6,14 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use cairn_model::ids::Token;
+use cairn_model::io::{Position, Rng, RngStream, Volumes};
+use cairn_model::proto::v1::{CopyRole, Manifest, VolumeContents, VolumeCopy, VolumeFile, VolumeSnapshot};
 use serde::{Deserialize, Serialize};
 
 use super::shim::AttemptDir;
-use crate::ids::Token;
-use crate::io::{Position, Rng, RngStream, Volumes};
-use crate::proto::v1::{CopyRole, Manifest, VolumeContents, VolumeCopy, VolumeFile, VolumeSnapshot};
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::guest::Contents;
+use crate::oracle::attempts::Ledger;
+use crate::oracle::guest::Contents;
 
 /// How many of 1,000 writes of a manifest fail, half of them after they have taken effect.
 const FAILS_PERMILLE: u64 = 50;

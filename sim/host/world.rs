@@ -4,22 +4,22 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use cairn_model::error::Fault;
+use cairn_model::ids::Address;
+use cairn_model::io::{Io, Rng};
+use cairn_node::watchdog::Watchdog;
+use cairn_simdisk::{Contents, Damage, Files, PowerCut, SimDisk, Suffered};
 use madsim::runtime::{Handle, NodeHandle, Runtime};
 use madsim::time::TimeHandle;
 use tokio::sync::oneshot;
 
-use crate::error::Fault;
-use crate::ids::Address;
-use crate::io::{Io, Rng};
-use crate::node::watchdog::Watchdog;
-use crate::sim::host::clock::SimClock;
-use crate::sim::host::disk::{Contents, Damage, Files, PowerCut, SimDisk, Suffered};
-use crate::sim::host::launcher::SimLauncher;
-use crate::sim::host::network::{HostId, SimNetwork};
-use crate::sim::host::spawn::{Crowd, SimSpawn, Stall};
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::record::mark::{self, Marks, Trap};
-use crate::sim::record::trace::{Note, Trace};
+use crate::host::clock::SimClock;
+use crate::host::launcher::SimLauncher;
+use crate::host::network::{HostId, SimNetwork};
+use crate::host::spawn::{Crowd, SimSpawn, Stall};
+use crate::oracle::attempts::Ledger;
+use crate::record::mark::{self, Marks, Trap};
+use crate::record::trace::{Note, Trace};
 
 /// The seed of a run: everything about it follows from this number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +43,7 @@ where
     F: FnOnce(Arc<World>) -> Fut + Send + 'static,
     Fut: Future<Output = T>,
 {
+    mark::observe();
     on_a_thread(seed, move || {
         let runtime = Runtime::with_seed_and_config(seed.0, madsim::Config::default());
         runtime.block_on(async move { body(World::new(seed, trace)).await })

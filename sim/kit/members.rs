@@ -3,18 +3,19 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_model::entry::{Entry, Outcome};
+use cairn_model::ids::{Incarnation, NodeId};
+use cairn_model::proto::v1::{MemberRole, MemberStatus};
+use cairn_node::{NodeBuilder, Origin, Role};
+use cairn_raft::manager::Observer;
+use cairn_sdk::client::Client;
+use cairn_simdisk::PowerCut;
+
 use super::Simulation;
-use crate::client::Client;
-use crate::entry::{Entry, Outcome};
-use crate::ids::{Incarnation, NodeId};
-use crate::node::{NodeBuilder, Origin, Role};
-use crate::proto::v1::{MemberRole, MemberStatus};
-use crate::raft::manager::Observer;
-use crate::sim::host::disk::PowerCut;
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::Down;
-use crate::sim::oracle::Violations;
-use crate::sim::oracle::digest::Digests;
+use crate::host::timer::sleep;
+use crate::host::world::Down;
+use crate::oracle::Violations;
+use crate::oracle::digest::Digests;
 
 pub(super) type Configure = Arc<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>;
 

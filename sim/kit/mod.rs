@@ -1,7 +1,7 @@
 //! The test kit: a simulated cluster of three members with a program's executors, and its actors on further nodes.
 //!
 //! ```
-//! # use cairn::actor::*;
+//! # use {cairn_sdk::actor::*, cairn_sim::kit as testing};
 //! # struct Counter(u64);
 //! # impl Actor for Counter { type Message = u64; type Reply = u64;
 //! #     async fn handle(&mut self, add: u64, _: &mut Context<Self>) -> Result<u64, ActorError> { self.0 += add; Ok(self.0) } }
@@ -20,7 +20,7 @@
 //! ```
 //!
 //! It needs the feature `sim` and `--cfg madsim`; `docs/actor-testing.md` has the setup. A run follows from its seed as
-//! long as actors take time from their [`Context`](crate::actor::Context) or [`System`], and use no thread, socket or
+//! long as actors take time from their [`Context`](cairn_sdk::actor::Context) or [`System`], and use no thread, socket or
 //! tokio timer of their own.
 
 mod members;
@@ -30,20 +30,21 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_model::io::Io;
+use cairn_model::io::RngStream;
+use cairn_model::limits::REQUEST_TIMEOUT;
+use cairn_node::NodeBuilder;
+use cairn_sdk::actor::{System, SystemBuilder};
+use cairn_sdk::client::Client;
 use futures_util::future::{BoxFuture, select};
 use madsim::runtime::NodeHandle;
 use madsim::time::TimeHandle;
 
 use self::members::{Agreement, Configure};
-use crate::actor::{System, SystemBuilder};
-use crate::client::Client;
-use crate::io::RngStream;
-use crate::limits::REQUEST_TIMEOUT;
-use crate::node::NodeBuilder;
-use crate::sim::host::network::{HostId, Weather};
-use crate::sim::host::timer::{sleep, timeout};
-use crate::sim::host::world::{self, Down, Host, Seed, World};
-use crate::sim::record::trace::Trace;
+use crate::host::network::{HostId, Weather};
+use crate::host::timer::{sleep, timeout};
+use crate::host::world::{self, Down, Host, Seed, World};
+use crate::record::trace::Trace;
 
 /// The variable that replaces the seeds by one.
 const SEED_VARIABLE: &str = "CAIRN_SEED";
@@ -142,7 +143,7 @@ impl Simulation {
         Self(Arc::new(Shared { world, members, settings, agreement: Arc::default(), hosts, rng }))
     }
 
-    fn client(&self, io: crate::io::Io) -> Client {
+    fn client(&self, io: Io) -> Client {
         Client::new(io, &self.0.members.iter().map(|host| host.address(0)).collect::<Vec<_>>(), REQUEST_TIMEOUT)
     }
 

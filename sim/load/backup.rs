@@ -6,18 +6,19 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairn_model::ids::Address;
+use cairn_model::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{OpenSession, reply};
+use cairn_node::NodeBuilder;
+use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
 use super::executors::Journal;
-use crate::client::{Client, ClientError};
-use crate::ids::Address;
-use crate::node::{self, NodeBuilder};
-use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use crate::proto::v1::{OpenSession, command::Kind, reply};
-use crate::sim::host::world::World;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::{Violations, digest};
-use crate::sim::run::{Run, Verdict};
+use crate::host::world::World;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::{Violations, digest};
+use crate::run::{Run, Verdict};
 
 const ORACLE: &str = "what was backed up is there";
 /// Sessions that are opened in both clusters.
@@ -82,12 +83,12 @@ async fn restore(world: &Arc<World>, client: Client, spoil: u64, violations: &Vi
     let mut damaged = bytes.clone();
     damaged[(spoil % bytes.len() as u64) as usize] ^= 1;
     let (new, place) = world.host().boot();
-    if node::restore(&new, &damaged[..], &address, 0).is_ok() {
+    if cairn_node::restore(&new, &damaged[..], &address, 0).is_ok() {
         violations.add(ORACLE, format!("nobody noticed that byte {} of {} is damaged", spoil, bytes.len()));
     }
     // The failed restore has left no member behind, so the host can be reused.
     let (_, head) =
-        node::restore(&new, &bytes[..], &address, 0).map_err(|fault| format!("it is not restored: {fault}"))?;
+        cairn_node::restore(&new, &bytes[..], &address, 0).map_err(|fault| format!("it is not restored: {fault}"))?;
     let running = place.spawn(async move {
         match NodeBuilder::new(new, address).executor(Journal::<1>).executor(Journal::<2>).start().await {
             // The node runs until it is dropped with its host.

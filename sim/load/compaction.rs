@@ -4,15 +4,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::io::RngStream;
+use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
 use super::keys::{Ask, Notes};
 use super::protocol::Protocol;
-use crate::client::{Client, ClientError};
-use crate::io::RngStream;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::record::history::{Interval, Op};
-use crate::sim::run::Run;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::record::history::{Interval, Op};
+use crate::run::Run;
 
 /// This client's number in histories.
 const COMPACTOR: u64 = 98;

@@ -6,18 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::io::RngStream;
+use cairn_model::limits::CONTROL_PERIOD;
+use cairn_model::proto::v1::control_job::Verb;
+use cairn_model::proto::v1::{EnvVar, JobSpec, JobStep, Resources, TaskSpec};
+use cairn_sdk::client::Client;
 use futures_util::future::join_all;
 
 use super::Load;
-use crate::client::Client;
-use crate::io::RngStream;
-use crate::limits::CONTROL_PERIOD;
-use crate::proto::v1::{EnvVar, JobSpec, JobStep, Resources, TaskSpec, control_job::Verb};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::jobs;
-use crate::sim::oracle::served::UNTRIGGERED;
-use crate::sim::plan::fault::Class;
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::jobs;
+use crate::oracle::served::UNTRIGGERED;
+use crate::plan::fault::Class;
+use crate::run::{Run, Verdict};
 
 /// The load; the flag is set if its client was started.
 #[derive(Default)]

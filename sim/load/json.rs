@@ -6,6 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairn_model::ids::Address;
+use cairn_model::io::{Channel, ChannelError, Io, Listener, Network};
+use cairn_node::api::etcd::gateway::{Dynamic, METADATA, Method, Objects, of_json, to_json};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use http::header::HeaderName;
@@ -17,10 +20,6 @@ use tonic::body::Body;
 use tonic::server::{Grpc, StreamingService};
 use tonic::{Code, Response, Status, Streaming};
 use tower::{ServiceExt, service_fn};
-
-use crate::api::gateway::{Dynamic, METADATA, Method, Objects, of_json, to_json};
-use crate::ids::Address;
-use crate::io::{Channel, ChannelError, Io, Listener, Network};
 
 type Answers = BoxStream<'static, Result<DynamicMessage, Status>>;
 

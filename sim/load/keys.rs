@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::io::RngStream;
+use cairn_model::limits::{SESSION_ANSWER_BYTES_MAX, SESSION_TTL};
+use cairn_model::proto::etcdserverpb::request_op::Request;
+use cairn_model::proto::etcdserverpb::response_op::Response;
+use cairn_model::proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
+};
+use cairn_model::proto::mvccpb::KeyValue;
+use cairn_sdk::client::{self, Client, is_at};
 
 use super::protocol::{EtcdClient, Protocol};
 use super::{Load, json};
-use crate::client::{self, Client, is_at};
-use crate::io::RngStream;
-use crate::limits::{SESSION_ANSWER_BYTES_MAX, SESSION_TTL};
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::response_op::Response;
-use crate::proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
-};
-use crate::proto::mvccpb::KeyValue;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::record::history::{Op, Record, Seen};
-use crate::sim::run::Run;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::record::history::{Op, Record, Seen};
+use crate::run::Run;
 
 /// The key-value load.
 pub struct Keys;

@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairn_model::ids::LeaseId;
+use cairn_model::io::RngStream;
+use cairn_model::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+};
+use cairn_sdk::client::Client;
 use futures_util::future::{Either, select};
 
 use super::keys::number;
 use super::protocol::{EtcdClient, Protocol};
 use super::{Load, json};
-use crate::client::Client;
-use crate::ids::LeaseId;
-use crate::io::RngStream;
-use crate::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::key_leases;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::record::history::Seen;
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::key_leases;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::record::history::Seen;
+use crate::run::{Run, Verdict};
 
 /// The lock that the holders contend for.
 const LOCK: &str = "wanted";

@@ -1,6 +1,6 @@
 //! Loads: clients of the cluster, which record their requests and the outcomes for the oracles to check.
 //!
-//! A load implements [`Load`] and has a line in [`Loads::all`]. The [plan](crate::sim::plan::Plan) sets its number of
+//! A load implements [`Load`] and has a line in [`Loads::all`]. The [plan](crate::plan::Plan) sets its number of
 //! clients.
 
 pub mod actors;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::sim::run::{Run, Verdict};
+use crate::run::{Run, Verdict};
 
 /// Clients of one kind. A run calls the methods in this order, and finishes each phase for all loads before the next.
 #[async_trait(?Send)]

@@ -6,21 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::ids::NetworkId;
+use cairn_model::io::{BoxError, RngStream};
+use cairn_model::limits::{GUEST_MEMORY_MIN, WORKER_LEASE};
+use cairn_model::proto::v1::change_access::Change;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{CreateToken, GuestPort, JobSpec, NetworkSpec, Port, VolumeOrder, volume_order};
+use cairn_model::rules::vm;
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
 
-use super::vms::{self, User};
-use super::{Load, team};
-use crate::client::{Client, ClientError};
-use crate::ids::NetworkId;
-use crate::io::{BoxError, RngStream};
-use crate::limits::{GUEST_MEMORY_MIN, WORKER_LEASE};
-use crate::proto::v1::change_access::Change;
-use crate::proto::v1::{CreateToken, GuestPort, JobSpec, NetworkSpec, Port, VolumeOrder, get_task::By, volume_order};
-use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
-use crate::sim::host::timer::timeout;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::networks::{CONFINED, deliver};
-use crate::sim::run::{Run, Verdict};
-use crate::state::task;
+use super::vms::User;
+use super::{Load, team, vms};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::host::timer::timeout;
+use crate::oracle::jobs::Patience;
+use crate::oracle::networks::{CONFINED, deliver};
+use crate::run::{Run, Verdict};
 
 /// Names, and the third byte of their ranges. The last two overlap.
 const NETWORKS: [(&str, u8); 3] = [("lan", 1), ("dmz", 2), ("twin", 2)];
@@ -49,13 +51,13 @@ enum Verb {
 }
 
 const VERBS: [&[Verb]; 3] = {
-    use Verb::*;
+    use self::Verb::*;
     [&[Put], &[Put, Put, Put, Stop, Delete, CreateNetwork, DeleteNetwork, List], &[Move, Move, Release, FlushFirewall]]
 };
 
 /// What changes a VM's saved memory, which fits only one address.
 const MEMORY_VERBS: [vms::Verb; 6] = {
-    use vms::Verb::*;
+    use super::vms::Verb::*;
     [Snapshot, Snapshot, Restore, Restore, Suspend, PowerOff]
 };
 
@@ -168,7 +170,7 @@ async fn perform_as_tenant(verb: Verb, tenant: &Client, rng: &mut RngStream) -> 
     let is_excess = match verb {
         Verb::Put => {
             let mut spec = vm(guest, any, rng);
-            let asked = crate::state::vm::of(&spec).cloned().unwrap_or_default();
+            let asked = vm::of(&spec).cloned().unwrap_or_default();
             spec.steps[0].task.get_or_insert_default().command = vec![asked.hypervisor().into()];
             let is_foreign = asked.network == NETWORKS[0].0;
             tenant.put_job(spec, None).await.map(|_| is_foreign)

@@ -7,9 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::{lists, problems};
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::{lists, problems};
+use crate::run::{Run, Verdict};
 
 pub(crate) struct Operator;
 

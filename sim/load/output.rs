@@ -4,17 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{GetTaskReply, OutputRequest, Task};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
 use tonic::{Code, Status};
 
 use super::Load;
-use crate::client::{Client, ClientError};
-use crate::ids::{NodeId, TaskId};
-use crate::proto::v1::{GetTaskReply, OutputRequest, Task, get_task::By};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::timeout;
-use crate::sim::oracle::Violations;
-use crate::sim::run::Run;
-use crate::state::task;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::timeout;
+use crate::oracle::Violations;
+use crate::run::Run;
 
 /// How long to wait for the first chunk of output, or for `NotFound`.
 const OUTPUT_PATIENCE: Duration = Duration::from_secs(3);

@@ -5,27 +5,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::error::{AuthReject, KvReject, Reject};
+use cairn_model::ids::{Address, LeaseId};
+use cairn_model::io::{Channel, ChannelError, Io};
+use cairn_model::proto::etcdserverpb::kv_client::KvClient;
+use cairn_model::proto::etcdserverpb::lease_client::LeaseClient;
+use cairn_model::proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+    TxnRequest, TxnResponse,
+};
+use cairn_model::proto::v3lockpb::LockRequest;
+use cairn_model::proto::v3lockpb::lock_client::LockClient;
+use cairn_sdk::client::{Client, ClientError};
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use tonic::{Code, Response, Status};
 
-use crate::client::{Client, ClientError};
-use crate::error::{AuthReject, KvReject, Reject};
-use crate::ids::{Address, LeaseId};
-use crate::io::{Channel, ChannelError, Io};
-use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::proto::etcdserverpb::{
-    CompactionRequest, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
-};
-use crate::proto::etcdserverpb::{
-    CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse,
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    PutRequest, PutResponse,
-};
-use crate::proto::v3lockpb::LockRequest;
-use crate::proto::v3lockpb::lock_client::LockClient;
-use crate::sim::record::history::Seen;
+use crate::record::history::Seen;
 
 /// A client of one of the two protocols.
 pub enum Protocol {

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::ids::Address;
+use cairn_model::io::RngStream;
+use cairn_sdk::client::Client;
+
 use super::Load;
 use super::keys::{Ask, Notes};
 use super::protocol::Protocol;
-use crate::client::Client;
-use crate::ids::Address;
-use crate::io::RngStream;
-use crate::sim::record::history::Op;
-use crate::sim::run::Run;
+use crate::record::history::Op;
+use crate::run::Run;
 
 /// A reader's timeout. It is short because the next read may be the one that exposes a bug.
 pub const READER_TIMEOUT: Duration = Duration::from_millis(400);

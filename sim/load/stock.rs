@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use super::Load;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::run::{Run, Verdict};
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::{Run, Verdict};
 
 /// The values that were acknowledged, by their numbers.
 #[derive(Default)]

@@ -6,19 +6,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::{EnvVar, Resources, TaskSpec};
+use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
-use crate::client::{Client, ClientError};
-use crate::ids::{NodeId, TaskId};
-use crate::io::RngStream;
-use crate::proto::v1::{EnvVar, Resources, TaskSpec};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::world::World;
-use crate::sim::oracle::formats::Formats;
-use crate::sim::oracle::outcomes;
-use crate::sim::oracle::recovery::TASKS_MAX;
-use crate::sim::plan::fault::Fault;
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::world::World;
+use crate::oracle::formats::Formats;
+use crate::oracle::outcomes;
+use crate::oracle::recovery::TASKS_MAX;
+use crate::plan::fault::Fault;
+use crate::run::{Run, Verdict};
 
 /// The environment variable that identifies a task's submission.
 pub const MARK: &str = "MARK";

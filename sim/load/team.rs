@@ -5,24 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::{AuthReject, Reject};
+use cairn_model::ids::{Address, TaskId};
+use cairn_model::io::{Io, RngStream};
+use cairn_model::proto::v1::change_access::Change;
+use cairn_model::proto::v1::{
+    CreateToken, EnvVar, Namespace, NamespaceGrant, NamespacePermission, Quota, Resources, SubmitWith, TaskOptions,
+    TaskSpec,
+};
+use cairn_sdk::client::{Client, ClientError};
 use futures_util::future::join_all;
 
 use super::Load;
 use super::tasks::{Heard, MARK, Submission, Submissions};
 use super::users::add_role;
-use crate::client::{Client, ClientError};
-use crate::error::{AuthReject, Reject};
-use crate::ids::{Address, TaskId};
-use crate::io::{Io, RngStream};
-use crate::proto::v1::change_access::Change;
-use crate::proto::v1::{
-    CreateToken, EnvVar, Namespace, NamespaceGrant, NamespacePermission, Quota, Resources, SubmitWith, TaskOptions,
-    TaskSpec,
-};
-use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::teams::{self, QUOTA, TEAM};
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::teams::{self, QUOTA, TEAM};
+use crate::run::{Run, Verdict};
 
 /// The upper half of the marks of the team's tasks.
 const SUBMITTER: u64 = 400;

@@ -5,21 +5,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::{AuthReject, Reject};
+use cairn_model::io::RngStream;
+use cairn_model::proto::authpb::permission::Type;
+use cairn_sdk::client::{Client, ClientError, Tuple, TupleSpace};
 use madsim::time::TimeHandle;
 use serde_json::{Value, json};
 
 use super::Load;
 use super::users::{Users, add_limited};
-use crate::client::{Client, ClientError, Tuple, TupleSpace};
-use crate::error::{AuthReject, Reject};
-use crate::io::RngStream;
-use crate::proto::authpb::permission::Type;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::tuples::{Found, Ledger, Look, Take, Written, at_least};
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::oracle::jobs::Patience;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::tuples::{Found, Ledger, Look, Take, Written, at_least};
+use crate::run::{Run, Verdict};
 
 const SPACE: &str = "jobs";
 const USER: &str = "producer";

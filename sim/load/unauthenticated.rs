@@ -4,14 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::ids::NodeId;
+use cairn_model::rules::auth::ROOT;
+use cairn_sdk::client::Client;
+
 use super::Load;
-use crate::client::Client;
-use crate::ids::NodeId;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::plan;
-use crate::sim::run::Run;
-use crate::state::auth::ROOT;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::plan;
+use crate::run::Run;
 
 /// The client.
 pub struct Unauthenticated;

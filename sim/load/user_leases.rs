@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::{AuthReject, Reject};
+use cairn_model::proto::authpb::permission::Type;
+use cairn_model::proto::etcdserverpb::PutRequest;
+use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
 use super::users::{Users, add_limited};
-use crate::client::{Client, ClientError};
-use crate::error::{AuthReject, Reject};
-use crate::proto::authpb::permission::Type;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::run::Run;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::Run;
 
 /// Each may read and write the keys that begin with its name.
 const USERS: [&str; 2] = ["owner", "stranger"];

@@ -6,27 +6,27 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-
-use super::Load;
-use super::keys::{self, KeyLoad, Notes, number};
-use super::protocol::Protocol;
-use crate::client::{Client, ClientError};
-use crate::error::{AuthReject, Reject};
-use crate::ids::Revision;
-use crate::io::RngStream;
-use crate::proto::authpb::Permission;
-use crate::proto::authpb::permission::Type;
-use crate::proto::etcdserverpb::{
+use cairn_model::error::{AuthReject, Reject};
+use cairn_model::ids::Revision;
+use cairn_model::io::RngStream;
+use cairn_model::proto::authpb::Permission;
+use cairn_model::proto::authpb::permission::Type;
+use cairn_model::proto::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, WatchCreateRequest,
 };
-use crate::proto::v1::change_auth::Change;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::run::Run;
-use crate::state::auth::ROOT;
-use crate::state::kv::prefix_end;
+use cairn_model::proto::v1::change_auth::Change;
+use cairn_model::rules::auth::ROOT;
+use cairn_model::rules::kv::prefix_end;
+use cairn_sdk::client::{Client, ClientError};
+
+use super::keys::{KeyLoad, Notes, number};
+use super::protocol::Protocol;
+use super::{Load, keys};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::Run;
 
 /// The number of the first user.
 pub const FIRST_USER: u64 = 301;

@@ -6,27 +6,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::Reject;
+use cairn_model::io::RngStream;
+use cairn_model::limits::GUEST_MEMORY_MIN;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::snapshots_request::Order;
+use cairn_model::proto::v1::volume_order::Verb as OrderVerb;
+use cairn_model::proto::v1::{
+    CopyRole, DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions,
+    VolumeOrder, WorkerCopy,
+};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
 
 use super::Load;
 use super::services::specs::service;
-use crate::client::{Client, ClientError};
-use crate::error::Reject;
-use crate::io::RngStream;
-use crate::limits::GUEST_MEMORY_MIN;
-use crate::proto::v1::snapshots_request::Order;
-use crate::proto::v1::volume_order::Verb as OrderVerb;
-use crate::proto::v1::{
-    CopyRole, DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions,
-    VolumeOrder, WorkerCopy, get_task::By,
-};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::timeout;
-use crate::sim::host::volumes::Image;
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::guest::{HAPPENED, UNCHANGED};
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::run::{Run, Verdict};
-use crate::state::task;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::timeout;
+use crate::host::volumes::Image;
+use crate::oracle::attempts::Ledger;
+use crate::oracle::guest::{HAPPENED, UNCHANGED};
+use crate::oracle::jobs::Patience;
+use crate::run::{Run, Verdict};
 
 const NAME: &str = "vm";
 /// How long a client waits for one command.
@@ -53,7 +54,7 @@ pub(super) enum Verb {
 
 /// The verbs of each client. Repeated ones are drawn more often.
 const VERBS: [&[Verb]; 3] = {
-    use Verb::*;
+    use self::Verb::*;
     [
         &[Start, Start, Start, Start, Start, Start, Start, Update, Update, Suspend, Suspend, Suspend, Stop, PowerOff],
         &[Start, Snapshot, Snapshot, Snapshot, Restore, Restore, Restore, Restore, Forget, ListSnapshots],

@@ -5,23 +5,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::{KvReject, Reject};
+use cairn_model::io::{Channel, RngStream};
+use cairn_model::proto::etcdserverpb::watch_client::WatchClient;
+use cairn_model::proto::etcdserverpb::watch_request::RequestUnion;
+use cairn_model::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use cairn_model::proto::mvccpb::event::EventType;
+use cairn_model::proto::mvccpb::{Event, KeyValue};
+use cairn_sdk::client::{Client, ClientError};
 use futures_util::{StreamExt as _, stream};
 
 use super::keys::{number, number_of_value};
 use super::{Load, json};
-use crate::client::{Client, ClientError};
-use crate::error::{KvReject, Reject};
-use crate::io::{Channel, RngStream};
-use crate::proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion,
-};
-use crate::proto::mvccpb::event::EventType;
-use crate::proto::mvccpb::{Event, KeyValue};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::watches;
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::watches;
+use crate::run::{Run, Verdict};
 
 /// An event that a watcher received.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The consensus [oracles](crate::sim::oracle), plus a linearizability check (Herlihy and Wing, "Linearizability",
+//! The consensus [oracles](crate::oracle), plus a linearizability check (Herlihy and Wing, "Linearizability",
 //! 1990). For a log that check is simple: every reply carries an index, which must not be below that of any reply
 //! received before the operation began.
 
@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_model::consensus::Status;
+use cairn_model::entry::{Body, Entry, Outcome};
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
+use cairn_raft::manager::Observer;
 use raft::eraftpb::Message;
 
 use super::disk::Disk;
-use crate::entry::{Body, Entry, Outcome};
-use crate::ids::{Incarnation, Index, NodeId, Term};
-use crate::raft::core::Status;
-use crate::raft::manager::Observer;
-use crate::sim::oracle::membership::Membership;
-use crate::sim::oracle::{Applied, Disks, Oracles, Violations};
-use crate::sim::plan::fault::Place;
+use crate::oracle::membership::Membership;
+use crate::oracle::{Applied, Disks, Oracles, Violations};
+use crate::plan::fault::Place;
 
 /// The checks made during a run.
 pub struct Checks {

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use cairn_model::ids::Index;
+use cairn_model::time::ClusterTime;
 use tokio::sync::oneshot;
 
 use super::checks::Operation;
 use super::{Event, Model};
-use crate::ids::Index;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::plan::fault::Place;
-use crate::sim::run::Verdict;
-use crate::time::ClusterTime;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::plan::fault::Place;
+use crate::run::Verdict;
 
 /// The maximum delay before a refused operation is retried.
 const RETRY_MAX: Duration = Duration::from_millis(200);

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use cairn_model::entry::{Body, Entry, Outcome};
+use cairn_model::ids::{Incarnation, Index, Term};
+use cairn_model::proto::v1::{self, Member, MemberRole};
+use cairn_raft::log::{Change, Recovered};
+use cairn_raft::tail::Fetch;
+use cairn_state::member::is_legal;
 use prost::Message as _;
 use raft::eraftpb::{Entry as RaftEntry, HardState};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::entry::{Body, Entry, Outcome};
-use crate::ids::{Incarnation, Index, Term};
-use crate::proto::v1::{self, Member, MemberRole};
-use crate::raft::log::{Change, Recovered};
-use crate::raft::tail::Fetch;
-use crate::sim::oracle::promise::Promised;
-use crate::state::member::is_legal;
+use crate::oracle::promise::Promised;
 
 /// A host's disk.
 #[derive(Default)]
@@ -248,8 +248,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use cairn_raft::log::Write;
+
     use super::*;
-    use crate::raft::log::Write;
 
     fn write(number: u64, term: u64, entries: &[(u64, u64)]) -> Change {
         let entry = |(index, term): &(u64, u64)| RaftEntry { index: *index, term: *term, ..RaftEntry::default() };

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
+use cairn_control::controller;
+use cairn_model::entry::Entry;
+use cairn_model::ids::NodeId;
+use cairn_model::limits::TICK;
+use cairn_model::proto::v1::{self, MemberChange, MemberRole};
+use cairn_raft::core::{Announced, Compaction, Effects};
+use cairn_raft::log::Change;
 use raft::eraftpb::Message;
 
 use super::checks::DisksOfMembers;
 use super::faults::Act;
 use super::member::Done;
 use super::{Event, Model};
-use crate::controller;
-use crate::entry::Entry;
-use crate::ids::NodeId;
-use crate::limits::TICK;
-use crate::proto::v1::{self, MemberChange, MemberRole};
-use crate::raft::core::{Announced, Compaction, Effects};
-use crate::raft::log::Change;
-use crate::sim::host::network::REMEMBERED_MAX;
-use crate::sim::plan::fault::Place;
-use crate::sim::run::Verdict;
+use crate::host::network::REMEMBERED_MAX;
+use crate::plan::fault::Place;
+use crate::run::Verdict;
 
 /// The maximum duration of a slow or failing snapshot fetch.
 const FETCH_MAX: Duration = Duration::from_secs(2);

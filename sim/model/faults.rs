@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
+use cairn_control::controller;
+use cairn_model::ids::NodeId;
+use cairn_model::io::Rng;
+use cairn_model::proto::v1::{Member, MemberRole};
+use cairn_simdisk::Files;
+
 use super::disk::Disk;
 use super::links::{Link, Phase};
 use super::{Event, Host, KILLED, Model, change, links, row};
-use crate::controller;
-use crate::ids::NodeId;
-use crate::io::Rng;
-use crate::proto::v1::{Member, MemberRole};
-use crate::sim::host::disk::Files;
-use crate::sim::host::network::Weather;
-use crate::sim::plan::Plan;
-use crate::sim::plan::draw;
-use crate::sim::plan::fault::{Fault, Place};
-use crate::sim::run::Verdict;
+use crate::host::network::Weather;
+use crate::plan::fault::{Fault, Place};
+use crate::plan::{Plan, draw};
+use crate::run::Verdict;
 
 /// The delay before an operator retries.
 const OPERATOR_PAUSE: Duration = Duration::from_millis(250);
@@ -286,7 +286,7 @@ impl Model {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::host::world::Seed;
+    use crate::host::world::Seed;
 
     #[test]
     fn plans_keep_what_is_modelled() {

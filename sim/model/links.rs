@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::io::RngStream;
-use crate::sim::host::network::{REPLAY_MAX, Weather};
-use crate::sim::plan::fault::{Links as Cut, Place, Places};
+use cairn_model::io::RngStream;
+
+use crate::host::network::{REPLAY_MAX, Weather};
+use crate::plan::fault::{Links as Cut, Place, Places};
 
 /// A directed link: `(from, to)`.
 pub type Link = (Place, Place);
@@ -181,7 +182,7 @@ mod tests {
     #[test]
     fn messages_meet_the_weather() {
         let weather = Weather { lose_permille: 200, repeat_permille: 200, replay_per_100k: 1_000, ..Weather::CALM };
-        let mut links = Links::new(crate::io::Rng::from_seed([1; 32]).stream("links"), weather);
+        let mut links = Links::new(cairn_model::io::Rng::from_seed([1; 32]).stream("links"), weather);
         let fates: Vec<Vec<Duration>> = (0..10_000).map(|_| links.send(0, 1)).collect();
         let late = |fate: &&Vec<Duration>| fate.iter().any(|delay| *delay > Weather::CALM.delay_max);
         let [lost, twice, late] = [

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::entry::Entry;
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
+use cairn_model::io::Rng;
+use cairn_model::proto::v1::{MemberChange, RaftSnapshot, SnapshotBody};
+use cairn_model::time::Monotonic;
+use cairn_raft::codec;
+use cairn_raft::core::{Announced, Core, CoreConfig};
+use cairn_raft::reads::{Reads, lease_span};
+use cairn_raft::tail::Fetch;
 use raft::eraftpb::ConfState;
 use tokio::sync::oneshot;
 
 use super::checks::{Checks, Operation};
 use super::disk::{Disk, State};
-use crate::entry::Entry;
-use crate::ids::{Incarnation, Index, NodeId, Term};
-use crate::io::Rng;
-use crate::proto::v1::{MemberChange, RaftSnapshot, SnapshotBody};
-use crate::raft::codec;
-use crate::raft::core::{Announced, Core, CoreConfig};
-use crate::raft::reads::{Reads, lease_span};
-use crate::raft::tail::Fetch;
-use crate::time::Monotonic;
 
 /// A running member.
 pub struct Member {

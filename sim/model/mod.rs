@@ -1,4 +1,4 @@
-//! Simulates only the consensus core: [`crate::raft::core`] and [`crate::raft::reads`] run against models of the log,
+//! Simulates only the consensus core: [`cairn_raft::core`] and [`cairn_raft::reads`] run against models of the log,
 //! the state and the network. It runs the same plans as the full simulation, many times faster, and so finds bugs that
 //! need a rare order of events. It cannot find bugs in the parts that it replaces.
 //!
@@ -16,6 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::ids::{Index, NodeId};
+use cairn_model::io::{Rng, RngStream};
+use cairn_model::limits::TICK;
+use cairn_model::proto::v1::{self, MemberChange, MemberRole};
+use cairn_model::time::Monotonic;
+use cairn_raft::core::{CoreConfig, genesis};
 use raft::eraftpb::Message;
 
 use self::checks::Checks;
@@ -25,27 +31,21 @@ use self::faults::Act;
 pub use self::faults::plan;
 use self::links::Links;
 use self::member::{Done, Member, Queue};
-use crate::ids::{Index, NodeId};
-use crate::io::{Rng, RngStream};
-use crate::limits::TICK;
-use crate::proto::v1::{self, MemberChange, MemberRole};
-use crate::raft::core::{CoreConfig, genesis};
-use crate::sim::host::clock::Pace;
-use crate::sim::host::world::Seed;
-use crate::sim::oracle::digest::Digests;
-use crate::sim::oracle::election::Elections;
-use crate::sim::oracle::promise::Promises;
-use crate::sim::oracle::recovery::{self, RECOVERY_MAX};
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::Place;
-use crate::sim::record::cost::Costs;
-use crate::sim::record::mark;
-use crate::sim::record::trace::Trace;
-use crate::sim::run::{LOAD_AFTER, LOAD_MIN, Mode, Report, Verdict};
-use crate::time::Monotonic;
+use crate::host::clock::Pace;
+use crate::host::world::Seed;
+use crate::oracle::digest::Digests;
+use crate::oracle::election::Elections;
+use crate::oracle::promise::Promises;
+use crate::oracle::recovery::{self, RECOVERY_MAX};
+use crate::plan::Plan;
+use crate::plan::fault::Place;
+use crate::record::cost::Costs;
+use crate::record::mark;
+use crate::record::trace::Trace;
+use crate::run::{LOAD_AFTER, LOAD_MIN, Mode, Report, Verdict};
 
 /// The source files that the model mostly covers.
-pub const RUNS: [&str; 3] = ["src/raft/core.rs", "src/raft/reads.rs", "src/raft/tail.rs"];
+pub const RUNS: [&str; 3] = ["crates/raft/src/core.rs", "crates/raft/src/reads.rs", "crates/raft/src/tail.rs"];
 
 /// The polling interval when waiting for a condition.
 const LOOK: Duration = Duration::from_millis(100);
@@ -56,6 +56,7 @@ const DRIFT_PPM_MAX: u64 = 500;
 
 /// Runs a plan with the randomness of a seed.
 pub fn run(seed: Seed, plan: Plan, mode: Mode) -> Report {
+    mark::observe();
     let trace = Trace::new(mode.print, false, mode.stop);
     let mut model = Model::new(&seed.rng(), plan, trace);
     let verdict = model.live().err().unwrap_or(Verdict::Passed);

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_sdk::actor::Error;
+
 use super::{Evidence, Oracle, Violations};
-use crate::actor::Error;
-use crate::sim::load::actors::Actors;
+use crate::load::actors::Actors;
 
 /// Holds only while clocks do.
 pub const SUCCESSOR: &str = "no actor acts after its successor";

@@ -1,8 +1,9 @@
 //! Oracle: a member that acknowledges a write has applied it, so a following serializable read from that member sees
 //! it, even after a restart (etcd's server: a proposal is answered when the member that took it has applied it).
 
+use cairn_model::proto::etcdserverpb::ResponseHeader;
+
 use super::Violations;
-use crate::proto::etcdserverpb::ResponseHeader;
 
 /// Compares a write's reply with a read from the same address right after it.
 pub fn check(changed: &ResponseHeader, read: &ResponseHeader, violations: &Violations) {

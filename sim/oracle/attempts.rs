@@ -7,14 +7,14 @@ use std::net::Ipv4Addr;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use cairn_model::ids::{NetworkId, TaskId, Token};
+use cairn_model::proto::v1::Resources;
 use madsim::time::TimeHandle;
 
-use super::Violations;
 use super::guest::{Guests, Notes};
-use super::served::{self, Served};
-use crate::ids::{NetworkId, TaskId, Token};
-use crate::proto::v1::Resources;
-use crate::sim::host::network::HostId;
+use super::served::Served;
+use super::{Violations, served};
+use crate::host::network::HostId;
 
 const ONE_LIVE: &str = "one live attempt per task";
 const TOKENS: &str = "tokens grow";

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::formats::Formats;
 use super::{Evidence, Oracle, Violations};
-use crate::sim::load::users::{May, Permissions, Step, Told, Users};
-use crate::sim::record::history::{Op, Record, Seen};
+use crate::load::users::{May, Permissions, Step, Told, Users};
+use crate::record::history::{Op, Record, Seen};
 
 const ORACLE: &str = "users do what they may";
 
@@ -103,7 +103,7 @@ fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::load::users::FIRST_USER;
+    use crate::load::users::FIRST_USER;
 
     fn at(second: u64) -> Duration {
         Duration::from_secs(second)

@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
+use cairn_model::entry::Body;
+use cairn_model::entry::{Entry, Outcome};
+use cairn_model::history::History;
+use cairn_model::ids::Index;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{self, reply};
 use prost::Message;
 
 use super::{Applied, Disks, Oracle, Violations};
-use crate::controller::History;
-use crate::entry::{Entry, Outcome};
-use crate::ids::Index;
-use crate::proto::v1::command::Kind;
-use crate::proto::v1::{self, reply};
 
 const ORACLE: &str = "the past is kept for as long as it is to be";
 /// The share of the retention period, in percent, that must pass on an accurate clock before a compaction. The rest
@@ -98,7 +99,7 @@ impl AutoCompaction {
 
 /// An entry's compactions: the compacted revision, and the store's revision at the time.
 fn compactions(entry: &Entry, outcome: &Outcome) -> Vec<(u64, u64)> {
-    let crate::entry::Body::Commands { commands, .. } = &entry.body else { return Vec::new() };
+    let Body::Commands { commands, .. } = &entry.body else { return Vec::new() };
     let done = commands.iter().zip(&outcome.replies).filter_map(|(command, reply)| {
         let Ok(v1::Command { kind: Some(Kind::Compact(compact)), .. }) = v1::Command::decode(command.clone()) else {
             return None;

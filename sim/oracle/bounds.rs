@@ -1,23 +1,24 @@
-//! Oracle 13: growing structures stay within their bounds (`src/limits.rs`), and the counters in the state's head match
+//! Oracle 13: growing structures stay within their bounds (`limits`), and the counters in the state's head match
 //! its tables.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use cairn_model::error::Fault;
+use cairn_model::limits::{ATTEMPTS_KEPT, AUDIT_KEPT, SESSION_WINDOW_MAX};
+use cairn_model::proto::mvccpb::KeyValue;
+use cairn_model::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
+use cairn_model::table::{Read, Table};
+use cairn_node::state_machine::open_state;
+use cairn_raft::log::Log;
+use cairn_raft::tail::Retention;
+use cairn_state::table::ALL;
+use cairn_state::workflow::object;
+use cairn_state::{format, table, task, worker, workflow};
 use prost::Message;
 
 use super::{Evidence, Oracle, Violations, quota};
-use crate::error::Fault;
-use crate::limits::{ATTEMPTS_KEPT, AUDIT_KEPT, SESSION_WINDOW_MAX};
-use crate::node::state_machine::open_state;
-use crate::proto::mvccpb::KeyValue;
-use crate::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
-use crate::raft::log::Log;
-use crate::raft::tail::Retention;
-use crate::sim::host::world::Host;
-use crate::state::table::{self, ALL, Read, Table};
-use crate::state::workflow::object;
-use crate::state::{format, task, worker, workflow};
+use crate::host::world::Host;
 
 /// The log's maximum length in multiples of the retention: four during a snapshot transfer, and one awaiting
 /// compaction.

@@ -3,8 +3,9 @@
 //! this by block). Other losses are skipped, unless the plan sets `beyond_budget`: such a run checks safety, but not
 //! liveness.
 
+use cairn_model::ids::{Index, NodeId, Term};
+
 use super::Violations;
-use crate::ids::{Index, NodeId, Term};
 
 /// The cluster's condition just before a loss.
 pub struct Budget<'a> {

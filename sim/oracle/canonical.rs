@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cairn_model::entry::{Body, Entry, Outcome};
+use cairn_model::ids::{Index, NodeId, Term};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Applied, Disks, Oracle, Violations};
-use crate::entry::{Body, Entry, Outcome};
-use crate::ids::{Index, NodeId, Term};
 
 /// For each index, the first member that applied it and the hash of its entry and replies.
 #[derive(Default)]
@@ -60,9 +60,10 @@ fn hash(entry: &Entry, outcome: &Outcome) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::HeldBy;
+    use cairn_model::time::ClusterTime;
+
     use super::*;
-    use crate::time::ClusterTime;
+    use crate::oracle::HeldBy;
 
     #[test]
     fn entries_and_answers_are_the_same_to_the_last_byte() {

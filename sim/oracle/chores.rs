@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_model::proto::v1::{ChangeRunReply, ListRuns, Run, RunPhase};
+use cairn_sdk::client::{Client, ClientError};
+
 use super::Violations;
 use super::jobs::Patience;
 use super::workflows::{RUNS_MAX, list};
-use crate::client::{Client, ClientError};
-use crate::proto::v1::{ChangeRunReply, ListRuns, Run, RunPhase};
-use crate::sim::record::mark;
+use crate::record::mark;
 
 /// The name of the workflow, and of the job that starts it.
 pub const CHORE: &str = "chore";

@@ -1,8 +1,8 @@
 //! Oracle 15: a seed always produces the same run, regardless of earlier runs, the process, and logging (Zhou et al.,
 //! "FoundationDB", 2021, §4).
 
-use crate::sim::host::world::Seed;
-use crate::sim::run::{Mode, run_seed};
+use crate::host::world::Seed;
+use crate::run::{Mode, run_seed};
 
 /// Runs a range of seeds twice, the second time in reverse order. Returns the seeds that differed, with both traces.
 pub fn differing(seeds: std::ops::Range<u64>, mode: Mode) -> Vec<(u64, [(u64, u64); 2])> {

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use cairn_model::ids::{Address, Index, NodeId};
+use cairn_model::io::Io;
+use cairn_model::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use cairn_model::proto::etcdserverpb::{HashKvRequest, HashKvResponse};
+
 use super::{Applied, Disks, Oracle, Violations};
-use crate::ids::{Address, Index, NodeId};
-use crate::io::Io;
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::etcdserverpb::{HashKvRequest, HashKvResponse};
-use crate::sim::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::recovery::RECOVERY_MAX;
 
 /// Compares the members' keys as etcd's operators do: with `HashKV`, at the first member's revision.
 ///

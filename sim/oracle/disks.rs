@@ -2,13 +2,14 @@
 //! or harmless (Pillai et al., "All file systems are not created equal", 2014; Alagappan et al., "Protocol-aware
 //! recovery for consensus-based storage", 2018).
 
+use cairn_node::state_machine::open_state;
+use cairn_raft::log::Log;
+use cairn_state::format;
+
 use super::promise::Promised;
 use super::{Evidence, Oracle, Violations};
-use crate::node::state_machine::open_state;
-use crate::raft::log::Log;
-use crate::sim::host::network::HostId;
-use crate::sim::host::world::Host;
-use crate::state::format;
+use crate::host::network::HostId;
+use crate::host::world::Host;
 
 /// Checks that a booting host's log has not lost the term, vote or entries last seen on it.
 pub fn on_boot(host: HostId, before: &Promised, now: &Result<Promised, String>, violations: &Violations) {

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use cairn_model::consensus::{Role, Status};
+use cairn_model::ids::{Incarnation, NodeId, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Disks, Oracle, Violations};
-use crate::ids::{Incarnation, NodeId, Term};
-use crate::raft::core::{Role, Status};
 
 /// The votes and leaders seen, across all incarnations of all members.
 #[derive(Default)]

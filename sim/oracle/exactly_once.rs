@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Evidence, Oracle, Violations};
-use crate::sim::record::history::Record;
+use crate::record::history::Record;
 
 /// Checks the values and revisions that clients saw.
 pub struct ExactlyOnce;

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_model::ids::{Index, NodeId};
+use cairn_model::proto::v1::{Reply, reply};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, Disks, Evidence, Oracle, Violations};
-use crate::ids::{Index, NodeId};
-use crate::proto::v1::{Reply, reply};
-use crate::sim::load::executors::Executors;
+use crate::load::executors::Executors;
 
 /// A line of the executor's list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,11 +1,12 @@
 //! Oracle 14: a node fail-stops or panics only because of an injected fault (Schneider, "Fail-stop processors", 1983).
 
-use crate::raft::manager;
-use crate::sim::host::disk::{DISK_ERROR, Suffered};
-use crate::sim::host::network::HostId;
-use crate::sim::host::world::FailStop;
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::{Fault, Place};
+use cairn_raft::manager;
+use cairn_simdisk::{DISK_ERROR, Suffered};
+
+use crate::host::network::HostId;
+use crate::host::world::FailStop;
+use crate::plan::Plan;
+use crate::plan::fault::{Fault, Place};
 
 /// Whether a disk fault or the plan explains a fail-stop. `host` maps a place to its host.
 pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) -> bool {

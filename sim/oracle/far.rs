@@ -1,8 +1,8 @@
 //! Oracle: if high latency is the only fault, a client gets a reply to every request after its first reply.
 
 use super::{Evidence, Oracle, Violations};
-use crate::sim::load::readers::FIRST_READER;
-use crate::sim::record::history::{Record, Seen};
+use crate::load::readers::FIRST_READER;
+use crate::record::history::{Record, Seen};
 
 /// Checks for requests that got no reply.
 pub struct Far;

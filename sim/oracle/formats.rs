@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
+use cairn_model::entry::Body;
+use cairn_model::ids::Index;
+use cairn_model::proto::v1::{self, command, reply};
+use cairn_model::time::ClusterTime;
+use cairn_state::format;
 use prost::Message;
 
 use super::{Applied, Disks, Oracle, Violations};
-use crate::entry::Body;
-use crate::ids::Index;
-use crate::proto::v1::{self, command, reply};
-use crate::state::format;
-use crate::time::ClusterTime;
 
 /// Tracks the cluster's format from the committed entries.
 #[derive(Debug)]
@@ -76,11 +76,12 @@ impl Oracle for Formats {
 
 #[cfg(test)]
 mod tests {
-    use super::super::HeldBy;
+    use cairn_model::entry::{Entry, Outcome};
+    use cairn_model::ids::{NodeId, Term};
+    use cairn_model::rules::auth::ROOT;
+
     use super::*;
-    use crate::entry::{Entry, Outcome};
-    use crate::ids::{NodeId, Term};
-    use crate::state::auth::ROOT;
+    use crate::oracle::HeldBy;
 
     /// Whether the oracle accepts these `RaiseFormat` commands: target format, consulted members, and format in the
     /// reply.
@@ -88,7 +89,8 @@ mod tests {
         let (mut formats, violations) = (Formats::default(), Violations::default());
         for (number, (to, members, format)) in raised.iter().enumerate() {
             let raise = v1::RaiseFormat { to: *to, members: members.to_vec() };
-            let command = crate::state::command::plain(ROOT, command::Kind::RaiseFormat(raise)).encode_to_vec().into();
+            let command =
+                cairn_model::rules::command::plain(ROOT, command::Kind::RaiseFormat(raise)).encode_to_vec().into();
             let reply = reply::Kind::RaiseFormat(v1::RaiseFormatReply { format: *format });
             let reply = v1::Reply { kind: Some(reply) }.encode_to_vec().into();
             let body = Body::Commands { stamp: ClusterTime(1), commands: vec![command] };

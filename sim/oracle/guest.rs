@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Mutex;
 
+use cairn_model::proto::v1::Manifest;
 use serde::{Deserialize, Serialize};
 
 use super::Violations;
-use crate::proto::v1::Manifest;
 
 const DISK: &str = "a guest reads back what it wrote";
 const MEMORY: &str = "a suspended VM keeps its memory";

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, ListEvents, RunPhase, Task, TaskPhase};
+use cairn_sdk::client::{Client, ClientError};
 use madsim::time::{Instant, TimeHandle};
 
 use super::{Violations, outcomes};
-use crate::client::{Client, ClientError};
-use crate::proto::v1::{GetJobReply, Job, JobRun, JobSpec, ListEvents, RunPhase, Task, TaskPhase};
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::recovery::TASKS_MAX;
-use crate::sim::record::mark;
+use crate::host::timer::sleep;
+use crate::oracle::recovery::TASKS_MAX;
+use crate::record::mark;
 
 /// The longest gap between two runs of an every-minute schedule: calendar time may run at half speed.
 const MINUTE_MAX: Duration = Duration::from_secs(150);

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::entry::Body;
+use cairn_model::ids::{Index, LeaseId, Term};
+use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, LEASE_GRACE};
+use cairn_model::proto::etcdserverpb::RangeRequest;
+use cairn_model::proto::v1::{self, command, reply};
+use cairn_model::time::ClusterTime;
+use cairn_sdk::client::Client;
 use madsim::time::TimeHandle;
 use prost::Message;
 
 use super::{Applied, Disks, Evidence, Oracle, Violations};
-use crate::client::Client;
-use crate::entry::Body;
-use crate::ids::{Index, LeaseId, Term};
-use crate::limits::{CLOCK_DRIFT_PPM_MAX, LEASE_GRACE};
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::v1::{self, command, reply};
-use crate::sim::load::leases::{LeaseHolders, Note, PREFIX, What};
-use crate::time::ClusterTime;
+use crate::load::leases::{LeaseHolders, Note, PREFIX, What};
 
 /// The property of lease durations. It holds only while clock drift is bounded.
 pub const LASTS: &str = "a lease on keys lasts its time";

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Evidence, Oracle, Violations};
-use crate::sim::record::history::{Op, Record, Seen};
+use crate::record::history::{Op, Record, Seen};
 
 /// The number of configurations after which the search gives up on a key. That counts as a violation: such a history is
 /// too ambiguous to be evidence, and the load should be changed.

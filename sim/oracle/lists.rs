@@ -3,12 +3,13 @@
 //!
 //! The user reads before and after it searches. Only a row that has not changed in between is judged.
 
+use cairn_model::ids::TaskId;
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::browse::Table;
+use cairn_model::proto::v1::{Browse, BrowseReply, ListRuns};
+use cairn_sdk::client::{Client, ClientError};
+
 use super::Violations;
-use crate::client::{Client, ClientError};
-use crate::ids::TaskId;
-use crate::io::RngStream;
-use crate::proto::v1::browse::Table;
-use crate::proto::v1::{Browse, BrowseReply, ListRuns};
 
 const FOUND: &str = "a search finds what matches";
 /// Names that tasks and runs share. The empty one selects any state.

@@ -7,18 +7,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairn_model::consensus::{LOG_FILE, Status};
+use cairn_model::error::Fault;
+use cairn_model::ids::{Index, NodeId, Term};
+use cairn_raft::journal::Journal;
+use cairn_raft::log;
+use cairn_simdisk::{DiskCounts, SimDisk};
 use raft::eraftpb::{Message, MessageType};
 
 use super::Disks;
 use super::promise::{Promised, accepts};
-use crate::error::Fault;
-use crate::ids::{Index, NodeId, Term};
-use crate::raft::core::Status;
-use crate::raft::journal::Journal;
-use crate::raft::log::{self, LOG_FILE};
-use crate::sim::host::disk::{DiskCounts, SimDisk};
-use crate::sim::host::network::HostId;
-use crate::sim::host::world::Host;
+use crate::host::network::HostId;
+use crate::host::world::Host;
 
 /// The logs of a run.
 #[derive(Default)]
@@ -201,8 +201,9 @@ impl Look {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use raft::eraftpb::{Entry, HardState};
+
+    use super::*;
 
     fn message(kind: MessageType, (from, to): (u64, u64), term: u64) -> Message {
         Message { msg_type: kind, from, to, term, ..Message::default() }

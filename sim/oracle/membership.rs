@@ -5,15 +5,15 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_model::consensus::{Role, Status};
+use cairn_model::entry::{Body, Entry};
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
+use cairn_model::proto::v1::{self, MemberRole};
+use cairn_raft::codec;
 use prost::Message as _;
 use raft::eraftpb::{ConfState, Entry as RaftEntry, EntryType, Message, MessageType};
 
 use super::{Applied, Disks, Oracle, Violations};
-use crate::entry::{Body, Entry};
-use crate::ids::{Incarnation, Index, NodeId, Term};
-use crate::proto::v1::{self, MemberRole};
-use crate::raft::codec;
-use crate::raft::core::{Role, Status};
 
 /// How many entries a learner may lag behind when it is promoted, plus one for the promotion itself.
 const LACKS_MAX: u64 = 101;
@@ -216,9 +216,10 @@ fn meets(before: &ConfState, after: &ConfState) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::HeldBy;
-    use super::*;
     use bytes::Bytes;
+
+    use super::*;
+    use crate::oracle::HeldBy;
 
     fn state(voters: &[u64], outgoing: &[u64]) -> ConfState {
         ConfState { voters: voters.into(), voters_outgoing: outgoing.into(), ..ConfState::default() }

@@ -58,15 +58,15 @@ use std::fmt;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use cairn_model::consensus::Status;
+use cairn_model::entry::{Entry, Outcome};
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
 use raft::eraftpb::Message;
 
-use crate::entry::{Entry, Outcome};
-use crate::ids::{Incarnation, Index, NodeId, Term};
-use crate::raft::core::Status;
-use crate::sim::host::world::Host;
-use crate::sim::load::Loads;
-use crate::sim::plan::Plan;
-use crate::sim::record::history::{Interval, Record};
+use crate::host::world::Host;
+use crate::load::Loads;
+use crate::plan::Plan;
+use crate::record::history::{Interval, Record};
 
 /// A property that must hold. An oracle implements the hooks that it needs, and reports to `violations`.
 #[allow(unused_variables)] // the default hooks do nothing

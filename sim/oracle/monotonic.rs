@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use cairn_model::consensus::Status;
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Disks, Oracle, Violations};
-use crate::ids::{Incarnation, Index, NodeId, Term};
-use crate::raft::core::Status;
 
 /// The highest term and indexes seen for each member.
 #[derive(Default)]

@@ -3,11 +3,12 @@
 
 use std::net::Ipv4Addr;
 
+use cairn_model::ids::NetworkId;
+use cairn_model::io::LaunchRequest;
+
 use super::attempts::Ledger;
-use crate::ids::NetworkId;
-use crate::io::LaunchRequest;
-use crate::sim::cluster::Cluster;
-use crate::sim::host::overlay::SimOverlay;
+use crate::cluster::Cluster;
+use crate::host::overlay::SimOverlay;
 
 const UNIQUE: &str = "no address is live twice";
 pub(crate) const CONFINED: &str = "a team uses only its own networks";

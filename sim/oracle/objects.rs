@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
+use cairn_model::error::Reject;
+use cairn_model::proto::v1::{ListRuns, RunState};
+use cairn_sdk::client::{Client, ClientError};
+
 use super::Violations;
-use crate::client::{Client, ClientError};
-use crate::error::Reject;
-use crate::proto::v1::{ListRuns, RunState};
-use crate::sim::load::objects::script::{KEYS, LOG, OBJECTS, Op, Script, Target};
+use crate::load::objects::script::{KEYS, LOG, OBJECTS, Op, Script, Target};
 
 const ONCE: &str = "a call runs exactly once";
 const ALONE: &str = "one exclusive call at a time";

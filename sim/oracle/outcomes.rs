@@ -4,22 +4,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_model::ids::{NodeId, TaskId, Token};
+use cairn_model::limits::{OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE};
+use cairn_model::proto::v1::Exit;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{Attempt, OutputRequest, Task, TaskPhase};
+use cairn_model::time::ClusterTime;
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
 use madsim::time::TimeHandle;
 use tonic::{Code, Status};
 
 use super::Violations;
 use super::attempts::Ledger;
 use super::workflows::SUBMITTED_BY;
-use crate::client::{Client, ClientError};
-use crate::ids::{NodeId, TaskId, Token};
-use crate::limits::{OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE};
-use crate::proto::v1::get_task::By;
-use crate::proto::v1::{Attempt, OutputRequest, Task, TaskPhase, exit::Reason};
-use crate::sim::host::launcher::program;
-use crate::sim::host::timer::{sleep, timeout};
-use crate::sim::load::tasks::{Heard, MARK, Submission, Submissions};
-use crate::state::task;
-use crate::time::ClusterTime;
+use crate::host::launcher::program;
+use crate::host::timer::{sleep, timeout};
+use crate::load::tasks::{Heard, MARK, Submission, Submissions};
 
 /// How long a stop request may take to reach the worker, in a run without faults.
 const STOP_MAX: Duration = Duration::from_secs(2);
@@ -212,7 +214,7 @@ pub(crate) async fn check_output(
     let time = TimeHandle::current();
     for task in tasks {
         let Some(attempt) = task.attempts.last() else { continue };
-        let reason = attempt.exit.as_ref().map(crate::proto::v1::Exit::reason);
+        let reason = attempt.exit.as_ref().map(Exit::reason);
         let ran = attempt.started_ms > 0 && reason != Some(Reason::Lost);
         // A worker keeps the output of its most recent attempts only.
         let later = ledger.began_after(Token(attempt.token));
@@ -259,8 +261,9 @@ async fn output(client: &Client, request: OutputRequest) -> Result<String, Clien
 
 #[cfg(test)]
 mod tests {
+    use cairn_model::proto::v1::Exit;
+
     use super::*;
-    use crate::proto::v1::Exit;
 
     fn attempt(token: u64, assigned_ms: u64, ended_ms: u64, reason: Reason) -> Attempt {
         let exit = Some(Exit { reason: reason.into(), code: Some(1), ..Exit::default() });

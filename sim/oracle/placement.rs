@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use cairn_model::io::LaunchRequest;
+use cairn_model::limits::ATTEMPTS_KEPT;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{Scheduling, Task};
+
 use super::Violations;
 use super::attempts::Ledger;
-use crate::io::LaunchRequest;
-use crate::limits::ATTEMPTS_KEPT;
-use crate::proto::v1::exit::Reason;
-use crate::proto::v1::{Scheduling, Task};
-use crate::sim::host::network::HostId;
+use crate::host::network::HostId;
 
 const RULES: &str = "a task runs where its rules allow";
 

@@ -5,11 +5,14 @@
 
 use std::time::Duration;
 
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{
+    Job, JobRun, ListEvents, ListRuns, MemberRole, Run, RunPhase, RunState, Worker, WorkerStatus,
+};
+use cairn_sdk::client::{Client, ClientError};
+
 use super::Violations;
 use super::jobs::Patience;
-use crate::client::{Client, ClientError};
-use crate::proto::v1::get_task::By;
-use crate::proto::v1::{Job, JobRun, ListEvents, ListRuns, MemberRole, Run, RunPhase, RunState, Worker, WorkerStatus};
 
 const LISTED: &str = "the list of problems says what is wrong";
 

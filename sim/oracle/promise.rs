@@ -6,14 +6,14 @@
 
 use std::fmt;
 
+use cairn_model::ids::{Index, Term};
+use cairn_raft::journal::Journal;
+use cairn_raft::log;
+use cairn_simdisk::SimDisk;
 use raft::eraftpb::{HardState, Message, MessageType};
 
 use super::logs::Look;
 use super::{Disks, Oracle, Violations};
-use crate::ids::{Index, Term};
-use crate::raft::journal::Journal;
-use crate::raft::log;
-use crate::sim::host::disk::SimDisk;
 
 /// Compares what messages promise with the disks of their senders.
 #[derive(Default)]

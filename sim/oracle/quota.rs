@@ -2,9 +2,9 @@
 //! (etcd's documentation, "Space quota").
 
 use super::{Evidence, Oracle, Violations};
-use crate::sim::load::compaction::Compaction;
-use crate::sim::plan::ACTOR_KEY_BYTES;
-use crate::sim::record::history::{Interval, Op, Record, Seen};
+use crate::load::compaction::Compaction;
+use crate::plan::ACTOR_KEY_BYTES;
+use crate::record::history::{Interval, Op, Record, Seen};
 
 const ORACLE: &str = "keys take what they may";
 /// The maximum size of a client's row, in bytes. Each write in flight may exceed the quota by this much, as may any
@@ -56,8 +56,9 @@ pub fn most(evidence: &Evidence<'_>) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Duration;
+
+    use super::*;
 
     /// While an alarm is raised from 10 s to 20 s, and a disk is full from 30 s to 40 s.
     fn holds(records: &[Record], quota: Option<u64>) -> bool {

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use crate::io::RngStream;
-use crate::sim::plan::fault::Place;
+use cairn_model::io::RngStream;
+
+use crate::plan::fault::Place;
 
 /// How long a healed cluster, or a new one, may take for anything it must do.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::auto_compaction::AutoCompaction;
 use super::{Evidence, Oracle, Violations};
-use crate::sim::record::history::{Op, Record, Seen};
+use crate::record::history::{Op, Record, Seen};
 
 const ORACLE: &str = "revisions tell one story";
 

@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
+use cairn_model::headers::TOKEN_VARIABLE;
+use cairn_model::ids::{TaskId, Token};
+use cairn_model::io::Launch;
+
 use super::Violations;
-use crate::ids::{TaskId, Token};
-use crate::io::Launch;
-use crate::sim::host::network::HostId;
-use crate::worker::TOKEN_VARIABLE;
+use crate::host::network::HostId;
 
 /// The variable whose value a program answers with.
 pub(crate) const LABEL: &str = "LABEL";

@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_model::limits::OUTAGE_MIN;
+use cairn_model::proto::mvccpb::KeyValue;
+use cairn_sdk::client::{Client, ClientError};
 use madsim::time::TimeHandle;
 
 use super::Violations;
 use super::attempts::Ledger;
 use super::served::Answer;
-use crate::client::{Client, ClientError};
-use crate::limits::OUTAGE_MIN;
-use crate::proto::mvccpb::KeyValue;
-use crate::sim::host::network::HostId;
+use crate::host::network::HostId;
 
 const STALE: &str = "no published address is stale for long";
 

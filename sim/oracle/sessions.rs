@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::entry::Body;
+use cairn_model::ids::Index;
+use cairn_model::limits::SESSION_TTL;
+use cairn_model::proto::v1::{self, command, rejection, reply};
+use cairn_model::time::ClusterTime;
+use cairn_state::command::{is_put_off, refused};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Applied, Disks, Oracle, Violations};
-use crate::entry::Body;
-use crate::ids::Index;
-use crate::limits::SESSION_TTL;
-use crate::proto::v1::{self, command, rejection, reply};
-use crate::state::command::{is_put_off, refused};
-use crate::time::ClusterTime;
 
 /// Replies of up to this many bytes must be cached.
 const SHORT: usize = 1024 * 1024;
@@ -140,14 +140,15 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
-    use super::super::HeldBy;
+    use cairn_model::entry::{Entry, Outcome};
+    use cairn_model::error::Reject;
+    use cairn_model::ids::{NodeId, Term};
+    use cairn_model::proto::etcdserverpb::{PutRequest, PutResponse};
+    use cairn_model::proto::mvccpb::KeyValue;
+    use cairn_state::command::refusal;
+
     use super::*;
-    use crate::entry::{Entry, Outcome};
-    use crate::error::Reject;
-    use crate::ids::{NodeId, Term};
-    use crate::proto::etcdserverpb::{PutRequest, PutResponse};
-    use crate::proto::mvccpb::KeyValue;
-    use crate::state::command::refusal;
+    use crate::oracle::HeldBy;
 
     /// Whether the oracle accepts the reply `first` to a command, and `again` to its retry.
     fn holds(first: &v1::Reply, again: &v1::Reply) -> bool {

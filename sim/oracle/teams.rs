@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use cairn_model::error::Reject;
+use cairn_model::ids::{NodeId, TaskId, Token};
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{AuditRecord, ListAudit};
+use cairn_model::rules::task::{current, is_ended};
+use cairn_sdk::client::{Client, ClientError};
+
 use super::{Violations, outcomes};
-use crate::client::{Client, ClientError};
-use crate::error::Reject;
-use crate::ids::{NodeId, TaskId, Token};
-use crate::proto::v1::get_task::By;
-use crate::proto::v1::{AuditRecord, ListAudit};
-use crate::state::task::{current, is_ended};
 
 /// The namespace, and the role that deploys there.
 pub(crate) const TEAM: &str = "team";

@@ -9,8 +9,8 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::{Evidence, Oracle, Violations};
-use crate::sim::load::tuples::Tuples;
-use crate::sim::record::history::Interval;
+use crate::load::tuples::Tuples;
+use crate::record::history::Interval;
 
 const LINEARIZABLE: &str = "the tuple space is linearizable";
 const HOLDER: &str = "a tuple has one holder at a time";

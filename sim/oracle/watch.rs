@@ -3,6 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use cairn_model::consensus::{Role, Status};
+use cairn_model::entry::{Entry, Outcome};
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
+use cairn_model::proto::v1;
+use cairn_raft::codec;
+use cairn_raft::manager::Observer;
 use madsim::time::TimeHandle;
 use prost::Message;
 
@@ -11,15 +17,9 @@ use super::logs::{Logs, LogsOfMembers};
 use super::membership::Membership;
 use super::promise::Promised;
 use super::{Applied, Oracles, Violations, disks};
-use crate::entry::{Entry, Outcome};
-use crate::ids::{Incarnation, Index, NodeId, Term};
-use crate::proto::v1;
-use crate::raft::codec;
-use crate::raft::core::{Role, Status};
-use crate::raft::manager::Observer;
-use crate::sim::host::world::Host;
-use crate::sim::record::cost;
-use crate::sim::record::trace::{Note, Trace};
+use crate::host::world::Host;
+use crate::record::cost;
+use crate::record::trace::{Note, Trace};
 
 /// Observes the members of a run.
 pub struct Watch {

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Evidence, Oracle, Violations};
-use crate::sim::load::watchers::{Log, Told, Watchers};
-use crate::sim::record::history::Record;
+use crate::load::watchers::{Log, Told, Watchers};
+use crate::record::history::Record;
 
 const ORACLE: &str = "watches tell everything once";
 

@@ -5,17 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_model::entry::Body;
+use cairn_model::ids::{Index, NodeId};
+use cairn_model::limits::{WORKER_LEASE, WORKER_LEASE_MARGIN};
+use cairn_model::proto::v1::assign_tasks::Assignment;
+use cairn_model::proto::v1::{self, WorkerStatus, command, rejection, reply};
+use cairn_model::rules::format::BOUNDED;
+use cairn_model::time::ClusterTime;
+use cairn_state::command::refused;
 use prost::Message;
 
 use super::{Applied, Disks, Oracle, Violations};
-use crate::entry::Body;
-use crate::ids::{Index, NodeId};
-use crate::limits::{WORKER_LEASE, WORKER_LEASE_MARGIN};
-use crate::proto::v1::assign_tasks::Assignment;
-use crate::proto::v1::{self, WorkerStatus, command, rejection, reply};
-use crate::state::command::refused;
-use crate::state::format::BOUNDED;
-use crate::time::ClusterTime;
 
 /// The cluster time after a renewal at which the cluster considers the lease expired.
 pub const LEASE_OVER: Duration = WORKER_LEASE.saturating_add(WORKER_LEASE_MARGIN);

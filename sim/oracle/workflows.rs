@@ -10,18 +10,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::run_entry::Kind;
+use cairn_model::proto::v1::{CancelRun, DeleteRun, ListRuns, RetryRun, Run, RunState};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_sdk::workflow::Step;
 use tokio::sync::Notify;
 
 use super::chores::CHORE;
 use super::jobs::Patience;
 use super::{Violations, outcomes};
-use crate::client::{Client, ClientError};
-use crate::proto::v1::change_run::Change;
-use crate::proto::v1::run_entry::Kind;
-use crate::proto::v1::{CancelRun, DeleteRun, ListRuns, RetryRun, Run, RunState};
-use crate::sim::load::workflows::program::{Came, Features, Op, may_come};
-use crate::sim::load::workflows::{INTRUDER, NAME, VAULT, start};
-use crate::workflow::Step;
+use crate::load::workflows::program::{Came, Features, Op, may_come};
+use crate::load::workflows::{INTRUDER, NAME, VAULT, start};
 
 /// Once all is healed, all runs end within this.
 pub(super) const RUNS_MAX: Duration = Duration::from_secs(120);

@@ -1,19 +1,20 @@
 //! Aims: rare situations that a seed tries to bring about. Most seeds get one or two faults from
-//! [`stage`](crate::sim::cluster::stage) and a load that would expose the resulting bug, often with no other faults.
+//! [`stage`](crate::cluster::stage) and a load that would expose the resulting bug, often with no other faults.
 
 use std::time::Duration;
 
-use crate::io::{Rng, RngStream};
-use crate::limits::{CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT_MIN};
-use crate::raft::tail::Retention;
-use crate::sim::host::disk::{Damage, DiskOp, Files, PowerCut};
-use crate::sim::host::network::Weather;
-use crate::sim::load::keys::LOUD_READS;
-use crate::sim::load::users::FIRST_USER;
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::{Fault, Links, Place};
-use crate::sim::record::mark::Marks;
-use crate::state::format;
+use cairn_model::io::{Rng, RngStream};
+use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT_MIN};
+use cairn_raft::tail::Retention;
+use cairn_simdisk::{Damage, DiskOp, Files, PowerCut};
+use cairn_state::format;
+
+use crate::host::network::Weather;
+use crate::load::keys::LOUD_READS;
+use crate::load::users::FIRST_USER;
+use crate::plan::Plan;
+use crate::plan::fault::{Fault, Links, Place};
+use crate::record::mark::Marks;
 
 /// Modifies a plan to bring about one situation.
 type Aim = fn(&mut RngStream, &mut Plan);

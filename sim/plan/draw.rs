@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use crate::controller::History;
-use crate::io::RngStream;
-use crate::limits::{CLOCK_DRIFT_PPM_MAX, FREE_SPACE_FLOOR};
-use crate::sim::host::clock::FROZEN_PPM;
-use crate::sim::host::disk::{Damage, DiskOp, Files, PowerCut};
-use crate::sim::host::network::Weather;
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::{Fault, Links, Place, Places};
-use crate::sim::record::mark::Marks;
-use crate::state::format;
+use cairn_model::history::History;
+use cairn_model::io::RngStream;
+use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, FREE_SPACE_FLOOR};
+use cairn_simdisk::{Damage, DiskOp, Files, PowerCut};
+use cairn_state::format;
+
+use crate::host::clock::FROZEN_PPM;
+use crate::host::network::Weather;
+use crate::plan::Plan;
+use crate::plan::fault::{Fault, Links, Place, Places};
+use crate::record::mark::Marks;
 
 /// The maximum number of address changes per member.
 pub const MOVES_MAX: u16 = 3;

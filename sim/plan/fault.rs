@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use cairn_simdisk::{Damage, DiskOp, Files, PowerCut};
 use serde::{Deserialize, Serialize};
 
-use crate::sim::host::disk::{Damage, DiskOp, Files, PowerCut};
-use crate::sim::host::network::Weather;
+use crate::host::network::Weather;
 #[cfg(doc)]
-use crate::sim::plan::draw::CRASH_PATIENCE;
-use crate::sim::record::mark::Marks;
+use crate::plan::draw::CRASH_PATIENCE;
+use crate::record::mark::Marks;
 
 /// The index of a host in the cluster. The founder is 0, the other members follow, and worker-only nodes come last.
 pub type Place = usize;

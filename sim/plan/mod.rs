@@ -8,21 +8,21 @@ pub mod fault;
 use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use crate::controller::History;
-use crate::io::{Io, Rng, RngStream, Tokens};
-use crate::limits::{
+use cairn_model::history::History;
+use cairn_model::io::{Io, Rng, RngStream, Tokens};
+use cairn_model::limits::{
     CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT, ELECTION_TIMEOUT_MIN, EVENTS_MAX, LOG_BYTES_KEPT, LOG_ENTRIES_KEPT,
     READ_BYTES_MAX, SNAPSHOT_CHUNK_BYTES, TAIL_BYTES_MAX, VOTERS_TARGET_MAX,
 };
-use crate::node::Role;
-use crate::raft::core::Flow;
-use crate::raft::tail::Retention;
-use crate::sim::host::network::Weather;
-use crate::sim::load::keys::KeyLoad;
-use crate::sim::plan::fault::{Class, Fault, Place, Places};
-use crate::state::format;
+use cairn_node::Role;
+use cairn_raft::core::Flow;
+use cairn_raft::tail::Retention;
+use cairn_state::format;
+use serde::{Deserialize, Serialize};
+
+use crate::host::network::Weather;
+use crate::load::keys::KeyLoad;
+use crate::plan::fault::{Class, Fault, Place, Places};
 
 /// The election timeout of `patient` members, and the longest that is drawn outside aims.
 const PATIENCE: Duration = Duration::from_secs(3);

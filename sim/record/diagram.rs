@@ -1,14 +1,14 @@
 //! Renders a run as a sequence diagram in one self-contained HTML file: a lane for each host, time downwards, messages
 //! between the lanes, and faults and clients beside them.
 
+use cairn_model::proto::v1;
+use cairn_raft::codec;
 use prost::Message;
 use raft::eraftpb::MessageType;
 use serde_json::{Value, json};
 
-use crate::proto::v1;
-use crate::raft::codec;
-use crate::sim::record::trace::Note;
-use crate::sim::run::{Recording, Report};
+use crate::record::trace::Note;
+use crate::run::{Recording, Report};
 
 /// The page of a run; the run must have been recorded.
 pub fn page(report: &Report, recording: &Recording) -> String {

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use crate::sim::record::history::{Op, Record, Seen};
+use crate::record::history::{Op, Record, Seen};
 
 /// Formats a history as JSON lines.
 pub fn json_lines(records: &[Record]) -> String {

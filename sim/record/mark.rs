@@ -3,8 +3,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use cairn_model::mark;
+use cairn_model::mark::Hooks;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::bugs::mutant;
 
 /// The names of all marks. A test compares this list with the sources.
 pub const MARKS: &[&str] = &[
@@ -244,6 +248,11 @@ thread_local! {
     static TRAPS: RefCell<Vec<Trap>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Connects the product's marks and planted bugs to this crate.
+pub(crate) fn observe() {
+    mark::observe(Hooks { hit: note, is_bug_on: mutant::is_on });
+}
+
 /// Notes a mark, in the run on this thread.
 pub fn note(name: &'static str) {
     HITS.with_borrow_mut(|hits| *hits.entry(name).or_default() += 1);
@@ -310,6 +319,7 @@ pub(crate) fn count(name: &str) -> u64 {
 
 /// Takes the hits since the last call.
 pub fn take() -> Hits {
+    observe();
     HITS.take()
 }
 

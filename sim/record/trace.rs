@@ -7,12 +7,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::consensus::Status;
+use cairn_model::ids::NodeId;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::ids::NodeId;
-use crate::raft::core::Status;
-use crate::sim::host::network::HostId;
+use crate::host::network::HostId;
 
 /// A breakpoint: where to stop a run for inspection.
 #[derive(Clone, Copy, Debug, PartialEq)]

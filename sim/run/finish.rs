@@ -4,25 +4,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::consensus::Status;
+use cairn_model::history::History;
+use cairn_model::ids::NodeId;
+use cairn_state::format;
+
 use super::{Run, Verdict};
-use crate::controller;
-use crate::ids::NodeId;
-use crate::raft::core::Status;
-use crate::sim::cluster::{Condemned, Member};
-use crate::sim::host::network::Weather;
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::Down;
-use crate::sim::load::keys::{Ask, Notes};
-use crate::sim::load::protocol::Protocol;
-use crate::sim::oracle::auto_compaction::AutoCompaction;
-use crate::sim::oracle::canonical::Canonical;
-use crate::sim::oracle::formats::Formats;
-use crate::sim::oracle::membership;
-use crate::sim::oracle::recovery::{self, RECOVERY_MAX};
-use crate::sim::plan::fault::Place;
-use crate::sim::record::cost;
-use crate::sim::record::history::{Op, Record, Seen};
-use crate::state::format;
+use crate::cluster::{Condemned, Member};
+use crate::host::network::Weather;
+use crate::host::timer::sleep;
+use crate::host::world::Down;
+use crate::load::keys::{Ask, Notes};
+use crate::load::protocol::Protocol;
+use crate::oracle::auto_compaction::AutoCompaction;
+use crate::oracle::canonical::Canonical;
+use crate::oracle::formats::Formats;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::{membership, recovery};
+use crate::plan::fault::Place;
+use crate::record::cost;
+use crate::record::history::{Op, Record, Seen};
 
 impl Run {
     /// Heals a quorum of the voters, drawn by the plan, and checks that it serves while the other members stay broken.
@@ -227,10 +228,10 @@ impl Run {
     async fn finish_history(&self) -> Result<(), Verdict> {
         let history = self.cluster.plan.history;
         let oldest = self.cluster.watch.state().oracles.get::<AutoCompaction>().oldest();
-        if history == controller::History::All || oldest < 2 {
+        if history == History::All || oldest < 2 {
             return Ok(());
         }
-        let age = if let controller::History::Age(age) = history { age } else { Duration::ZERO };
+        let age = if let History::Age(age) = history { age } else { Duration::ZERO };
         let compacted = || {
             let watched = self.cluster.watch.state();
             let last = watched.oracles.get::<AutoCompaction>().compactions().last();

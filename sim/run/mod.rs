@@ -10,41 +10,42 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_model::consensus::Status;
+use cairn_model::ids::Address;
+use cairn_model::io::{Io, RngStream};
+use cairn_sdk::client::Client;
 use futures_util::future::{Either, join_all, select};
 use madsim::runtime::NodeHandle;
 use madsim::task::JoinHandle;
 use madsim::time::{Instant, TimeHandle};
 
 pub use self::report::{Recording, Report, Verdict};
-use crate::client::Client;
-use crate::ids::Address;
-use crate::io::{Io, RngStream};
-use crate::raft::core::Status;
-use crate::sim::bugs::mutant;
-use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
-use crate::sim::host::timer::{sleep, sleep_until, timeout};
-use crate::sim::host::world::{self, Seed, World};
-use crate::sim::load::Loads;
-use crate::sim::load::keys::Notes;
-use crate::sim::model;
-use crate::sim::oracle::auto_compaction::AutoCompaction;
-use crate::sim::oracle::digest::Digests;
-use crate::sim::oracle::election::Elections;
-use crate::sim::oracle::promise::Promises;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::watch::Watch;
-use crate::sim::oracle::{Evidence, Violation, Violations, actors, attempts, key_leases};
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::Class;
-use crate::sim::record::cost::{self, Costs};
-use crate::sim::record::history::{History, Record, Seen};
-use crate::sim::record::mark::{self, Hits};
-use crate::sim::record::trace::{Stop, Trace};
+use crate::bugs::mutant;
+use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::host::timer::{sleep, sleep_until, timeout};
+use crate::host::world::{self, Seed, World};
+use crate::load::Loads;
+use crate::load::keys::Notes;
+use crate::model;
+use crate::oracle::auto_compaction::AutoCompaction;
+use crate::oracle::digest::Digests;
+use crate::oracle::election::Elections;
+use crate::oracle::promise::Promises;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::watch::Watch;
+use crate::oracle::{Evidence, Violation, Violations, actors, attempts, key_leases};
+use crate::plan::Plan;
+use crate::plan::fault::Class;
+use crate::record::cost::Costs;
+use crate::record::history::{History, Record, Seen};
+use crate::record::mark::Hits;
+use crate::record::trace::{Stop, Trace};
+use crate::record::{cost, mark};
 
 /// The minimum time for which clients may start new operations.
-pub(super) const LOAD_MIN: Duration = Duration::from_secs(30);
+pub(crate) const LOAD_MIN: Duration = Duration::from_secs(30);
 /// How long clients may start new operations after the last fault has ended.
-pub(super) const LOAD_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const LOAD_AFTER: Duration = Duration::from_secs(10);
 /// How long after the last repair all clients must have ended. One that waits for a lock has no timeout of its own.
 const LOAD_END_MAX: Duration = Duration::from_secs(3600);
 
@@ -63,9 +64,9 @@ pub struct Mode {
     pub measure: bool,
     /// A class of faults to omit from the seed's plan.
     pub without: Option<Class>,
-    /// The [rare situation](crate::sim::plan::aim) that all seeds aim at.
+    /// The [rare situation](crate::plan::aim) that all seeds aim at.
     pub aim: Option<&'static str>,
-    /// The consensus core [alone](crate::sim::model).
+    /// The consensus core [alone](crate::model).
     pub model: bool,
 }
 

@@ -3,15 +3,16 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::ids::NodeId;
-use crate::sim::host::network::HostId;
-use crate::sim::host::world::Seed;
-use crate::sim::oracle::Violation;
-use crate::sim::plan::Plan;
-use crate::sim::record::cost::Costs;
-use crate::sim::record::history::Record;
-use crate::sim::record::mark::Hits;
-use crate::sim::record::trace::Note;
+use cairn_model::ids::NodeId;
+
+use crate::host::network::HostId;
+use crate::host::world::Seed;
+use crate::oracle::Violation;
+use crate::plan::Plan;
+use crate::record::cost::Costs;
+use crate::record::history::Record;
+use crate::record::mark::Hits;
+use crate::record::trace::Note;
 
 /// How a seed ended.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,15 +6,15 @@
 
 use std::time::Duration;
 
+use cairn_raft::core::Flow;
+use cairn_raft::tail::Retention;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::core::Flow;
-use crate::raft::tail::Retention;
-use crate::sim::host::network::Weather;
-use crate::sim::host::world::Seed;
-use crate::sim::plan::Plan;
-use crate::sim::plan::fault::Fault;
-use crate::sim::run::{Mode, Report, Verdict, run_plan};
+use crate::host::network::Weather;
+use crate::host::world::Seed;
+use crate::plan::Plan;
+use crate::plan::fault::Fault;
+use crate::run::{Mode, Report, Verdict, run_plan};
 
 /// A plan and a seed, which together determine a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -185,10 +185,10 @@ impl Shrinker<'_> {
             |plan| plan.weather.corrupt_per_100k = 0,
             |plan| plan.weather.reset_per_100k = 0,
             |plan| plan.weather.bytes_per_ms = 0,
-            |plan| plan.election_timeout = crate::limits::ELECTION_TIMEOUT,
+            |plan| plan.election_timeout = cairn_model::limits::ELECTION_TIMEOUT,
             |plan| plan.patient = 0,
             |plan| plan.old = 0,
-            |plan| plan.voters_max = crate::limits::VOTERS_TARGET_MAX,
+            |plan| plan.voters_max = cairn_model::limits::VOTERS_TARGET_MAX,
             |plan| plan.token = false,
             |plan| plan.idle = 0,
             |plan| plan.one_session = false,
@@ -196,15 +196,15 @@ impl Shrinker<'_> {
             |plan| plan.keeps_tasks = false,
             |plan| plan.idle_permille = 0,
             |plan| plan.loud_permille = 0,
-            |plan| plan.entry_reads = crate::limits::READ_BYTES_MAX,
+            |plan| plan.entry_reads = cairn_model::limits::READ_BYTES_MAX,
             |plan| plan.foreign = 0,
             |plan| plan.watchers = 0,
             |plan| plan.lease_holders = 0,
             |plan| plan.readers = 0,
             |plan| plan.retention = Retention::default(),
             |plan| plan.flow = Flow::default(),
-            |plan| plan.chunk_bytes = crate::limits::SNAPSHOT_CHUNK_BYTES,
-            |plan| plan.events_max = crate::limits::EVENTS_MAX,
+            |plan| plan.chunk_bytes = cairn_model::limits::SNAPSHOT_CHUNK_BYTES,
+            |plan| plan.events_max = cairn_model::limits::EVENTS_MAX,
             |plan| plan.early = false,
             |plan| plan.stock = 0,
             |plan| plan.users = 0,

@@ -12,17 +12,18 @@
 //!
 //! `docs/applications.md` lists the keys. `CAIRN_RELEASE_NODE__NAME` overrides `node.name`, and so on.
 
-mod connect;
 mod file;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use self::connect::invalid;
+use cairn_model::error::Fault;
+use cairn_model::ids::Address;
+use cairn_node::{Node, NodeBuilder, Origin};
+use cairn_sdk::actor::{Application, Error, System, SystemBuilder};
+use cairn_sdk::connection::{self, Overrides};
+
 use self::file::{Embedded, Environment, File};
-use crate::actor::{Application, Error, System, SystemBuilder};
-use crate::ids::Address;
-use crate::node::{Node, NodeBuilder, Origin};
 use crate::os;
 
 /// A running release.
@@ -44,7 +45,7 @@ pub async fn start(
     applications: impl IntoIterator<Item = Application>,
 ) -> Result<Release, Error> {
     let (path, mut applications) = (path.as_ref(), applications.into_iter().collect::<Vec<_>>());
-    let text = os::read_text(path).map_err(|error| Error::invalid(format!("{}: {error}", path.display())))?;
+    let text = cairn_sys::read_text(path).map_err(|error| Error::invalid(format!("{}: {error}", path.display())))?;
     let environment: Environment = std::env::vars_os()
         .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
         .collect();
@@ -60,12 +61,13 @@ pub async fn start(
         }
         (cluster, None) => {
             let file::Cluster { endpoints, token_file, tls_ca } = cluster.unwrap_or_default();
-            let options = [
-                endpoints.map(|endpoints| format!("--endpoints={}", endpoints.join(","))),
-                token_file.map(|file| format!("--token-file={}", beside.join(file).display())),
-                tls_ca.map(|file| format!("--tls-ca={}", beside.join(file).display())),
-            ];
-            Release { system: settings.connect_with(options.into_iter().flatten().collect()).await?, node: None }
+            let endpoints = endpoints.map(|endpoints| connection::endpoints(&endpoints.join(","))).transpose();
+            let overrides = Overrides {
+                endpoints: endpoints.map_err(|why| in_file(format!("cluster.endpoints: {why}")))?,
+                token_file: token_file.map(|file| beside.join(file)),
+                tls_ca: tls_ca.map(|file| beside.join(file)),
+            };
+            Release { system: settings.connect_with(overrides).await?, node: None }
         }
     };
     let mut started = applications.into_iter().try_for_each(|application| release.system.add_application(application));
@@ -160,4 +162,8 @@ async fn embed(embedded: &Embedded, beside: &Path) -> Result<Node, Error> {
         Some(join.map_err(Error::invalid)?).filter(|join| !join.is_empty()).map_or(Origin::Bootstrap, Origin::Join);
     let io = os::io(&beside.join(&embedded.data_dir), None).map_err(invalid)?;
     NodeBuilder::new(io, listen).origin(origin).start().await.map_err(invalid)
+}
+
+fn invalid(fault: Fault) -> Error {
+    Error::invalid(fault.to_string())
 }

@@ -8,15 +8,18 @@ mod network;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::network::MemoryNetwork;
-use crate::client::Client;
-use crate::error::Fault;
-use crate::ids::Address;
-use crate::io::{Io, MemoryDisk};
-use crate::limits::{MEMBERS_MAX, TICK};
-use crate::node::{Node, NodeBuilder, Origin};
+use cairn_model::error::Fault;
+use cairn_model::ids::Address;
+use cairn_model::io::{Io, MemoryDisk};
+use cairn_model::limits::{MEMBERS_MAX, TICK};
+use cairn_node::{Node, NodeBuilder, Origin};
+use cairn_sdk::client::Client;
 #[cfg(feature = "sim")]
-pub use crate::sim::kit::{Simulation, simulate_with};
+pub use cairn_sim::kit::Simulation;
+#[cfg(feature = "sim")]
+pub use cairn_sim::kit::simulate_with;
+
+pub use self::network::MemoryNetwork;
 
 /// The timeout of calls, and of the wait for a new cluster's voters.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,7 +51,7 @@ impl MemoryCluster {
         if !(1..=MEMBERS_MAX).contains(&count) {
             return Err(Fault::new(format!("number of members {count}: must be from 1 to {MEMBERS_MAX}")));
         }
-        let io = Io { network: Arc::new(MemoryNetwork::default()), ..crate::os::client_io(None)? };
+        let io = Io { network: Arc::new(MemoryNetwork::default()), ..cairn_sys::client_io(None)? };
         let mut cluster = Self { io, members: Vec::new() };
         for member in 0..count {
             cluster.start_node(member, &configure).await?;
@@ -102,7 +105,7 @@ impl MemoryCluster {
         }
         let disk = Arc::new(self.members[member].disk.copy());
         self.members[member].disk = disk.clone();
-        let io = Io { disk, network: self.io.network.clone(), ..crate::os::client_io(None)? };
+        let io = Io { disk, network: self.io.network.clone(), ..cairn_sys::client_io(None)? };
         let origin = if member == 0 { Origin::Bootstrap } else { Origin::Join(self.addresses()) };
         self.members[member].node =
             Some(configure(NodeBuilder::new(io, address(member)).origin(origin)).start().await?);

@@ -5,6 +5,8 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use async_trait::async_trait;
+use cairn_model::ids::Address;
+use cairn_model::io::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt as _, StreamExt as _};
 use http_body_util::{BodyStream, StreamBody};
@@ -12,9 +14,6 @@ use tokio::sync::oneshot;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::service_fn;
-
-use crate::ids::Address;
-use crate::io::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of};
 
 /// The first port that a listener gets for port 0.
 const FIRST_DYNAMIC_PORT: u16 = 49_152;

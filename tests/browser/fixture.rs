@@ -1,6 +1,7 @@
 //! A program with a workflow, a durable object and an application, each of which the browser tests can make fail.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use cairn::actor::{Actor, ActorError, Application, Child, Context, Setup, Strategy, Supervisor, System};

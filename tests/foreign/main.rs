@@ -3,13 +3,12 @@
 //! protobuf-compiler and libprotobuf-dev.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
-#![cfg(not(feature = "sim"))]
 
 mod edges;
 mod json;
 mod moving;
 mod peer;
-#[path = "../kv/requests.rs"]
+#[path = "../../crates/state/tests/kv/requests.rs"]
 mod requests;
 #[path = "../process/running.rs"]
 #[allow(dead_code)] // shared with the other tests of processes

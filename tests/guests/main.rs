@@ -2,7 +2,6 @@
 //! The tests of private networks also need root, iproute2 and nftables.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
-#![cfg(not(feature = "sim"))]
 
 mod networks;
 #[path = "../process/running.rs"]

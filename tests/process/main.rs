@@ -1,7 +1,6 @@
 //! The production binary as users run it: real processes, sockets, files and signals.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
-#![cfg(not(feature = "sim"))]
 
 mod actors;
 mod artifacts;
@@ -46,7 +45,8 @@ use std::process::{Child, Command, Output, Stdio};
 use running::{Running, node, run, text, three, until, voters};
 use serde_json::Value;
 use tokio_rustls::rustls;
-use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
 /// The program of one of the package's examples.
 fn example(name: &str) -> Command {

@@ -88,7 +88,7 @@ fn routes() -> BTreeSet<(String, String)> {
         let read = |path: &Path| if path.is_dir() { sources(path) } else { fs::read_to_string(path).unwrap() };
         fs::read_dir(dir).unwrap().map(|entry| read(&entry.unwrap().path())).collect()
     }
-    let all = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let all = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("crates"));
     let literal = |text: &str| text.split('"').nth(1).unwrap().replace("{{", "{").replace("}}", "}");
     let constant = |name: &str| Some(literal(&all[all.find(&format!(r#"const {name}: &str = "/"#))?..]));
     let mut routes = BTreeSet::new();

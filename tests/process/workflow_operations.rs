@@ -1,6 +1,7 @@
 //! Operating workflows by commands and by HTTP, against a workflow host that runs in the test's process.
 
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 use std::time::Duration;
 

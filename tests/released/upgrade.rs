@@ -2,7 +2,6 @@
 //! `.ci/long` builds them.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
-#![cfg(not(feature = "sim"))]
 
 #[path = "../process/running.rs"]
 #[allow(dead_code)] // shared with the other tests of processes

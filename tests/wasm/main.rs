@@ -1,7 +1,6 @@
 //! WebAssembly programs on real nodes. `run` builds them and the runner.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
-#![cfg(not(feature = "sim"))]
 
 #[allow(dead_code)]
 #[path = "../process/running.rs"]

@@ -1,4 +1,4 @@
-//! What a worker passes to the runner. `src/os/driver/wasm` is the other side.
+//! What a worker passes to the runner. `crates/drivers/src/driver/wasm.rs` is the other side.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -15,6 +15,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::ids::Address;
+use cairn_model::io;
+use cairn_model::io::{Network, Rng, RngStream};
 use futures_util::future::{Either, select};
 use madsim::runtime::NodeHandle;
 use madsim::time::{Instant, TimeHandle};
@@ -23,11 +26,9 @@ use tokio::sync::Notify;
 use tonic::service::Routes;
 
 use self::port::Port;
-use crate::ids::Address;
-use crate::io::{Network, Rng, RngStream};
-use crate::sim::host::spawn::drop_quietly;
-use crate::sim::host::timer;
-use crate::sim::record::trace::Trace;
+use crate::host::spawn::drop_quietly;
+use crate::host::timer;
+use crate::record::trace::Trace;
 
 /// A host's number.
 pub type HostId = u64;
@@ -406,7 +407,7 @@ impl SimNetwork {
         let mut state = self.state.lock().unwrap();
         let stream = state.draws.entry((from, to));
         let bits = stream.or_insert_with(|| self.rng.stream(&format!("network {from} {to}"))).bits();
-        crate::io::scale(bits, bound)
+        io::scale(bits, bound)
     }
 
     fn delay(&self, from: HostId, to: HostId) -> Duration {

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use cairn_model::io::TaskHandle;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use madsim::time::{Instant, TimeHandle};
@@ -15,8 +16,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::{HostId, QUEUED_MAX, RAFT_STREAM, REMEMBERED_MAX, REPLAY_MAX, SimNetwork};
-use crate::sim::host::timer::{sleep, wake_at};
-use crate::sim::record::trace::Note;
+use crate::host::timer::{sleep, wake_at};
+use crate::record::trace::Note;
 
 /// The maximum number of frames in flight in one direction of a call. Beyond it, the sender waits.
 const PIPE_FRAMES_MAX: usize = 256;
@@ -95,7 +96,7 @@ pub(super) struct Pipe {
     time: TimeHandle,
     ended: bool,
     /// Stops the pump of the other direction when the caller drops the call.
-    pub(super) keep: Option<crate::io::TaskHandle>,
+    pub(super) keep: Option<TaskHandle>,
 }
 
 pub(super) fn pipe(network: &Arc<SimNetwork>, from: HostId, to: HostId) -> (Sender, Pipe) {

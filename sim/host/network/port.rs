@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::ids::Address;
+use cairn_model::io::TaskHandle;
+use cairn_model::io::{BoxError, Channel, ChannelError, Listener, Network};
 use futures_util::future::{BoxFuture, Either, select};
 use madsim::runtime::NodeHandle;
 use tokio::sync::oneshot;
@@ -11,12 +14,10 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::{Service, service_fn};
 
-use super::pipe::{self, Carriage, pipe, pump};
-use super::{CONNECT_TIMEOUT, Endpoint, HostId, MOVE, SILENCE_MAX, SimNetwork, State, Words};
-use crate::ids::Address;
-use crate::io::{BoxError, Channel, ChannelError, Listener, Network};
-use crate::sim::host::spawn::Guarded;
-use crate::sim::host::timer;
+use super::pipe::{Carriage, pipe, pump};
+use super::{CONNECT_TIMEOUT, Endpoint, HostId, MOVE, SILENCE_MAX, SimNetwork, State, Words, pipe};
+use crate::host::spawn::Guarded;
+use crate::host::timer;
 
 /// A host on the network.
 pub(super) struct Port {
@@ -108,7 +109,7 @@ async fn call(
     let carriage = Carriage::of(&path);
     let (sender, pipe) = pipe(&network, from, to);
     let pump = source.spawn(Guarded::new(pump(sender, body, carriage))).abort_handle();
-    let stop_pump = crate::io::TaskHandle::new(move || pump.abort());
+    let stop_pump = TaskHandle::new(move || pump.abort());
 
     let (mut answer, mut answered) = oneshot::channel();
     let server_network = network.clone();

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::{ActorMessage, ApplicationRequest};
+use cairn_sdk::actor::{ActorRef, Error, Facet, Group, Options, Restart, System, Tracing};
 use madsim::time::TimeHandle;
 
 use super::program::{APPLICATION, Act, GUARDED, Letter, Probe, Role};
 use super::watcher::{Tie, Watcher};
 use super::{GROUP, LEADER, NODES};
-use crate::actor::{ActorRef, Error, Facet, Group, Options, Restart, System, Tracing};
-use crate::io::RngStream;
-use crate::proto::v1::{ActorMessage, ApplicationRequest};
-use crate::sim::oracle::actors::{Ledger, LetterId};
-use crate::sim::oracle::tuples::at_least;
+use crate::oracle::actors::{Ledger, LetterId};
+use crate::oracle::tuples::at_least;
 
 /// The virtual actors that are activated by their first message.
 pub const ACCOUNTS: [&str; 2] = ["account/a", "account/b"];

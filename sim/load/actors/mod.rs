@@ -9,6 +9,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::io::RngStream;
+use cairn_model::proto::authpb::permission::Type;
+use cairn_sdk::actor::System;
+use cairn_sdk::client::Client;
 use futures_util::future::try_join_all;
 use madsim::runtime::NodeHandle;
 
@@ -17,18 +21,14 @@ use self::program::{APPLICATION, Act, CRITICAL, Probe};
 use self::watcher::{Step, Tie};
 use super::Load;
 use super::users::{Users, add_limited};
-use crate::actor::System;
-use crate::client::Client;
-use crate::io::RngStream;
-use crate::proto::authpb::permission::Type;
-use crate::sim::cluster::{CLIENT_TIMEOUT, Cluster};
-use crate::sim::host::network::Weather;
-use crate::sim::host::timer::{sleep, timeout};
-use crate::sim::host::world::{Down, Host};
-use crate::sim::oracle::actors::Ledger;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::run::{GoesOn, Run, Verdict};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::host::network::Weather;
+use crate::host::timer::{sleep, timeout};
+use crate::host::world::{Down, Host};
+use crate::oracle::actors::Ledger;
+use crate::oracle::jobs::Patience;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::{GoesOn, Run, Verdict};
 
 const NODES: [&str; 3] = ["n0", "n1", "n2"];
 const GROUP: &str = "team";
@@ -62,7 +62,7 @@ enum Fault {
 }
 
 const FAULTS: [Fault; 10] = {
-    use Fault::*;
+    use self::Fault::*;
     [CutFromNodes, CutFromMembers, CutFromAll, Resets, Resets, Kill, Shutdown, CriticalFailure, Freeze, Freeze]
 };
 

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::io::RngStream;
+use cairn_sdk::actor::{
+    Activation, Actor, ActorError, Application, Child, Context, Metrics, Options, Restart, Strategy, Supervisor, Timer,
+};
 use madsim::time::TimeHandle;
 use serde::{Deserialize, Serialize};
 
-use crate::actor::{
-    Activation, Actor, ActorError, Application, Child, Context, Metrics, Options, Restart, Strategy, Supervisor, Timer,
-};
-use crate::io::RngStream;
-use crate::sim::oracle::actors::{Ledger, LetterId, TIMERS};
-use crate::sim::oracle::tuples::at_least;
+use crate::oracle::actors::{Ledger, LetterId, TIMERS};
+use crate::oracle::tuples::at_least;
 
 /// The application of every node.
 pub const APPLICATION: &str = "probes";

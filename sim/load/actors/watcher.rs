@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_sdk::actor::{Actor, ActorError, Context, Down, Exit, Options};
+
 use super::program::{Letter, Probe, Role};
-use crate::actor::{Actor, ActorError, Context, Down, Exit, Options};
-use crate::sim::oracle::actors::{Ledger, MONITORS};
+use crate::oracle::actors::{Ledger, MONITORS};
 
 /// The failure of a watcher that has unlinked. No other actor may exit because of it.
 const UNLINKED: &str = "it had unlinked";

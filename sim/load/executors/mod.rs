@@ -7,22 +7,22 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::{AuthReject, Reject};
+use cairn_model::io::RngStream;
+use cairn_model::proto::authpb::permission::Type;
+use cairn_sdk::client::executors::ExecutorError;
+use cairn_sdk::client::{Client, ClientError};
 
 use self::program::Ending;
 pub(crate) use self::program::Journal;
 use super::Load;
 use super::users::{Users, add_limited};
-use crate::client::{Client, ClientError};
-use crate::error::{AuthReject, Reject};
-use crate::executor::ExecutorError;
-use crate::io::RngStream;
-use crate::proto::authpb::permission::Type;
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::executors::{Fate, Ledger, Reading, Versions};
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::oracle::executors::{Fate, Ledger, Reading, Versions};
+use crate::oracle::jobs::Patience;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::{Run, Verdict};
 
 const USER: &str = "auditor";
 const CLIENTS: u64 = 3;

@@ -1,10 +1,11 @@
 //! The executor of the load: a list of entries, in two versions that store different rows.
 
+use cairn_model::executor::definition::{Abort, CommandExecutor};
+use cairn_model::executor::rows::Rows;
+use cairn_model::limits::EXECUTOR_KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::executor::{Abort, CommandExecutor, Rows};
-use crate::limits::EXECUTOR_KEY_BYTES_MAX;
-use crate::sim::oracle::executors::Line;
+use crate::oracle::executors::Line;
 
 pub(crate) struct Journal<const VERSION: u32>;
 

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::ids::{Address, Token};
+use cairn_model::io::{Rng, RngStream};
+use cairn_model::proto::v1::control_job::Verb;
+use cairn_model::proto::v1::{AddDeploymentRequest, JobSpec};
+use cairn_sdk::client::{Client, ClientError};
+
 use super::ROLE;
 use super::sdk::Program;
-use crate::client::{Client, ClientError};
-use crate::ids::{Address, Token};
-use crate::io::{Rng, RngStream};
-use crate::proto::v1::control_job::Verb;
-use crate::proto::v1::{AddDeploymentRequest, JobSpec};
-use crate::sim::host::timer::sleep;
-use crate::sim::host::world::{Down, Host, World};
-use crate::sim::load::services::specs::{self, CRASHES_LATE, GOOD};
-use crate::sim::oracle::objects::Ledger;
+use crate::host::timer::sleep;
+use crate::host::world::{Down, Host, World};
+use crate::load::services::specs::{self, CRASHES_LATE, GOOD};
+use crate::oracle::objects::Ledger;
 
 pub(super) const JOB: &str = "handlers";
 

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_sdk::workflow::{Call, HandlerCall, Object, ObjectType, SharedObject, Stop};
+
 use super::script::{ATTEMPTS, JAR, KEYS, LOG, Op, Script};
-use crate::sim::oracle::objects::Ledger;
-use crate::workflow::{Call, HandlerCall, Object, ObjectType, SharedObject, Stop};
+use crate::oracle::objects::Ledger;
 
 pub(super) fn object(ledger: &Arc<Ledger>) -> ObjectType {
     let (one, other) = (ledger.clone(), ledger.clone());

@@ -11,6 +11,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::ids::Address;
+use cairn_model::io::{Io, RngStream};
+use cairn_model::proto::authpb::permission::Type;
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::{CancelRun, ListRuns, RetryRun, RunState};
+use cairn_model::rules::task;
+use cairn_sdk::client::{Client, ClientError};
+use cairn_sdk::workflow::Host;
 use http_body_util::{BodyExt as _, Full};
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -19,19 +27,12 @@ use self::deployer::{Deployer, JOB};
 use self::script::{Author, BOX, FLOW, JAR, KEYS, PLAIN, Script, Target};
 use super::Load;
 use super::users::add_limited;
-use crate::client::{Client, ClientError};
-use crate::ids::Address;
-use crate::io::{Io, RngStream};
-use crate::proto::authpb::permission::Type;
-use crate::proto::v1::change_run::Change;
-use crate::proto::v1::{CancelRun, ListRuns, RetryRun, RunState};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::objects::Ledger;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::run::{GoesOn, Run, Verdict};
-use crate::workflow::Host;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::oracle::jobs::Patience;
+use crate::oracle::objects::Ledger;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::{GoesOn, Run, Verdict};
 
 /// The deployment's role.
 const ROLE: &str = "handlers";
@@ -176,7 +177,7 @@ async fn drain(client: &Client, ledger: &Ledger) -> Result<(), String> {
         if std::mem::replace(&mut before, now) != before {
             patience = Patience::begin(PROGRESS_MAX);
         }
-        let line = |run: &crate::proto::v1::Run| {
+        let line = |run: &cairn_model::proto::v1::Run| {
             let (stage, waits) =
                 (run.invocation.as_ref().map(|it| it.stage()), (&run.waits_for, &run.trouble, &run.blocked));
             format!("\n  {}/{} {stage:?}, idle: {}, {waits:?}", run.workflow, run.id, run.idle)
@@ -190,7 +191,7 @@ async fn remove_job(client: &Client) -> Result<(), String> {
     let patience = Patience::begin(PROGRESS_MAX);
     loop {
         let reply = client.get_job(JOB).await.map_err(failed)?;
-        let live = reply.instances.iter().filter(|task| !crate::state::task::is_ended(task));
+        let live = reply.instances.iter().filter(|task| !task::is_ended(task));
         let kept = live.filter_map(|task| task.instance.as_ref()).filter(|it| it.retired_ms > 0 && !it.silent).count();
         let job = reply.job.unwrap_or_default();
         if kept == 0 && job.deployments.len() == 1 && job.good_version == job.version {

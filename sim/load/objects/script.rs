@@ -1,8 +1,7 @@
 //! What handlers do: each call's input is a script. Deployments (`sdk`) and Rust hosts (`hosted`) both interpret it.
 
+use cairn_model::io::RngStream;
 use serde::{Deserialize, Serialize};
-
-use crate::io::RngStream;
 
 /// A deployment's object, service and workflow, and the object of Rust hosts.
 pub const BOX: &str = "Box";

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::io::{Clock, Handler};
 use futures_util::StreamExt as _;
 use http::header::{CONTENT_TYPE, DATE};
 use http_body_util::{BodyExt as _, Full, StreamBody};
@@ -20,9 +21,8 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::body::Body;
 
 use super::script::{ATTEMPTS, BOX, FLOW, KEYS, LOG, Misdeed, Op, PLAIN, Script, Target};
-use crate::io::{Clock, Handler};
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::objects::Ledger;
+use crate::host::timer::sleep;
+use crate::oracle::objects::Ledger;
 
 /// What all instances of one version share.
 #[derive(Clone)]

@@ -3,21 +3,24 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cairn_model::ids::TaskId;
+use cairn_model::io::RngStream;
+use cairn_model::limits::{OUTAGE_PATIENCE, STARVING_AFTER};
+use cairn_model::proto::v1::control_job::Verb;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{
+    Affinity, Group, JobSpec, JobStep, Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus,
+};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
+
 use super::{Submitter, gpus};
-use crate::client::{Client, ClientError};
-use crate::ids::TaskId;
-use crate::io::RngStream;
-use crate::limits::{OUTAGE_PATIENCE, STARVING_AFTER};
-use crate::proto::v1::control_job::Verb;
-use crate::proto::v1::exit::Reason;
-use crate::proto::v1::get_task::By;
-use crate::proto::v1::{Affinity, Group, JobSpec, JobStep, Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus};
-use crate::sim::host::timer::sleep;
-use crate::sim::load::services::specs::{GOOD, parts, service};
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::outcomes;
-use crate::sim::oracle::placement::GPUS;
-use crate::state::task;
+use crate::host::timer::sleep;
+use crate::load::services::specs::{GOOD, parts, service};
+use crate::oracle::jobs::Patience;
+use crate::oracle::outcomes;
+use crate::oracle::placement::GPUS;
 
 /// Any one step, on a cluster without faults.
 const STEP_MAX: Duration = Duration::from_secs(20);

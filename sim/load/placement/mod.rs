@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::ids::TaskId;
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{
+    Affinity, Counted, EnvVar, Group, LabelMatch, Preference, Resources, Scheduling, SubmitWith, TaskOptions, TaskSpec,
+};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
 
 use super::Load;
 use super::services::specs::MANY;
 use super::tasks::{Heard, MARK, Submission, Submissions};
-use crate::client::{Client, ClientError};
-use crate::ids::TaskId;
-use crate::io::RngStream;
-use crate::proto::v1::get_task::By;
-use crate::proto::v1::{
-    Affinity, Counted, EnvVar, Group, LabelMatch, Preference, Resources, Scheduling, SubmitWith, TaskOptions, TaskSpec,
-};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::outcomes;
-use crate::sim::oracle::placement::{self, GPU, GPUS, HIGHEST, ZONE, ZONES};
-use crate::sim::oracle::recovery::TASKS_MAX;
-use crate::sim::run::{Run, Verdict};
-use crate::state::task;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::jobs::Patience;
+use crate::oracle::placement::{GPU, GPUS, HIGHEST, ZONE, ZONES};
+use crate::oracle::recovery::TASKS_MAX;
+use crate::oracle::{outcomes, placement};
+use crate::run::{Run, Verdict};
 
 /// The upper halves of the marks of the load's tasks, and of those of the exercises.
 const SUBMITTER: u64 = 500;

@@ -5,29 +5,30 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::error::{KvReject, Reject};
+use cairn_model::ids::{NodeId, Token};
+use cairn_model::io::RngStream;
+use cairn_model::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
+use cairn_model::proto::mvccpb::KeyValue;
+use cairn_model::proto::v1::Secret;
+use cairn_model::proto::v1::control_job::Verb;
+use cairn_model::proto::v1::{GetJobReply, JobSpec, Task, TaskPhase, WorkerStatus};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_state::task;
 use madsim::time::TimeHandle;
 
 use super::specs::{
     CRASHES, CRASHES_LATE, DB, GOOD, MANY, MISSING, NAMES, ONE, PROXY, SICK, SLOW, add_migration, parts, version,
 };
-use crate::client::{Client, ClientError};
-use crate::error::{KvReject, Reject};
-use crate::ids::{NodeId, Token};
-use crate::io::RngStream;
-use crate::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
-use crate::proto::mvccpb::KeyValue;
-use crate::proto::v1::control_job::Verb;
-use crate::proto::v1::{GetJobReply, JobSpec, Task, TaskPhase, WorkerStatus};
-use crate::sim::cluster::Cluster;
-use crate::sim::host::shim::SLOW_START;
-use crate::sim::host::timer::{sleep, sleep_until};
-use crate::sim::host::world::{CLEAN_CUT, Down};
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::jobs::Patience;
-use crate::sim::oracle::served::Answer;
-use crate::sim::oracle::services::{STALE_MAX, address, call};
-use crate::sim::plan::fault::{Fault, Place};
-use crate::state::task;
+use crate::cluster::Cluster;
+use crate::host::shim::SLOW_START;
+use crate::host::timer::{sleep, sleep_until};
+use crate::host::world::{CLEAN_CUT, Down};
+use crate::oracle::attempts::Ledger;
+use crate::oracle::jobs::Patience;
+use crate::oracle::served::Answer;
+use crate::oracle::services::{STALE_MAX, address, call};
+use crate::plan::fault::{Fault, Place};
 
 /// The time limit for all services to become healthy. Old instances stop, new ones start one by one, and a worker may
 /// have to time out first.
@@ -58,7 +59,7 @@ enum Exercise {
 }
 
 const EXERCISES: [Exercise; 13] = {
-    use Exercise::*;
+    use self::Exercise::*;
     [
         Update,
         BrokenUpdate,
@@ -358,7 +359,7 @@ impl Exercises {
         let mut spec = version(ONE, GOOD, "broken");
         match self.rng.chance(500) {
             true => parts(&mut spec).1.features.push("mistyped".into()),
-            false => parts(&mut spec).2.secrets.push(crate::proto::v1::Secret {
+            false => parts(&mut spec).2.secrets.push(Secret {
                 variable: "A".into(),
                 key: "/absent".into(),
                 text: String::new(),

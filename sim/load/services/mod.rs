@@ -12,22 +12,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::Reject;
+use cairn_model::ids::{TaskId, Token};
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::control_job::Verb as Control;
+use cairn_model::proto::v1::{ExecInput, ExecStart};
+use cairn_sdk::client::{Client, ClientError};
 
 use self::exercise::Exercises;
 use self::specs::{DB, NAMES};
 use super::Load;
 use super::users::{Users, add_user};
-use crate::client::{Client, ClientError};
-use crate::error::Reject;
-use crate::ids::{TaskId, Token};
-use crate::io::RngStream;
-use crate::proto::v1::control_job::Verb as Control;
-use crate::proto::v1::{ExecInput, ExecStart};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::oracle::attempts::Ledger;
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::services::Addresses;
-use crate::sim::run::{Run, Verdict};
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::oracle::attempts::Ledger;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::services::Addresses;
+use crate::run::{Run, Verdict};
 
 /// The polling interval for published addresses.
 const LOOK: Duration = Duration::from_secs(1);
@@ -52,7 +52,8 @@ enum Verb {
 /// The verbs of each operator. Repeated ones are drawn more often.
 const VERBS: [&[Verb]; 3] = {
     use Control::{Pause, Promote, Restart, Resume};
-    use Verb::{DeleteVolume, Exec, Plan, Put, Remove, Revert, Scale, Start, Stop};
+
+    use self::Verb::{DeleteVolume, Exec, Plan, Put, Remove, Revert, Scale, Start, Stop};
     let (restart, promote) = (Verb::Control(Restart), Verb::Control(Promote));
     let (pause, resume) = (Verb::Control(Pause), Verb::Control(Resume));
     [

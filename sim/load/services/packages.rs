@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::artifact::Kind;
+use cairn_model::proto::v1::{Artifact, EnvVar, File, Image, JobSpec, Package, Wasm};
+use cairn_model::transfer;
+use cairn_sdk::client::{Client, ClientError};
 use madsim::time::TimeHandle;
 use ring::digest::{SHA256, digest};
 
 use super::exercise::{Exercises, OPERATION_MAX, failed, tokens};
 use super::specs::{GOOD, MANY, ONE, parts, version};
-use crate::client::{Client, ClientError};
-use crate::io::RngStream;
-use crate::proto::v1::artifact::Kind;
-use crate::proto::v1::{Artifact, EnvVar, File, Image, JobSpec, Package, Wasm};
-use crate::sim::host::blobs::{DAMAGED, SLOW, SLOW_PREPARATION};
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::served::CONTENT;
+use crate::host::blobs::{DAMAGED, SLOW, SLOW_PREPARATION};
+use crate::host::timer::sleep;
+use crate::oracle::served::CONTENT;
 
 const SOUND: &str = "sound";
 /// Its blobs are never uploaded.
@@ -34,7 +35,7 @@ async fn add(client: &Client, spec: &mut JobSpec, quality: &str, rng: &mut RngSt
     let content = format!("{quality} {}", rng.bits());
     let blobs = ["one", "two"].map(|name| {
         let bytes = Bytes::from(format!("{content} {name}"));
-        let hash = crate::worker::blobs::hex(digest(&SHA256, &bytes).as_ref());
+        let hash = transfer::hex(digest(&SHA256, &bytes).as_ref());
         (File { hash, bytes: bytes.len() as u64, name: name.into() }, bytes)
     });
     let [one, two] = blobs.clone().map(|(file, _)| file);

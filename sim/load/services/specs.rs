@@ -1,15 +1,16 @@
 //! The services of the load, and the versions that are drawn for them.
 
-use crate::io::RngStream;
-use crate::proto::v1::health_check::Way;
-use crate::proto::v1::template::OnChange;
-use crate::proto::v1::{
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::health_check::Way;
+use cairn_model::proto::v1::template::OnChange;
+use cairn_model::proto::v1::{
     EnvVar, HealthCheck, JobSpec, JobStep, Port, Resources, Service, TaskOptions, TaskSpec, Template, Update,
 };
-use crate::sim::oracle::served::{LABEL, MIGRATION};
+
+use crate::oracle::served::{LABEL, MIGRATION};
 
 /// Stateless, in several instances.
-pub(in crate::sim::load) const MANY: &str = "many";
+pub(in crate::load) const MANY: &str = "many";
 /// Exclusive.
 pub(super) const ONE: &str = "one";
 /// With a volume.
@@ -19,12 +20,12 @@ pub(super) const PROXY: &str = "proxy";
 pub(super) const NAMES: [&str; 4] = [MANY, ONE, DB, PROXY];
 
 /// A program that runs until it is stopped.
-pub(in crate::sim::load) const GOOD: &str = "sim 1000000000 0";
+pub(in crate::load) const GOOD: &str = "sim 1000000000 0";
 pub(super) const SLOW: &str = "sim 1000000000 0 slow";
 pub(super) const SICK: &str = "sim 1000000000 0 sick";
 pub(super) const CRASHES: &str = "sim 300 1";
 /// It is healthy first, but not for `min_healthy`.
-pub(in crate::sim::load) const CRASHES_LATE: &str = "sim 7000 1";
+pub(in crate::load) const CRASHES_LATE: &str = "sim 7000 1";
 pub(super) const MISSING: &str = "no such program";
 
 pub(super) fn words(command: &str) -> Vec<String> {
@@ -32,7 +33,7 @@ pub(super) fn words(command: &str) -> Vec<String> {
 }
 
 /// A service with only what format 5 has.
-pub(in crate::sim::load) fn service(name: &str, command: &str, count: u32) -> JobSpec {
+pub(in crate::load) fn service(name: &str, command: &str, count: u32) -> JobSpec {
     let resources = Some(Resources { cpu_milli: 10, memory_bytes: 1 << 20, disk_bytes: 0 });
     let task = TaskSpec { command: words(command), resources, kill_grace_ms: 500, ..TaskSpec::default() };
     let ports = vec![Port { name: "http".into(), number: 0 }];
@@ -43,13 +44,13 @@ pub(in crate::sim::load) fn service(name: &str, command: &str, count: u32) -> Jo
 }
 
 /// The parts of a service's specification.
-pub(in crate::sim::load) fn parts(spec: &mut JobSpec) -> (&mut Service, &mut TaskSpec, &mut TaskOptions) {
+pub(in crate::load) fn parts(spec: &mut JobSpec) -> (&mut Service, &mut TaskSpec, &mut TaskOptions) {
     let JobStep { task, options, .. } = &mut spec.steps[0];
     (spec.service.get_or_insert_default(), task.get_or_insert_default(), options.get_or_insert_default())
 }
 
 /// A version of one of the four, which answers with `label`. It reserves nothing, so there is always room for it.
-pub(in crate::sim::load) fn version(name: &str, command: &str, label: &str) -> JobSpec {
+pub(in crate::load) fn version(name: &str, command: &str, label: &str) -> JobSpec {
     let mut spec = service(name, command, if name == MANY { 2 } else { 1 });
     let (service, task, options) = parts(&mut spec);
     task.resources = Some(Resources::default());

@@ -4,16 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::{Client, ClientError};
-use crate::io::RngStream;
-use crate::proto::v1::change_run::Change;
-use crate::proto::v1::{ConfigureWorkflow, DeleteRun, JobSpec, JobStep, StartRun, StepWorkflow};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::Violations;
-use crate::sim::oracle::chores::{CHORE, Chores, RETENTION};
-use crate::sim::run::Run;
-use crate::workflow::{self, Step, Stop};
+use cairn_model::io::RngStream;
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::{ConfigureWorkflow, DeleteRun, JobSpec, JobStep, StartRun, StepWorkflow};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_sdk::workflow::{self, Step, Stop};
+
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::oracle::Violations;
+use crate::oracle::chores::{CHORE, Chores, RETENTION};
+use crate::run::Run;
 
 /// The id that only the retention frees, and the one that the operator deletes.
 const KEPT: &str = "kept";

@@ -10,24 +10,24 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::io::{Io, RngStream};
+use cairn_model::limits::HOST_LEASE;
+use cairn_model::proto::authpb::permission::Type;
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::{CancelRun, ConfigureWorkflow, ResetRun, SignalRun, StartRun};
+use cairn_sdk::client::{Client, ClientError};
+use cairn_sdk::workflow::Host;
 use tokio::sync::Notify;
 
 use self::program::{Features, Input, Op};
 use super::Load;
 use super::users::{Users, add_limited};
-use crate::client::{Client, ClientError};
-use crate::io::{Io, RngStream};
-use crate::limits::HOST_LEASE;
-use crate::proto::authpb::permission::Type;
-use crate::proto::v1::change_run::Change;
-use crate::proto::v1::{CancelRun, ConfigureWorkflow, ResetRun, SignalRun, StartRun};
-use crate::sim::cluster::CLIENT_TIMEOUT;
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::chores::{CHORE, Chores};
-use crate::sim::oracle::recovery::RECOVERY_MAX;
-use crate::sim::oracle::workflows::{self, HELPERS_MAX, Ledger, Life, Started};
-use crate::sim::run::{Run, Verdict};
-use crate::workflow::Host;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::timer::sleep;
+use crate::oracle::chores::{CHORE, Chores};
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::workflows::{self, HELPERS_MAX, Ledger, Life, Started};
+use crate::run::{Run, Verdict};
 
 /// The workflow that runs programs.
 pub const NAME: &str = "effects";

@@ -4,19 +4,19 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::error::KvReject;
+use cairn_model::io::RngStream;
+use cairn_model::proto::etcdserverpb::request_op::Request;
+use cairn_model::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use cairn_model::proto::v1::{EnvVar, Resources, SubmitWith, TaskSpec};
+use cairn_sdk::client::is_created_at;
+use cairn_sdk::workflow::{Run, Step, Stop};
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 
 use super::{HELPER, NAME, VAULT};
-use crate::client::is_created_at;
-use crate::error::KvReject;
-use crate::io::RngStream;
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use crate::proto::v1::{EnvVar, Resources, SubmitWith, TaskSpec};
-use crate::sim::host::timer::sleep;
-use crate::sim::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
-use crate::workflow::{Run, Step, Stop};
+use crate::host::timer::sleep;
+use crate::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 
 /// One operation of a run's program.
 #[derive(Clone, Debug, Serialize, Deserialize)]

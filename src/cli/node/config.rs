@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use cairn_cli::units::Amount;
+use cairn_drivers::FirecrackerConfig;
+use cairn_model::error::{Context, Fault};
+use cairn_sys::access;
 use serde::Deserialize;
 
 use super::start::Role;
-use crate::cli::units::Amount;
-use crate::error::{Context, Fault};
-use crate::os::FirecrackerConfig;
 
 /// The keys of `cairn.toml`. An unknown key is an error.
 #[derive(Debug, Default, Deserialize, PartialEq)]
@@ -106,10 +107,7 @@ pub struct Config {
 impl Config {
     /// Reads a file; without one, nothing is set.
     pub fn read(path: Option<&Path>) -> Result<Self, Fault> {
-        path.map_or_else(
-            || Ok(Self::default()),
-            |path| Self::parse(&path.display().to_string(), &crate::cli::access::read(path)?),
-        )
+        path.map_or_else(|| Ok(Self::default()), |path| Self::parse(&path.display().to_string(), &access::read(path)?))
     }
 
     /// Parses the text of a file called `name`.

@@ -2,18 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
+use cairn_cli::units::whole;
+use cairn_cli::{Failure, say};
+use cairn_model::error::{Context, Fault};
+use cairn_model::io::Tokens;
+use cairn_sys::access::read;
 use clap::Args;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,
 };
-
-use crate::cli::Failure;
-use crate::cli::access::read;
-use crate::cli::units::whole;
-use crate::error::{Context, Fault};
-use crate::io::Tokens;
-use crate::os;
 
 /// Options of `cairn credentials`.
 #[derive(Args)]
@@ -49,14 +47,14 @@ impl Credentials {
                 return Err(Fault::new(text).into());
             }
         }
-        os::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
+        cairn_sys::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
         let authority = self.authority()?;
         let token = at("token");
         if token.exists() {
             read(&token)?.parse::<Tokens>().context(|| format!("read {}", token.display()))?;
         } else {
             let mut bytes = [0; 32];
-            let io = os::client_io(None)?;
+            let io = cairn_sys::client_io(None)?;
             io.rng.stream("token").fill(&mut bytes);
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             write(&token, &format!("{hex}\n"), true)?;
@@ -133,14 +131,14 @@ fn check_host(host: &str) -> Result<(), Fault> {
 /// Sets the validity, from a day ago because clocks differ.
 fn valid_for(params: &mut CertificateParams, days: u64) -> Result<(), Fault> {
     let day = |count: u64| std::time::Duration::from_secs(count * 24 * 3600);
-    let now = std::time::Duration::from_millis(os::client_io(None)?.clock.wall().0);
+    let now = std::time::Duration::from_millis(cairn_sys::client_io(None)?.clock.wall().0);
     let from = date_time_ymd(1970, 1, 1) + now.saturating_sub(day(1));
     (params.not_before, params.not_after) = (from, from + day(days + 1));
     Ok(())
 }
 
 fn write(path: &Path, text: &str, secret: bool) -> Result<(), Fault> {
-    os::write_new(path, text, secret).context(|| format!("write {}", path.display()))?;
+    cairn_sys::write_new(path, text, secret).context(|| format!("write {}", path.display()))?;
     say!("wrote {}", path.display());
     Ok(())
 }

@@ -4,12 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_cli::access::{Access, ServerTls};
+use cairn_cli::log;
+use cairn_model::error::{Context, Fault, NOTICE};
+use cairn_model::io::{Io, TaskHandle, Tokens, Worker, own};
+use cairn_sys::access::read;
+use cairn_sys::{Flaw, Tls};
+
 use super::config::Config;
-use crate::cli::access::{Access, ServerTls, read};
-use crate::error::{Context, Fault};
-use crate::io::{Io, TaskHandle, Tokens, Worker, own};
-use crate::metrics::NOTICE;
-use crate::os::{self, Flaw, Tls};
 
 /// Interval between polls of the files. Comparing their contents also detects a retargeted symlink.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -71,7 +73,7 @@ impl Reloader {
     /// Reloads the log level from a configuration file.
     pub fn log_level(&mut self, config: PathBuf) {
         self.add("log level (other settings of its file need a restart)", vec![config.clone()], move || {
-            os::terminal::log::set_level(Config::read(Some(&config))?.log_level.as_deref()).map_err(Fault::new)
+            log::set_level(Config::read(Some(&config))?.log_level.as_deref()).map_err(Fault::new)
         });
     }
 
@@ -90,7 +92,8 @@ impl Reloader {
 
     /// Watches the files, on a thread of its own, until the result is dropped.
     pub fn start(self, io: &Io) -> TaskHandle {
-        let (looks, clock, mut hangups) = (own(&*io.spawn, "reload", self, 2), io.clock.clone(), os::reload_signal());
+        let (looks, clock, mut hangups) =
+            (own(&*io.spawn, "reload", self, 2), io.clock.clone(), cairn_sys::reload_signal());
         let watch = async move {
             loop {
                 let is_asked = tokio::select! {

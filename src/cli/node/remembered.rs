@@ -5,16 +5,15 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use cairn_cli::units::bytes_text;
+use cairn_drivers::storage::atomic;
+use cairn_model::error::{Context, Fault};
+use cairn_model::limits::FEATURE_BYTES_MAX;
+use cairn_model::proto::v1::{Counted, Resources};
+use cairn_model::rules::scheduling::check_counted;
+use cairn_model::rules::worker::check_features;
+use cairn_worker::Offer;
 use serde::{Deserialize, Serialize};
-
-use crate::cli::units::bytes_text;
-use crate::error::{Context, Fault};
-use crate::limits::FEATURE_BYTES_MAX;
-use crate::os;
-use crate::proto::v1::{Counted, Resources};
-use crate::state::scheduling::check_counted;
-use crate::state::worker::check_features;
-use crate::worker::Offer;
 
 /// In the data directory.
 const FILE: &str = "options.json";
@@ -46,7 +45,7 @@ impl Remembered {
         if !path.exists() {
             return Ok(Self::default());
         }
-        serde_json::from_str(&os::read_text(&path).context(what)?).context(what)
+        serde_json::from_str(&cairn_sys::read_text(&path).context(what)?).context(what)
     }
 
     /// Merges this command line with the other sources. Returns what is in force, and what to remember.
@@ -113,13 +112,12 @@ impl Remembered {
         let resources = self.resources.clone().unwrap_or_default();
         let counted: Vec<_> = resources.iter().cloned().map(|(name, count)| Counted { name, count }).collect();
         check_counted(&counted).map_err(|reject| Fault::new(reject.to_string()))?;
-        let usual = Offer::default();
-        Ok(Offer {
-            reserved: Resources { cpu_milli, memory_bytes, disk_bytes },
-            cpu_overcommit: self.overcommit[0].unwrap_or(usual.cpu_overcommit),
-            memory_overcommit: self.overcommit[1].unwrap_or(usual.memory_overcommit),
-            counted: resources.into_iter().collect(),
-        })
+        let mut offer = Offer::default();
+        offer.reserved = Resources { cpu_milli, memory_bytes, disk_bytes };
+        offer.cpu_overcommit = self.overcommit[0].unwrap_or(offer.cpu_overcommit);
+        offer.memory_overcommit = self.overcommit[1].unwrap_or(offer.memory_overcommit);
+        offer.counted = resources.into_iter().collect();
+        Ok(offer)
     }
 
     /// Stores them if they have changed. The caller holds the data directory's lock.
@@ -128,8 +126,7 @@ impl Remembered {
             return Ok(());
         }
         let json = serde_json::to_vec(self).expect("options become JSON");
-        os::storage::atomic::replace(data_dir, FILE, &json, true)
-            .context(|| format!("write {}", data_dir.join(FILE).display()))
+        atomic::replace(data_dir, FILE, &json, true).context(|| format!("write {}", data_dir.join(FILE).display()))
     }
 }
 

@@ -5,23 +5,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_cli::access::{Access, ServerTls};
+use cairn_cli::log;
+use cairn_cli::{Failure, tell};
+use cairn_drivers::Shims;
+use cairn_model::error::{Context, Fault};
+use cairn_model::history::History;
+use cairn_model::ids::Address;
+use cairn_model::io::Io;
+use cairn_model::proto::v1::DebugFile;
+use cairn_node::Role;
+use cairn_node::api::Program;
+use cairn_node::api::dashboard::Pages;
+use cairn_node::{Node, NodeBuilder, Origin};
+use cairn_raft::tail::Retention;
+use cairn_sys::process::notify;
+use cairn_sys::text;
+use cairn_worker::{Offer, WorkerConfig};
+
 use super::reload::Reloader;
 use super::remembered::Remembered;
 use super::stopped::{check_no_tasks, leave_watchdog};
 use super::traces::Traces;
-use crate::api::Program;
-use crate::api::dashboard::Pages;
-use crate::cli::Failure;
-use crate::cli::access::{Access, ServerTls};
-use crate::controller::History;
-use crate::error::{Context, Fault};
-use crate::ids::Address;
-use crate::io::Io;
-use crate::node::{self, Node, NodeBuilder, Origin};
-use crate::os::{self, Shims};
-use crate::proto::v1::DebugFile;
-use crate::raft::tail::Retention;
-use crate::worker::{Offer, WorkerConfig};
+use crate::os;
 
 /// How long a graceful shutdown may take before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +44,7 @@ pub struct Options {
     pub insecure: bool,
     pub election_timeout: Duration,
     pub retention: Retention,
-    pub role: node::Role,
+    pub role: cairn_node::Role,
     pub worker: WorkerConfig,
     /// Its reserved and counted resources, and its overcommit.
     pub offer: Offer,
@@ -47,7 +53,7 @@ pub struct Options {
     /// What the data directory remembers for the next start.
     pub remembered: Option<Remembered>,
     pub service_ports: Option<RangeInclusive<u16>>,
-    pub firecracker: os::FirecrackerConfig,
+    pub firecracker: cairn_drivers::FirecrackerConfig,
     pub floor: u64,
     pub keys_quota: u64,
     pub txn_operations: usize,
@@ -67,18 +73,14 @@ pub struct Options {
 }
 
 /// Runs a node until a signal shuts it down gracefully; a second signal ends the process at once.
-pub(in crate::cli) async fn serve(
-    data_dir: &Path,
-    options: Options,
-    announce: impl FnOnce(&Node),
-) -> Result<(), Failure> {
-    os::start_logging();
-    os::raise_file_limit();
+pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
+    cairn_cli::start_logging();
+    cairn_sys::raise_file_limit();
     // A worker's credential takes the place of its token.
     let has_token = options.access.token_file.is_some()
-        || options.role == node::Role::Worker && data_dir.exists() && node::has_credential(&os::io(data_dir, None)?)?;
+        || options.role == Role::Worker && data_dir.exists() && cairn_node::has_credential(&os::io(data_dir, None)?)?;
     check_exposure(&options, has_token).map_err(Failure::usage)?;
-    os::terminal::log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
+    log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
     let mut reloader = Reloader::default();
     let host = options.advertise.as_ref().unwrap_or(&options.listen).host();
     let tls =
@@ -92,21 +94,21 @@ pub(in crate::cli) async fn serve(
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
     // A server runs no tasks, but keeps blobs.
-    let shims = options.service_ports.clone().into_iter().fold(os::shims(data_dir)?, Shims::with_port_range);
+    let shims = options.service_ports.clone().into_iter().fold(cairn_drivers::shims(data_dir)?, Shims::with_port_range);
     let mut shims = options.access.tls_ca.clone().into_iter().fold(shims, Shims::with_authority);
-    if let Some(user) = options.task_user.as_ref().filter(|_| options.role != node::Role::Server) {
+    if let Some(user) = options.task_user.as_ref().filter(|_| options.role != Role::Server) {
         shims = shims.with_task_user(user).map_err(|why| Failure::usage(format!("task_user {user:?}: {why}")))?;
     }
-    if options.role != node::Role::Server {
+    if options.role != Role::Server {
         shims = shims.with_firecracker(options.firecracker.clone()).map_err(Failure::usage)?;
     }
     warn_of_tasks(&options, has_token);
-    if options.role == node::Role::Server {
+    if options.role == Role::Server {
         check_no_tasks(&shims, data_dir).map_err(Failure::usage)?;
     }
     io.launcher = Some(Arc::new(shims));
     let clock = io.clock.clone();
-    let is_worker = options.role == node::Role::Worker;
+    let is_worker = options.role == Role::Worker;
     if let Some(launcher) = &io.launcher {
         options.offer.warnings(&options.worker, launcher.resources()).iter().for_each(|text| tracing::warn!("{text}"));
     }
@@ -136,7 +138,7 @@ pub(in crate::cli) async fn serve(
     if let Some(advertise) = options.advertise {
         builder = builder.advertise(advertise);
     }
-    let signal = || async { os::stop_signal().await.context(|| "wait for signals".into()) };
+    let signal = || async { cairn_sys::stop_signal().await.context(|| "wait for signals".into()) };
     let node = tokio::select! {
         biased;
         result = signal() => return result.map_err(Failure::from),
@@ -144,7 +146,7 @@ pub(in crate::cli) async fn serve(
     };
     options.remembered.iter().try_for_each(|remembered| remembered.store(data_dir))?;
     // Notify before `wait_ready`: the first member to return from an outage may wait indefinitely for a quorum.
-    if let Err(error) = os::process::notify::notify_ready() {
+    if let Err(error) = notify::notify_ready() {
         tracing::warn!(%error, "cannot notify the service manager");
     }
     let _checking = advertises.then(|| node.check_advertised());
@@ -178,7 +180,7 @@ pub(in crate::cli) async fn serve(
         biased;
         result = signal() => {
             result?;
-            os::exit(130)
+            cairn_sys::exit(130)
         }
         stopped = clock.timeout(STOP_TIMEOUT, node.stop()) => {
             stopped.context(|| format!("shut down gracefully within {STOP_TIMEOUT:?}"))?;
@@ -200,10 +202,11 @@ fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {
     if let Some(dir) = options.ui.as_ref().filter(|dir| !dir.join("index.html").is_file()) {
         return Err(format!("--ui {}: there is no index.html; name a copy of the repository's ui/", dir.display()));
     }
-    let pages = options.ui.clone().map(|dir| Arc::new(move |name: &str| os::read_text(&dir.join(name)).ok()) as Pages);
+    let pages =
+        options.ui.clone().map(|dir| Arc::new(move |name: &str| cairn_sys::read_text(&dir.join(name)).ok()) as Pages);
     let configuration = format!("data_dir: {data_dir:?}\n{options:#?}\n");
     let diagnostics = move || {
-        let files = [("configuration.txt", configuration.clone()), ("log.txt", os::terminal::log::recent())];
+        let files = [("configuration.txt", configuration.clone()), ("log.txt", log::recent())];
         files.map(|(name, text)| DebugFile { name: name.into(), text }).into()
     };
     Ok(Program { pages, diagnostics: Some(Arc::new(diagnostics)) })
@@ -211,7 +214,7 @@ fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {
 
 /// Warns if a task could act as this node.
 fn warn_of_tasks(options: &Options, has_token: bool) {
-    if options.role == node::Role::Server {
+    if options.role == Role::Server {
         return;
     }
     match (&options.task_user, has_token) {
@@ -226,7 +229,7 @@ fn warn_of_tasks(options: &Options, has_token: bool) {
         }
         (Some(_), true) => {
             let secrets = options.access.token_file.iter().chain(options.server_tls.as_ref().map(|tls| &tls.key));
-            for file in secrets.filter(|file| os::storage::text::is_world_readable(file)) {
+            for file in secrets.filter(|file| text::is_world_readable(file)) {
                 tracing::warn!("tasks can read {0}; run: chmod 600 {0}", file.display());
             }
         }

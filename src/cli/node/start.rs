@@ -4,6 +4,27 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_cli::access::{Access, ServerTls};
+use cairn_cli::task::placement::{counted, counted_in_file};
+use cairn_cli::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
+use cairn_cli::{Failure, say};
+use cairn_drivers::FreshDir;
+use cairn_model::consensus::LOG_FILE;
+use cairn_model::error::{Context, Fault};
+use cairn_model::history::History;
+use cairn_model::ids::Address;
+use cairn_model::io::Launcher;
+use cairn_model::limits::{
+    CONNECTION_THREADS_MAX, ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL,
+    TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
+};
+use cairn_model::proto::v1::Counted;
+use cairn_model::rules::task::NAMESPACES;
+use cairn_node::Origin;
+use cairn_raft::log::RETIRED;
+use cairn_raft::tail::Retention;
+use cairn_state::format;
+use cairn_worker::{Offer, WorkerConfig};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 
@@ -11,25 +32,7 @@ use super::config::Config;
 use super::remembered::Remembered;
 use super::serve::{Options, serve};
 use super::traces::Traces;
-use crate::cli::Failure;
-use crate::cli::access::{Access, ServerTls};
-use crate::cli::task::placement::{counted, counted_in_file};
-use crate::cli::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
-use crate::controller::History;
-use crate::error::{Context, Fault};
-use crate::ids::Address;
-use crate::limits::{
-    CONNECTION_THREADS_MAX, ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL,
-    TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
-};
-use crate::node::{self, Origin};
 use crate::os;
-use crate::proto::v1::Counted;
-use crate::raft::log::{LOG_FILE, RETIRED};
-use crate::raft::tail::Retention;
-use crate::state::format;
-use crate::state::task::NAMESPACES;
-use crate::worker::{Offer, WorkerConfig};
 
 /// Headings of the options of `cairn start`.
 const CLUSTER: &str = "Cluster";
@@ -49,7 +52,7 @@ pub enum Role {
     Both,
 }
 
-impl From<Role> for node::Role {
+impl From<Role> for cairn_node::Role {
     fn from(role: Role) -> Self {
         match role {
             Role::Server => Self::Server,
@@ -96,10 +99,10 @@ pub struct Init {
 }
 
 impl Init {
-    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         // The member announces its real address when it starts.
         let address = "127.0.0.1:0".parse().expect("an address");
-        let identity = node::found(&os::io(&self.data_dir, None)?, &address).await?;
+        let identity = cairn_node::found(&os::io(&self.data_dir, None)?, &address).await?;
         say!(
             "founded cluster {}; start its first member: cairn start --data-dir {}",
             identity.cluster.hex(),
@@ -118,16 +121,16 @@ pub struct Reset {
 }
 
 impl Reset {
-    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         let dir = self.data_dir.display();
         if !self.data_dir.join(LOG_FILE).exists() {
             return Err(Failure::Refused(format!("{dir} holds no node of a cluster; nothing has changed")));
         }
         let mut io = os::io(&self.data_dir, None)?;
-        let launcher = std::sync::Arc::new(os::shims(&self.data_dir)?);
-        let volumes = crate::io::Launcher::volumes(&*launcher).len();
+        let launcher = std::sync::Arc::new(cairn_drivers::shims(&self.data_dir)?);
+        let volumes = Launcher::volumes(&*launcher).len();
         io.launcher = Some(launcher);
-        node::reset(&io).await?;
+        cairn_node::reset(&io).await?;
         say!("{dir} belongs to no cluster, and keeps {volumes} volumes; its old data is in {RETIRED}*");
         Ok(())
     }
@@ -285,8 +288,8 @@ pub struct Start {
 }
 
 impl Dev {
-    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
-        let fresh = self.fresh.then(os::FreshDir::new).transpose()?;
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        let fresh = self.fresh.then(FreshDir::new).transpose()?;
         let data_dir = match self.data_dir {
             _ if let Some(dir) = &fresh => dir.path().to_owned(),
             Some(dir) => dir,
@@ -308,7 +311,7 @@ impl Dev {
             insecure: false,
             election_timeout: ELECTION_TIMEOUT,
             retention: Retention::default(),
-            role: node::Role::Both,
+            role: cairn_node::Role::Both,
             worker: WorkerConfig { ends_services: true, features: vec![NAMESPACES.into()], ..WorkerConfig::default() },
             offer: Offer::default(),
             task_user: None,
@@ -354,7 +357,7 @@ fn default_dir() -> Result<PathBuf, Fault> {
 }
 
 impl Start {
-    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         let (data_dir, role, options) = self.resolve().map_err(Failure::usage)?;
         serve(&data_dir, options, |node| {
             let identity = node.identity();
@@ -550,7 +553,7 @@ impl Start {
             threads: self
                 .connection_threads
                 .or(config.connection_threads)
-                .unwrap_or(os::cores().min(CONNECTION_THREADS_MAX)),
+                .unwrap_or(cairn_sys::cores().min(CONNECTION_THREADS_MAX)),
             origin,
             insecure: self.insecure || config.insecure == Some(true),
             election_timeout: timeout.unwrap_or(ELECTION_TIMEOUT),

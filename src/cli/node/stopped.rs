@@ -4,19 +4,22 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_cli::access::Access;
+use cairn_cli::{Failure, say};
+use cairn_drivers::storage::data_dir::is_in_use;
+use cairn_model::error::{Context, Fault};
+use cairn_model::io::Topology;
+use cairn_model::io::{Clock, Launcher};
+use cairn_model::limits::{KILL_GRACE_MAX, WORKER_PERIOD};
+use cairn_model::proto::v1::exit::Reason;
+use cairn_node::Node;
+use cairn_node::watchdog::Watchdog;
+use cairn_sys::SystemClock;
+use cairn_sys::process;
+use cairn_sys::process::child;
 use clap::Args;
 
 use super::config::Config;
-use crate::cli::Failure;
-use crate::cli::access::Access;
-use crate::error::{Context, Fault};
-use crate::io::{Clock, Launcher};
-use crate::limits::{KILL_GRACE_MAX, WORKER_PERIOD};
-use crate::node::Node;
-use crate::node::watchdog::Watchdog;
-use crate::os::storage::data_dir::is_in_use;
-use crate::os::{self, SystemClock};
-use crate::proto::v1::exit::Reason;
 
 /// How long killed attempts may take to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,10 +34,11 @@ pub struct RunWatchdog {
 }
 
 impl RunWatchdog {
-    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         let what = || "read the watchdog's orders".to_owned();
-        let watchdog: Watchdog = serde_json::from_str(&os::read_text(Path::new("-")).context(what)?).context(what)?;
-        watchdog.run(self.access.client_io()?, &os::shims(&self.data_dir)?).await;
+        let watchdog: Watchdog =
+            serde_json::from_str(&cairn_sys::read_text(Path::new("-")).context(what)?).context(what)?;
+        watchdog.run(self.access.client_io()?, &cairn_drivers::shims(&self.data_dir)?).await;
         Ok(())
     }
 }
@@ -46,7 +50,7 @@ pub(super) fn leave_watchdog(node: &Node, data_dir: &Path, access: &Access) {
         arguments.extend(path.iter().flat_map(|path| [option.into(), path.into()]));
     }
     arguments.extend(["--".into(), data_dir.into()]);
-    node.leave_watchdog(|watchdog| os::process::child::detach(arguments, &serde_json::to_vec(&watchdog)?));
+    node.leave_watchdog(|watchdog| child::detach(arguments, &serde_json::to_vec(&watchdog)?));
 }
 
 /// Refuses to make a server of a node whose tasks still run: nothing could stop them.
@@ -75,7 +79,7 @@ pub struct StopTasks {
 }
 
 impl StopTasks {
-    pub(in crate::cli) async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         let configured = Config::read(self.config.as_deref()).map_err(Failure::usage)?.data_dir;
         let data_dir =
             self.data_dir.or(configured).ok_or_else(|| Failure::usage("the configuration has no data_dir"))?;
@@ -89,8 +93,8 @@ impl StopTasks {
             return Err(Failure::Refused(format!("no node has run in {dir}")));
         }
         // The node's user can write these files, so root must not follow what they say.
-        os::process::become_owner_of(&data_dir).context(|| format!("become the owner of {dir}"))?;
-        let (launcher, what) = (os::shims(&data_dir)?, || format!("stop the tasks in {dir}"));
+        process::become_owner_of(&data_dir).context(|| format!("become the owner of {dir}"))?;
+        let (launcher, what) = (cairn_drivers::shims(&data_dir)?, || format!("stop the tasks in {dir}"));
         let running = launcher.list().context(what)?.into_iter().filter(|found| found.exit.is_none());
         let mut left: Vec<_> = running.map(|found| found.token).collect();
         let count = left.len();
@@ -105,11 +109,7 @@ impl StopTasks {
             left.retain(|token| launcher.find(*token).is_ok_and(|found| found.is_some_and(|it| it.exit.is_none())));
         }
         asked.context(what)?;
-        launcher
-            .overlay()
-            .map(|overlay| overlay.reconcile(&crate::io::Topology::default()))
-            .transpose()
-            .context(what)?;
+        launcher.overlay().map(|overlay| overlay.reconcile(&Topology::default())).transpose().context(what)?;
         say!("{count} stopped; nothing runs in {dir}");
         Ok(())
     }

@@ -1,17 +1,19 @@
 //! A deployment may ask for anything, in any order. Apply must not fail, and must leave nothing behind.
 
-use super::*;
-use crate::limits::RUNS_BYTES_MAX;
-use crate::proto::v1::attempt_progress::{End, Failure};
-use crate::proto::v1::change_deployment::Change as Deploy;
-use crate::proto::v1::operation::{self, Kind as Asked, Nothing};
-use crate::proto::v1::{
+use cairn_model::limits::RUNS_BYTES_MAX;
+use cairn_model::proto::v1::attempt_progress::{End, Failure};
+use cairn_model::proto::v1::change_deployment::Change as Deploy;
+use cairn_model::proto::v1::operation::{Kind as Asked, Nothing};
+use cairn_model::proto::v1::{
     AttemptProgress, CallOutcome, ChangeDeployment, DeleteObjects, Deployment, DurableHandler, DurableService,
     HandlerAccess, HandlerName, InvocationName, Invoke, Operation, PutDeployment, RemoveDeployment, RunName,
-    SignalInvocation, durable_service,
+    SignalInvocation, durable_service, operation,
 };
-use crate::state::table::{self, ALL, Read as _, Table};
-use crate::state::workflow::object;
+use cairn_model::table::{Read as _, Table};
+use cairn_state::table::{self, ALL};
+use cairn_state::workflow::object;
+
+use super::*;
 
 const INVOKER: u64 = 1_000_000;
 

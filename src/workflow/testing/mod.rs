@@ -27,7 +27,6 @@ mod deployments;
 mod objects;
 #[cfg(test)]
 mod tests;
-mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,36 +35,34 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-pub(super) use self::world::World;
-use self::world::{BEGINS_MS, Effect, Hold, TestClock, Time};
-use super::execution::Execution;
-use super::run::{Place, Run, Shared, Stop, decode, encode};
-use super::serve::Handlers;
-use super::step::{Failure, Step};
-use super::turns::text;
-use super::untyped;
-use crate::entry::{Body, Entry};
-use crate::ids::{Index, Term};
-use crate::io::MemoryDisk;
-use crate::io::{Rng, RngStream};
-use crate::limits::{HOST_LEASE, RUN_RECORDS_MAX};
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::v1::change_run::Change;
-use crate::proto::v1::command::Kind;
-use crate::proto::v1::run_record::Kind as Said;
-use crate::proto::v1::{
+use cairn_model::entry::{Body, Entry};
+use cairn_model::ids::{Index, Term};
+use cairn_model::io::{MemoryDisk, Rng, RngStream};
+use cairn_model::limits::{HOST_LEASE, RUN_RECORDS_MAX};
+use cairn_model::proto::etcdserverpb::RangeRequest;
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::run_record::Kind as Said;
+use cairn_model::proto::v1::{
     self, CancelRun, ChangeRun, KeepHost, RecordRuns, RunEntry, RunRecord, RunState, Served, SetCalendar, SignalRun,
     StartRun, TurnRuns, reply,
 };
-use crate::state::kv::Store;
-use crate::state::machine::State;
-use crate::state::table::View;
-use crate::state::{command, format, workflow};
-use crate::time::{ClusterTime, Monotonic};
+use cairn_model::time::{ClusterTime, Monotonic};
+use cairn_sdk::workflow::execution::Execution;
+pub(super) use cairn_sdk::workflow::mocks::World;
+use cairn_sdk::workflow::mocks::{BEGINS_MS, Effect, Hold, TestClock, Time};
+use cairn_sdk::workflow::run::{Place, Run, Shared, Stop, decode, encode};
+use cairn_sdk::workflow::serve::Handlers;
+use cairn_sdk::workflow::step::{Failure, Step};
+use cairn_sdk::workflow::turns::text;
+use cairn_sdk::workflow::untyped;
+use cairn_state::kv::Store;
+use cairn_state::machine::State;
+use cairn_state::table::View;
+use cairn_state::{command, format, workflow};
+use prost::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The environment variable that selects a single seed.
 const SEED: &str = "CAIRN_TRIAL_SEED";

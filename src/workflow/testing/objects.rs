@@ -1,16 +1,16 @@
 //! Durable objects in a test cluster.
 
+use cairn_model::error::Reject;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{HandlerName, Invoke, reply};
+use cairn_sdk::workflow::ObjectType;
+use cairn_sdk::workflow::run::{decode, encode};
+use cairn_state::command;
+use cairn_state::workflow::object;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{READABLE, TestCluster};
-use crate::error::Reject;
-use crate::proto::v1::command::Kind;
-use crate::proto::v1::{HandlerName, Invoke, reply};
-use crate::state::command;
-use crate::state::workflow::object;
-use crate::workflow::ObjectType;
-use crate::workflow::run::{decode, encode};
 
 impl TestCluster {
     /// Registers a kind of durable objects, like [`Host::object`](crate::workflow::Host::object).
@@ -77,11 +77,13 @@ impl TestCluster {
 mod tests {
     use std::time::Duration;
 
+    use cairn_model::limits::{OBJECTS_BYTES_MAX, RESULTS_BYTES_MAX};
+    use cairn_model::table::{Read as _, Table};
+    use cairn_sdk::workflow::{Object, Stop};
+    use cairn_state::table::ALL;
+
     use super::*;
-    use crate::limits::{OBJECTS_BYTES_MAX, RESULTS_BYTES_MAX};
-    use crate::state::table::{ALL, Read as _, Table};
     use crate::workflow::testing::seeds;
-    use crate::workflow::{Object, Stop};
 
     const DAY: Duration = Duration::from_secs(86_400);
 

@@ -1,10 +1,10 @@
 //! Rules of the state at limits and coincidences that simulated runs do not reach.
 
+use cairn_model::error::Reject;
+use cairn_model::limits::{CANCEL_RUNS_MAX, RUN_CHILDREN_MAX, RUNS_BYTES_MAX};
 use futures_util::future::join_all;
 
 use super::*;
-use crate::error::Reject;
-use crate::limits::{CANCEL_RUNS_MAX, RUN_CHILDREN_MAX, RUNS_BYTES_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 

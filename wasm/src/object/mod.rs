@@ -4,7 +4,7 @@
 //! Restate's SDKs share is not used: some of its files carry the Business Source License's header.
 
 mod context;
-#[path = "../../../src/invoker/frame.rs"]
+#[path = "../../../crates/server/src/invoker/frame.rs"]
 #[allow(dead_code)] // shared with the members' side of the protocol
 mod frame;
 mod journal;

@@ -1,0 +1,258 @@
+//! `cairn actor`.
+
+pub(crate) mod app;
+mod wasm;
+
+use std::collections::BTreeMap;
+
+use cairn_model::proto::v1::{ActorFailure, ActorMessage, ActorStatus, NodeReport};
+use cairn_model::rules::actor::ActorAddress;
+use cairn_sdk::actor::{Error, ErrorKind};
+use cairn_sdk::client::{Client, ClientError};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::units::bytes_text;
+use crate::{Connection, Failure, Output, output};
+
+/// The commands for actors.
+#[derive(Subcommand)]
+pub enum ActorCommand {
+    /// List the actors of one node, or of all
+    List {
+        /// Name of an actor node
+        node: Option<String>,
+    },
+    /// Show a node's actors under their supervisors
+    Tree {
+        /// Name of an actor node
+        node: String,
+    },
+    /// Send a message and print the reply; --command-timeout limits the wait
+    Ask(Message),
+    /// Send a message, and wait until it is in the mailbox; for a virtual actor, until a handler has it
+    Tell(Message),
+    /// End an actor whose handler is stuck; its supervisor restarts it, and a virtual actor's next message activates it
+    Kill {
+        /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
+        #[arg(value_parser = parse_address)]
+        address: String,
+    },
+    /// List the actor nodes with their statistics; for one node, also its tracked operations
+    Nodes {
+        /// Name of an actor node
+        node: Option<String>,
+    },
+}
+
+#[derive(Args)]
+pub struct Message {
+    /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
+    #[arg(value_parser = parse_address)]
+    address: String,
+    /// The message as JSON
+    #[arg(default_value = "null", value_parser = json_text)]
+    message: String,
+}
+
+fn parse_address(text: &str) -> Result<String, String> {
+    ActorAddress::parse(text, None).map(|it| it.to_string())
+}
+
+fn json_text(text: &str) -> Result<String, String> {
+    let checked = serde_json::from_str::<serde::de::IgnoredAny>(text);
+    checked.map(|_| text.into()).map_err(|error| format!("it is not JSON ({error}); a string needs quotes: '\"text\"'"))
+}
+
+/// Prints a failure, and gives its exit status.
+fn report(failure: ActorFailure) -> i32 {
+    let error = Error::from(failure);
+    tell!("error: {error}");
+    match error.kind() {
+        ErrorKind::Unavailable => 3,
+        ErrorKind::Unknown => 4,
+        _ => 1,
+    }
+}
+
+/// Names the nodes that did not answer. The exit status is 3 if there are any.
+fn report_silent(nodes: &[NodeReport]) -> i32 {
+    let silent = nodes.iter().filter(|node| !node.unreachable.is_empty());
+    if silent.inspect(|node| tell!("error: no answer from {}", node.unreachable)).count() > 0 { 3 } else { 0 }
+}
+
+impl ActorCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let (client, output) = (connection.client()?, connection.output);
+        match self {
+            Self::List { node } => return list(&client, output, node.as_deref().unwrap_or_default()).await,
+            Self::Tree { node } => tree(output, node, &client.list_actors(node).await?),
+            Self::Ask(Message { address, message }) | Self::Tell(Message { address, message }) => {
+                let (message, asks) =
+                    (ActorMessage { address: address.clone(), json: message.clone() }, matches!(self, Self::Ask(_)));
+                let reply = client.message_actor(message, asks).await?;
+                match reply.failure {
+                    Some(failure) => return Ok(report(failure)),
+                    None if asks => say!("{}", reply.json),
+                    None => output::told(
+                        output,
+                        &json!({ "done": true }),
+                        &["done"],
+                        format_args!("delivered to {address}"),
+                    ),
+                }
+            }
+            Self::Kill { address } => match client.kill_actor(address).await?.failure {
+                Some(failure) => return Ok(report(failure)),
+                None => output::told(output, &json!({ "done": true }), &["done"], format_args!("killed {address}")),
+            },
+            Self::Nodes { node } => {
+                let reports = client.actor_nodes(node.as_deref().unwrap_or_default()).await?;
+                nodes(output, &reports, node.is_some());
+            }
+        }
+        Ok(0)
+    }
+}
+
+fn address(node: &str, actor: &ActorStatus) -> String {
+    if actor.name.contains('/') { actor.name.clone() } else { format!("{}@{node}", actor.name) }
+}
+
+fn actor_json(node: &str, actor: &ActorStatus) -> Value {
+    let or_null = |text: &String| (!text.is_empty()).then(|| text.clone());
+    json!({
+        "address": address(node, actor),
+        "node": node,
+        "type": actor.r#type,
+        "supervisor": or_null(&actor.supervisor),
+        "running": actor.is_running,
+        "queued": actor.queued,
+        "capacity": actor.capacity,
+        "handled": actor.handled,
+        "busy_ms": actor.busy_ms,
+        "restarts": actor.restarts,
+        "last_exit": or_null(&actor.last_exit),
+        "global_names": actor.global_names,
+        "groups": actor.groups,
+    })
+}
+
+const COLUMNS: [&str; 7] = ["ACTOR", "NODE", "TYPE", "MAILBOX", "HANDLED", "RESTARTS", "NOTES"];
+
+fn actor_row(label: String, node: &str, actor: &ActorStatus) -> Vec<String> {
+    let kind = actor.r#type.split('<').next().and_then(|path| path.rsplit("::").next()).unwrap_or_default();
+    let mut notes: Vec<String> = (!actor.is_running).then(|| "not running".into()).into_iter().collect();
+    notes.extend((actor.busy_ms >= 1_000).then(|| format!("busy for {} s", actor.busy_ms / 1_000)));
+    notes.extend(actor.global_names.iter().map(|name| format!("{name}@global")));
+    notes.extend(actor.groups.iter().map(|group| format!("in {group}")));
+    notes.extend((!actor.last_exit.is_empty()).then(|| format!("last exit: {}", actor.last_exit)));
+    let kind = if actor.r#type.starts_with("cairn::actor::supervisor") { "supervisor" } else { kind };
+    let (mailbox, notes) = (format!("{}/{}", actor.queued, actor.capacity), notes.join(", "));
+    vec![label, node.into(), kind.into(), mailbox, actor.handled.to_string(), actor.restarts.to_string(), notes]
+}
+
+async fn list(client: &Client, output: Output, node: &str) -> Result<i32, Failure> {
+    let (mut nodes, mut all) = (client.actor_nodes(node).await?, Vec::new());
+    for node in nodes.iter_mut().filter(|node| node.unreachable.is_empty()) {
+        match client.list_actors(&node.name).await {
+            Ok(actors) => all.extend(actors.into_iter().map(|actor| (node.name.clone(), actor))),
+            // It has gone since its report.
+            Err(ClientError::Invalid(why)) => node.unreachable = why,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    match output {
+        Output::Json => output::json(&all.iter().map(|(node, actor)| actor_json(node, actor)).collect()),
+        _ => {
+            let rows: Vec<_> = all.iter().map(|(node, actor)| actor_row(address(node, actor), node, actor)).collect();
+            output::table(output, &COLUMNS, &rows);
+        }
+    }
+    Ok(report_silent(&nodes))
+}
+
+fn tree(output: Output, node: &str, actors: &[ActorStatus]) {
+    let mut children: BTreeMap<&str, Vec<&ActorStatus>> = BTreeMap::new();
+    for actor in actors {
+        // Its supervisor may have stopped between two pages.
+        let is_listed = actors.binary_search_by(|other| other.name.cmp(&actor.supervisor)).is_ok();
+        children.entry(if is_listed { &actor.supervisor } else { "" }).or_default().push(actor);
+    }
+    children.values_mut().for_each(|siblings| siblings.sort_by_key(|actor| actor.order));
+    let mut pending: Vec<_> = children.remove("").into_iter().flatten().rev().map(|actor| (0, actor)).collect();
+    let mut ordered = Vec::new();
+    while let Some((depth, actor)) = pending.pop() {
+        ordered.push((depth, actor));
+        pending.extend(children.remove(&*actor.name).into_iter().flatten().rev().map(|child| (depth + 1, child)));
+    }
+    if output == Output::Json {
+        return output::json(&ordered.iter().map(|(_, actor)| actor_json(node, actor)).collect());
+    }
+    let row = |(depth, actor): &(usize, &ActorStatus)| actor_row("  ".repeat(*depth) + &actor.name, node, actor);
+    output::table(output, &COLUMNS, &ordered.iter().map(row).collect::<Vec<_>>());
+}
+
+fn node_json(node: &NodeReport) -> Value {
+    let operations = node.operations.iter().map(|it| {
+        json!({
+            "name": it.name,
+            "count": it.count,
+            "total_us": it.total_us,
+            "coordination_us": it.coordination_us,
+            "computation_us": it.computation_us,
+        })
+    });
+    json!({
+        "name": node.name,
+        "incarnation": node.incarnation,
+        "address": node.address,
+        "kinds": node.kinds,
+        "unreachable": (!node.unreachable.is_empty()).then_some(&node.unreachable),
+        "ready": node.unreachable.is_empty() && node.troubles.is_empty(),
+        "troubles": node.troubles,
+        "uptime_ms": node.uptime_ms,
+        "actors": node.actors,
+        "activations": node.activations,
+        "dead_letters": node.dead_letters,
+        "connections": node.connections,
+        "memory_bytes": node.memory_bytes,
+        "cpu_ms": node.cpu_ms,
+        "operations": operations.collect::<Value>(),
+    })
+}
+
+fn nodes(output: Output, nodes: &[NodeReport], is_detailed: bool) {
+    if output == Output::Json {
+        return output::json(&nodes.iter().map(node_json).collect());
+    }
+    let row = |node: &NodeReport| {
+        let own = |text: String| if node.unreachable.is_empty() { text } else { "-".into() };
+        let status = match () {
+            () if !node.unreachable.is_empty() => "no answer".into(),
+            () if node.troubles.is_empty() => "ready".into(),
+            () => node.troubles.join("; "),
+        };
+        let [actors, activations, dead] =
+            [node.actors, node.activations, node.dead_letters].map(|it| own(it.to_string()));
+        let (memory, kinds) = (own(bytes_text(node.memory_bytes)), node.kinds.join(","));
+        vec![node.name.clone(), node.address.clone(), actors, activations, dead, memory, kinds, status]
+    };
+    let head = ["NODE", "ADDRESS", "ACTORS", "VIRTUAL", "DEAD LETTERS", "MEMORY", "KINDS", "STATUS"];
+    output::table(output, &head, &nodes.iter().map(row).collect::<Vec<_>>());
+    let operations = nodes.iter().flat_map(|node| &node.operations).map(|it| {
+        let time = |micros| format!("{:.1?}", std::time::Duration::from_micros(micros));
+        vec![
+            it.name.clone(),
+            it.count.to_string(),
+            time(it.total_us),
+            time(it.coordination_us),
+            time(it.computation_us),
+        ]
+    });
+    let operations: Vec<_> = operations.collect();
+    if is_detailed && output == Output::Table && !operations.is_empty() {
+        say!("");
+        output::table(output, &["OPERATION", "COUNT", "TOTAL", "COORDINATION", "COMPUTATION"], &operations);
+    }
+}

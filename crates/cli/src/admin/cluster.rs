@@ -1,0 +1,149 @@
+//! `cairn cluster`.
+
+use cairn_model::ids::{Address, NodeId};
+use cairn_model::proto::v1::{Member, StatusReply};
+use cairn_model::rules::member::is_server;
+use cairn_sdk::client::Client;
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::units::bytes_text;
+use crate::{Connection, Failure, Output, output, units};
+
+#[derive(Subcommand)]
+pub enum Cluster {
+    /// Show what is wrong, the leader, and each member's role, health, log position and version
+    Status {
+        /// Print only the problems, and exit with 1 if there is one
+        #[arg(long)]
+        check: bool,
+    },
+    /// Reserve a member id for a node that will join from an address
+    ///
+    /// This is optional, as `etcdctl member add` is here: a node can join without it.
+    Add {
+        /// Address at which the node will be reached
+        address: Address,
+        /// Keep the member a learner until it is promoted
+        #[arg(long)]
+        standby: bool,
+    },
+    /// Make a standby member a voter once it has caught up
+    ///
+    /// Learners that joined without --standby are promoted automatically.
+    Promote {
+        /// Id of the member, as `status` shows it
+        #[arg(value_parser = units::member)]
+        id: NodeId,
+    },
+    /// Remove a member or a worker permanently; its node exits
+    ///
+    /// Volumes on it are not deleted, but their VMs cannot start. Move them first: cairn worker drain ID --move-volumes
+    Remove {
+        /// Id of the member or worker, as `status` shows it
+        #[arg(value_parser = units::member)]
+        id: NodeId,
+    },
+    /// Transfer leadership to another voter
+    TransferLeader {
+        /// Id of the new leader [default: the voter with the most up-to-date log]
+        #[arg(value_parser = units::member)]
+        id: Option<NodeId>,
+    },
+    /// Rewrite the members' database files, one member at a time, to return free space
+    ///
+    /// Members keep serving meanwhile. Each needs disk space for a second copy of its file. The leader comes last.
+    Defragment {
+        /// Ids of the members, as `status` shows them [default: all]
+        #[arg(value_parser = units::member)]
+        ids: Vec<NodeId>,
+    },
+}
+
+impl Cluster {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let client = connection.client()?;
+        match (self, connection.output) {
+            (Self::Status { check }, output) => return super::status::run(&client, *check, output).await,
+            (Self::Add { address, standby }, output) => {
+                let id = client.expect_member(address, *standby).await?;
+                let document = json!({ "id": id.0, "address": address.as_str() });
+                // The leader is up; the first endpoint need not be.
+                let leads = |status: &StatusReply| {
+                    let rows = status.members.iter().filter_map(|row| row.member.as_ref());
+                    rows.clone().find(|member| member.id == status.leader).map(|member| member.address.clone())
+                };
+                let leader = client.status().await.ok().as_ref().and_then(leads);
+                let at = leader.unwrap_or_else(|| connection.endpoints[0].to_string());
+                let join = format!("cairn start --data-dir DIR --listen {address} --join {at}");
+                output::told(
+                    output,
+                    &document,
+                    &[id.to_string()],
+                    format_args!("member {id} is expected at {address}: {join}"),
+                );
+            }
+            (Self::Promote { id }, output) => {
+                client.promote_member(*id).await?;
+                let document = json!({ "promoted": id.0 });
+                output::told(output, &document, &[id.to_string()], format_args!("member {id} votes"));
+            }
+            (Self::Remove { id }, output) => {
+                // Without a majority this fails, and the removal says why.
+                let mut stranded = super::volume::on_worker(&client, *id).await.unwrap_or_default();
+                stranded.extend(super::volume::of_services_on(&client, *id).await.unwrap_or_default());
+                client.remove_member(*id).await?;
+                for (vm, volume) in &stranded {
+                    tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");
+                }
+                if !stranded.is_empty() {
+                    tell!(
+                        "to bring them back, run `cairn reset` on that node's data directory, and start it with --join"
+                    );
+                }
+                let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
+                let document = json!({ "removed": id.0, "stranded_volumes": volumes });
+                output::told(output, &document, &[id.to_string()], format_args!("member {id} is removed"));
+            }
+            (Self::TransferLeader { id }, output) => {
+                let leader = client.transfer_leader(*id).await?;
+                let document = json!({ "leader": leader.0 });
+                output::told(output, &document, &[leader.to_string()], format_args!("member {leader} leads"));
+            }
+            (Self::Defragment { ids }, output) => defragment(&client, ids, output).await?,
+        }
+        Ok(0)
+    }
+}
+
+/// Defragments the members' databases, one member at a time.
+async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(), Failure> {
+    let status = client.status().await?;
+    if status.members.is_empty() {
+        return Err(Failure::Refused("the endpoint is a stateless worker; name members with --endpoints".into()));
+    }
+    let rows = status.members.iter().filter_map(|row| row.member.as_ref());
+    let mut members: Vec<&Member> = rows.filter(|member| is_server(member)).collect();
+    if let Some(id) = ids.iter().find(|id| members.iter().all(|member| member.id != id.0)) {
+        return Err(Failure::Refused(format!("no voter or learner has the id {id}; see `cairn cluster status`")));
+    }
+    members.retain(|member| ids.is_empty() || ids.contains(&NodeId(member.id)));
+    members.sort_by_key(|member| member.id == status.leader);
+    let mut done = Vec::new();
+    for member in members {
+        let id = member.id;
+        if output != Output::Json {
+            tell!("defragmenting member {id} …");
+        }
+        let (before, after) = client.defragment(member).await?;
+        match output {
+            Output::Json => done.push(json!({ "member": id, "bytes_before": before, "bytes_after": after })),
+            Output::Simple => output::simple(&[id, before, after].map(|number| number.to_string())),
+            Output::Table => say!("member {id}: {} before, {} now", bytes_text(before), bytes_text(after)),
+        }
+    }
+    if output == Output::Json {
+        output::json(&done.into());
+    }
+    Ok(())
+}

@@ -1,0 +1,13 @@
+//! Commands that administer a cluster: members, workers, users, namespaces, tokens and alarms.
+
+pub(crate) mod alarm;
+pub(crate) mod audit;
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod debug;
+pub(crate) mod namespace;
+mod status;
+pub(crate) mod token;
+pub(crate) mod top;
+pub(crate) mod volume;
+pub(crate) mod worker;

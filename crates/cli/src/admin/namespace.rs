@@ -1,0 +1,258 @@
+//! `cairn namespace`.
+
+use cairn_model::features::TASK_USER;
+use cairn_model::limits::PRIORITY_MAX;
+use cairn_model::proto::v1::change_access::Change;
+use cairn_model::proto::v1::{Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus};
+use cairn_model::rules::namespace::{self, DEFAULT};
+use cairn_model::rules::task::NAMESPACES;
+use cairn_sdk::client::Client;
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::units::{bytes, bytes_text, cpu, whole};
+use crate::{Connection, Failure, Output, output, units};
+
+/// The commands for namespaces.
+#[derive(Subcommand)]
+pub enum NamespaceCommand {
+    /// Create a namespace
+    Create(Settings),
+    /// Change a namespace's quota, drivers, users or highest priority; what is deployed already stays
+    Update(Settings),
+    /// List the namespaces that you may view, with their usage, quotas and permissions
+    List,
+    /// Delete a namespace that has no jobs, tasks or volumes, and all permissions in it
+    Delete {
+        /// Name of the namespace
+        #[arg(value_parser = units::namespace)]
+        name: String,
+    },
+    /// Give a role permissions in a namespace
+    #[command(after_help = "Example:\n  cairn namespace grant shop developers deploy,exec")]
+    Grant(Grant),
+    /// Take permissions in a namespace from a role
+    Revoke(Grant),
+}
+
+/// A namespace's settings. Those that are left out stay as they are.
+#[derive(Args)]
+pub struct Settings {
+    /// Name: at most 32 lower-case letters, digits or -
+    #[arg(value_parser = units::namespace)]
+    name: String,
+    /// Quota of reserved CPUs: 2, 0.5, 500m or none
+    #[arg(long, value_parser = limit(cpu))]
+    cpu: Option<Limit>,
+    /// Quota of reserved memory: 16Gi or none
+    #[arg(long, value_parser = limit(bytes))]
+    memory: Option<Limit>,
+    /// Quota of reserved disk space and VM disks: 100Gi or none
+    #[arg(long, value_parser = limit(bytes))]
+    disk: Option<Limit>,
+    /// Quota of instances and tasks: a number or none
+    #[arg(long, value_parser = limit(whole("number of instances", 0..=u64::MAX)))]
+    instances: Option<Limit>,
+    /// Quota of VMs, running or not: a number or none
+    #[arg(long, value_parser = limit(whole("number of VMs", 0..=u64::MAX)))]
+    vms: Option<Limit>,
+    /// Drivers that it may use, separated by commas [default: process,qemu,container,wasm,firecracker]
+    #[arg(long, value_delimiter = ',')]
+    drivers: Option<Vec<String>>,
+    /// Unix users that its tasks may name in run_as, separated by commas; '' for none [default: none]
+    #[arg(long, value_delimiter = ',')]
+    unix_users: Option<Vec<String>>,
+    /// Highest priority of its tasks, from 0 to 100; they preempt lower ones of all namespaces [default: 0]
+    #[arg(long, value_parser = whole::<u32>("priority", 0..=PRIORITY_MAX.into()))]
+    priority_max: Option<u32>,
+}
+
+/// A quota, or its absence.
+#[derive(Clone, Copy)]
+struct Limit(Option<u64>);
+
+fn limit(
+    parse: impl Fn(&str) -> Result<u64, String> + Clone + Send + Sync + 'static,
+) -> impl Fn(&str) -> Result<Limit, String> + Clone + Send + Sync + 'static {
+    move |text| (text != "none").then(|| parse(text)).transpose().map(Limit)
+}
+
+/// Permissions of a role in a namespace.
+#[derive(Args)]
+pub struct Grant {
+    /// Name of the namespace
+    #[arg(value_parser = units::namespace)]
+    name: String,
+    /// Name of the role, from `cairn auth role add`
+    role: String,
+    /// Permissions, separated by commas
+    #[arg(required = true, value_delimiter = ',')]
+    permissions: Vec<Permission>,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Permission {
+    /// Read jobs, tasks, VMs, volumes, events and output; the others include it
+    View,
+    /// Create, change and remove them
+    Deploy,
+    /// Run commands in tasks, and type at the consoles of VMs
+    Exec,
+}
+
+impl Settings {
+    fn over(&self, mut row: Namespace) -> Namespace {
+        let quota = row.quota.get_or_insert_default();
+        for (given, max) in [
+            (self.cpu, &mut quota.cpu_milli),
+            (self.memory, &mut quota.memory_bytes),
+            (self.disk, &mut quota.disk_bytes),
+            (self.instances, &mut quota.instances),
+            (self.vms, &mut quota.vms),
+        ] {
+            *max = given.map_or(*max, |given| given.0);
+        }
+        for (given, list) in [(&self.drivers, &mut row.drivers), (&self.unix_users, &mut row.users)] {
+            if let Some(given) = given {
+                *list = given.iter().filter(|name| !name.is_empty()).cloned().collect();
+            }
+        }
+        row.priority_max = self.priority_max.unwrap_or(row.priority_max);
+        row
+    }
+}
+
+impl Grant {
+    fn message(&self) -> NamespaceGrant {
+        let permissions = self.permissions.iter().map(|permission| match permission {
+            Permission::View => NamespacePermission::View as i32,
+            Permission::Deploy => NamespacePermission::Deploy as i32,
+            Permission::Exec => NamespacePermission::Exec as i32,
+        });
+        NamespaceGrant { namespace: self.name.clone(), role: self.role.clone(), permissions: permissions.collect() }
+    }
+}
+
+impl NamespaceCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let client = connection.client()?;
+        let change = match self {
+            Self::List => {
+                list(connection.output, &client.list_namespaces().await?);
+                return Ok(());
+            }
+            Self::Create(settings) => Change::CreateNamespace(settings.over(Namespace::new(&settings.name))),
+            Self::Update(settings) => {
+                let mut rows = client.list_namespaces().await?.into_iter().filter_map(|status| status.namespace);
+                // The cluster says why there is none.
+                let row = rows.find(|row| row.name == settings.name).unwrap_or_else(|| Namespace::new(&settings.name));
+                Change::UpdateNamespace(settings.over(row))
+            }
+            Self::Delete { name } => Change::DeleteNamespace(name.clone()),
+            Self::Grant(grant) => Change::Grant(grant.message()),
+            Self::Revoke(grant) => Change::Revoke(grant.message()),
+        };
+        client.change_access(change).await?;
+        output::told(connection.output, &json!({ "done": true }), &["done"], format_args!("done"));
+        self.warn(&client).await;
+        Ok(())
+    }
+
+    /// Warns of workers that cannot keep what the change promises.
+    async fn warn(&self, client: &Client) {
+        if let Self::Create(settings) | Self::Update(settings) = self
+            && settings.unix_users.iter().flatten().any(|user| user == "root")
+        {
+            tell!("warning: a task that runs as root controls its worker, and all other tasks there");
+        }
+        let Ok(workers) = client.list_workers().await else { return };
+        let lacking = |feature: &str| -> Vec<String> {
+            let lacking = workers.iter().filter(|worker| !worker.features.iter().any(|has| has == feature));
+            lacking.map(|worker| worker.id.to_string()).collect()
+        };
+        match self {
+            Self::Create(_) if !workers.is_empty() && lacking(NAMESPACES).len() == workers.len() => {
+                tell!("warning: no worker can run its tasks; start one as root, or with --feature {NAMESPACES}");
+            }
+            Self::Grant(Grant { name, permissions, .. })
+                if name == DEFAULT
+                    && permissions.iter().any(|it| *it != Permission::View)
+                    && !lacking(TASK_USER).is_empty() =>
+            {
+                tell!(
+                    "warning: workers without --task-user ({}) run these tasks as the node's user, so the role can read \
+                     the node's credentials",
+                    lacking(TASK_USER).join(", ")
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+fn permissions(grant: &NamespaceGrant) -> Vec<&'static str> {
+    grant.permissions().map(NamespacePermission::name).collect()
+}
+
+fn document(status: &NamespaceStatus) -> Value {
+    let (row, used) = (status.namespace.clone().unwrap_or_default(), status.usage.unwrap_or_default());
+    let max = row.quota.unwrap_or_default();
+    let grant = |grant: &NamespaceGrant| json!({ "role": grant.role, "permissions": permissions(grant) });
+    json!({
+        "name": row.name,
+        "quota": {
+            "cpu_milli": max.cpu_milli,
+            "memory_bytes": max.memory_bytes,
+            "disk_bytes": max.disk_bytes,
+            "instances": max.instances,
+            "vms": max.vms,
+        },
+        "usage": {
+            "cpu_milli": used.cpu_milli,
+            "memory_bytes": used.memory_bytes,
+            "disk_bytes": used.disk_bytes,
+            "instances": used.instances,
+            "vms": used.vms,
+        },
+        "drivers": row.drivers,
+        "unix_users": row.users,
+        "priority_max": row.priority_max,
+        "uid": (row.name != DEFAULT).then(|| namespace::uid(&row.name)),
+        "grants": status.grants.iter().map(grant).collect::<Vec<_>>(),
+    })
+}
+
+fn row(status: &NamespaceStatus) -> Vec<String> {
+    let (row, used) = (status.namespace.clone().unwrap_or_default(), status.usage.unwrap_or_default());
+    let max = row.quota.unwrap_or_default();
+    let of = |used: u64, max: Option<u64>, text: fn(u64) -> String| match max {
+        Some(max) => format!("{} of {}", text(used), text(max)),
+        None => text(used),
+    };
+    let listed = |all: Vec<String>, between| if all.is_empty() { "-".into() } else { all.join(between) };
+    let grants = status.grants.iter().map(|grant| format!("{}={}", grant.role, permissions(grant).join(",")));
+    vec![
+        row.name,
+        of(used.cpu_milli, max.cpu_milli, |milli| (milli as f64 / 1_000.0).to_string()),
+        of(used.memory_bytes, max.memory_bytes, bytes_text),
+        of(used.disk_bytes, max.disk_bytes, bytes_text),
+        of(used.instances, max.instances, |count| count.to_string()),
+        of(used.vms, max.vms, |count| count.to_string()),
+        listed(row.drivers, ","),
+        listed(row.users, ","),
+        listed(grants.collect(), " "),
+    ]
+}
+
+fn list(output: Output, all: &[NamespaceStatus]) {
+    let head = ["NAME", "CPU", "MEMORY", "DISK", "INSTANCES", "VMS", "DRIVERS", "UNIX USERS", "ROLES"];
+    match output {
+        Output::Json => output::json(&all.iter().map(document).collect()),
+        Output::Table => {
+            let priority = |status: &NamespaceStatus| status.namespace.as_ref().map_or(0, |it| it.priority_max);
+            let rows: Vec<_> = all.iter().map(|it| [row(it), vec![priority(it).to_string()]].concat()).collect();
+            output::table(output, &[&head[..], &["PRIORITY MAX"]].concat(), &rows);
+        }
+        output => output::table(output, &head, &all.iter().map(row).collect::<Vec<_>>()),
+    }
+}

@@ -1,0 +1,134 @@
+//! `cairn token`.
+
+use std::time::Duration;
+
+use cairn_model::ids::NodeId;
+use cairn_model::proto::v1::change_access::Change;
+use cairn_model::proto::v1::{CreateToken, ListTokensReply, TokenRow, WorkerCredential};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Subcommand};
+use serde_json::{Value, json};
+
+use crate::units::{span, time_text, whole};
+use crate::{Connection, Failure, Output, output, units};
+
+const JOIN_TTL: Duration = Duration::from_secs(3600);
+
+/// The commands for tokens.
+#[derive(Subcommand)]
+pub enum TokenCommand {
+    /// Create a token and print it; it is shown only once
+    ///
+    /// A worker that is started with a join token in its --token-file exchanges it for a credential of its own, which does
+    /// not expire. A role's token works in --token-file, in CAIRN_TOKEN, and as a bearer token.
+    #[command(group(ArgGroup::new("kind").required(true)))]
+    Create {
+        /// Create a join token, with which any number of workers can join until it expires
+        #[arg(long, group = "kind")]
+        worker: bool,
+        /// Create a token with the permissions of this role; cairn:metrics and cairn:dashboard are built in
+        #[arg(long, group = "kind", value_parser = NonEmptyStringValueParser::new())]
+        role: Option<String>,
+        /// Time until it expires [default: 1h for a join token, which lasts at most 30d; never for a role's]
+        #[arg(long, value_parser = span)]
+        ttl: Option<Duration>,
+        /// What it is for; `list` shows it
+        #[arg(long, default_value = "")]
+        name: String,
+    },
+    /// List the valid tokens, and what each worker-only node authenticates with
+    List,
+    /// Revoke a token, or a worker's credential
+    ///
+    /// Revoking a join token does not affect the workers that have joined with it.
+    #[command(group(ArgGroup::new("what").required(true)))]
+    Revoke {
+        /// Id of the token, as `list` shows it
+        #[arg(group = "what", value_parser = whole::<u64>("token id", 1..=u64::MAX))]
+        id: Option<u64>,
+        /// Id of a worker; its tasks end with its lease, and it needs a new join token to come back
+        #[arg(long, group = "what", value_name = "ID", value_parser = units::member)]
+        worker: Option<NodeId>,
+    },
+}
+
+impl TokenCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let client = connection.client()?;
+        match self {
+            Self::Create { worker, role, ttl, name } => {
+                let ttl_ms = ttl.or(worker.then_some(JOIN_TTL)).map_or(0, |ttl| ttl.as_millis() as u64);
+                let create = CreateToken { name: name.clone(), role: role.clone().unwrap_or_default(), ttl_ms };
+                let reply = client.change_access(Change::CreateToken(create)).await?;
+                let row = reply.token.unwrap_or_default();
+                let mut document = token_json(&row);
+                document["token"] = json!(reply.secret);
+                output::told(connection.output, &document, &[&reply.secret], format_args!("{}", reply.secret));
+                if connection.output == Output::Table {
+                    tell!("created token {} {}; it expires: {}", row.id, purpose(&row), expiry(&row));
+                }
+            }
+            Self::List => list(connection.output, &client.list_tokens().await?),
+            Self::Revoke { id, worker } => {
+                let (change, what) = match (worker, id.unwrap_or_default()) {
+                    (Some(worker), _) => (Change::RevokeWorker(worker.0), format!("the credential of worker {worker}")),
+                    (None, id) => (Change::RevokeToken(id), format!("token {id}")),
+                };
+                client.change_access(change).await?;
+                output::told(connection.output, &json!({ "done": true }), &["done"], format_args!("{what} is revoked"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn purpose(row: &TokenRow) -> String {
+    if row.role.is_empty() { "for workers".into() } else { format!("for role {}", row.role) }
+}
+
+fn expiry(row: &TokenRow) -> String {
+    if row.expires_ms == 0 { "never".into() } else { time_text(row.expires_ms) }
+}
+
+fn token_json(TokenRow { id, name, role, created_ms, expires_ms }: &TokenRow) -> Value {
+    json!({
+        "id": id,
+        "name": name,
+        "kind": if role.is_empty() { "join" } else { "role" },
+        "role": (!role.is_empty()).then_some(role),
+        "created_ms": created_ms,
+        "expires_ms": (*expires_ms > 0).then_some(expires_ms),
+    })
+}
+
+fn credential(worker: &WorkerCredential) -> &'static str {
+    match worker {
+        WorkerCredential { token: 0, .. } => "cluster token",
+        WorkerCredential { is_revoked: true, .. } => "revoked",
+        _ => "own",
+    }
+}
+
+fn list(output: Output, ListTokensReply { tokens, workers }: &ListTokensReply) {
+    if output == Output::Json {
+        let worker = |it: &WorkerCredential| {
+            let join_token = (it.token > 0).then_some(it.token);
+            json!({ "id": it.worker, "address": it.address, "credential": credential(it), "join_token": join_token })
+        };
+        let (tokens, workers): (Value, Value) =
+            (tokens.iter().map(token_json).collect(), workers.iter().map(worker).collect());
+        return output::json(&json!({ "tokens": tokens, "workers": workers }));
+    }
+    let token =
+        |it: &TokenRow| vec![it.id.to_string(), it.name.clone(), purpose(it), time_text(it.created_ms), expiry(it)];
+    output::table(output, &["ID", "NAME", "USE", "CREATED", "EXPIRES"], &tokens.iter().map(token).collect::<Vec<_>>());
+    if output == Output::Table && !workers.is_empty() {
+        let worker = |it: &WorkerCredential| {
+            let join_token = if it.token == 0 { "-".into() } else { it.token.to_string() };
+            vec![it.worker.to_string(), it.address.clone(), credential(it).into(), join_token]
+        };
+        say!("");
+        let rows: Vec<_> = workers.iter().map(worker).collect();
+        output::table(output, &["WORKER", "ADDRESS", "CREDENTIAL", "JOIN TOKEN"], &rows);
+    }
+}

@@ -1,0 +1,351 @@
+//! The commands that only call a cluster.
+
+use clap::Subcommand;
+use futures_util::future::LocalBoxFuture;
+
+use crate::admin::{alarm, audit, auth, cluster, debug, namespace, token, top, volume, worker};
+use crate::job::events;
+use crate::store::{bench, kv, lease, lock};
+use crate::task::run;
+use crate::{Connection, Failure, actor, job, store, task, vm, workflow};
+
+/// A parsed command of this crate.
+#[derive(Subcommand)]
+#[allow(missing_docs, private_interfaces)] // comments on fields would be help texts, and only `run` reads the fields
+pub enum ClientCommand {
+    /// Run a command as a task, print its output and exit with its status
+    #[command(after_help = "Examples:\n  \
+        cairn run -- sh -c 'echo hello; sleep 1; echo bye'\n  \
+        cairn run --cpu 500m --memory 256Mi --timeout 5m --retries 2 -- ./job.sh\n\n\
+        Exit status: that of the command, or 128 and the number of the signal that ended it. Others:\n  \
+        2    invalid command line or file\n  124  the time limit was reached\n  \
+        125  the command may have run: its worker or the cluster was lost\n  126  the command was not started\n  \
+        127  the worker could not execute the program\n  \
+        128  the command succeeded, but its output is incomplete, or has more than one attempt\n  130  the task was stopped\n  \
+        141  the reader of the output has gone")]
+    Run {
+        #[command(flatten)]
+        spec: Box<task::Spec>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Submit, inspect and stop tasks
+    #[command(
+        after_help = "Examples:\n  cairn task submit --name nightly -- ./job.sh\n  cairn task status nightly\n  \
+        cairn task logs -f nightly\n  cairn task exec nightly -- sh\n  cairn task stop nightly"
+    )]
+    Task {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: task::TaskCommand,
+    },
+    /// Run services, scheduled jobs and multi-step jobs
+    #[command(
+        after_help = "Examples:\n  cairn job run backup.toml\n  cairn job status backup\n  cairn job logs backup\n  \
+        cairn job stop backup\n\nA schedule in backup.toml:\n  name = \"backup\"\n  run = \"0 3 * * *\"\n  timezone = \"Europe/Paris\"\n  \
+        command = [\"/usr/local/bin/backup\"]"
+    )]
+    Job {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: job::JobCommand,
+    },
+    /// Run virtual machines
+    #[command(after_help = "Examples:\n  cairn vm create web --image debian-12.qcow2 --cpu 2 --memory 2Gi \\\n      \
+        --ssh-key ~/.ssh/id_ed25519.pub --port 2222:22\n  cairn vm create tiny --kernel vmlinuz --initrd initrd.img --append console=ttyS0\n  \
+        cairn vm logs -f web\n  cairn vm stop web")]
+    Vm {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: vm::VmCommand,
+    },
+    /// Manage private networks, in which VMs on all workers reach each other
+    #[command(after_help = "Examples:\n  cairn network create lan --range 10.42.0.0/24\n  \
+        cairn vm create db --image debian.qcow2 --network lan\n  cairn network status lan")]
+    Network {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: vm::network::NetworkCommand,
+    },
+    /// List and delete the volumes of services and VMs, and decide about copies that nothing uses
+    #[command(
+        after_help = "Examples:\n  cairn volume list\n  cairn volume delete db/2\n  cairn volume discard web-1767225600000 --worker 2"
+    )]
+    Volume {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: volume::VolumeCommand,
+    },
+    /// Start and inspect runs of durable workflows
+    #[command(
+        after_help = "Examples:\n  cairn workflow start orders 4711 '{\"item\":\"tea\"}'\n  cairn workflow status orders/4711\n  \
+        cairn workflow signal orders/4711 approved '\"ann\"'\n  cairn workflow result orders/4711\n  cairn workflow list --stuck"
+    )]
+    Workflow {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: workflow::WorkflowCommand,
+    },
+    /// List and message actors, which programs run
+    #[command(
+        after_help = "Examples:\n  cairn actor list\n  cairn actor tree node1\n  cairn actor ask counter@node1 5\n  \
+        cairn actor tell room/lobby '{\"Say\":\"hello\"}'\n  cairn actor nodes"
+    )]
+    Actor {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: actor::ActorCommand,
+    },
+    /// List, start and stop the applications of actor nodes; deploy WebAssembly applications
+    #[command(
+        after_help = "Examples:\n  cairn app list\n  cairn app status shop\n  cairn app stop shop --node node1\n  \
+        cairn app start shop\n  cairn app deploy hello hello.wasm"
+    )]
+    App {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: actor::app::AppCommand,
+    },
+    /// Call durable objects, and show their state
+    #[command(after_help = "Examples:\n  cairn object call Counter/ann/add 5\n  cairn object get Counter/ann\n  \
+        cairn object send Counter/ann/reset --delay 1h")]
+    Object {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: workflow::object::ObjectCommand,
+    },
+    /// Register programs in TypeScript, Python, Go or Java that serve durable objects and workflows
+    #[command(after_help = "Examples:\n  cairn deployment add http://127.0.0.1:9080\n  cairn deployment list\n  \
+        cairn deployment remove 1")]
+    Deployment {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: workflow::deployment::DeploymentCommand,
+    },
+    /// Write, read and take tuples
+    ///
+    /// A tuple is a JSON array of scalars. In a pattern, null matches anything, and {"type":"string"} matches a type:
+    /// string, integer, number, boolean or null. The oldest match wins.
+    #[command(after_help = "Examples:\n  cairn tuple write jobs '[\"resize\", 7]'\n  \
+        cairn tuple take jobs '[\"resize\", null]' --wait 30s\n  cairn tuple take jobs '[\"resize\", null]' --hold 1m\n  \
+        cairn tuple ack jobs 12.1")]
+    Tuple {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: store::tuple::TupleCommand,
+    },
+    /// Show a live view of the problems, the members, the workers and the busiest tasks
+    #[command(
+        after_help = "Keys: c and m sort tasks by CPU and by memory; q quits.\n\nExamples:\n  cairn top\n  cairn top --once -o json"
+    )]
+    Top {
+        #[command(flatten)]
+        top: top::TopCommand,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show events: decisions about jobs, leader changes, lost workers and failed runs
+    #[command(after_help = "Examples:\n  cairn events\n  cairn events -f --job backup")]
+    Events {
+        #[command(flatten)]
+        events: events::EventsCommand,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// List, drain and resume workers
+    #[command(after_help = "Examples:\n  cairn worker list\n  cairn worker drain 2")]
+    Worker {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: worker::WorkerCommand,
+    },
+    /// Read, write, watch and compact keys
+    #[command(
+        after_help = "Examples:\n  cairn kv put greeting hello\n  cairn kv get greeting\n  cairn kv list --prefix gre\n  \
+        cairn kv get greeting --revision 2\n  cairn kv watch gre --prefix\n  cairn kv compact 10\n\n\
+        etcd's clients work as well: ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:7400 get greeting"
+    )]
+    Kv {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: kv::Kv,
+    },
+    /// Grant, renew and revoke leases
+    ///
+    /// Keys that are attached to a lease are deleted when it expires or is revoked.
+    #[command(
+        after_help = "Examples:\n  cairn lease grant 60\n  cairn kv put --lease 4a1c leader n1\n  cairn lease keep-alive 4a1c\n  \
+        cairn lease ttl 4a1c --keys\n  cairn lease revoke 4a1c"
+    )]
+    Lease {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: lease::Lease,
+    },
+    /// Run a command while holding a distributed lock
+    ///
+    /// The command gets CAIRN_LOCK_KEY, the lock's key, and CAIRN_LOCK_TOKEN, a fencing token that grows with every holder. It is
+    /// terminated before the lock's lease expires if the lease cannot be renewed. A command that runs as another user cannot be terminated:
+    /// write `sudo cairn lock NAME -- COMMAND`, not `cairn lock NAME -- sudo COMMAND`.
+    #[command(after_help = "Example:\n  cairn lock backup -- sh -c 'echo $CAIRN_LOCK_TOKEN; ./backup.sh'\n\n\
+        Exit status: that of the command; 1 if the lock was lost; 130 if interrupted while waiting for the lock.")]
+    Lock {
+        #[command(flatten)]
+        lock: lock::LockCommand,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Campaign in an election and lead until interrupted, or observe the leader
+    #[command(after_help = "Examples:\n  cairn elect writers n1\n  cairn elect writers --listen\n\n\
+        Exit status: 0 if interrupted while leading; 130 if interrupted while waiting; 3 if leadership was lost because no member \
+        could be reached.")]
+    Elect {
+        #[command(flatten)]
+        elect: lock::ElectCommand,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// List and disarm alarms
+    ///
+    /// The alarm NOSPACE is raised when keys and their history exceed --keys-quota; puts are refused until it is disarmed.
+    #[command(after_help = "Examples:\n  cairn alarm list\n  cairn kv compact 1000 --physical\n  cairn alarm disarm")]
+    Alarm {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: alarm::Alarm,
+    },
+    /// Manage authentication, users and roles
+    #[command(
+        after_help = "Examples:\n  cairn auth user add root\n  cairn auth user grant root root\n  cairn auth enable\n  \
+        export CAIRN_USER=root\n  cairn auth role add web\n  cairn auth role grant web readwrite web/ --prefix\n  \
+        cairn auth user add alice\n  cairn auth user grant alice web\n  cairn kv put web/greeting hello --user alice"
+    )]
+    Auth {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: auth::Auth,
+    },
+    /// Manage namespaces: the jobs, VMs and volumes of a team, with its permissions and quota
+    #[command(
+        after_help = "Examples:\n  cairn namespace create shop --cpu 8 --memory 16Gi\n  cairn auth role add shop\n  \
+        cairn namespace grant shop shop deploy,exec\n  cairn job run -n shop web.toml\n  cairn namespace list"
+    )]
+    Namespace {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: namespace::NamespaceCommand,
+    },
+    /// Create and revoke tokens for workers and programs
+    #[command(after_help = "Examples:\n  cairn token create --worker --ttl 1h > join-token\n  \
+        cairn token create --role cairn:metrics --name prometheus\n  cairn token list\n  cairn token revoke --worker 4")]
+    Token {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: token::TokenCommand,
+    },
+    /// Show who changed jobs, VMs, users and members, and who opened a console or ran a command in a task
+    #[command(after_help = "Examples:\n  cairn audit\n  cairn audit --after 0 -f -o json >> audit.jsonl")]
+    Audit {
+        #[command(flatten)]
+        audit: audit::AuditCommand,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Measure the throughput and latency of a cluster
+    ///
+    /// The result stands beside the time of a durable 4 KiB write to the local disk. The command leaves the key bench and up to 10,000 keys
+    /// under bench/ in the cluster.
+    #[command(
+        after_help = "Examples:\n  cairn bench put --clients 1\n  cairn bench put --clients 256 --connections 16 -o json"
+    )]
+    Bench {
+        #[command(flatten)]
+        load: bench::Load,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show the cluster's status and manage its members
+    #[command(
+        after_help = "Examples:\n  cairn cluster status -o json\n  cairn cluster status --check\n  cairn cluster transfer-leader 2\n  cairn cluster remove 3"
+    )]
+    Cluster {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: cluster::Cluster,
+    },
+    /// Collect information for a bug report
+    #[command(after_help = "Example:\n  cairn debug bundle report.tar.gz")]
+    Debug {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: debug::Debug,
+    },
+}
+
+impl ClientCommand {
+    /// Whether it continues when its output is closed. Its exit status then ignores the output.
+    pub fn outlives_output(&self) -> bool {
+        matches!(
+            self,
+            Self::Run { .. }
+                | Self::Lock { .. }
+                | Self::Elect { .. }
+                | Self::Lease { command: lease::Lease::KeepAlive { .. }, .. }
+        )
+    }
+
+    /// Runs it, and returns the exit status. `needs` is printed after a denied permission.
+    pub fn run(self, needs: &str) -> LocalBoxFuture<'_, Result<i32, Failure>> {
+        Box::pin(async move {
+            match self {
+                Self::Run { connection, spec } => run::run(&connection, &spec, needs).await,
+                Self::Task { connection, command } => command.run(&connection).await,
+                Self::Job { connection, command } => command.run(&connection).await,
+                Self::Vm { connection, command } => command.run(&connection).await,
+                Self::Network { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Volume { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Workflow { connection, command } => command.run(&connection).await,
+                Self::Actor { connection, command } => command.run(&connection).await,
+                Self::App { connection, command } => command.run(&connection).await,
+                Self::Object { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Deployment { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Tuple { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Top { connection, top } => top.run(&connection).await.map(|()| 0),
+                Self::Events { connection, events } => events.run(&connection).await.map(|()| 0),
+                Self::Worker { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Kv { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Lease { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Lock { connection, lock } => lock.run(&connection).await,
+                Self::Elect { connection, elect } => elect.run(&connection).await,
+                Self::Alarm { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Auth { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Namespace { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Token { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Audit { connection, audit } => audit.run(&connection).await.map(|()| 0),
+                Self::Bench { connection, load } => load.run(&connection).await.map(|()| 0),
+                Self::Cluster { connection, command } => command.run(&connection).await,
+                Self::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
+            }
+        })
+    }
+}

@@ -1,0 +1,42 @@
+//! `cairn generate`: completions and manual pages, from the definition of the command line.
+
+use std::path::PathBuf;
+
+use cairn_model::error::Context;
+use clap::Subcommand;
+
+use crate::{Failure, output};
+
+/// The files that can be generated from the definition of the command line.
+#[derive(Subcommand)]
+pub enum Generate {
+    /// Print the completions for a shell
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write a manual page for each command
+    Man {
+        /// Directory for the pages
+        dir: PathBuf,
+    },
+}
+
+impl Generate {
+    /// Prints the completions or writes the manual pages for `command`, the root of the command line.
+    pub fn run(&self, command: clap::Command) -> Result<(), Failure> {
+        let mut command = command.display_name("cairn");
+        match self {
+            Self::Completions { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(*shell, &mut command, "cairn", &mut script);
+                output::print(&script);
+            }
+            Self::Man { dir } => {
+                let written = cairn_sys::make_dir(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+                written.context(|| format!("write manual pages to {}", dir.display()))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! `cairn events`.
+
+use std::time::Duration;
+
+use cairn_model::proto::v1::{Event, ListEvents};
+use clap::Args;
+use serde_json::json;
+
+use crate::units::{time_text, whole};
+use crate::{Connection, Failure, Output, output};
+
+/// Interval between polls for new events.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Options of `cairn events`.
+#[derive(Args)]
+pub struct EventsCommand {
+    /// Only events about this job
+    #[arg(long)]
+    job: Option<String>,
+    /// Number of recent events to show
+    #[arg(long, default_value_t = 20, value_parser = whole::<u32>("number of events", 1..=100))]
+    limit: u32,
+    /// Keep printing new events
+    #[arg(short, long)]
+    follow: bool,
+}
+
+impl EventsCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let client = connection.client()?;
+        let job = self.job.clone().unwrap_or_default();
+        let mut after = 0;
+        let mut limit = self.limit;
+        loop {
+            let events =
+                client.list_events(ListEvents { after, job: job.clone(), limit, ..ListEvents::default() }).await?;
+            after = events.last().map_or(after, |event| event.number);
+            let is_first = std::mem::take(&mut limit) > 0;
+            print_events(connection.output, &events, is_first && !self.follow);
+            if !self.follow || output::unprinted().is_some() {
+                return Ok(());
+            }
+            client.pause(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn print_events(output: Output, events: &[Event], with_head: bool) {
+    let document = |event: &Event| {
+        json!({
+            "number": event.number,
+            "at_ms": event.at_ms,
+            "kind": event.kind,
+            "job": event.job,
+            "task": event.task,
+            "worker": event.worker,
+            "workflow": event.workflow,
+            "run": event.run,
+            "text": event.text,
+        })
+    };
+    let row = |event: &Event| vec![time_text(event.at_ms), event.job.clone(), event.kind.clone(), event.text.clone()];
+    match output {
+        Output::Json if with_head => output::json(&events.iter().map(document).collect()),
+        Output::Json => events.iter().for_each(|event| say!("{}", document(event))),
+        Output::Table if with_head => {
+            output::table(output, &["TIME", "JOB", "EVENT", "WHAT"], &events.iter().map(row).collect::<Vec<_>>());
+        }
+        Output::Table => events.iter().for_each(|event| say!("{}", row(event).join("  "))),
+        Output::Simple => events.iter().for_each(|event| output::simple(&row(event))),
+    }
+}

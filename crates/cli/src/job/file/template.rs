@@ -1,0 +1,102 @@
+//! The `[template.NAME]` tables of a job's file.
+
+use std::path::{Path, PathBuf};
+
+use cairn_model::error::{Context, Fault};
+use cairn_model::proto::v1::Template;
+use cairn_model::proto::v1::template::OnChange;
+use cairn_worker::template::check_syntax;
+use serde::Deserialize;
+use toml::Table;
+
+use super::take;
+use super::vars::Vars;
+use crate::units::signal;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TemplateFile {
+    text: Option<String>,
+    file: Option<PathBuf>,
+    on_change: Option<String>,
+}
+
+/// Takes all templates out of a table. Their files are looked for in `dir`.
+pub(super) fn take_all(table: &mut Table, dir: &Path, vars: &mut Vars) -> Result<Vec<Template>, Fault> {
+    let mut templates = Vec::new();
+    for (name, value) in take::<Table>(table, "template")?.unwrap_or_default() {
+        if let Some((rest, _)) = value.as_table().and_then(|table| table.iter().find(|(_, value)| value.is_table())) {
+            return Err(Fault::new(format!("a name with a dot needs quotes: write [template.\"{name}.{rest}\"]")));
+        }
+        let what = || format!("read the template {name:?}");
+        templates.push(read(&name, value.try_into().context(what)?, dir, vars).context(what)?);
+    }
+    Ok(templates)
+}
+
+fn read(name: &str, file: TemplateFile, dir: &Path, vars: &mut Vars) -> Result<Template, Fault> {
+    let text = match (file.text, file.file.map(|path| dir.join(path))) {
+        (Some(text), None) => text,
+        (None, Some(path)) => {
+            vars.fill(&cairn_sys::read_text(&path).context(|| format!("read {}", path.display()))?)?
+        }
+        _ => return Err(Fault::new("write either text = \"...\" or file = \"PATH\"")),
+    };
+    // The engine takes a variable that is set inside an `if` for undefined after it.
+    let words = || {
+        code(&text).map(|code| code.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|it| !it.is_empty()))
+    };
+    let is_set = |variable: &String| words().any(|words| words.take(2).eq(["set", variable]));
+    for unknown in check_syntax(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable)) {
+        tell!("warning: the template {name} uses {unknown}, which is not defined; there are env, key and service");
+    }
+    let (on_change, signal) = match file.on_change.as_deref() {
+        None | Some("restart") => (OnChange::Restart, String::new()),
+        Some("none") => (OnChange::Nothing, String::new()),
+        Some(other) => {
+            let wrong = |why| Fault::new(format!("on_change: {why}, or \"restart\" or \"none\""));
+            (OnChange::Signal, signal(other).map_err(wrong)?)
+        }
+    };
+    let names = |function: &str, has_default: bool| {
+        let calls = calls(&text, function).filter(|(_, has_more)| *has_more == has_default);
+        let mut names: Vec<String> = calls.map(|(name, _)| name.into()).collect();
+        names.sort();
+        names.dedup();
+        names
+    };
+    let (keys, optional_keys, services) = (names("key", false), names("key", true), names("service", false));
+    Ok(Template { name: name.into(), text, on_change: on_change.into(), signal, keys, optional_keys, services })
+}
+
+/// The calls of a function whose first argument is a quoted text: that text, and whether more arguments follow. The
+/// cluster must know what a template reads before it is rendered.
+fn calls<'a>(text: &'a str, function: &'a str) -> impl Iterator<Item = (&'a str, bool)> {
+    code(text).flat_map(move |code| {
+        code.match_indices(function).filter_map(move |(at, _)| {
+            let is_whole = !code[..at].ends_with(|it: char| it.is_alphanumeric() || "_.".contains(it));
+            let arguments =
+                code[at + function.len()..].trim_start().strip_prefix('(').filter(|_| is_whole)?.trim_start();
+            let quote = arguments.chars().next().filter(|it| ['"', '\''].contains(it))?;
+            let (name, rest) = arguments[1..].split_once(quote)?;
+            let next = rest.trim_start().chars().next().filter(|it| [',', ')'].contains(it))?;
+            Some((name, next == ','))
+        })
+    })
+}
+
+/// The expressions and statements of a template, without its comments and its plain text.
+fn code(mut text: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        loop {
+            let tags = [("{{", "}}"), ("{%", "%}"), ("{#", "#}")];
+            let (at, close) = tags.into_iter().filter_map(|(open, close)| Some((text.find(open)?, close))).min()?;
+            let (inside, rest) = text[at + 2..].split_once(close)?;
+            let is_raw = inside.trim_matches(|it: char| it.is_whitespace() || "+-".contains(it)) == "raw";
+            text = if is_raw { rest.split_once("endraw")?.1 } else { rest };
+            if close != "#}" {
+                return Some(inside);
+            }
+        }
+    })
+}

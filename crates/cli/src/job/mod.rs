@@ -1,0 +1,457 @@
+//! `cairn job`.
+
+pub(crate) mod events;
+mod file;
+mod logs;
+pub(crate) mod plan;
+mod rollout;
+mod runs;
+pub(crate) mod service;
+mod verbs;
+
+use std::time::Duration;
+
+use cairn_model::limits::INSTANCES_MAX;
+use cairn_model::proto::v1::control_job::Verb;
+use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, PutJob, PutJobReply, RunPhase};
+use cairn_model::rules::job::check_put;
+use cairn_model::rules::namespace;
+use cairn_model::rules::schedule::Schedule;
+use cairn_model::rules::service::{volume_names, wanted};
+use cairn_model::rules::vm;
+use cairn_sdk::client::Client;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use self::file::JobFile;
+use self::rollout::Goal;
+use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
+use crate::units::{time_text, whole};
+use crate::upload::Sources;
+use crate::{Connection, Failure, Output, output, upload};
+
+/// Interval between polls of a run or of events.
+const LOOK: Duration = Duration::from_millis(200);
+/// The number of upcoming scheduled times to show.
+const MOMENTS: usize = 3;
+
+/// The commands for jobs.
+#[derive(Subcommand)]
+pub enum JobCommand {
+    /// Create or update a job: run it now and wait, run it on its schedule, or keep it running
+    ///
+    /// A job with a schedule first runs at its next scheduled time. A job without one runs each time you give this
+    /// command. For a service, the command waits until all instances are healthy; the exit status is 1 if the service
+    /// rolled back to its last good version. Ctrl-C stops waiting and leaves the job running.
+    Run {
+        #[command(flatten)]
+        file: JobFile,
+    },
+    /// Show what `run` would change, where its tasks would go, and which could not be placed
+    Plan {
+        #[command(flatten)]
+        file: JobFile,
+    },
+    /// List jobs, with their newest run or their instances
+    List,
+    /// Show a job's specification, its next scheduled times and latest runs, or its instances
+    Status {
+        /// Name of the job
+        job: String,
+    },
+    /// List a job's retained runs, the newest last, or a service's versions
+    History {
+        /// Name of the job
+        job: String,
+    },
+    /// Print the output of a run, or of all instances of a service
+    Logs {
+        /// Name of the job
+        job: String,
+        /// Number of the run [default: the newest]
+        #[arg(long, value_parser = whole::<u64>("run number", 1..=u64::MAX))]
+        run: Option<u64>,
+        /// Name of one step [default: all, one after the other]
+        #[arg(long)]
+        step: Option<String>,
+        /// Follow the output until the run, or the service, has ended
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Change the number of instances of a service
+    Scale {
+        /// Name of the job
+        job: String,
+        /// Number of instances
+        #[arg(value_parser = whole::<u32>("number of instances", 0..=INSTANCES_MAX.into()))]
+        count: u32,
+    },
+    /// Roll a job back to an earlier version
+    Revert {
+        /// Name of the job
+        job: String,
+        /// Number of the version, as `history` shows it [default: the last good version before the current one]
+        #[arg(long, value_parser = whole::<u64>("version number", 1..=u64::MAX))]
+        version: Option<u64>,
+    },
+    /// Replace all instances of a service, as an update does
+    Restart {
+        /// Name of the job
+        job: String,
+    },
+    /// Move the instances of a service for which there is a better worker, as an update does
+    ///
+    /// It restores the spread over zones and workers, and preferences and affinities, after workers have returned or
+    /// were added.
+    Rebalance {
+        /// Name of the job
+        job: String,
+    },
+    /// Start a stopped job again
+    Start {
+        /// Name of the job
+        job: String,
+    },
+    /// Run a job now, whatever its schedule, and wait for the result
+    Trigger {
+        /// Name of the job
+        job: String,
+    },
+    /// Pause a job's schedule or a service's update; running tasks continue
+    Pause {
+        /// Name of the job
+        job: String,
+    },
+    /// Resume a paused job
+    Resume {
+        /// Name of the job
+        job: String,
+    },
+    /// Continue an update beyond its canaries
+    Promote {
+        /// Name of the job
+        job: String,
+    },
+    /// Stop a job and its tasks; it stays stopped until it is run or started again
+    Stop {
+        /// Name of the job
+        job: String,
+        /// Also delete the job and its runs once its tasks have ended; a service's volumes are kept
+        #[arg(long)]
+        remove: bool,
+    },
+}
+
+/// The next scheduled times of a job; none while it is stopped or paused.
+fn moments(spec: &JobSpec, job: &Job) -> Vec<String> {
+    let Ok(schedule) = Schedule::read(&spec.schedule, &spec.timezone) else { return Vec::new() };
+    schedule.upcoming(job).take(MOMENTS).map(|moment| schedule.text(moment)).collect()
+}
+
+async fn find(client: &Client, name: &str) -> Result<(Job, GetJobReply), Failure> {
+    let reply = client.get_job(name).await?;
+    let missing = || Failure::Refused(format!("there is no job {name}; see: cairn job list"));
+    Ok((reply.job.clone().ok_or_else(missing)?, reply))
+}
+
+impl JobCommand {
+    /// Runs the command and returns the exit status.
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        match self {
+            Self::Run { file } => {
+                let (spec, sources) = file.read(connection).await?;
+                return run(connection, spec, None, &sources).await;
+            }
+            Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0).await?,
+            Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
+            Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
+            Self::Start { job } => return start(connection, &connection.client()?, job).await,
+            Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,
+            Self::Rebalance { job } => return verbs::control(connection, job, Verb::Rebalance).await,
+            Self::Trigger { job } => return verbs::control(connection, job, Verb::Trigger).await,
+            Self::Pause { job } => return verbs::control(connection, job, Verb::Pause).await,
+            Self::Resume { job } => return verbs::control(connection, job, Verb::Resume).await,
+            Self::Promote { job } => return verbs::control(connection, job, Verb::Promote).await,
+            Self::List => list(connection).await?,
+            Self::Status { job } => status(connection, job).await?,
+            Self::History { job } => {
+                let (_, reply) = find(&connection.client()?, job).await?;
+                if newest(&reply).service.is_some() {
+                    service::history(connection.output, &reply);
+                    return Ok(0);
+                }
+                match connection.output {
+                    Output::Json => output::json(&reply.runs.iter().map(run_json).collect()),
+                    output => {
+                        output::table(output, &RUN_HEAD, &reply.runs.iter().map(run_row).collect::<Vec<_>>());
+                    }
+                }
+            }
+            Self::Logs { job, run, step, follow } => {
+                let client = connection.client()?;
+                let (_, reply) = find(&client, job).await?;
+                if newest(&reply).service.is_some() && run.is_none() {
+                    logs::logs(&client, job, reply, *follow).await?;
+                } else {
+                    runs::logs(&client, job, *run, step.as_deref(), *follow).await?;
+                }
+            }
+            Self::Stop { job, remove } => {
+                let client = connection.client()?;
+                let before = client.get_job(job).await?;
+                let what = if newest(&before).service.is_some() { "instance" } else { "run" };
+                let reply = client.stop_job(job, *remove).await?;
+                if let Some(job) = before.job.as_ref().filter(|job| *remove && job.home > 0) {
+                    tell!("the volume {} on worker {} is deleted with it", job.volume, job.home);
+                }
+                if *remove && !volume_names(&newest(&before)).is_empty() {
+                    tell!("its volumes stay, and a job of this name finds them again; see: cairn volume list");
+                }
+                service::tell_silent(&client, job).await?;
+                let document = json!({ "name": job, "stopping": reply.stopping, "removed": remove });
+                let words = match (reply.stopping, remove) {
+                    (0, true) => format!("job {job} is removed"),
+                    (0, false) => format!("job {job} is stopped"),
+                    (1, _) => format!("job {job} is stopped; 1 {what} is stopping"),
+                    (many, _) => format!("job {job} is stopped; {many} {what}s are stopping"),
+                };
+                let words = if *remove && reply.stopping > 0 { words + ", and then the job is removed" } else { words };
+                let is_unproven = |row: &&Job| row.good_version > 0 && row.good_version != row.version && !*remove;
+                if let Some(Job { version, good_version, .. }) = before.job.as_ref().filter(is_unproven) {
+                    tell!(
+                        "warning: `cairn job start {job}` starts version {version} everywhere, without canaries; \
+                         `cairn job revert {job}` starts the last good one, {good_version}"
+                    );
+                }
+                let row = [job.clone(), reply.stopping.to_string()];
+                output::told(connection.output, &document, &row, format_args!("{words}"));
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// The job's newest specification.
+pub(crate) fn newest(reply: &GetJobReply) -> JobSpec {
+    reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
+}
+
+/// Qualifies the job's name with its namespace, and returns a client in that namespace.
+fn client_for(connection: &Connection, spec: &mut JobSpec) -> Result<Client, Failure> {
+    let client = connection.client()?;
+    spec.name = client.qualified(&spec.name);
+    Ok(client.in_namespace(namespace::of(&spec.name)))
+}
+
+/// Creates or updates a job, waits for its rollout or immediate run if it has one, and returns the exit status.
+pub(crate) async fn run(
+    connection: &Connection,
+    mut spec: JobSpec,
+    replaces: Option<u64>,
+    sources: &Sources,
+) -> Result<i32, Failure> {
+    let client = client_for(connection, &mut spec)?;
+    // Validate the job before uploading anything.
+    check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
+    if !sources.is_empty()
+        && let Some(placed) = plan::placement(&client, &spec).await?.filter(|placed| !placed.refusal.is_empty())
+    {
+        return Err(Failure::Refused(placed.refusal));
+    }
+    upload::send(&client, sources).await?;
+    plan::warn(&client, &spec).await?;
+    let after = rollout::newest_event(&client, &spec.name).await?;
+    let was_stopped = client.get_job(&spec.name).await?.job.is_some_and(|job| job.stopped);
+    let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
+    if spec.service.is_some() {
+        let goal = match (changed, was_stopped) {
+            (true, _) => Goal::Update,
+            (false, true) => Goal::Start,
+            (false, false) => Goal::Unchanged,
+        };
+        let status = rollout::wait(connection, &client, &spec.name, (version, goal), after).await?;
+        if status == 0 && vm::of(&spec).is_some() {
+            crate::vm::status::warn_if_exposed(&client, &spec.name).await?;
+        }
+        return Ok(status);
+    }
+    if run == 0 {
+        let (job, _) = find(&client, &spec.name).await?;
+        let next = moments(&spec, &job);
+        let document = json!({ "name": spec.name, "version": version, "changed": changed, "next": next });
+        let row = [spec.name.clone(), version.to_string(), changed.to_string()];
+        let how = if changed || was_stopped { "is in force" } else { "is in force already" };
+        let then = match job.paused {
+            true => format!("it is paused until: cairn job resume {}", spec.name),
+            false => format!("it runs at\n  {}", next.join("\n  ")),
+        };
+        output::told(
+            connection.output,
+            &document,
+            &row,
+            format_args!("version {version} of job {} {how}; {then}", spec.name),
+        );
+        return Ok(0);
+    }
+    await_run(connection, &client, &spec.name, run).await
+}
+
+/// Starts the newest version of a job or a VM, and returns the exit status.
+pub(crate) async fn start(connection: &Connection, client: &Client, name: &str) -> Result<i32, Failure> {
+    crate::vm::orders::await_suspend(client, name).await?;
+    let (job, reply) = find(client, name).await?;
+    run(connection, newest(&reply), Some(job.version), &Vec::new()).await
+}
+
+/// Waits for a run, prints its result, and returns the exit status.
+async fn await_run(connection: &Connection, client: &Client, job: &str, number: u64) -> Result<i32, Failure> {
+    let run = runs::wait(client, job, number).await?;
+    let row = run_row(&run);
+    let words = format_args!("run {number} of job {job} {}; see: cairn job logs {job}", row[1]);
+    output::told(connection.output, &run_json(&run), &row, words);
+    Ok(i32::from(run.phase() != RunPhase::Succeeded))
+}
+
+/// All jobs, in the order of their names.
+pub(crate) async fn all(client: &Client) -> Result<Vec<JobSummary>, Failure> {
+    let mut jobs: Vec<JobSummary> = Vec::new();
+    loop {
+        let after = jobs.last().and_then(|summary| summary.job.as_ref()).map_or(String::new(), |job| job.name.clone());
+        let page = client.list_jobs(&after).await?;
+        jobs.extend(page.jobs);
+        if !page.more {
+            return Ok(jobs);
+        }
+    }
+}
+
+async fn list(connection: &Connection) -> Result<(), Failure> {
+    let jobs = all(&connection.client()?).await?;
+    let parts = |summary: &JobSummary| {
+        let JobSummary { job, spec, run, healthy, .. } = summary.clone();
+        (job.unwrap_or_default(), spec.unwrap_or_default(), run, healthy)
+    };
+    if connection.output == Output::Json {
+        let one = |summary| {
+            let (job, spec, run, healthy) = parts(summary);
+            let mut document = summary_json(&job, &spec, run.as_ref());
+            if spec.service.is_some() {
+                document["healthy"] = json!(healthy);
+            }
+            document
+        };
+        output::json(&jobs.iter().map(one).collect());
+        return Ok(());
+    }
+    let row = |summary: &JobSummary| {
+        let (job, spec, run, healthy) = parts(summary);
+        let halt = halt(&job).map(str::to_owned);
+        if spec.service.is_some() {
+            let healthy = format!("{healthy} of {} healthy", wanted(&job, &spec));
+            return vec![
+                job.name,
+                job.version.to_string(),
+                "always".into(),
+                halt.unwrap_or_else(|| "-".into()),
+                healthy,
+            ];
+        }
+        let next = moments(&spec, &job).into_iter().next();
+        vec![
+            job.name.clone(),
+            job.version.to_string(),
+            if spec.schedule.is_empty() { "once".into() } else { spec.schedule.clone() },
+            halt.or(next).unwrap_or_else(|| "-".into()),
+            run.as_ref().map_or("-".into(), |run| format!("{} {}", run.run, phase_name(run.phase()))),
+        ]
+    };
+    let rows: Vec<_> = jobs.iter().map(row).collect();
+    output::table(connection.output, &["NAME", "VERSION", "RUNS", "NEXT", "NEWEST RUN"], &rows);
+    Ok(())
+}
+
+/// The state that keeps the job from starting new work, if any.
+fn halt(job: &Job) -> Option<&'static str> {
+    job.stopped.then_some("stopped").or(job.paused.then_some("paused"))
+}
+
+fn role(step: &JobStep) -> Option<&str> {
+    Some(&*step.options.as_ref()?.role).filter(|role| !role.is_empty())
+}
+
+fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
+    let steps = spec.steps.iter().map(|step| {
+        let task = step.task.clone().unwrap_or_default();
+        let when = if step.when_failed { "failed" } else { "done" };
+        let workflow = step.workflow.as_ref().map(|workflow| &workflow.name);
+        json!({
+            "name": step.name,
+            "command": task.command,
+            "after": step.after,
+            "when": when,
+            "workflow": workflow,
+            "role": role(step),
+            "package": crate::package::json(step.options.as_ref()),
+        })
+    });
+    json!({
+        "name": job.name,
+        "version": job.version,
+        "stopped": job.stopped,
+        "schedule": spec.schedule,
+        "timezone": spec.timezone,
+        "paused": job.paused,
+        "next": moments(spec, job),
+        "steps": steps.collect::<Vec<_>>(),
+        "run": run.map(run_json),
+        "service": spec.service.as_ref().map(service::json),
+    })
+}
+
+async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
+    /// The number of runs to show; `history` shows all.
+    const RUNS: usize = 5;
+    let client = connection.client()?;
+    let (job, reply) = find(&client, name).await?;
+    let spec = newest(&reply);
+    if spec.service.is_some() {
+        return service::status(connection, &client, &job, &spec, reply).await;
+    }
+    if connection.output == Output::Json {
+        output::json(&summary_json(&job, &spec, reply.runs.last()));
+        return Ok(());
+    }
+    let runs: Vec<_> = reply.runs.iter().skip(reply.runs.len().saturating_sub(RUNS)).map(run_row).collect();
+    if connection.output == Output::Table {
+        let state = halt(&job).unwrap_or("in force");
+        say!("job {}  version {} of {}  {state}", job.name, job.version, time_text(job.updated_ms));
+        if !spec.schedule.is_empty() {
+            let schedule = Schedule::read(&spec.schedule, &spec.timezone);
+            say!("schedule: {}  {}", spec.schedule, schedule.as_ref().map_or(&*spec.timezone, Schedule::zone));
+        }
+        if halt(&job).is_none() && !spec.schedule.is_empty() {
+            say!("next: {}", moments(&spec, &job).join(", "));
+        }
+        for step in &spec.steps {
+            let task = step.task.clone().unwrap_or_default();
+            let name = if step.name.is_empty() { "command" } else { &step.name };
+            let when = if step.when_failed { "failed" } else { "done" };
+            let after = match &step.after[..] {
+                [] => String::new(),
+                after => format!("  (when {} {when})", after.join(", ")),
+            };
+            let workflow = step.workflow.as_ref().map(|it| format!("workflow {} with {}", it.name, it.input));
+            let role = role(step).map(|role| format!("  (role {role})")).unwrap_or_default();
+            say!("{name}: {}{after}{role}", workflow.unwrap_or_else(|| task.command.join(" ")));
+            crate::package::describe(step.options.as_ref());
+            crate::task::placement::describe(step.options.as_ref());
+        }
+        if !runs.is_empty() {
+            say!("");
+        }
+    }
+    if !runs.is_empty() {
+        output::table(connection.output, &RUN_HEAD, &runs);
+    }
+    Ok(())
+}

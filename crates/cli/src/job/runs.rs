@@ -1,0 +1,153 @@
+//! Displays and follows runs for `cairn job`.
+
+use cairn_model::ids::TaskId;
+use cairn_model::problems;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{JobRun, RunPhase, RunStep, TaskPhase};
+use cairn_sdk::client::Client;
+use serde_json::{Value, json};
+
+use super::{LOOK, find};
+use crate::task::follow::show;
+use crate::units::time_text;
+use crate::{Failure, task};
+
+pub(super) fn phase_name(phase: RunPhase) -> &'static str {
+    match phase {
+        RunPhase::Running => "running",
+        RunPhase::Succeeded => "succeeded",
+        RunPhase::Failed => "failed",
+        RunPhase::Stopped => "stopped",
+        RunPhase::Unspecified => "unknown",
+    }
+}
+
+fn step_text(step: &RunStep) -> &'static str {
+    match step.phase() {
+        _ if step.skipped => "skipped",
+        TaskPhase::Unspecified => "waiting",
+        phase => task::phase_name(phase),
+    }
+}
+
+pub(super) fn run_json(run: &JobRun) -> Value {
+    let step = |step: &RunStep| json!({ "name": step.name, "task": step.task, "phase": step_text(step), "workflow_run": step.workflow_run });
+    json!({
+        "run": run.run,
+        "version": run.version,
+        "moment_ms": run.moment_ms,
+        "began_ms": run.began_ms,
+        "ended_ms": run.ended_ms,
+        "phase": phase_name(run.phase()),
+        "steps": run.steps.iter().map(step).collect::<Vec<_>>(),
+    })
+}
+
+pub(super) fn run_row(run: &JobRun) -> Vec<String> {
+    let named = run.steps.iter().map(|step| (step, if step.name.is_empty() { &step.workflow_run } else { &step.name }));
+    let named = named.filter(|(_, name)| !name.is_empty());
+    let steps: Vec<String> = named.map(|(step, name)| format!("{name} {}", step_text(step))).collect();
+    let took = match run.ended_ms {
+        0 => "-".into(),
+        ended => format!("{:.1} s", ended.saturating_sub(run.began_ms) as f64 / 1000.0),
+    };
+    vec![
+        run.run.to_string(),
+        phase_name(run.phase()).into(),
+        time_text(run.moment_ms),
+        time_text(run.began_ms),
+        took,
+        if steps.is_empty() { "-".into() } else { steps.join(", ") },
+    ]
+}
+
+pub(super) const RUN_HEAD: [&str; 6] = ["RUN", "PHASE", "DUE", "BEGAN", "TOOK", "STEPS"];
+
+/// Waits until a run has ended, and reports the progress of its steps.
+pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobRun, Failure> {
+    let (mut told, mut progress, mut looks) = (Vec::new(), String::new(), 0_u32);
+    loop {
+        let (_, reply) = find(client, job).await?;
+        let run = reply.runs.into_iter().find(|run| run.run == number);
+        let run =
+            run.ok_or_else(|| Failure::Refused(format!("run {number} of job {job} is no longer in its history")))?;
+        let steps: Vec<&str> = run.steps.iter().map(step_text).collect();
+        told.resize(steps.len(), "waiting");
+        for ((step, now), before) in run.steps.iter().zip(&steps).zip(&told) {
+            if now != before {
+                let name = if step.name.is_empty() { job } else { &step.name };
+                tell!(
+                    "{name}: {now}{}",
+                    why_not_started(client, step).await?.map(|why| format!(": {why}")).unwrap_or_default()
+                );
+            }
+        }
+        looks += 1;
+        let waits =
+            |step: &&RunStep| step.task > 0 && [TaskPhase::Pending, TaskPhase::Assigned].contains(&step.phase());
+        // Report only long waits.
+        if let Some(step) = run.steps.iter().find(waits).filter(|_| looks.is_multiple_of(10)) {
+            let why = client.get_task(By::Id(step.task)).await?.waiting_for;
+            if !why.is_empty() && std::mem::replace(&mut progress, why) != progress {
+                tell!("{} waits: {progress}", if step.name.is_empty() { job } else { &step.name });
+            }
+        }
+        told = steps;
+        if run.phase() != RunPhase::Running {
+            return Ok(run);
+        }
+        client.pause(LOOK).await;
+    }
+}
+
+/// Why a failed step has no output.
+async fn why_not_started(client: &Client, step: &RunStep) -> Result<Option<String>, Failure> {
+    if step.task == 0 || step.phase() != TaskPhase::Failed {
+        return Ok(None);
+    }
+    let exit = client.get_task(By::Id(step.task)).await?.found.and_then(|mut task| task.attempts.pop()?.exit);
+    Ok(exit.filter(|exit| exit.reason() == Reason::NotStarted).as_ref().map(problems::exit_text))
+}
+
+/// Prints the output of a run: of one step, or of all.
+pub(super) async fn logs(
+    client: &Client,
+    job: &str,
+    run: Option<u64>,
+    step: Option<&str>,
+    follow: bool,
+) -> Result<(), Failure> {
+    let (_, reply) = find(client, job).await?;
+    let found = match run {
+        Some(number) => reply.runs.into_iter().find(|run| run.run == number),
+        None => reply.runs.into_iter().next_back(),
+    };
+    let run = found.ok_or_else(|| Failure::Refused(format!("there is no such run; see: cairn job history {job}")))?;
+    if let Some(step) = step.filter(|step| !run.steps.iter().any(|other| other.name == **step)) {
+        return Err(Failure::Refused(format!("run {} has no step {step}; see: cairn job status {job}", run.run)));
+    }
+    for at in 0..run.steps.len() {
+        if step.is_some_and(|step| run.steps[at].name != step) {
+            continue;
+        }
+        let mut now = run.steps[at].clone();
+        // A later step may not have begun.
+        while follow && now.phase() == TaskPhase::Unspecified && !now.skipped {
+            client.pause(LOOK).await;
+            let (_, reply) = find(client, job).await?;
+            let Some(run) = reply.runs.into_iter().find(|other| other.run == run.run) else { return Ok(()) };
+            now = run.steps[at].clone();
+        }
+        if let Some(why) = why_not_started(client, &now).await? {
+            tell!("it {why}");
+        } else if now.task > 0 {
+            show(client, TaskId(now.task), None, (follow, None)).await?;
+        } else if !now.workflow_run.is_empty() {
+            tell!("a workflow has no output; see: cairn workflow history {}", now.workflow_run);
+        } else if now.phase() == TaskPhase::Failed {
+            tell!("its workflow could not be started; see: cairn events --job {job}");
+        }
+    }
+    Ok(())
+}

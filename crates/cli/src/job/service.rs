@@ -1,0 +1,237 @@
+//! Displays services for `cairn job`.
+
+use std::collections::BTreeMap;
+
+use cairn_model::limits::SERVICE_LASTS;
+use cairn_model::problems;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Service, Task, TaskPhase};
+use cairn_model::rules::publish::healthy_places;
+use cairn_model::rules::service::wanted;
+use cairn_model::rules::task::{current, is_ended, progress};
+use cairn_sdk::client::Client;
+use serde_json::{Value, json};
+
+use super::rollout::is_held;
+use crate::units::time_text;
+use crate::{Connection, Failure, Output, output, task};
+
+/// The maximum number of waiting instances for which `status` fetches the reason.
+const EXPLAINED_MAX: usize = 20;
+
+/// A job's service settings as JSON.
+pub(super) fn json(service: &Service) -> Value {
+    json!({
+        "count": service.count,
+        "spread": service.spread,
+        "publish": service.publish,
+        "rule": service.rule,
+        "exclusive": service.exclusive,
+        "on_all_workers": service.on_all_workers,
+        "deployment": service.deployment,
+    })
+}
+
+/// An instance's state in one word.
+pub(crate) fn health(task: &Task) -> &'static str {
+    let instance = task.instance.clone().unwrap_or_default();
+    match task.phase() {
+        _ if is_ended(task) => "ended",
+        _ if instance.silent => "silent",
+        _ if cairn_model::rules::task::is_ending(task) => "stopping",
+        _ if instance.retired_ms > 0 => "leaving",
+        TaskPhase::Pending if task.attempts.is_empty() => "waiting",
+        TaskPhase::Pending => "restarting",
+        _ if instance.healthy => "healthy",
+        TaskPhase::Assigned => "starting",
+        _ => "unhealthy",
+    }
+}
+
+/// Why an instance is unhealthy, if known. For a healthy one, its template error.
+pub(crate) fn trouble(task: &Task) -> String {
+    let instance = task.instance.clone().unwrap_or_default();
+    let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref());
+    match task.phase() {
+        _ if instance.silent => "its worker is silent; it may still run there".into(),
+        _ if instance.healthy => instance.templates.unwrap_or_default().error,
+        TaskPhase::Pending => last.map(problems::exit_text).unwrap_or_default(),
+        _ => progress(task).map_or(instance.trouble, str::to_owned),
+    }
+}
+
+/// Maps worker ids to their hosts.
+pub(crate) async fn hosts(client: &Client) -> Result<BTreeMap<u64, String>, Failure> {
+    let members = client.status().await?.members.into_iter().filter_map(|row| row.member);
+    let host = |address: String| address.rsplit_once(':').map_or(address.clone(), |(host, _)| host.into());
+    Ok(members.map(|member| (member.id, host(member.address))).collect())
+}
+
+pub(crate) fn address(task: &Task, hosts: &BTreeMap<u64, String>) -> String {
+    let host = current(task).and_then(|attempt| hosts.get(&attempt.worker)).map_or("", |host| host);
+    let ports = task.instance.iter().flat_map(|instance| &instance.ports);
+    let addresses: Vec<String> = ports.map(|port| format!("{host}:{}", port.number)).collect();
+    if addresses.is_empty() { "-".into() } else { addresses.join(" ") }
+}
+
+/// The state of a whole service in a few words. It says "healthy" only if all instances are.
+fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
+    let (healthy, wanted) = (healthy_places(&reply.instances), wanted(job, spec));
+    let is_hook_live = reply.hook.as_ref().is_some_and(|hook| !is_ended(hook)) && job.good_version != job.version;
+    let hook_error = job.rollout.as_ref().map_or("", |rollout| &rollout.hook_error);
+    let good = job.good_version;
+    let state = match () {
+        () if job.stopped => return "stopped".into(),
+        () if !hook_error.is_empty() => format!("failed: {hook_error}"),
+        () if is_hook_live && reply.hook.as_ref().is_some_and(|hook| hook.attempts.is_empty()) => {
+            format!("waits for update.before, which has not started; see: cairn task why {}/before", job.name)
+        }
+        () if is_hook_live => "waits for update.before".into(),
+        () if wanted == 0 && spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "no worker matches".into(),
+        () if wanted == 0 => "scaled to 0".into(),
+        () if good == 0 => "starting".into(),
+        () if is_held(job, reply) => format!("waits for promotion; the last good version is {good}"),
+        () if good != job.version => format!("an update; the last good version is {good}"),
+        () if healthy >= wanted => "healthy".into(),
+        () if healthy == 0 => "down".into(),
+        () => "degraded".into(),
+    };
+    if job.paused { format!("{state}; paused") } else { state }
+}
+
+pub(super) async fn status(
+    connection: &Connection,
+    client: &Client,
+    job: &Job,
+    spec: &JobSpec,
+    reply: GetJobReply,
+) -> Result<(), Failure> {
+    let hosts = hosts(client).await?;
+    let live: Vec<&Task> = reply.instances.iter().filter(|task| !is_ended(task)).collect();
+    let since = |task: &Task| {
+        let changed = task.instance.as_ref().map_or(0, |instance| instance.health_at_ms);
+        changed.max(current(task).map_or(task.submitted_at_ms, |attempt| attempt.started_at_ms))
+    };
+    let blocked = job.status.as_ref().map_or("", |status| &status.blocked);
+    let worker = |task: &Task| current(task).map(|attempt| attempt.worker);
+    if connection.output == Output::Json {
+        let one = |task: &&Task| {
+            let instance = task.instance.clone().unwrap_or_default();
+            json!({
+                "name": task::name(task),
+                "task": task.id,
+                "version": instance.version,
+                "worker": worker(task),
+                "address": address(task, &hosts),
+                "ports": instance.ports.iter().map(|port| (port.name.clone(), port.number)).collect::<BTreeMap<_, _>>(),
+                "health": health(task),
+                "since_ms": since(task),
+                "failures": task.failures,
+                "trouble": trouble(task),
+            })
+        };
+        let mut document = super::summary_json(job, spec, None);
+        document["good_version"] = json!(job.good_version);
+        document["state"] = json!(state(job, spec, &reply));
+        document["healthy"] = json!(healthy_places(&reply.instances));
+        document["wanted"] = json!(wanted(job, spec));
+        document["blocked"] = json!(blocked);
+        document["instances"] = live.iter().map(one).collect();
+        output::json(&document);
+        return Ok(());
+    }
+    if connection.output == Output::Table {
+        let state = state(job, spec, &reply);
+        say!("job {}  version {} of {}  {state}", job.name, job.version, time_text(job.updated_ms));
+        let command = spec.steps.first().and_then(|step| step.task.as_ref()).map(|task| task.command.join(" "));
+        say!("command: {}", command.unwrap_or_default());
+        spec.steps.iter().for_each(|step| crate::package::describe(step.options.as_ref()));
+        spec.steps.iter().for_each(|step| crate::task::placement::describe(step.options.as_ref()));
+        for role in spec.steps.iter().filter_map(super::role) {
+            say!("role: {role}");
+        }
+        say!("instances: {}", wanted(job, spec));
+        for it in &job.deployments {
+            say!("deployment {}: version {}", it.id, it.version);
+        }
+        for (name, text) in reply.preparations.iter().filter_map(|it| Some((task::name(it), progress(it)?))) {
+            say!("{name}: {text}");
+        }
+        if !blocked.is_empty() {
+            say!("blocked: {blocked}");
+        }
+        say!("");
+    }
+    let mut waits = BTreeMap::new();
+    for task in live.iter().filter(|task| health(task) == "waiting").take(EXPLAINED_MAX) {
+        waits.insert(task.id, client.get_task(By::Id(task.id)).await?.waiting_for);
+    }
+    let row = |task: &&Task| {
+        vec![
+            task::name(task).to_owned(),
+            task.instance.as_ref().map_or(0, |instance| instance.version).to_string(),
+            worker(task).map_or("-".into(), |worker| worker.to_string()),
+            address(task, &hosts),
+            health(task).into(),
+            time_text(since(task)),
+            task.failures.to_string(),
+            waits.get(&task.id).cloned().unwrap_or_else(|| trouble(task)),
+        ]
+    };
+    let head = ["INSTANCE", "VERSION", "WORKER", "ADDRESS", "HEALTH", "SINCE", "FAILURES", "WHY"];
+    output::table(connection.output, &head, &live.iter().map(row).collect::<Vec<_>>());
+    Ok(())
+}
+
+/// Prints a service's retained versions.
+pub(super) fn history(output: Output, reply: &GetJobReply) {
+    let good = reply.job.as_ref().map_or(0, |job| job.good_version);
+    let count =
+        |version: &JobVersion| version.spec.as_ref().and_then(|spec| spec.service.as_ref()).map_or(0, |it| it.count);
+    let command = |version: &JobVersion| {
+        let task = version.spec.as_ref().and_then(|spec| spec.steps.first()).and_then(|step| step.task.as_ref());
+        task.map(|task| task.command.join(" ")).unwrap_or_default()
+    };
+    if output == Output::Json {
+        let one = |version: &JobVersion| {
+            json!({
+                "version": version.version,
+                "put_ms": version.put_ms,
+                "count": count(version),
+                "command": command(version),
+                "is_last_good": version.version == good,
+                "why": version.why,
+            })
+        };
+        return output::json(&reply.versions.iter().map(one).collect());
+    }
+    let row = |version: &JobVersion| {
+        let note = if version.version == good && version.why.is_empty() { "last good version" } else { &version.why };
+        vec![
+            version.version.to_string(),
+            time_text(version.put_ms),
+            match version.spec.as_ref().and_then(|spec| spec.service.as_ref()).is_some_and(|it| it.on_all_workers) {
+                true => "all".into(),
+                false => count(version).to_string(),
+            },
+            command(version),
+            note.into(),
+        ]
+    };
+    let head = ["VERSION", "PUT", "COUNT", "COMMAND", "NOTE"];
+    output::table(output, &head, &reply.versions.iter().map(row).collect::<Vec<_>>());
+}
+
+/// Warns about instances of a stopped job that may keep running because their worker is unreachable.
+pub(crate) async fn tell_silent(client: &Client, name: &str) -> Result<(), Failure> {
+    let silent = client.get_job(name).await?.instances.into_iter().filter(|task| health(task) == "silent");
+    for (task, attempt) in silent.filter_map(|task| Some((task.clone(), current(&task)?.clone()))) {
+        let hours = SERVICE_LASTS.as_secs() / 3600;
+        let (name, worker) = (task::name(&task), attempt.worker);
+        tell!(
+            "{name} may keep running on the unreachable worker {worker} until it reconnects, for \
+             {hours} hours at most"
+        );
+    }
+    Ok(())
+}

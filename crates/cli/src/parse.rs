@@ -1,0 +1,140 @@
+//! Parses a command line, with the rules that all commands share.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use cairn_model::rules::actor::{APPLICATIONS, INBOXES, NODES};
+use cairn_model::rules::namespace;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+
+/// The id of `--namespace`.
+const NAMESPACE: &str = "namespace";
+/// The commands that it applies to.
+const NAMESPACED: [&str; 9] = ["run", "task", "job", "vm", "network", "volume", "events", "deployment", "app"];
+/// The ids of their arguments that name a job. The commands get these names in their stored form.
+const JOB_NAMES: [&str; 2] = ["job", "vm"];
+
+/// A parsed command line.
+pub struct Parsed<T> {
+    /// The arguments, with names qualified by the selected namespace.
+    pub cli: T,
+    /// What to tell a user whom the cluster refuses this command.
+    pub needs: String,
+}
+
+/// Parses a command line whose first word is the program, and qualifies names with their namespace.
+pub fn parse<T: CommandFactory + FromArgMatches>(
+    words: impl IntoIterator<Item = impl Into<OsString>>,
+) -> Result<Parsed<T>, clap::Error> {
+    let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    // Users of kubectl write it before the command.
+    if words.len() > 3 && (words[1] == "-n" || words[1] == "--namespace") {
+        words[1..4].rotate_right(1);
+    }
+    let command = || negatives_are_values(T::command());
+    let mut matches = command().try_get_matches_from(&words)?;
+    let path: Vec<_> = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand()).collect();
+    let (Some((name, _)), Some((verb, leaf))) = (path.first(), path.last()) else {
+        unreachable!("a command is required")
+    };
+    let is_namespaced = NAMESPACED.contains(name);
+    if !is_namespaced
+        && text(leaf, NAMESPACE).is_some()
+        && leaf.value_source(NAMESPACE) == Some(ValueSource::CommandLine)
+    {
+        let why = format!("--namespace does not apply to `{name}`, only to: {}\n", NAMESPACED.join(", "));
+        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, why));
+    }
+    // A name's own prefix takes precedence.
+    let prefix = |id: &str| Some(text(leaf, id)?.split_once(':')?.0);
+    let within = JOB_NAMES.into_iter().find_map(prefix).or(text(leaf, NAMESPACE)).filter(|_| is_namespaced);
+    let is_by_id = text(leaf, "task").is_some_and(|task| task.parse::<u64>().is_ok());
+    let needs = needs(name, verb, leaf, prefix("task").or(prefix("name")).or(within).filter(|_| !is_by_id));
+    if let Some(within) = within {
+        matches = with_each_arg(command(), &|arg| qualify(arg, within.into())).try_get_matches_from(&words)?;
+    }
+    Ok(Parsed { cli: T::from_arg_matches(&matches)?, needs })
+}
+
+/// The name that the program was called by: `cairn` or `node`. Usage lines and `--version` show it.
+pub fn called_as() -> String {
+    let program = std::env::args_os().next().map(PathBuf::from);
+    program.and_then(|path| path.file_name()?.to_str().map(str::to_owned)).unwrap_or_else(|| "cairn".into())
+}
+
+fn qualify(arg: Arg, within: String) -> Arg {
+    match arg.get_id().as_str() {
+        NAMESPACE => arg.value_parser(move |_: &str| crate::units::namespace(&within)),
+        id if JOB_NAMES.contains(&id) => {
+            arg.value_parser(move |name: &str| Ok::<_, String>(namespace::qualify(&within, name)))
+        }
+        _ => arg,
+    }
+}
+
+/// The permission that a command needs. The cluster's refusal does not name it, because etcd's clients compare its text.
+fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> String {
+    let key = |access: &str, prefix: &str, last: Option<&str>| {
+        format!("This needs {access} permission for the key {prefix}{}; see: cairn auth whoami", last.unwrap_or("NAME"))
+    };
+    let permission = match (command, verb) {
+        ("kv", "compact")
+        | ("network", "create" | "delete" | "release")
+        | ("volume", "adopt" | "discard")
+        | ("deployment", "add" | "remove")
+        | ("object", "delete") => {
+            return "This needs the role root".into();
+        }
+        ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
+            return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();
+        }
+        ("object", _) => {
+            let raw = |id| leaf.try_get_raw(id).ok()??.next()?.to_str();
+            let name = raw("object").or_else(|| Some(raw("handler")?.rsplit_once('/')?.0)).unwrap_or("NAME/KEY");
+            let access = if verb == "get" { "read" } else { "write" };
+            return format!(
+                "This needs {access} permission for the prefix /cairn/workflows/{name}/; see: cairn auth whoami"
+            );
+        }
+        ("tuple", "write") => return key("write", "/cairn/tuples/", text(leaf, "space")),
+        ("tuple", "read" | "count" | "subscribe" | "spaces") => {
+            return key("read", "/cairn/tuples/", text(leaf, "space"));
+        }
+        ("tuple", _) => return key("read and write", "/cairn/tuples/", text(leaf, "space")),
+        ("actor", "ask" | "tell" | "kill") => {
+            let node = text(leaf, "address").filter(|it| !it.contains('/')).and_then(|it| Some(it.split_once('@')?.1));
+            return key(
+                "write",
+                INBOXES,
+                node.filter(|node| *node != "global").or(Some("NODE of each node that may have the actor")),
+            );
+        }
+        ("app", "deploy") => "deploy",
+        ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),
+        ("actor" | "app", _) => return key("read", NODES, text(leaf, "node")),
+        ("auth", "whoami") => return "The role of this token was deleted".into(),
+        ("worker" | "deployment", "list") => return "This needs the permission view in any namespace".into(),
+        _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
+        (_, "exec" | "console") => "exec",
+        (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => "view",
+        _ => "deploy",
+    };
+    let place =
+        within.map_or("its namespace, which is default without -n".into(), |name| format!("the namespace {name}"));
+    format!("This needs the permission {permission} in {place}; see yours: cairn namespace list")
+}
+
+fn text<'a>(matches: &'a ArgMatches, id: &str) -> Option<&'a str> {
+    matches.try_get_one::<String>(id).ok()?.map(String::as_str).filter(|text| !text.is_empty())
+}
+
+/// Makes a negative number a value, which is taken or refused, and no option.
+pub fn negatives_are_values(command: Command) -> Command {
+    with_each_arg(command, &|arg| if arg.get_action().takes_values() { arg.allow_negative_numbers(true) } else { arg })
+}
+
+fn with_each_arg(command: Command, change: &dyn Fn(Arg) -> Arg) -> Command {
+    command.mut_args(change).mut_subcommands(|command| with_each_arg(command, change))
+}

@@ -1,0 +1,471 @@
+//! `cairn run` and `cairn task`.
+
+pub(crate) mod env;
+mod exec;
+pub(crate) mod follow;
+pub mod placement;
+pub(crate) mod run;
+mod spec;
+pub(crate) mod why;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_model::features::LIMITS;
+use cairn_model::ids::TaskId;
+pub(crate) use cairn_model::problems::exit_text;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec};
+use cairn_model::rules::namespace;
+use cairn_model::rules::scheduling;
+use cairn_model::rules::task::{OUT_OF_MEMORY, current, is_ended};
+use cairn_sdk::client::Client;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use self::follow::show;
+pub(crate) use self::spec::{DEFAULT_CPU, Spec, SpecFile, variable, with_absolute_program};
+use crate::units::{bytes_text, span, time_text, whole};
+use crate::{Connection, Failure, Output, output};
+
+/// Interval between polls for the end of a task.
+const WAIT: Duration = Duration::from_millis(200);
+/// Exit statuses of `run` where the command has none; they are those of `timeout` and of shells.
+const TIMED_OUT: i32 = 124;
+const NOT_STARTED: i32 = 127;
+const LOST: i32 = 125;
+const STOPPED: i32 = 130;
+
+/// The commands for tasks.
+#[derive(Subcommand)]
+pub enum TaskCommand {
+    /// Submit a task and return at once
+    #[command(after_help = "Examples:\n  \
+        cairn task submit --cpu 500m --memory 64Mi --timeout 30s --retries 2 --name nightly -- ./job.sh\n  \
+        cairn task submit --file nightly.toml")]
+    Submit(Box<Spec>),
+    /// List live tasks, the newest last
+    List(List),
+    /// Show a task's phase, its attempts, and why it waits
+    Status {
+        /// Name or id of the task
+        task: String,
+    },
+    /// Show why a task waits and what would help, or how its worker compares with the others
+    Why {
+        /// Name or id of the task; an instance of a service is called web/0
+        task: String,
+    },
+    /// Print the output of the latest attempt
+    Logs {
+        /// Name or id of the task
+        task: String,
+        /// Follow the output until the task has ended
+        #[arg(short, long)]
+        follow: bool,
+        /// Start with this many lines from the end
+        #[arg(long, value_name = "LINES", value_parser = whole::<usize>("number of lines", 0..=1_000_000))]
+        tail: Option<usize>,
+        /// Number of another attempt, as `status` shows it
+        #[arg(long, conflicts_with = "follow", value_parser = whole::<u64>("attempt", 1..=u64::MAX))]
+        attempt: Option<u64>,
+    },
+    /// Run a command as part of a running task, with its user, directory, variables and limits
+    #[command(after_help = "Examples:\n  cairn task exec web/0 -- sh\n  \
+        cairn task exec db/0 -- sh -c 'psql -h 127.0.0.1 -p $PORT_DB' < dump.sql\n\n\
+        Exit status: that of the command; 125 if the connection to it was lost, 127 if it could not be executed.")]
+    Exec(exec::Exec),
+    /// Stop tasks
+    Stop {
+        /// Names or ids of the tasks
+        #[arg(required = true)]
+        tasks: Vec<String>,
+    },
+    /// Wait until tasks have ended, and exit with the status of the first that failed
+    Wait {
+        /// Names or ids of the tasks
+        #[arg(required = true)]
+        tasks: Vec<String>,
+    },
+}
+
+/// Which tasks to list.
+#[derive(Args)]
+pub struct List {
+    /// Also list tasks that have ended
+    #[arg(long)]
+    all: bool,
+    /// Only tasks that failed or were lost
+    #[arg(long)]
+    failed: bool,
+    /// Only tasks with this name; * stands for any characters
+    #[arg(long)]
+    name: Option<String>,
+    /// Only tasks submitted within this time: 30m, 2h
+    #[arg(long, value_parser = span)]
+    since: Option<Duration>,
+}
+
+impl List {
+    fn wants(&self, task: &Task, now: u64) -> bool {
+        let has_failed = matches!(task.phase(), TaskPhase::Failed | TaskPhase::Lost);
+        let is_shown = if self.failed { has_failed } else { self.all || self.since.is_some() || !is_ended(task) };
+        let is_named = self.name.as_ref().is_none_or(|pattern| matches_name(pattern, name(task)));
+        let age = u128::from(now.saturating_sub(task.submitted_at_ms));
+        is_shown && is_named && self.since.is_none_or(|since| age <= since.as_millis())
+    }
+}
+
+/// Whether a name matches a pattern in which * stands for any characters.
+fn matches_name(pattern: &str, name: &str) -> bool {
+    match pattern.split_once('*') {
+        None => pattern == name,
+        Some((start, rest)) => name.strip_prefix(start).is_some_and(|left| {
+            left.char_indices().map(|(at, _)| at).chain([left.len()]).any(|at| matches_name(rest, &left[at..]))
+        }),
+    }
+}
+
+/// Warns of what the cluster cannot give a task, or does not know.
+pub(crate) async fn warn(client: &Client, job: Option<&str>, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
+    warn_of_limits(client, spec, options).await;
+    if let Some(rules) = options.and_then(|options| options.scheduling.as_ref()) {
+        let name = client.qualified(job.or(spec.map(|spec| &*spec.name)).unwrap_or_default());
+        placement::warn(client, namespace::of(&name), job, rules).await;
+    }
+}
+
+/// Warns if a task has limits, and may be placed on a worker that cannot enforce them.
+async fn warn_of_limits(client: &Client, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
+    let Some(spec) = spec.filter(|_| options.is_some_and(|options| options.limits.is_some())) else { return };
+    let Ok(mut workers) = client.list_workers().await else { return };
+    workers.retain(|worker| {
+        spec.features.iter().all(|name| worker.features.contains(name))
+            && !worker.features.iter().any(|it| it == LIMITS)
+    });
+    if let Some(first) = workers.first() {
+        let others = if workers.len() > 1 { format!(" and {} more", workers.len() - 1) } else { String::new() };
+        tell!(
+            "warning: worker {}{others} cannot enforce memory_max, cpu_max or pids_max, which need root and cgroup v2; to \
+             avoid such workers, require the feature {LIMITS}",
+            first.id
+        );
+    }
+}
+
+fn by(text: &str) -> By {
+    text.parse().map_or_else(|_| By::Name(text.to_owned()), By::Id)
+}
+
+async fn find(client: &Client, text: &str) -> Result<(Task, String), Failure> {
+    let reply = client.get_task(by(text)).await?;
+    let Some(task) = reply.found else { return Err(missing(client, text).await) };
+    Ok((task, reply.waiting_for))
+}
+
+/// The error for a task that does not exist. Users often give the name of its job or VM.
+async fn missing(client: &Client, text: &str) -> Failure {
+    let reply = client.get_job(text).await.unwrap_or_default();
+    Failure::Refused(match (reply.job, reply.instances.last()) {
+        (Some(_), Some(task)) => format!("there is no task {text}; the job {text} has tasks such as {}", name(task)),
+        (Some(_), None) => format!("there is no task {text}, but a job; for its tasks see: cairn job status {text}"),
+        (None, _) => format!("there is no task {text}; see: cairn task list --all"),
+    })
+}
+
+impl TaskCommand {
+    /// Runs the command and returns the exit status.
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let client = connection.client()?;
+        let as_json = connection.output == Output::Json;
+        match self {
+            Self::Submit(spec) => {
+                let submission = spec.submission(&client).await?;
+                warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
+                let is_plain =
+                    submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
+                let SubmitTaskReply { id, name, created } = match is_plain {
+                    true => client.submit_task(submission.spec.unwrap_or_default()).await?,
+                    false => client.submit_with(submission).await?,
+                };
+                let document = json!({ "id": id, "name": name, "created": created });
+                let row = [id.to_string(), name.clone(), created.to_string()];
+                let done = if created { "is submitted" } else { "was submitted before, with the same specification" };
+                output::told(connection.output, &document, &row, format_args!("task {name} ({id}) {done}"));
+            }
+            Self::Exec(exec) => return exec.run(&client).await,
+            Self::List(wanted) => {
+                let mut tasks = list(&client).await?;
+                let now = cairn_sys::wall_ms();
+                tasks.retain(|task| wanted.wants(task, now));
+                match as_json {
+                    true => output::json(&tasks.iter().map(task_json).collect()),
+                    false if connection.output == Output::Simple => {
+                        output::table(connection.output, &[], &tasks.iter().map(task_row).collect::<Vec<_>>());
+                    }
+                    false => {
+                        let head = ["ID", "NAME", "PHASE", "WORKER", "SUBMITTED", "TOOK", "EXIT", "COMMAND"];
+                        let row = |task: &Task| {
+                            let mut row = task_row(task);
+                            let exit = task.attempts.last().and_then(|attempt| attempt.exit.as_ref());
+                            let status = exit.and_then(|exit| exit.code.or(exit.signal.map(|signal| 128 + signal)));
+                            row[4] = time_text(task.submitted_at_ms);
+                            row.splice(5..5, [took(task), status.map_or("-".into(), |status| status.to_string())]);
+                            row
+                        };
+                        output::table(connection.output, &head, &tasks.iter().map(row).collect::<Vec<_>>());
+                    }
+                }
+            }
+            Self::Status { task } => {
+                let (task, waiting_for) = find(&client, task).await?;
+                match as_json {
+                    true => {
+                        let mut value = task_json(&task);
+                        value["waiting_for"] = json!(waiting_for);
+                        output::json(&value);
+                    }
+                    false => print_task(connection.output, &task, &waiting_for),
+                }
+            }
+            Self::Why { task } => {
+                let reply = client.explain_task(by(task)).await?;
+                let Some(found) = &reply.found else { return Err(missing(&client, task).await) };
+                why::print(connection.output, found, &reply);
+            }
+            Self::Logs { task, follow: true, tail, .. } => {
+                let (task, _) = find(&client, task).await?;
+                show(&client, TaskId(task.id), None, (true, *tail)).await?;
+            }
+            Self::Logs { task, attempt, tail, .. } => {
+                let (task, waiting_for) = find(&client, task).await?;
+                let attempt = match attempt {
+                    Some(token) => task.attempts.iter().find(|attempt| attempt.token == *token),
+                    None => task.attempts.last(),
+                };
+                let none = || match waiting_for.is_empty() {
+                    true => Failure::Refused("there is no such attempt; see: cairn task status".into()),
+                    false => Failure::Refused(format!("it has not run yet; it waits: {waiting_for}")),
+                };
+                let token = attempt.ok_or_else(none)?.token;
+                show(&client, TaskId(task.id), Some(token), (false, *tail)).await?;
+            }
+            Self::Wait { tasks } => {
+                let mut status = 0;
+                for wanted in tasks {
+                    let task = loop {
+                        let (task, _) = find(&client, wanted).await?;
+                        if is_ended(&task) {
+                            break task;
+                        }
+                        client.pause(WAIT).await;
+                    };
+                    status = if status == 0 { status_of(&task) } else { status };
+                }
+                return Ok(status);
+            }
+            Self::Stop { tasks } => {
+                for task in tasks {
+                    let (task, _) = find(&client, task).await?;
+                    let phase = client.stop_task(TaskId(task.id)).await?;
+                    let document = json!({ "id": task.id, "phase": phase_name(phase) });
+                    let row = [task.id.to_string(), phase_name(phase).to_string()];
+                    let done = match is_ended(&Task { phase: phase.into(), ..Task::default() }) {
+                        true => format!("has ended: {}", phase_name(phase)),
+                        false => "is stopping".into(),
+                    };
+                    output::told(connection.output, &document, &row, format_args!("task {} {done}", name(&task)));
+                }
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// The exit status of a task that has ended.
+pub(crate) fn status_of(task: &Task) -> i32 {
+    let exit = task.attempts.last().and_then(|attempt| attempt.exit.clone()).unwrap_or_default();
+    match task.phase() {
+        TaskPhase::Succeeded => 0,
+        TaskPhase::Stopped => STOPPED,
+        TaskPhase::Lost => {
+            tell!("error: task {} was given up: it was lost {} times", name(task), task.losses);
+            LOST
+        }
+        _ => match exit.reason() {
+            Reason::TimedOut => {
+                tell!("error: task {} exceeded its time limit", name(task));
+                TIMED_OUT
+            }
+            Reason::NotStarted => {
+                tell!("error: task {} could not be started: {}", name(task), exit.message);
+                NOT_STARTED
+            }
+            _ => {
+                if exit.message.starts_with(OUT_OF_MEMORY) {
+                    tell!("error: task {}: {}", name(task), exit.message);
+                }
+                exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1)
+            }
+        },
+    }
+}
+
+async fn list(client: &Client) -> Result<Vec<Task>, Failure> {
+    let mut tasks: Vec<Task> = Vec::new();
+    loop {
+        let page = client.list_tasks(TaskId(tasks.last().map_or(0, |task| task.id))).await?;
+        tasks.extend(page.tasks);
+        if !page.more {
+            return Ok(tasks);
+        }
+    }
+}
+
+pub(crate) fn name(task: &Task) -> &str {
+    task.spec.as_ref().map_or("", |spec| &spec.name)
+}
+
+pub(crate) fn phase_name(phase: TaskPhase) -> &'static str {
+    match phase {
+        TaskPhase::Pending => "pending",
+        TaskPhase::Assigned => "assigned",
+        TaskPhase::Running => "running",
+        TaskPhase::Succeeded => "succeeded",
+        TaskPhase::Failed => "failed",
+        TaskPhase::Stopped => "stopped",
+        TaskPhase::Lost => "lost",
+        TaskPhase::Unspecified => "unknown",
+    }
+}
+
+fn phase_text(task: &Task) -> String {
+    let stopping = if (task.stop_wanted || task.preempted_by > 0) && !is_ended(task) { ", stopping" } else { "" };
+    format!("{}{stopping}", phase_name(task.phase()))
+}
+
+fn task_row(task: &Task) -> Vec<String> {
+    let worker = current(task).map_or("-".into(), |attempt| attempt.worker.to_string());
+    let command = task.spec.as_ref().map(|spec| spec.command.join(" ")).unwrap_or_default();
+    let command: String = command.chars().take(60).collect();
+    let failures = format!("{} of {}", task.failures, task.spec.as_ref().map_or(0, |spec| spec.retries) + 1);
+    vec![task.id.to_string(), name(task).into(), phase_text(task), worker, failures, command]
+}
+
+/// How long a task has run, from its first attempt to its end.
+fn took(task: &Task) -> String {
+    let began = task.attempts.first().map_or(0, |attempt| attempt.started_ms);
+    match (began, task.ended_ms) {
+        (0, _) | (_, 0) => "-".into(),
+        (began, ended) => format!("{:.1} s", ended.saturating_sub(began) as f64 / 1000.0),
+    }
+}
+
+/// Prints a task and its attempts; with `-o simple`, only the attempts.
+fn print_task(output: Output, task: &Task, waiting_for: &str) {
+    if output == Output::Table {
+        describe(task, waiting_for);
+    }
+    let row = |attempt: &Attempt| {
+        let span =
+            |from: u64, to: u64| if from == 0 || to == 0 { "-".into() } else { format!("{} ms", to - from.min(to)) };
+        let end = attempt.exit.as_ref().map_or("under way".into(), exit_text);
+        vec![
+            attempt.token.to_string(),
+            attempt.worker.to_string(),
+            span(attempt.assigned_ms, attempt.started_ms),
+            span(attempt.started_ms, attempt.ended_ms),
+            end,
+        ]
+    };
+    let rows: Vec<_> = task.attempts.iter().map(row).collect();
+    if !rows.is_empty() {
+        output::table(output, &["ATTEMPT", "WORKER", "STARTED AFTER", "RAN", "END"], &rows);
+    }
+}
+
+fn describe(task: &Task, waiting_for: &str) {
+    let spec = task.spec.clone().unwrap_or_default();
+    say!("task {} ({})  {}", spec.name, task.id, phase_text(task));
+    if !waiting_for.is_empty() {
+        say!("waits: {waiting_for}");
+    }
+    say!("command: {}", spec.command.join(" "));
+    crate::package::describe(task.options.as_ref());
+    if task.submitted_at_ms > 0 {
+        let began = task.attempts.first().map_or(0, |attempt| attempt.started_at_ms);
+        let [submitted, began, ended] = [task.submitted_at_ms, began, task.ended_at_ms].map(time_text);
+        say!("submitted: {submitted}  began: {began}  ended: {ended}");
+    }
+    let Resources { cpu_milli, memory_bytes, disk_bytes } = spec.resources.unwrap_or_default();
+    let (memory, disk) = (bytes_text(memory_bytes), bytes_text(disk_bytes));
+    say!("reserves: cpu {cpu_milli}m  memory {memory}  disk {disk}");
+    placement::describe(task.options.as_ref());
+    say!(
+        "failed exits: {} of {} before it is given up  lost workers: {}",
+        task.failures,
+        spec.retries + 1,
+        task.losses
+    );
+    if !task.attempts.is_empty() {
+        say!("");
+    }
+}
+
+fn task_json(task: &Task) -> Value {
+    let spec = task.spec.clone().unwrap_or_default();
+    let resources = spec.resources.unwrap_or_default();
+    let options = task.options.clone().unwrap_or_default();
+    let attempt = |attempt: &Attempt| {
+        let exit = attempt.exit.as_ref().map(|exit| {
+            json!({
+                "reason": exit.reason().as_str_name().trim_start_matches("REASON_").to_lowercase(),
+                "code": exit.code,
+                "signal": exit.signal,
+                "message": exit.message,
+            })
+        });
+        json!({
+            "attempt": attempt.token,
+            "worker": attempt.worker,
+            "assigned_ms": attempt.assigned_ms,
+            "started_ms": attempt.started_ms,
+            "ended_ms": attempt.ended_ms,
+            "started_at_ms": attempt.started_at_ms,
+            "ended_at_ms": attempt.ended_at_ms,
+            "exit": exit,
+            "units": attempt.units.iter().map(|it| (it.name.clone(), it.numbers.clone())).collect::<BTreeMap<_, _>>(),
+        })
+    };
+    json!({
+        "id": task.id,
+        "name": spec.name,
+        "phase": phase_name(task.phase()),
+        "stop_wanted": task.stop_wanted,
+        "command": spec.command,
+        "env": spec.env.iter().map(|var| (var.name.clone(), var.value.clone())).collect::<BTreeMap<_, _>>(),
+        "cpu_milli": resources.cpu_milli,
+        "memory_bytes": resources.memory_bytes,
+        "disk_bytes": resources.disk_bytes,
+        "features": spec.features,
+        "timeout_ms": spec.timeout_ms,
+        "retries": spec.retries,
+        "dir": options.dir,
+        "run_as": options.run_as,
+        "role": options.role,
+        "package": crate::package::json(task.options.as_ref()),
+        "no_rerun": options.no_rerun,
+        "placement": placement::json(scheduling::of(task)),
+        "kill_grace_ms": spec.kill_grace_ms,
+        "failures": task.failures,
+        "losses": task.losses,
+        "submitted_ms": task.submitted_ms,
+        "ended_ms": task.ended_ms,
+        "submitted_at_ms": task.submitted_at_ms,
+        "ended_at_ms": task.ended_at_ms,
+        "job": task.job,
+        "run": task.run,
+        "attempts": task.attempts.iter().map(attempt).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,123 @@
+//! `cairn task why`, and how it and `cairn job plan` show the scheduler's choice.
+
+use cairn_model::problems::exit_text;
+use cairn_model::proto::v1::{Candidate, Choice, GetTaskReply, Task, TaskPhase, Victim, WorkerAnswer};
+use cairn_model::rules::task::current;
+use serde_json::{Value, json};
+
+use super::{name, phase_name, phase_text};
+use crate::{Output, output};
+
+/// The columns of [`scores`].
+pub(crate) const SCORES: [&str; 5] = ["IN ZONE", "PREFERENCE", "ON WORKER", "ENDED THERE", "STRATEGY"];
+
+pub(crate) fn scores(candidate: &Candidate) -> [String; 5] {
+    let Candidate { in_zone, preference, on_worker, ended, strategy, .. } = candidate;
+    [in_zone.to_string(), preference.to_string(), on_worker.to_string(), ended.to_string(), strategy.clone()]
+}
+
+/// The worker that a task gets, if any.
+pub(crate) fn chosen(choice: &Choice) -> Option<u64> {
+    choice.candidates.first().map(|best| best.worker).or((choice.claimed_on > 0).then_some(choice.claimed_on))
+}
+
+pub(crate) fn victims_text(victims: &[Victim]) -> String {
+    let one = |Victim { name, priority, .. }: &Victim| {
+        format!("{} (priority {priority})", if name.is_empty() { "a task of another namespace" } else { name })
+    };
+    victims.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+pub(crate) fn choice_json(choice: &Choice) -> Value {
+    let candidate = |it: &Candidate| {
+        json!({
+            "worker": it.worker,
+            "holds_room": it.is_reserved,
+            "in_zone": it.in_zone,
+            "preference": it.preference,
+            "on_worker": it.on_worker,
+            "ended_there": it.ended,
+            "strategy": it.strategy,
+        })
+    };
+    let victim = |it: &Victim| {
+        let is_visible = it.task > 0;
+        json!({ "task": is_visible.then_some(it.task), "name": is_visible.then_some(&it.name), "priority": it.priority })
+    };
+    json!({
+        "worker": chosen(choice),
+        "candidates": choice.candidates.iter().map(candidate).collect::<Vec<_>>(),
+        "victims": choice.victims.iter().map(victim).collect::<Vec<_>>(),
+        "note": (!choice.note.is_empty()).then_some(&choice.note),
+    })
+}
+
+/// Prints why a task waits, or how its worker compares with the others.
+pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, workers, choice, .. }: &GetTaskReply) {
+    let trouble = task.instance.as_ref().map(|instance| &*instance.trouble).filter(|trouble| !trouble.is_empty());
+    let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref()).map(exit_text);
+    if output == Output::Json {
+        let one = |one: &WorkerAnswer| json!({ "worker": one.worker, "lacks": one.lacks, "help": one.help });
+        return output::json(&json!({
+            "task": name(task),
+            "phase": phase_name(task.phase()),
+            "waiting_for": waiting_for,
+            "last_end": last,
+            "trouble": trouble,
+            "preempted_by": (task.preempted_by > 0).then_some(task.preempted_by),
+            "workers": workers.iter().map(one).collect::<Vec<_>>(),
+            "choice": choice.as_ref().map(choice_json),
+        }));
+    }
+    if output == Output::Table {
+        match (task.phase(), current(task)) {
+            (TaskPhase::Pending, _) if waiting_for.is_empty() => say!("task {} is about to be placed", name(task)),
+            (TaskPhase::Pending | TaskPhase::Assigned, _) if !waiting_for.is_empty() => {
+                say!("task {} waits: {waiting_for}", name(task))
+            }
+            (_, Some(attempt)) if task.instance.as_ref().is_some_and(|instance| instance.silent) => {
+                say!("task {} is on worker {}, which is silent; see: cairn worker list", name(task), attempt.worker);
+            }
+            (_, Some(attempt)) => say!("task {} is {} on worker {}", name(task), phase_text(task), attempt.worker),
+            (_, None) => say!("task {} has ended: {}", name(task), phase_text(task)),
+        }
+        if task.preempted_by > 0 {
+            say!("it is preempted by task {}, and will be pending again", task.preempted_by);
+        }
+        if let Some(last) = last {
+            say!("its last attempt: {last}");
+        }
+        if let Some(trouble) = trouble {
+            say!("its last check that failed: {trouble}");
+        }
+        choice.iter().for_each(|choice| print_choice(task, choice));
+    }
+    let text = |text: &str, none: &str| if text.is_empty() { none.to_owned() } else { text.to_owned() };
+    let row = |one: &WorkerAnswer| vec![one.worker.to_string(), text(&one.lacks, "can take it"), text(&one.help, "-")];
+    if !workers.is_empty() {
+        if output == Output::Table && choice.as_ref().is_some_and(|choice| !choice.candidates.is_empty()) {
+            say!("");
+        }
+        output::table(output, &["WORKER", "WHY NOT", "WHAT WOULD HELP"], &workers.iter().map(row).collect::<Vec<_>>());
+    }
+}
+
+fn print_choice(task: &Task, choice: &Choice) {
+    if !choice.victims.is_empty() {
+        let verb = if task.claimed_on > 0 { "preempts" } else { "would preempt" };
+        say!("on worker {} it {verb} {}", choice.claimed_on, victims_text(&choice.victims));
+    }
+    if !choice.note.is_empty() {
+        say!("{}", choice.note);
+    }
+    let first = if current(task).is_some() { "its worker" } else { "best" };
+    let row = |(at, candidate): (usize, &Candidate)| {
+        let rank = if at == 0 { first } else { "runner-up" };
+        let rank = if candidate.is_reserved { format!("{rank}, holds its room") } else { rank.into() };
+        [candidate.worker.to_string(), rank].into_iter().chain(scores(candidate)).collect::<Vec<_>>()
+    };
+    if !choice.candidates.is_empty() {
+        let head: Vec<&str> = ["WORKER", "RANK NOW"].into_iter().chain(SCORES).collect();
+        output::table(Output::Table, &head, &choice.candidates.iter().enumerate().map(row).collect::<Vec<_>>());
+    }
+}

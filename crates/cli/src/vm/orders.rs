@@ -1,0 +1,114 @@
+//! Gives a VM's volume an order, and shows what it waits for.
+
+use std::time::Duration;
+
+use cairn_model::proto::v1::volume_order::Verb;
+use cairn_model::proto::v1::{GetJobReply, Snapshot, SnapshotsRequest, Volume, VolumeOrder, snapshots_request};
+use cairn_model::rules::task::current;
+use cairn_sdk::client::Client;
+use cairn_sys::terminal::progress::Bar;
+
+use super::POLL_INTERVAL;
+use super::status::Seen;
+use crate::{Failure, output};
+
+/// Polls after which a slow order says what it waits for: about five seconds.
+const QUIET_POLLS: u32 = 50;
+
+pub(super) fn order(verb: Verb) -> VolumeOrder {
+    VolumeOrder { verb: verb.into(), ..VolumeOrder::default() }
+}
+
+/// Puts an order in the log, and waits for its result.
+pub(crate) async fn execute(client: &Client, vm: &str, order: VolumeOrder) -> Result<(), Failure> {
+    let id = cairn_sys::client_io(None)?.rng.stream("order").bits().max(1);
+    let (mut bar, mut polls, mut told) = (Bar::start(), 0, String::new());
+    let watch = |volume: &Volume| {
+        let progress = volume.orders.first().and_then(|order| order.progress.as_ref());
+        if let Some(progress) = progress.filter(|progress| progress.total_bytes > 0) {
+            bar.show(progress.done_bytes, progress.total_bytes);
+        }
+        polls += 1;
+        let is_copying = progress.is_some_and(|progress| progress.total_bytes > 0 && progress.trouble.is_empty());
+        let waits = pending(volume).unwrap_or_default();
+        if polls > QUIET_POLLS && !is_copying && waits != told {
+            bar.clear();
+            tell!("{}", output::printable(format!("{vm}: {waits}").as_bytes()));
+            told = waits;
+        }
+    };
+    // The order goes on during an election or a restart, so the wait does, too.
+    let client = client.with_timeout(client.timeout().max(Duration::from_secs(30)));
+    Ok(client.order_volume(vm, VolumeOrder { id, ..order }, watch).await?)
+}
+
+/// Whether a user's order is going to suspend the VM, and so to stop its job.
+pub(crate) fn is_suspending(reply: &GetJobReply) -> bool {
+    reply.volume.iter().flat_map(|volume| &volume.orders).any(|order| order.verb() == Verb::Suspend && order.id > 0)
+}
+
+/// Waits for the end of a suspend that is under way. It would undo a start.
+pub(crate) async fn await_suspend(client: &Client, vm: &str) -> Result<(), Failure> {
+    let mut is_told = false;
+    while is_suspending(&client.get_job(vm).await?) {
+        if !std::mem::replace(&mut is_told, true) {
+            tell!("{vm} is being suspended, and starts after that; see: cairn vm status {vm}");
+        }
+        client.pause(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// What the first order of a volume waits for.
+pub(super) fn pending(volume: &Volume) -> Option<String> {
+    let order = volume.orders.first()?;
+    let progress = order.progress.clone().unwrap_or_default();
+    let trouble =
+        if progress.trouble.is_empty() { String::new() } else { format!("; retrying after: {}", progress.trouble) };
+    Some(match order.verb() {
+        Verb::Move if volume.attempt > 0 => format!("powering off, to move to worker {}", order.to),
+        Verb::Move if volume.is_outgoing() => {
+            let percent = progress.done_bytes * 100 / progress.total_bytes.max(1);
+            format!("worker {} is copying the volume: {percent} %{trouble}", order.to)
+        }
+        _ => format!("worker {} has yet to {}{trouble}", volume.home, order.describe()),
+    })
+}
+
+/// Moves a VM's volume, and returns its new home.
+pub(crate) async fn move_volume(client: &Client, vm: &str, to: u64, suspends: bool) -> Result<u64, Failure> {
+    execute(client, vm, VolumeOrder { to, suspends, ..order(Verb::Move) }).await?;
+    Ok(client.get_job(vm).await?.volume.map_or(to, |volume| volume.home))
+}
+
+/// Takes, restores or removes a snapshot.
+pub(super) async fn change_snapshot(client: &Client, seen: &Seen, order: VolumeOrder) -> Result<(), Failure> {
+    if seen.takes_orders() || order.disk_only {
+        return execute(client, &seen.spec.name, order).await;
+    }
+    let call = match order.verb() {
+        Verb::Snapshot => snapshots_request::Order::Save,
+        Verb::Restore => snapshots_request::Order::Load,
+        _ => snapshots_request::Order::Delete,
+    };
+    call_shim(client, seen, Some(call(order.snapshot))).await.map(drop)
+}
+
+pub(super) async fn list_snapshots(client: &Client, seen: &Seen) -> Result<Vec<Snapshot>, Failure> {
+    match seen.manifest().filter(|_| seen.takes_orders()) {
+        Some(manifest) => Ok(manifest.listed()),
+        None => call_shim(client, seen, None).await,
+    }
+}
+
+/// Reaches a VM directly, because its cluster, worker or shim predates orders in the log.
+async fn call_shim(
+    client: &Client,
+    seen: &Seen,
+    order: Option<snapshots_request::Order>,
+) -> Result<Vec<Snapshot>, Failure> {
+    let running = seen.task().and_then(|task| Some((task.id, current(task)?.token)));
+    let off = || Failure::Refused(format!("{} is not running; start it first to access its snapshots", seen.spec.name));
+    let (task, token) = running.ok_or_else(off)?;
+    Ok(client.snapshots(SnapshotsRequest { task, token, order }).await?)
+}

@@ -1,0 +1,136 @@
+//! `cairn deployment`.
+
+use cairn_model::limits::COUNTED_MAX;
+use cairn_model::proto::v1::list_deployments_reply::Listed;
+use cairn_model::proto::v1::{
+    AddDeploymentReply, AddDeploymentRequest, Deployment, DurableService, HandlerAccess, durable_service,
+};
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use crate::units::{time_text, whole};
+use crate::{Connection, Failure, Output, output};
+
+/// The commands for deployments.
+#[derive(Subcommand)]
+pub enum DeploymentCommand {
+    /// Register a program that was written with one of Restate's SDKs; new calls of its services go to it
+    Add {
+        /// Where all members reach it, such as http://127.0.0.1:9080
+        url: String,
+        /// Give its handlers this role's permissions: for keys, tasks, and the services of other namespaces [default: as before; '' for none]
+        #[arg(long)]
+        role: Option<String>,
+        /// Use HTTP/1.1 even if it speaks HTTP/2
+        #[arg(long)]
+        http1: bool,
+    },
+    /// List deployments, their services, and their runs that have not ended
+    List,
+    /// Remove a deployment; the state of its objects stays
+    Remove {
+        /// Its id
+        #[arg(value_parser = whole::<u32>("id of a deployment", 1..=u32::MAX.into()))]
+        id: u32,
+        /// Even if it has runs that have not ended; they become stuck
+        #[arg(long)]
+        force: bool,
+    },
+    /// Print the public key with which a deployment can verify that requests come from this cluster
+    Key,
+}
+
+fn json_of(it: &Deployment) -> Value {
+    json!({
+        "id": it.id,
+        "url": it.url,
+        "job": it.job,
+        "http": if it.is_http1 { "1.1" } else { "2" },
+        "streaming": it.is_streaming,
+        "protocol": it.protocol,
+        "sdk": it.sdk,
+        "namespace": it.namespace,
+        "role": it.role,
+        "added_at_ms": it.added_at_ms,
+        "services": it.services,
+    })
+}
+
+fn service_row(service: &DurableService) -> Vec<String> {
+    let kind = match service.kind() {
+        durable_service::Kind::Service => "service",
+        durable_service::Kind::Object => "object",
+        durable_service::Kind::Workflow => "workflow",
+    };
+    let mark = |access| if access == HandlerAccess::Shared { " (shared)" } else { "" };
+    let handlers: Vec<_> = service.handlers.iter().map(|it| format!("{}{}", it.name, mark(it.access()))).collect();
+    vec![service.name.clone(), kind.into(), handlers.join(", ")]
+}
+
+fn added(output: Output, AddDeploymentReply { deployment, is_new, services }: AddDeploymentReply) {
+    let (it, verb) = (deployment.unwrap_or_default(), if is_new { "added" } else { "updated" });
+    let mode = if it.is_streaming { "streaming" } else { "request and response" };
+    let words = format_args!("deployment {} at {} is {verb}: protocol {}, {mode}\n", it.id, it.url, it.protocol);
+    output::told(output, &json_of(&it), &[it.id.to_string()], words);
+    if output == Output::Table {
+        output::table(output, &["NAME", "KIND", "HANDLERS"], &services.iter().map(service_row).collect::<Vec<_>>());
+    }
+}
+
+fn list(output: Output, all: Vec<Listed>) {
+    let all = all.into_iter().map(|mut listed| (listed.deployment.take().unwrap_or_default(), listed));
+    if output == Output::Json {
+        let document = |(it, Listed { runs, current, version, instances, .. }): (Deployment, Listed)| {
+            let mut document = json_of(&it);
+            (document["runs"], document["current"]) = (json!(runs), json!(current));
+            if !it.job.is_empty() {
+                (document["version"], document["instances"]) = (json!(version), json!(instances));
+            }
+            document
+        };
+        return output::json(&all.map(document).collect());
+    }
+    let row = |(it, Listed { runs, current, version, instances, .. }): (Deployment, Listed)| {
+        let name = |name: &String| if current.contains(name) { name.clone() } else { format!("({name})") };
+        let services = it.services.iter().map(name).collect::<Vec<_>>().join(" ");
+        let runs = format!("{runs}{}", if runs >= COUNTED_MAX as u64 { "+" } else { "" });
+        let at =
+            if it.job.is_empty() { it.url } else { format!("job {}, version {version}, {instances} healthy", it.job) };
+        vec![it.id.to_string(), at, it.namespace, it.role, time_text(it.added_at_ms), runs, services]
+    };
+    output::table(
+        output,
+        &["ID", "AT", "NAMESPACE", "ROLE", "ADDED", "RUNS", "SERVICES"],
+        &all.map(row).collect::<Vec<_>>(),
+    );
+}
+
+impl DeploymentCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let (client, output) = (connection.client()?, connection.output);
+        match self {
+            Self::Add { url, role, http1 } => {
+                let (role, namespace) = (role.clone(), connection.namespace.clone().unwrap_or_default());
+                let asked = AddDeploymentRequest { url: url.clone(), is_http1: *http1, role, namespace };
+                added(output, client.add_deployment(asked).await?);
+            }
+            Self::List => {
+                let (mut all, wanted) =
+                    (client.deployments().await?, connection.namespace.as_ref().filter(|it| !it.is_empty()));
+                all.retain(|it| {
+                    wanted.is_none_or(|wanted| it.deployment.as_ref().is_some_and(|it| it.namespace == *wanted))
+                });
+                list(output, all);
+            }
+            Self::Remove { id, force } => {
+                let it = client.remove_deployment(*id, *force).await?;
+                output::told(output, &json_of(&it), &[id.to_string()], format_args!("deployment {id} is removed"));
+            }
+            Self::Key => {
+                let key = client.deployment_key().await?;
+                output::told(output, &json!({ "key": key }), &[&key], format_args!("{key}"));
+            }
+        }
+        Ok(())
+    }
+}

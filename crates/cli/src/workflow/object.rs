@@ -1,0 +1,185 @@
+//! `cairn object`.
+
+use std::time::Duration;
+
+use cairn_model::proto::v1::{CallOutcome, GetObjectReply, InvocationRow, RunState};
+use cairn_sdk::client::{Client, ClientError, HandlerCall};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::units::span;
+use crate::{Connection, Failure, Output, output};
+
+/// How long a command waits for a result before it says so.
+const QUIET: Duration = Duration::from_secs(3);
+
+/// The commands for durable objects.
+#[derive(Subcommand)]
+pub enum ObjectCommand {
+    /// Show an object's state and its queue
+    Get {
+        /// NAME/KEY
+        #[arg(value_parser = object)]
+        object: (String, String),
+    },
+    /// Call a handler, and print its result; exit with 1 if it fails
+    Call(Call),
+    /// Call a handler without waiting, and print the invocation id
+    Send {
+        #[command(flatten)]
+        call: Call,
+        /// Start it after this time
+        #[arg(long, value_parser = span)]
+        delay: Option<Duration>,
+    },
+    /// Wait for the result of an invocation, and print it; exit with 1 if it fails
+    Attach {
+        /// The invocation id
+        id: String,
+    },
+    /// Delete an object's state and promises, unless it has a call under way
+    Delete {
+        /// NAME/KEY
+        #[arg(value_parser = object, required_unless_present = "all", conflicts_with = "all")]
+        object: Option<(String, String)>,
+        /// Delete all objects of this name
+        #[arg(long, value_name = "NAME")]
+        all: Option<String>,
+    },
+}
+
+#[derive(Args)]
+pub struct Call {
+    /// NAME/KEY/HANDLER, or SERVICE/HANDLER
+    #[arg(value_parser = handler)]
+    handler: (String, Option<String>, String),
+    /// The input, usually JSON
+    #[arg(allow_negative_numbers = true)]
+    input: Option<String>,
+    /// Idempotency key: a second call with it gets the first one's result
+    #[arg(long)]
+    key: Option<String>,
+}
+
+fn object(text: &str) -> Result<(String, String), String> {
+    text.split_once('/')
+        .map(|(name, key)| (name.into(), key.into()))
+        .ok_or("write NAME/KEY, such as Counter/ann".into())
+}
+
+fn handler(text: &str) -> Result<(String, Option<String>, String), String> {
+    let (name, rest) = text.split_once('/').ok_or("write NAME/KEY/HANDLER, such as Counter/ann/add")?;
+    let (key, handler) = rest.rsplit_once('/').map_or((None, rest), |(key, handler)| (Some(key.into()), handler));
+    Ok((name.into(), key, handler.into()))
+}
+
+impl Call {
+    fn prepare(&self, client: &Client) -> HandlerCall {
+        let (service, key, handler) = &self.handler;
+        let call = client.handler(service, key.as_deref().unwrap_or_default(), handler).without_key(key.is_none());
+        call.idempotency_key(self.key.as_deref().unwrap_or_default())
+    }
+
+    fn input(&self) -> bytes::Bytes {
+        self.input.clone().unwrap_or_default().into()
+    }
+}
+
+/// A value as JSON if it is that; SDKs may store any bytes.
+fn value_json(value: &[u8]) -> Value {
+    serde_json::from_slice(value)
+        .unwrap_or_else(|_| if value.is_empty() { Value::Null } else { output::bytes_json(value) })
+}
+
+fn show(output: Output, service: &str, found: &GetObjectReply) {
+    let state = found.state.iter().map(|it| (&it.name, it.value.as_deref().unwrap_or_default()));
+    let runs: Vec<_> = found.queue.iter().map(|id| format!("{service}/{id}")).collect();
+    if output == Output::Json {
+        let state: Value = state.map(|(name, value)| (name.clone(), value_json(value))).collect();
+        return output::json(
+            &json!({ "state": state, "promises": found.promises, "queue": runs, "queued": found.queued }),
+        );
+    }
+    output::table(
+        output,
+        &["NAME", "VALUE"],
+        &state.map(|(name, value)| vec![name.as_bytes(), value]).collect::<Vec<_>>(),
+    );
+    if output == Output::Table && !found.promises.is_empty() {
+        say!("\ncompleted promises: {}", output::printable(found.promises.join(", ").as_bytes()));
+    }
+    if output == Output::Table && !runs.is_empty() {
+        say!("\nqueue of {}; the first has the object (see: cairn workflow status RUN)", found.queued);
+        runs.iter().for_each(|run| say!("  {}", output::printable(run.as_bytes())));
+    }
+}
+
+/// Says where to look at a call that has not ended.
+async fn point_to(client: &Client, id: &str) {
+    if let Ok(InvocationRow { workflow, id, outcome: None, .. }) = client.invocation(id, Duration::ZERO).await {
+        let run = client.get_run(&workflow, &id, 0).await.ok().and_then(|found| found.run).unwrap_or_default();
+        if !run.trouble.is_empty() {
+            let what = if run.state() == RunState::Stuck { "it is stuck" } else { "its last error" };
+            tell!("{what}: {}", output::printable(run.trouble.as_bytes()));
+        }
+        tell!("see: cairn workflow status {}", output::printable(format!("{workflow}/{id}").as_bytes()));
+    }
+}
+
+async fn outcome(client: &Client, id: &str) -> Result<CallOutcome, ClientError> {
+    if let Some(outcome) = client.within(QUIET, client.outcome(id)).await {
+        return outcome;
+    }
+    tell!("{id} has not ended yet; it goes on if this command is interrupted");
+    point_to(client, id).await;
+    client.outcome(id).await
+}
+
+fn result(output: Output, id: &str, outcome: CallOutcome) -> Result<(), Failure> {
+    if outcome.code != 0 {
+        let why = output::printable(outcome.message.as_bytes());
+        return Err(Failure::Refused(format!("{id} has failed with {}: {why}", outcome.code)));
+    }
+    match outcome.value.unwrap_or_default() {
+        value if output == Output::Json => output::json(&value_json(&value)),
+        value if value.is_empty() => {}
+        value => say!("{}", output::printable(&value)),
+    }
+    Ok(())
+}
+
+impl ObjectCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let (client, output) = (connection.client()?, connection.output);
+        match self {
+            Self::Get { object: (service, key) } => show(output, service, &client.get_object(service, key).await?),
+            Self::Call(call) => {
+                let id = call.prepare(&client).start(call.input()).await?.id;
+                result(output, &id, outcome(&client, &id).await?)?;
+            }
+            Self::Send { call, delay } => {
+                let sent = call.prepare(&client).delay(delay.unwrap_or_default()).start(call.input()).await?;
+                output::told(
+                    output,
+                    &json!({ "id": sent.id, "new": sent.is_new }),
+                    &[&sent.id],
+                    format_args!("{}", sent.id),
+                );
+                if output == Output::Table {
+                    point_to(&client, &sent.id).await;
+                }
+            }
+            Self::Delete { object, all } => {
+                let deleted = match object {
+                    Some((service, key)) => client.delete_objects(service, Some(key)).await?,
+                    None => client.delete_objects(all.as_deref().unwrap_or_default(), None).await?,
+                };
+                let words =
+                    format_args!("{deleted} {} deleted", if deleted == 1 { "object is" } else { "objects are" });
+                output::told(output, &json!({ "deleted": deleted }), &[deleted.to_string()], words);
+            }
+            Self::Attach { id } => result(output, id, outcome(&client, id).await?)?,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! A job that is a deployment: which instance is asked for its services, and which retired ones stay for their runs.
+
+use cairn_model::error::Fault;
+use cairn_model::proto::v1::{ChangeInstances, JobDeployment};
+use cairn_state::workflow::object::{self, jobs};
+use cairn_state::{publish, service, task};
+
+use super::view::{Seen, ServiceView};
+
+/// An instance that the leader is to ask for its services.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Discovery {
+    /// The instance's base URL, without `/discover`.
+    pub url: String,
+    /// The instance's name.
+    pub name: String,
+    /// The program and the attempt for which the result is registered.
+    pub asked: JobDeployment,
+    /// Why it has failed the last time.
+    pub error: String,
+}
+
+impl ServiceView<'_> {
+    pub(super) fn is_registered(&self, seen: &Seen) -> bool {
+        self.job.deployments.iter().any(|it| it.program == seen.instance.program)
+    }
+
+    pub(super) fn awaits_registration(&self, seen: &Seen) -> bool {
+        seen.instance.program != 0 && !self.is_registered(seen)
+    }
+
+    /// Whether an instance will stay for its runs once it is retired, so that its room does not become free.
+    pub(super) fn outlasts_update(&self, seen: &Seen) -> bool {
+        self.is_registered(seen) && seen.instance.program != self.program && !seen.task.stop_wanted
+    }
+
+    /// Drains, restarts and changed templates also replace the instances that are kept for their runs.
+    fn needs_successor(&self, seen: &Seen) -> bool {
+        seen.must_leave() || !seen.is_wanted() && self.is_outdated(seen)
+    }
+
+    /// The instances of a program that will go on.
+    fn staying(&self, program: u64) -> impl Iterator<Item = &Seen> {
+        let stays = |seen: &&Seen| !seen.task.stop_wanted && !seen.is_silent() && !self.needs_successor(seen);
+        self.instances.iter().filter(move |seen| seen.instance.program == program).filter(stays)
+    }
+
+    /// Whether a retired instance stays, because its deployment has runs or may get some.
+    pub(super) fn keeps(&self, seen: &Seen) -> bool {
+        let mut healthy = self.staying(seen.instance.program).filter(|other| other.is_healthy());
+        let is_needed = match seen.instance.program == self.program {
+            // After a rollback it serves until a new instance does, unless that waits for its room.
+            true => {
+                let is_waiting = |other: &Seen| other.worker == 0 && other.is_wanted();
+                // An instance on a draining worker counts too: it stays until its successor is healthy.
+                let serves = |it: &Seen| it.instance.program == self.program && it.counts() && it.is_healthy();
+                !self.instances.iter().any(serves) && !self.in_place(seen.instance.place).any(is_waiting)
+            }
+            false => !self.needs_successor(seen) || healthy.next().is_none(),
+        };
+        is_needed && self.is_registered(seen) && !seen.is_silent() && !self.wanted.is_empty()
+    }
+
+    /// Removes old deployments without runs, and gives those with runs an instance. True if any is left to look at.
+    pub(super) fn tend_deployments(&self, change: &mut ChangeInstances) -> Result<bool, Fault> {
+        let (good, mut has_old) = (self.good.as_ref().map_or(0, service::program_of), false);
+        let may_begin = !self.wanted.is_empty() && task::may_create(self.cluster.head);
+        for old in self.job.deployments.iter().filter(|it| it.program != self.program) {
+            has_old = true;
+            match object::first_run(self.cluster.rows, old.id)? {
+                None if old.program != good => change.undeploy.push(old.id),
+                Some(_) if may_begin && self.staying(old.program).next().is_none() => change.begin_kept.push(old.id),
+                _ => {}
+            }
+        }
+        Ok(has_old)
+    }
+
+    /// The newest attempt of the newest version, unless it was asked: a restart may have changed the files that it runs.
+    pub(super) fn discovery(&self) -> Result<Option<Discovery>, Fault> {
+        let port = self.spec.service.as_ref().map_or("", |service| &service.deployment);
+        let known = self.job.deployments.iter().find(|it| it.program == self.program).map_or(0, |it| it.attempt);
+        let serving = self.instances.iter().filter(|seen| self.program != 0 && jobs::serves(&seen.task, self.program));
+        let attempts = serving
+            .filter(|seen| seen.counts() && (known == 0 || !self.is_outdated(seen)))
+            .filter_map(|seen| Some((task::current(&seen.task)?.token, seen)));
+        let Some((attempt, seen)) = attempts.filter(|(token, _)| *token > known).max_by_key(|(token, _)| *token) else {
+            return Ok(None);
+        };
+        let asked = JobDeployment { program: self.program, attempt, ..JobDeployment::default() };
+        let (name, error) = (seen.name().into(), self.deployment_error().unwrap_or_default().into());
+        Ok(publish::url(self.cluster.rows, &seen.task, port)?.map(|url| Discovery { url, name, asked, error }))
+    }
+
+    /// Why the newest version's services are not registered.
+    pub(super) fn deployment_error(&self) -> Option<&str> {
+        self.job.rollout.as_ref().map(|rollout| &*rollout.deployment_error).filter(|error| !error.is_empty())
+    }
+}

@@ -1,0 +1,52 @@
+//! The rendered templates of an attempt, in its working directory.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::Path;
+
+use cairn_model::io::Rendered;
+
+use super::{WORK, decode_number, encode_number, overwrite};
+
+/// The hash of the files that the program is signalled about.
+const HASH: &str = "files";
+/// A file that is being written. It lies outside the working directory, whose owner may have put links there.
+const NEXT: &str = "file.new";
+
+pub(crate) fn create(dir: &Path, rendered: &Rendered) -> io::Result<()> {
+    rendered.fixed.iter().chain(&rendered.replaceable).try_for_each(|(name, text)| write(dir, name, text))?;
+    fs::write(dir.join(HASH), encode_number(rendered.signalled_hash))
+}
+
+pub(crate) fn replace(dir: &Path, rendered: &Rendered) -> io::Result<()> {
+    for (name, text) in &rendered.replaceable {
+        // A program that watches a file must not be woken for another's change.
+        let mark = dir.join(format!("file-{name}"));
+        if fs::read_to_string(&mark).ok() != Some(hash(text)) {
+            write(dir, name, text)?;
+        }
+    }
+    overwrite(&dir.join(HASH), &encode_number(rendered.signalled_hash))
+}
+
+/// `None` without templates, and for a torn read.
+pub(crate) fn read_hash(dir: &Path) -> Option<u64> {
+    decode_number(&fs::read_to_string(dir.join(HASH)).ok()?)
+}
+
+fn hash(text: &str) -> String {
+    xxhash_rust::xxh3::xxh3_64(text.as_bytes()).to_string()
+}
+
+/// Writes a file that only the owner of the working directory can read: it may hold secrets.
+pub(crate) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let work = fs::metadata(dir.join(WORK))?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(NEXT))?;
+    file.write_all(text.as_bytes())?;
+    if work.uid() != file.metadata()?.uid() {
+        fchown(&file, Some(work.uid()), Some(work.gid()))?;
+    }
+    fs::rename(dir.join(NEXT), dir.join(WORK).join(name))?;
+    fs::write(dir.join(format!("file-{name}")), hash(text))
+}

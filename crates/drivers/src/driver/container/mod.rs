@@ -1,0 +1,192 @@
+//! The container driver: runs an image under runc, in the foreground and on the worker's network.
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | the driver, and its trial run |
+//! | `ids` | how a container's users map to the worker's; an image's user |
+//! | `layers` | unpacking an image |
+//! | `stages` | the processes between the shim and runc, whose namespaces take everything with them |
+//! | `mounts` | the overlay and the other mounts in those namespaces |
+//! | `config` | runc's `config.json` |
+
+mod config;
+mod ids;
+mod layers;
+mod mounts;
+pub mod stages;
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::LazyLock;
+use std::time::Duration;
+use std::{fs, io};
+
+use cairn_model::io::LaunchRequest;
+use cairn_model::proto::v1::TaskOptions;
+use cairn_model::rules::package::{CONTAINER, platform};
+use cairn_sys::process::child::output_within;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::ids::move_owners;
+use self::ids::{Account, Ids};
+use super::{Attempt, Configured, Driver, Machine, Share, find_program};
+use crate::attempt::{SCRATCH, remove_all};
+use crate::shim::cgroup::GROUP;
+use crate::storage::prepared::Recipe;
+
+/// The file in [`SCRATCH`] with the process id of the first stage.
+const STAGE_PID: &str = "stage.pid";
+/// Where a container has its init.
+const INIT: &str = "/dev/init";
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// This process's executable, whatever is mounted over its path.
+const SELF: &str = "/proc/self/exe";
+
+pub(super) struct Container;
+
+/// The programs of the worker that a container needs.
+#[derive(Serialize, Deserialize)]
+struct Tools {
+    runc: PathBuf,
+    /// A statically linked tini, so that it runs in any image.
+    init: PathBuf,
+}
+
+impl Tools {
+    fn find() -> io::Result<Self> {
+        let init = find_program("tini-static").or_else(|| find_program("docker-init"));
+        let tools = find_program("runc").zip(init).map(|(runc, init)| Self { runc, init });
+        tools.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "this worker lacks runc or tini-static"))
+    }
+}
+
+/// A container in `launch.json`.
+#[derive(Serialize, Deserialize)]
+struct Settings {
+    tools: Tools,
+    ids: Ids,
+    account: Account,
+    /// The image's variables.
+    env: Vec<String>,
+    dir: String,
+    mounts: Vec<(String, String)>,
+}
+
+/// All that the first stage needs, beside the command and the task's variables.
+#[derive(Serialize, Deserialize)]
+struct Plan {
+    settings: Settings,
+    /// The unpacked image.
+    lower: PathBuf,
+    /// For the upper layer.
+    scratch: PathBuf,
+    shares: Vec<Share>,
+    cgroup: Option<PathBuf>,
+}
+
+/// This machine's architecture, as OCI names it.
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// The command that runs one of the [`stages`].
+fn stage(binary: &Path, name: &str) -> Command {
+    let mut command = Command::new(binary);
+    command.arg0("cairn").args(["shim-container", name]);
+    command
+}
+
+impl Driver for Container {
+    fn name(&self) -> &'static str {
+        CONTAINER
+    }
+
+    fn features(&self, _: &Machine) -> Vec<&'static str> {
+        // Tools that are installed later have had no trial.
+        static IS_INSTALLED: LazyLock<bool> = LazyLock::new(|| Tools::find().is_ok());
+        [CONTAINER].into_iter().chain(platform(architecture())).filter(|_| *IS_INSTALLED).collect()
+    }
+
+    /// Runs the init in an empty image. Much can be missing: user namespaces, overlays on this file system, seccomp.
+    fn trial(&self, machine: &Machine) -> io::Result<()> {
+        let (scratch, ids) = (machine.prepared.scratch()?, Ids::choose(false)?);
+        let (account, env, mounts) = Default::default();
+        let settings = Settings { tools: Tools::find()?, ids, account, env, dir: "/".into(), mounts };
+        let plan = Plan { settings, lower: scratch.join("empty"), scratch, shares: Vec::new(), cgroup: None };
+        let mut command = stage(&machine.binary, "run");
+        command.arg(serde_json::to_string(&plan)?).args(["--", INIT, "--version"]).stdin(Stdio::null());
+        let result = fs::create_dir(&plan.lower).and_then(|()| output_within(&mut command, TRIAL_TIMEOUT));
+        let _ = remove_all(&plan.scratch);
+        result.map(drop)
+    }
+
+    fn accepts(&self, options: &TaskOptions) -> bool {
+        options.image().is_some()
+    }
+
+    fn is_sandboxed(&self) -> bool {
+        true
+    }
+
+    fn recipe(&self, options: &TaskOptions, _: &Machine, is_untrusted: bool) -> io::Result<Option<Recipe>> {
+        let (image, ids) = (options.image().cloned().unwrap_or_default(), Ids::choose(is_untrusted)?);
+        if image.architecture != architecture() {
+            let (name, wanted, own) = (&image.name, &image.architecture, architecture());
+            return Err(io::Error::other(format!("{name} is for {wanted}, and this worker is {own}")));
+        }
+        Ok(Some(Recipe {
+            // The user is looked up here as well, so that an unknown one fails before an instance is stopped.
+            variant: format!("image {} {}", serde_json::to_string(&ids)?, image.user),
+            action: format!("unpacking {}", image.name),
+            blobs: image.layers,
+            make: Box::new(move |blobs, to| {
+                layers::unpack(blobs, to, ids)?;
+                Account::find(to, &image.user, ids).map(drop)
+            }),
+        }))
+    }
+
+    fn configure(&self, request: &LaunchRequest, machine: &Machine, is_untrusted: bool) -> io::Result<Configured> {
+        let options = &request.options;
+        let (image, ids) = (options.image().cloned().unwrap_or_default(), Ids::choose(is_untrusted)?);
+        let root = self.recipe(options, machine, is_untrusted)?.map(|recipe| machine.prepared.content(&recipe));
+        let account = Account::find(&root.unwrap_or_default(), &image.user, ids)?;
+        let owner = ids.on_worker((account.user.into(), account.group.into()));
+        let dir = [&options.dir, &image.dir].into_iter().find(|dir| !dir.is_empty()).map_or("/", |dir| dir).into();
+        let settings =
+            Settings { tools: Tools::find()?, ids, account, env: image.env, dir, mounts: super::mounts(options) };
+        Ok(Configured { settings: serde_json::to_value(settings)?, owner })
+    }
+
+    fn prepare(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
+        let prepare = || {
+            let (settings, scratch): (Settings, _) = (attempt.settings()?, attempt.dir.join(SCRATCH));
+            fs::write(scratch.join(STAGE_PID), std::process::id().to_string())?;
+            let (lower, shares) =
+                (attempt.launch.program.clone().unwrap_or_default(), attempt.shares(&settings.mounts));
+            let plan = Plan { settings, lower, scratch, shares, cgroup: std::env::var_os(GROUP).map(PathBuf::from) };
+            let mut command = stage(Path::new(SELF), "run");
+            command.arg(serde_json::to_string(&plan)?).arg("--").args(words);
+            Ok(command)
+        };
+        prepare().map_err(|error: io::Error| format!("prepare the container: {error}"))
+    }
+
+    fn probe(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
+        let settings: Settings =
+            attempt.settings().map_err(|error| format!("read the container's settings: {error}"))?;
+        let pid = fs::read_to_string(attempt.dir.join(SCRATCH).join(STAGE_PID)).unwrap_or_default();
+        // Another process may have that id by now.
+        if pid.is_empty() || stages::parent_of(&pid) != Some(nix::unistd::getppid().as_raw()) {
+            return Err("the container does not run".into());
+        }
+        let mut command = stage(Path::new(SELF), "enter");
+        command.arg(pid).arg(settings.tools.runc).arg("--").args(words);
+        Ok(command)
+    }
+}

@@ -1,0 +1,126 @@
+//! Allocates ports to attempts.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::TcpListener;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use cairn_model::ids::Token;
+use cairn_model::io::NamedPort;
+use cairn_model::rules::service::PORT_TAKEN;
+use cairn_model::time::Monotonic;
+
+/// The default range of dynamic ports, below the kernel's ephemeral range.
+const RANGE: RangeInclusive<u16> = 20_000..=29_999;
+/// A port is not reused for this long after its attempt has ended, unless no other is free: clients may still have the old address.
+const REUSE_DELAY: Duration = Duration::from_secs(60);
+
+/// The ports that attempts have, or had.
+pub(super) struct Ports {
+    pub(super) range: RangeInclusive<u16>,
+    /// Each attempt's ports, and when its end was first observed.
+    given: BTreeMap<Token, (Vec<NamedPort>, Option<Monotonic>)>,
+}
+
+impl Default for Ports {
+    fn default() -> Self {
+        Self { range: RANGE, given: BTreeMap::new() }
+    }
+}
+
+fn is_free(port: u16) -> io::Result<()> {
+    // The machine may have no IPv6.
+    match TcpListener::bind(("::", port)) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => TcpListener::bind(("0.0.0.0", port)).map(|_| ()),
+        bound => bound.map(|_| ()),
+    }
+}
+
+impl Ports {
+    /// Allocates the `wanted` ports; 0 stands for any free one.
+    ///
+    /// # Errors
+    /// Address in use: a fixed port is taken, or no dynamic one is free.
+    pub(super) fn choose(&mut self, token: Token, wanted: &[NamedPort], now: Monotonic) -> io::Result<Vec<NamedPort>> {
+        let mut chosen: Vec<NamedPort> = Vec::new();
+        self.given.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REUSE_DELAY));
+        // Each attempt starts its search at another port. So does each node: clusters on one machine have the same
+        // tokens, and a port looks free until its program has bound it.
+        let offset = xxhash_rust::xxh3::xxh3_64(&std::process::id().to_be_bytes()) >> 32;
+        let skipped = (token.0.wrapping_mul(61).wrapping_add(offset) % self.range.len().max(1) as u64) as usize;
+        for (name, number) in wanted {
+            if *number > 0 {
+                match is_free(*number) {
+                    Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                        let text = format!("port {number} ({name}) {PORT_TAKEN}");
+                        return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
+                    }
+                    // The program may have permissions that the node lacks.
+                    _ => chosen.push((name.clone(), *number)),
+                }
+                continue;
+            }
+            let is_taken = |port: u16, rests: bool| {
+                let given = self.given.values().filter(|(_, ended)| rests || ended.is_none());
+                let mut ports = given.flat_map(|(ports, _)| ports).chain(&chosen).chain(wanted);
+                ports.any(|(_, other)| *other == port) || is_free(port).is_err()
+            };
+            let all = || self.range.clone().skip(skipped).chain(self.range.clone().take(skipped));
+            // In a small range, an instance that keeps crashing would use up all ports.
+            let Some(port) = [true, false].into_iter().find_map(|rests| all().find(|port| !is_taken(*port, rests)))
+            else {
+                let (first, last) = (self.range.start(), self.range.end());
+                let text = format!("no port from {first} to {last} is free on this worker for {name}");
+                return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
+            };
+            chosen.push((name.clone(), port));
+        }
+        if !chosen.is_empty() {
+            self.given.insert(token, (chosen.clone(), None));
+        }
+        Ok(chosen)
+    }
+
+    /// Takes back the ports of an attempt that was not launched.
+    pub(super) fn take_back(&mut self, token: Token) {
+        self.given.remove(&token);
+    }
+
+    /// Records an attempt's ports, and when its end was first seen.
+    pub(super) fn note(&mut self, token: Token, ports: &[NamedPort], ended: Option<Monotonic>) {
+        if !ports.is_empty() {
+            let (_, before) = self.given.entry(token).or_insert_with(|| (ports.to_vec(), None));
+            *before = before.or(ended);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_given_to_one_attempt_and_rests_after_its_end() {
+        let (mut ports, now) = (Ports::default(), Monotonic::from_nanos(0));
+        let wanted = [("http".to_owned(), 0), ("admin".to_owned(), 0)];
+        let first = ports.choose(Token(1), &wanted, now).unwrap();
+        assert_ne!(first[0].1, first[1].1);
+        // This token starts its search at the same port.
+        let again = Token(1 + RANGE.len() as u64);
+        ports.note(Token(1), &first, Some(now));
+        let second = ports.choose(again, &wanted, now + REUSE_DELAY / 2).unwrap();
+        assert!(second.iter().all(|port| !first.contains(port)), "{first:?} {second:?}");
+        let third = ports.choose(again, &wanted, now + REUSE_DELAY).unwrap();
+        assert_eq!(third[0].1, first[0].1);
+    }
+
+    #[test]
+    fn a_port_that_a_stranger_has_is_named() {
+        let stranger = TcpListener::bind(("0.0.0.0", 0)).unwrap();
+        let port = stranger.local_addr().unwrap().port();
+        let error = Ports::default().choose(Token(1), &[("http".into(), port)], Monotonic::from_nanos(0)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+        assert!(error.to_string().contains(&format!("port {port} (http)")), "{error}");
+    }
+}

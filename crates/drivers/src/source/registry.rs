@@ -1,0 +1,183 @@
+//! Reads container images with skopeo, which knows registries, their logins and mirrors, and local archives.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use base64::Engine as _;
+use cairn_model::rules::vm::check_hash;
+use cairn_sys::process::child::{memory_file, output_within};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::Held;
+use crate::storage::user_files::digest;
+
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
+const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// skopeo's transports that read a path of this machine.
+pub const FILE_TRANSPORTS: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
+const DAEMON_TRANSPORTS: [&str; 2] = ["docker-daemon:", "containers-storage:"];
+
+/// An image, and how to reach it.
+pub struct Reference {
+    name: String,
+    architecture: String,
+    /// The login in the format of `--authfile`.
+    login: Option<File>,
+}
+
+/// What an image is at one moment.
+pub struct Description {
+    /// The manifest's digest with its algorithm, as in `sha256:<hex>`.
+    pub digest: String,
+    /// The SHA-256 of each layer.
+    pub layers: Vec<String>,
+    /// The image's platform and the defaults for its process.
+    pub config: Config,
+}
+
+/// The parts of an OCI image configuration that Cairn reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Config {
+    /// The operating system, such as `linux`; empty if the image names none.
+    pub os: String,
+    /// The CPU architecture by its OCI name, such as `amd64`; empty if the image names none.
+    pub architecture: String,
+    /// The defaults for the container's process, if the image has any.
+    pub config: Option<Process>,
+}
+
+/// An image's execution defaults: the `config` object of its OCI configuration.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Process {
+    /// The program and the arguments that come before `cmd`.
+    pub entrypoint: Option<Vec<String>>,
+    /// The default arguments of the entrypoint, or the whole command if there is no entrypoint.
+    pub cmd: Option<Vec<String>>,
+    /// Environment variables, each as `NAME=value`.
+    pub env: Option<Vec<String>>,
+    /// The user to run as, written `user` or `user:group`, by name or by id.
+    pub user: Option<String>,
+    /// The directory inside the container in which the process starts.
+    pub working_dir: Option<String>,
+    /// The signal that asks the process to stop, such as `SIGTERM`.
+    pub stop_signal: Option<String>,
+}
+
+impl Reference {
+    /// `credentials` are `USER:PASSWORD`. Without them, skopeo uses this user's own login.
+    pub fn new(name: &str, architecture: &str, credentials: Option<&[u8]>) -> io::Result<Self> {
+        let mut reference = Self { name: name.into(), architecture: architecture.into(), login: None };
+        if let Some(credentials) = credentials {
+            let host =
+                reference.host().ok_or_else(|| io::Error::other("with credentials, begin it with the registry"))?;
+            let login = json!({ "auths": { host: { "auth": base64::prelude::BASE64_STANDARD.encode(credentials) } } });
+            reference.login.insert(memory_file()?).write_all(login.to_string().as_bytes())?;
+        }
+        Ok(reference)
+    }
+
+    fn is_local(&self) -> bool {
+        FILE_TRANSPORTS.iter().chain(&DAEMON_TRANSPORTS).any(|transport| self.name.starts_with(transport))
+    }
+
+    fn host(&self) -> Option<&str> {
+        let (first, _) = self.name.split_once('/').filter(|_| !self.is_local())?;
+        (first == "localhost" || first.contains(['.', ':'])).then_some(first)
+    }
+
+    /// The argument for skopeo, which refuses a tag beside a digest.
+    fn source(&self, digest: Option<&str>) -> String {
+        let (tagged, own) = self.name.split_once('@').map_or((&*self.name, None), |(name, own)| (name, Some(own)));
+        let repository = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name);
+        match own.or(digest) {
+            _ if self.is_local() => self.name.clone(),
+            Some(digest) => format!("docker://{repository}@{digest}"),
+            None => format!("docker://{tagged}"),
+        }
+    }
+
+    fn skopeo(&self, verb: &str, arguments: &[&str], timeout: Duration) -> io::Result<Vec<u8>> {
+        let mut command = Command::new("skopeo");
+        command.args(["--override-os", "linux", "--override-arch", &self.architecture, verb]);
+        let prefix = if verb == "copy" { "--src-" } else { "--" };
+        // A registry on this machine needs no TLS, as with Docker.
+        let host = self.host().map(|host| host.rsplit_once(':').map_or(host, |(host, _)| host)).unwrap_or_default();
+        if host == "localhost"
+            || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+        {
+            command.arg(format!("{prefix}tls-verify=false"));
+        }
+        if let Some(login) = &self.login {
+            command.arg(format!("{prefix}authfile=/proc/{}/fd/{}", std::process::id(), login.as_raw_fd()));
+        }
+        output_within(command.args(arguments).stdin(Stdio::null()), timeout).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other("this needs skopeo on this machine: apt install skopeo"),
+            _ => io::Error::other(message(&error.to_string())),
+        })
+    }
+
+    /// Asks the registry about the image, and downloads no layer. `None` for an image on this machine.
+    pub fn inspect(&self) -> io::Result<Option<Description>> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Summary {
+            digest: String,
+            layers: Option<Vec<String>>,
+        }
+        if self.is_local() {
+            return Ok(None);
+        }
+        let summary: Summary = parse(&self.skopeo("inspect", &["--no-tags", &self.source(None)], INSPECT_TIMEOUT)?)?;
+        let config = self.skopeo("inspect", &["--config", &self.source(Some(&summary.digest))], INSPECT_TIMEOUT)?;
+        let layers = summary.layers.iter().flatten().map(|layer| hash_of(layer)).collect::<io::Result<_>>()?;
+        Ok(Some(Description { digest: summary.digest, layers, config: parse(&config)? }))
+    }
+
+    /// Downloads the image, at the digest that [`Self::inspect`] has found. Returns it with its layers.
+    pub fn pull(&self, pinned: Option<&str>) -> io::Result<(Description, Vec<Held>)> {
+        #[derive(Deserialize)]
+        struct Manifest {
+            config: Descriptor,
+            layers: Vec<Descriptor>,
+        }
+        #[derive(Deserialize)]
+        struct Descriptor {
+            digest: String,
+        }
+        let temporary = tempfile::tempdir()?;
+        let dir: &Path = temporary.path();
+        self.skopeo("copy", &["--quiet", &self.source(pinned), &format!("dir:{}", dir.display())], COPY_TIMEOUT)?;
+        let manifest: Manifest = parse(&fs::read(dir.join("manifest.json"))?)?;
+        let layers: Vec<String> = manifest.layers.iter().map(|it| hash_of(&it.digest)).collect::<io::Result<_>>()?;
+        let files = layers.iter().map(|hash| File::open(dir.join(hash)).map(Held)).collect::<io::Result<_>>()?;
+        let config = parse(&fs::read(dir.join(hash_of(&manifest.config.digest)?))?)?;
+        let own = format!("sha256:{}", digest(&dir.join("manifest.json"))?.0);
+        Ok((Description { digest: pinned.map_or(own, str::to_owned), layers, config }, files))
+    }
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8]) -> io::Result<T> {
+    serde_json::from_slice(json).map_err(|error| io::Error::other(format!("it is no container image: {error}")))
+}
+
+fn hash_of(digest: &str) -> io::Result<String> {
+    let hash = digest.strip_prefix("sha256:").filter(|hash| check_hash("", hash).is_ok());
+    hash.map(str::to_owned)
+        .ok_or_else(|| io::Error::other(format!("it has the digest {digest:?}, which is no SHA-256")))
+}
+
+/// The message in a line of skopeo's log.
+fn message(line: &str) -> String {
+    let text = line.split_once(" msg=\"").map_or(line, |(_, text)| text.trim_end_matches('"')).replace("\\\"", "\"");
+    // It says this of any failure to reach an image.
+    let cause = text.strip_prefix("Error parsing image name \"").and_then(|rest| rest.split_once("\": "));
+    cause.map_or(&*text, |(_, cause)| cause).into()
+}

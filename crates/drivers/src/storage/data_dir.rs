@@ -1,0 +1,156 @@
+//! The data directory: [`Disk`] on the real file system.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cairn_model::consensus::LOG_FILE;
+use cairn_model::error::{Context, Fault};
+use cairn_model::io::{Backend, Disk};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use redb::backends::FileBackend;
+
+/// The lock file that gives one process ownership of the directory.
+const LOCK: &str = "lock";
+/// The path of etcd's database, relative to its data directory and to the `member` subdirectory.
+const ETCD_DATABASES: [&str; 2] = ["member/snap/db", "snap/db"];
+/// Owner-only permissions for a new data directory and its files, which hold every key and the secret that signs users'
+/// tokens.
+const OWNERS_DIR: u32 = 0o700;
+const OWNERS_FILE: u32 = 0o600;
+
+/// A node's data directory, locked for this process.
+pub struct DataDir {
+    dir: PathBuf,
+    /// Shared with every open file, so that the directory stays locked until the last one is closed.
+    lock: Arc<File>,
+}
+
+impl DataDir {
+    /// Locks `dir`, creating it if needed.
+    ///
+    /// # Errors
+    /// The directory cannot be created or written, another node has locked it, or it is etcd's.
+    pub fn open(dir: &Path) -> Result<Self, Fault> {
+        let say = |verb: &str| format!("{verb} the data directory {}", dir.display());
+        if ETCD_DATABASES.iter().any(|it| dir.join(it).exists()) && !dir.join(LOG_FILE).exists() {
+            return Err(Fault::new(format!(
+                "{} is a data directory of etcd. To move its data, save a snapshot with etcdctl, and restore that to another \
+                 directory: cairn snapshot restore FILE --data-dir NEW",
+                dir.display()
+            )));
+        }
+        make_durably(dir).context(|| say("make"))?;
+        let lock = writable().open(dir.join(LOCK)).context(|| say("write to"))?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Self { dir: dir.to_owned(), lock: Arc::new(lock) }),
+            Err(fs::TryLockError::WouldBlock) => Err(Fault::new(format!(
+                "the data directory {} is in use by another node; stop that one, or choose another with --data-dir",
+                dir.display()
+            ))),
+            Err(fs::TryLockError::Error(error)) => Err(Fault::because(say("lock"), error)),
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        assert!(!name.contains('/') && !name.starts_with('.'), "{name:?} is not a plain file name");
+        self.dir.join(name)
+    }
+}
+
+/// Whether any process, including this one, has locked the directory.
+pub fn is_in_use(dir: &Path) -> bool {
+    let lock = File::options().write(true).open(dir.join(LOCK));
+    lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)))
+}
+
+/// Creates a directory and its parents, and syncs them so that they survive a power failure.
+fn make_durably(dir: &Path) -> io::Result<()> {
+    let missing = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists());
+    let above: Vec<PathBuf> = missing.filter_map(Path::parent).map(Path::to_owned).collect();
+    DirBuilder::new().recursive(true).mode(OWNERS_DIR).create(dir)?;
+    above.iter().try_for_each(|dir| {
+        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        File::open(dir)?.sync_all()
+    })
+}
+
+/// Options that open a file for reading and writing, creating it if needed.
+fn writable() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.create(true).truncate(false).read(true).write(true).mode(OWNERS_FILE);
+    options
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+impl Disk for DataDir {
+    fn open(&self, name: &str) -> io::Result<Backend> {
+        let path = self.path(name);
+        let file = writable().open(&path).map_err(at(&path))?;
+        // After an earlier process's failed write, the page cache may hold data that never reached the device, and no
+        // later sync reports that. Drop the cache so that reads come from the device.
+        file.sync_all().map_err(at(&path))?;
+        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).map_err(|error| at(&path)(error.into()))?;
+        let backend = FileBackend::new(file).map_err(|error| at(&path)(io::Error::other(error)))?;
+        Ok(Backend(Box::new(backend), self.lock.clone()))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(at(&self.dir))? {
+            if let Ok(name) = entry?.file_name().into_string()
+                && name != LOCK
+            {
+                names.push(name);
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    fn size(&self, name: &str) -> io::Result<u64> {
+        let path = self.path(name);
+        fs::metadata(&path).map(|metadata| metadata.len()).map_err(at(&path))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name);
+        fs::remove_file(&path).map_err(at(&path))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let path = self.path(from);
+        fs::rename(&path, self.path(to)).map_err(at(&path))
+    }
+
+    fn sync_dir(&self) -> io::Result<()> {
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(at(&self.dir))
+    }
+
+    fn reserve(&self, name: &str, bytes: u64) -> io::Result<()> {
+        let path = self.path(name);
+        let file = writable().truncate(true).open(&path).map_err(at(&path))?;
+        let len = i64::try_from(bytes).map_err(io::Error::other)?;
+        let taken = nix::fcntl::posix_fallocate(&file, 0, len).map_err(io::Error::from);
+        taken.and_then(|()| file.sync_all()).map_err(|error| {
+            let _ = fs::remove_file(&path);
+            at(&path)(error)
+        })?;
+        self.sync_dir()
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        let stat = nix::sys::statvfs::statvfs(&self.dir).map_err(io::Error::from).map_err(at(&self.dir))?;
+        #[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
+        Ok(stat.blocks_available() as u64 * stat.fragment_size() as u64)
+    }
+
+    fn describe(&self) -> String {
+        self.dir.display().to_string()
+    }
+}

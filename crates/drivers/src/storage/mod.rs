@@ -1,0 +1,13 @@
+//! Files: a node's data directory, blobs and volumes, and the files that users name on the command line.
+
+pub mod archive;
+pub mod atomic;
+pub(crate) mod blobs;
+pub mod data_dir;
+pub mod encrypted;
+mod eviction;
+pub(crate) mod prepared;
+pub(crate) mod raw;
+pub(crate) mod scratch;
+pub mod user_files;
+pub mod volumes;

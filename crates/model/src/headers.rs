@@ -1,0 +1,73 @@
+//! The gRPC metadata that clients, workers and members exchange, and the variable with an attempt's token.
+
+use std::time::Duration;
+
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use crate::ids::{ClusterId, NodeId};
+use crate::io::ChannelError;
+
+/// The metadata key for a call's cluster id.
+pub const CLUSTER: &str = "cairn-cluster";
+/// The metadata key for the id of a call's target member.
+pub const TO: &str = "cairn-to";
+/// The variable with the token of an attempt that has a role. The command line and workflow hosts read it.
+pub const TOKEN_VARIABLE: &str = "CAIRN_TOKEN";
+/// Metadata key, also sent by etcd clients. With the value `true`, a call or stream fails once its member has known no
+/// leader for a while.
+pub const REQUIRES_LEADER: &str = "hasleader";
+/// Metadata of a backup request: which state to back up, [`OWN`] or [`CONFIRMED`].
+pub const VIEW: &str = "cairn-view";
+/// The member's own state, which may be behind.
+pub const OWN: &str = "own";
+/// A state with everything that was committed before the request.
+pub const CONFIRMED: &str = "confirmed";
+
+/// Parses gRPC's timeout header: up to eight digits and a unit.
+pub fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let count: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    Some(match unit {
+        "H" => Duration::from_secs(count * 3600),
+        "M" => Duration::from_secs(count * 60),
+        "S" => Duration::from_secs(count),
+        "m" => Duration::from_millis(count),
+        "u" => Duration::from_micros(count),
+        "n" => Duration::from_nanos(count),
+        _ => return None,
+    })
+}
+
+/// Error metadata: the command's outcome, `not-done` or `unknown`.
+pub const OUTCOME: &str = "cairn-outcome";
+/// Metadata of a refusal: the leader's address.
+pub const LEADER_HINT: &str = "cairn-leader";
+
+/// Whether a refusal says that the command has certainly not taken effect.
+pub fn is_not_done(status: &Status) -> bool {
+    let said = status.metadata().get(OUTCOME).is_some_and(|value| value.as_bytes() == b"not-done");
+    said || ChannelError::is_connect(status)
+}
+
+/// Adds the target cluster and member to a call's metadata, because the address may belong to a different node by now.
+pub fn name(cluster: ClusterId, to: Option<NodeId>, metadata: &mut MetadataMap) {
+    metadata.insert(CLUSTER, cluster.0.into());
+    if let Some(to) = to {
+        metadata.insert(TO, to.0.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts() {
+        assert_eq!(parse_timeout("10S"), Some(Duration::from_secs(10)));
+        assert_eq!(parse_timeout("250m"), Some(Duration::from_millis(250)));
+        for text in ["", "S", "1", "1x", "123456789S", "-1S", "é"] {
+            assert_eq!(parse_timeout(text), None, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The setting of automatic compaction.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// How much of the keys' history automatic compaction keeps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum History {
+    /// All of it, until a client compacts.
+    #[default]
+    All,
+    /// This many revisions before the newest, and up to a tenth more.
+    Revisions(u64),
+    /// This much time, and up to a tenth more, by the leader's clock and since the leader's node started.
+    Age(Duration),
+}

@@ -1,0 +1,63 @@
+//! A node's data directory: files that hold the log and the state.
+
+use std::io;
+
+use super::Backend;
+
+/// A flat directory of files, owned by one node. Names are plain file names.
+///
+/// A file's contents are durable after its `sync_data`, and its directory entry after [`Disk::sync_dir`]. Calls block,
+/// so make them only on a [`crate::io::Spawn::blocking`] thread or during start-up.
+pub trait Disk: Send + Sync + 'static {
+    /// Opens a file, created empty if it does not exist.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn open(&self, name: &str) -> io::Result<Backend>;
+
+    /// The names of all files, sorted.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn list(&self) -> io::Result<Vec<String>>;
+
+    /// The length of a file, in bytes.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn size(&self, name: &str) -> io::Result<u64>;
+
+    /// Removes a file.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn remove(&self, name: &str) -> io::Result<()>;
+
+    /// Renames a file, replacing any file called `to`. Until [`Disk::sync_dir`], a power failure may leave either file
+    /// under that name. Open handles stay valid.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+
+    /// Makes creations, removals and renames durable.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn sync_dir(&self) -> io::Result<()>;
+
+    /// Durably creates a file with `bytes` bytes of preallocated space.
+    ///
+    /// # Errors
+    /// An I/O error that names the path. The file is then removed.
+    fn reserve(&self, name: &str, bytes: u64) -> io::Result<()>;
+
+    /// The free space, in bytes.
+    ///
+    /// # Errors
+    /// An I/O error that names the path.
+    fn free_bytes(&self) -> io::Result<u64>;
+
+    /// Names the directory for messages.
+    fn describe(&self) -> String;
+}

@@ -1,0 +1,70 @@
+//! The devices and the firewall that connect a worker's VMs to their private networks.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use crate::ids::NetworkId;
+use crate::proto::v1::{Interface, NetworkPeers};
+
+/// What a worker's machine is to have. The default is nothing.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Topology {
+    /// The worker's advertised host.
+    pub host: String,
+    /// The worker's own guests.
+    pub guests: Vec<LocalGuest>,
+    /// The other nodes. Peers may be listed for a network that has no guest here.
+    pub others: NetworkPeers,
+}
+
+impl Topology {
+    #[doc(hidden)]
+    pub fn new(host: String, guests: Vec<LocalGuest>, others: NetworkPeers) -> Self {
+        Self { host, guests, others }
+    }
+}
+
+/// A guest that runs on this worker, or is about to.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct LocalGuest {
+    /// Its network and its address.
+    pub interface: Interface,
+    /// Pairs of a worker's port and the guest's port behind it.
+    pub forwards: Vec<(u16, u16)>,
+}
+
+impl LocalGuest {
+    #[doc(hidden)]
+    pub fn new(interface: Interface, forwards: Vec<(u16, u16)>) -> Self {
+        Self { interface, forwards }
+    }
+}
+
+/// What a reconciliation could not do.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Shortfall {
+    /// The networks that could not be set up, each with the cause.
+    pub failed: BTreeMap<NetworkId, String>,
+    /// The advertised addresses of peers that no tunnel leads to, each with the cause.
+    pub unreached: BTreeMap<String, String>,
+}
+
+impl Shortfall {
+    #[doc(hidden)]
+    pub fn new(failed: BTreeMap<NetworkId, String>, unreached: BTreeMap<String, String>) -> Self {
+        Self { failed, unreached }
+    }
+}
+
+/// One machine's part of all private networks. It outlives the node, as VMs do, and is gone after a reboot.
+pub trait Overlay: Send + Sync + 'static {
+    /// Creates, repairs and removes whatever differs from `topology`, without disturbing the rest. It blocks, so only a
+    /// dedicated thread calls it.
+    ///
+    /// # Errors
+    /// An I/O error that may concern all networks. Any part of the work may be done.
+    fn reconcile(&self, topology: &Topology) -> io::Result<Shortfall>;
+}

@@ -1,0 +1,166 @@
+//! The problems that the members' statuses show.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Kind, Problem, Subject};
+use crate::ids::{ClusterId, NodeId};
+use crate::io::{ChannelError, Elapsed};
+use crate::limits::CERTIFICATE_WARNING;
+use crate::proto::v1::{MemberRole, StatusReply};
+use crate::rules::member::is_server;
+
+/// Whether `answer` comes from member `id` of the cluster in `status`. Another node may have taken its address.
+pub fn is_from(id: NodeId, status: &StatusReply, answer: &StatusReply) -> bool {
+    (answer.cluster_id, answer.id) == (status.cluster_id, id.0)
+}
+
+/// A member's answer, or why there is none.
+pub fn explained<T>(answer: Result<Result<T, tonic::Status>, Elapsed>) -> Result<T, String> {
+    answer.map_err(|_| "timed out".to_owned())?.map_err(|status| ChannelError::explain(&status))
+}
+
+/// The most unreachable members to list; a cluster may have a thousand workers.
+const SILENT_MAX: usize = 5;
+const BEHIND_ENTRIES: u64 = 5_000;
+
+/// Lists the problems shown by one member's `status` and by `answers`, the result of probing each member's address.
+pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusReply, &String>>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let members = status.members.iter().filter_map(|row| row.member.as_ref());
+    let voters: Vec<_> =
+        members.clone().filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
+    let is_up = |id: &&NodeId| matches!(answers.get(id), Some(Ok(answer)) if is_from(**id, status, answer));
+    let count = format!(
+        "{} of {} voters are needed, and {} answer",
+        voters.len() / 2 + 1,
+        voters.len(),
+        voters.iter().filter(is_up).count()
+    );
+    if status.leader == 0 && !voters.is_empty() {
+        let text = format!(
+            "No leader: {count}. Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
+             --serializable), stop all members, and begin a new cluster from it: cairn snapshot restore"
+        );
+        problems.push(Problem::new(Kind::NoLeader, Subject::Member, "", text));
+    }
+    let joined = members.filter(|member| member.role() != MemberRole::Expected);
+    for (member, why) in
+        joined.filter_map(|member| Some((member, answers.get(&NodeId(member.id))?.err()?))).take(SILENT_MAX)
+    {
+        let (id, address) = (member.id, &member.address);
+        let (kind, subject) = match is_server(member) {
+            true => (Kind::MemberUnreachable, Subject::Member),
+            false => (Kind::WorkerOffline, Subject::Worker),
+        };
+        let text = format!(
+            "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token."
+        );
+        problems.push(Problem::new(kind, subject, id, text));
+    }
+    let revoked = status.members.iter().filter(|row| row.is_revoked).filter_map(|row| row.member.as_ref());
+    for id in revoked.filter(|member| member.role() == MemberRole::Worker).map(|member| member.id).take(SILENT_MAX) {
+        let text = format!(
+            "The credential of worker {id} is revoked, so it gets no tasks. Restart it with a new join token (cairn token \
+             create --worker), or remove it: cairn cluster remove {id}"
+        );
+        problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
+    }
+    for (id, own) in answers.iter().filter_map(|(id, answer)| Some((id, answer.ok()?))) {
+        if own.cluster_id != status.cluster_id {
+            let text = format!(
+                "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
+                 --bootstrap. Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and start it with --join.",
+                ClusterId(own.cluster_id).hex()
+            );
+            problems.push(Problem::new(Kind::MemberUnreachable, Subject::Member, id, text));
+        }
+        if !is_from(*id, status, own) {
+            continue;
+        }
+        if let Some(free) = own.short_of_space {
+            let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };
+            let text = format!(
+                "Member {id} is short of space, with {} MiB free: {what}. Free space there, or delete keys, compact and defragment.",
+                free >> 20
+            );
+            problems.push(Problem::new(Kind::DiskShort, Subject::Member, id, text));
+        }
+        if let Some(seconds) =
+            own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())
+        {
+            let when = if seconds < 0 { "has expired".into() } else { format!("expires in {} hours", seconds / 3_600) };
+            let text = format!("The certificate of member {id} {when}. Replace its files: the member reloads them.");
+            problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, text));
+        }
+    }
+    let own = answers.iter().filter_map(|(id, answer)| answer.ok().filter(|own| is_from(*id, status, own)));
+    let servers: Vec<&StatusReply> = own.filter(|own| own.applied_index > 0).collect();
+    problems.extend(divergence(&servers).map(|text| Problem::new(Kind::StatesDiffer, Subject::Member, "", text)));
+    let waiting = waiting_executors(status, &servers).into_iter();
+    problems.extend(waiting.map(|text| Problem::new(Kind::ExecutorWaits, Subject::Member, "", text)));
+    if status.alarms_no_space > 0 {
+        let text = "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
+             disarm";
+        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", text));
+    }
+    if status.alarms_corrupt > 0 {
+        let text = "The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list";
+        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", text));
+    }
+    problems
+}
+
+/// Warns of a member that lags, and of keys near their quota. `servers` are the members that have answered.
+pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
+    let Some(leader) = servers.iter().find(|own| own.id == own.leader) else { return Vec::new() };
+    let mut problems = Vec::new();
+    for StatusReply { id, applied_index, leader: known, .. } in servers {
+        let text = match leader.commit_index.saturating_sub(*applied_index) {
+            lag @ BEHIND_ENTRIES.. => format!("Member {id} is {lag} entries behind. Check its disk and network."),
+            _ if *known == 0 => format!("Member {id} does not hear the leader. Check its network."),
+            _ => continue,
+        };
+        problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
+    }
+    if leader.keys_bytes > leader.keys_quota / 5 * 4 && leader.alarms_no_space == 0 {
+        let text = "Keys take more than 80% of their quota. Compact, or set --history.";
+        problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", text));
+    }
+    problems
+}
+
+/// Finds members whose digests differ at the same index. A caller who may not see digests gets 0.
+fn divergence(servers: &[&StatusReply]) -> Option<String> {
+    let shown = || servers.iter().filter(|own| own.digest != 0);
+    shown().find_map(|one| {
+        let peers = || shown().filter(|other| other.applied_index == one.applied_index);
+        peers().find(|other| other.digest != one.digest)?;
+        // Every user sees this text, and only root may see digests.
+        let state = |own: &StatusReply| 1 + peers().take_while(|other| other.digest != own.digest).count();
+        let digests: Vec<_> = peers().map(|own| format!("member {} has state {}", own.id, state(own))).collect();
+        Some(format!(
+            "The members' states differ at index {}: {}. An executor may be nondeterministic, or may have changed without a \
+             new version. Fix it, save a backup of the member whose answers are right, and restore that.",
+            one.applied_index,
+            digests.join(", ")
+        ))
+    })
+}
+
+/// Lists the versions of executors that some members have and others lack.
+fn waiting_executors(status: &StatusReply, servers: &[&StatusReply]) -> BTreeSet<String> {
+    let enabled = || servers.iter().flat_map(|own| &own.executors);
+    let registered = servers.iter().flat_map(|own| &own.registered_executors);
+    registered
+        .filter(|wanted| !enabled().any(|row| row.name == wanted.name && row.version >= wanted.version))
+        .filter_map(|wanted| {
+            let has = |id| servers.iter().any(|own| own.id == id && own.registered_executors.contains(wanted));
+            let lacking = status.members.iter().flat_map(|row| &row.member).filter(|it| is_server(it) && !has(it.id));
+            let ids = lacking.map(|own| own.id.to_string()).reduce(|ids, id| format!("{ids}, {id}"))?;
+            Some(format!(
+                "Version {} of executor {} is not enabled until member {ids} answers and has registered it.",
+                wanted.version, wanted.name
+            ))
+        })
+        .collect()
+}

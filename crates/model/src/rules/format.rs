@@ -1,0 +1,57 @@
+//! The formats of the state, and the first format of each feature. `cairn_state::format` says how a cluster changes its format.
+
+use std::ops::RangeInclusive;
+
+pub use crate::limits::FORMAT_FIRST as FIRST;
+
+/// The newest format that this version supports.
+pub const NEWEST: u32 = 7;
+/// The first format with random session ids, and with bounds on cached replies and on an entry's reads.
+pub const BOUNDED: u32 = 3;
+/// The first format with calendar time.
+pub const CALENDAR: u32 = 4;
+/// The first format with services.
+pub const SERVICES: u32 = 5;
+/// The first format in which sweeps are bounded by bytes.
+pub const SWEPT_BY_BYTES: u32 = 6;
+/// The first format in which a disk's name is never reused.
+pub const UNIQUE_DISKS: u32 = 6;
+/// The first format in which a task records the span that submitted it.
+pub const TRACED: u32 = 6;
+/// The first format in which volumes have rows.
+pub const VOLUMES: u32 = 7;
+/// The first format with rollouts and the other features for stateful services.
+pub const ROLLOUTS: u32 = 7;
+/// The first format with protocol 1 of workflow hosts, and the other features that keep runs alive through deploys.
+pub const DURABLE_RUNS: u32 = 7;
+/// The first format with namespaces, credentials and the audit log.
+pub const ACCESS: u32 = 7;
+/// The first format with the actor directory and tuples.
+pub const ACTORS: u32 = 7;
+/// The first format with placement rules, priorities and claims.
+pub const SCHEDULING: u32 = 7;
+/// The first format with executors.
+pub const EXECUTORS: u32 = 7;
+/// The first format in which a renewal commits a reserve, and elections extend a lease by a bounded time.
+pub const LEASE_RESERVES: u32 = 7;
+/// The first format with events of leaders, workers and failed runs.
+pub const CLUSTER_EVENTS: u32 = 7;
+/// All formats that this version supports.
+pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
+
+/// Checks that a node that supports formats up to `newest` can read the stored format `found`.
+///
+/// # Errors
+/// The format is too old or too new. The message says what to do.
+pub fn check(found: u32, newest: u32) -> Result<(), String> {
+    match found {
+        found if found < FIRST => {
+            Err("it predates the first supported format: run `cairn reset` on its data directory".into())
+        }
+        found if found > newest => Err(format!(
+            "it is in format {found}, and this node supports formats from {FIRST} to {newest}: start a newer \
+             version, or leave out --format-max"
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,109 @@
+//! Validates job specifications.
+
+use std::collections::BTreeSet;
+
+use prost::Message as _;
+
+use super::schedule::Schedule;
+use super::{namespace, scheduling, service, task, workflow};
+use crate::error::Reject;
+use crate::limits::{JOB_NAME_BYTES_MAX, JOB_SPEC_BYTES_MAX, JOB_STEPS_MAX};
+use crate::proto::v1::{self, JobSpec, JobStep, TaskSpec, TimeSpan};
+use crate::time::WallTime;
+
+fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
+    Err(Reject::Invalid { field: field.into(), why })
+}
+
+/// Checks that a name is a valid DNS label.
+pub fn check_name(field: &str, name: &str) -> Result<(), Reject> {
+    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_label = (1..=JOB_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(plain);
+    if is_label && !name.starts_with('-') && !name.ends_with('-') && !name.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Ok(());
+    }
+    let rule =
+        format!("1 to {JOB_NAME_BYTES_MAX} lower-case letters, digits or -, not only digits, and no - at either end");
+    invalid(field, format!("{name:?}; it has {rule}"))
+}
+
+/// Checks a specification without looking at the state, the clock or the time zones.
+pub fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
+    let Some(spec) = spec else { return invalid("spec", "missing".into()) };
+    check_name("name", namespace::check_prefix(&spec.name)?)?;
+    if spec.encoded_len() > JOB_SPEC_BYTES_MAX {
+        return invalid("spec", format!("{} bytes; at most {JOB_SPEC_BYTES_MAX}", spec.encoded_len()));
+    }
+    if !(1..=JOB_STEPS_MAX).contains(&spec.steps.len()) {
+        return invalid("steps", format!("{}; from 1 to {JOB_STEPS_MAX}", spec.steps.len()));
+    }
+    let names: BTreeSet<&str> = spec.steps.iter().map(|step| &*step.name).collect();
+    if names.len() < spec.steps.len() {
+        return invalid("steps", "two have the same name".into());
+    }
+    for step in &spec.steps {
+        if spec.steps.len() > 1 || !step.name.is_empty() {
+            check_name("steps", &step.name)?;
+        }
+        if let Some(unknown) = step.after.iter().find(|name| !names.contains(&***name)) {
+            return invalid("after", format!("{unknown:?}, of step {:?}; the job has no such step", step.name));
+        }
+        if step.when_failed && step.after.is_empty() {
+            return invalid("when", format!("\"failed\", of step {:?}; it is after no other", step.name));
+        }
+        if let Some(started) = &step.workflow {
+            if step.task.is_some() || step.options.is_some() || spec.service.is_some() {
+                return invalid("workflow", format!("{:?}; it goes with neither a task nor a service", started.name));
+            }
+            workflow::check_start(&started.name, started.input.as_bytes())?;
+            continue;
+        }
+        let task = step.task.as_ref().map(|task| TaskSpec { name: String::new(), ..task.clone() });
+        task::check_submitted(task.as_ref())?;
+        task::check_options(step.options.as_ref())?;
+    }
+    if let Some(names) = circle(&spec.steps) {
+        return invalid("after", format!("the steps {names} wait for each other"));
+    }
+    scheduling::check_job(spec)?;
+    service::check(spec).map(|()| spec)
+}
+
+/// Returns the names of the steps that a dependency cycle blocks, if any.
+fn circle(steps: &[JobStep]) -> Option<String> {
+    let mut left: Vec<&JobStep> = steps.iter().collect();
+    loop {
+        let names: BTreeSet<&str> = left.iter().map(|step| &*step.name).collect();
+        let before = left.len();
+        left.retain(|step| step.after.iter().any(|name| names.contains(&**name)));
+        if left.is_empty() {
+            return None;
+        }
+        if left.len() == before {
+            return Some(left.iter().map(|step| &*step.name).collect::<Vec<_>>().join(", "));
+        }
+    }
+}
+
+/// Validates a submitted job, including its schedule, before it is proposed.
+///
+/// # Errors
+/// Names the invalid field.
+pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
+    let spec = check_spec(put.spec.as_ref())?;
+    if spec.schedule.is_empty() {
+        return if spec.timezone.is_empty() { Ok(()) } else { invalid("timezone", "given without a schedule".into()) };
+    }
+    let schedule = Schedule::read(&spec.schedule, &spec.timezone);
+    let schedule = schedule.map_err(|why| Reject::Invalid { field: "run".into(), why })?;
+    // Any start time will do: a schedule that never fires in the future never fired in the past either.
+    match schedule.next(WallTime(0)) {
+        Some(_) => Ok(()),
+        None => invalid("run", format!("{:?}; that moment never comes", spec.schedule)),
+    }
+}
+
+/// The span that contains a time.
+pub fn covering(spans: &[TimeSpan], millis: u64) -> Option<&TimeSpan> {
+    spans.iter().find(|span| (span.first_ms..=span.last_ms).contains(&millis))
+}

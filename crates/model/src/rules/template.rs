@@ -1,0 +1,59 @@
+//! Validates a task's templates.
+
+use prost::Message as _;
+
+use super::{job, namespace, task};
+use crate::error::Reject;
+use crate::limits::{JOB_NAME_BYTES_MAX, TEMPLATE_INPUTS_MAX, TEMPLATES_BYTES_MAX, TEMPLATES_MAX};
+use crate::proto::v1::template::OnChange;
+use crate::proto::v1::{Task, Template};
+
+/// The templates of a task.
+pub fn of(task: &Task) -> &[Template] {
+    task.options.as_ref().map_or(&[], |options| &options.templates)
+}
+
+/// The signal that tells a program of changed files.
+pub fn reload_signal(templates: &[Template]) -> Option<&str> {
+    templates.iter().find(|template| template.on_change() == OnChange::Signal).map(|template| &*template.signal)
+}
+
+/// Checks the bounds of templates. Their syntax is not checked here, because another version may judge it otherwise.
+pub(super) fn check(templates: &[Template]) -> Result<(), Reject> {
+    let invalid = |why: String| Err(Reject::Invalid { field: "template".into(), why });
+    let inputs = templates.iter().map(|one| one.keys.len() + one.optional_keys.len() + one.services.len()).sum();
+    let bytes = templates.iter().map(|template| template.encoded_len()).sum();
+    for (count, what, max) in [
+        (templates.len(), "templates", TEMPLATES_MAX),
+        (bytes, "bytes in all templates", TEMPLATES_BYTES_MAX),
+        (inputs, "keys and services", TEMPLATE_INPUTS_MAX),
+    ] {
+        if count > max {
+            return invalid(format!("{count} {what}; at most {max}"));
+        }
+    }
+    for (at, template) in templates.iter().enumerate() {
+        let name = &template.name;
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        if !is_plain || name.len() > JOB_NAME_BYTES_MAX || name.bytes().all(|byte| byte == b'.') {
+            let rule = format!("1 to {JOB_NAME_BYTES_MAX} letters, digits, or any of - _ . and no directory");
+            return invalid(format!("{name:?}; a file's name has {rule}"));
+        }
+        if templates[..at].iter().any(|other| other.name == *name) {
+            return invalid(format!("{name:?} is there twice"));
+        }
+        if template.keys.iter().chain(&template.optional_keys).any(String::is_empty) {
+            return invalid(format!("{name:?} reads a key without a name"));
+        }
+        for (namespace, service) in template.services.iter().map(|service| namespace::split(service)) {
+            namespace::check_name(namespace).and_then(|()| job::check_name("template: service", service))?;
+        }
+        if template.on_change() == OnChange::Signal {
+            task::check_signal("template: on_change", &template.signal)?;
+            if reload_signal(templates) != Some(&template.signal) {
+                return invalid(format!("{name:?} has the signal {}; all templates of a job use one", template.signal));
+            }
+        }
+    }
+    Ok(())
+}

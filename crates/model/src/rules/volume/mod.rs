@@ -1,0 +1,38 @@
+//! Validates names and manifests of volumes.
+
+pub mod copies;
+pub mod manifest;
+pub mod orders;
+
+use prost::Message;
+
+pub(crate) use self::copies::check_report;
+pub use self::copies::inventory_hash;
+pub(crate) use self::orders::check_order;
+use super::task;
+use crate::error::Reject;
+use crate::limits::{MANIFEST_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use crate::proto::v1::Manifest;
+
+/// Always fails, with `Reject::Invalid` for this field.
+pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
+    Err(Reject::Invalid { field: field.into(), why })
+}
+
+/// Checks that a name is safe as a file name.
+pub fn check_name(name: &str) -> Result<(), Reject> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_plain && (1..=VOLUME_NAME_BYTES_MAX).contains(&name.len()) {
+        return Ok(());
+    }
+    let name = task::cut(name, VOLUME_NAME_BYTES_MAX);
+    invalid("volume", format!("{name:?}; its name has 1 to {VOLUME_NAME_BYTES_MAX} letters, digits, - or _"))
+}
+
+/// Checks only the encoded size, against `MANIFEST_BYTES_MAX`.
+pub fn check_manifest(manifest: &Manifest) -> Result<(), Reject> {
+    match manifest.encoded_len() {
+        0..=MANIFEST_BYTES_MAX => Ok(()),
+        bytes => invalid("manifest", format!("{bytes} bytes; at most {MANIFEST_BYTES_MAX}")),
+    }
+}

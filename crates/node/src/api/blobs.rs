@@ -1,0 +1,162 @@
+//! Blobs, such as artifacts and VM images: clients upload them, servers replicate them, and workers download them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_model::error::{AuthReject, Fault};
+use cairn_model::ids::NodeId;
+use cairn_model::io::FORWARDED;
+use cairn_model::io::as_member;
+use cairn_model::limits::REQUEST_TIMEOUT;
+use cairn_model::proto::v1::files_client::FilesClient;
+use cairn_model::proto::v1::{
+    FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, TaskOptions, files_server,
+};
+use cairn_server::{Caller, Server, internal};
+use cairn_state::table::View;
+use cairn_state::{format, job, task, vm, volume};
+use cairn_worker::Desired;
+use cairn_worker::blobs::{BlobStore, pieces};
+use cairn_worker::downloads::fetch;
+use futures_util::StreamExt;
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use tonic::{Request, Response, Status, Streaming};
+
+/// How long another server may take to fetch a blob.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// How often a server looks for blobs that it lacks.
+const REPAIR_PERIOD: Duration = Duration::from_secs(30);
+
+/// The gRPC service for blobs.
+pub struct FilesService(pub Arc<Server>);
+
+impl FilesService {
+    fn store(&self) -> Result<&BlobStore, Status> {
+        self.0.files.as_ref().ok_or_else(|| Status::unimplemented("this server stores no blobs"))
+    }
+
+    async fn has(&self, hash: &str) -> Result<bool, Status> {
+        let hash = hash.to_owned();
+        let has = self.store()?.ask(move |files| files.has(&hash)).await;
+        has.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Fetches a blob from the other servers, unless this one has it.
+    async fn ensure(&self, file: &File) -> Result<(), Status> {
+        match self.has(&file.hash).await? {
+            true => Ok(()),
+            false => {
+                let fetched = fetch(&self.0.io, &*self.0, self.store()?, file, &Default::default()).await;
+                fetched.map_err(|failure| Status::unavailable(failure.text))
+            }
+        }
+    }
+
+    /// Checks that a majority of the servers has a blob that this one has. Servers that store no blobs do not count.
+    async fn check_majority(&self, request: FindFile, patience: Duration) -> Result<Result<(), String>, Status> {
+        let (io, others) = (&self.0.io, self.0.servers());
+        // Older servers do not fetch blobs.
+        if self.0.reader.view().map_err(internal)?.0.format < format::VOLUMES {
+            return Ok(Ok(()));
+        }
+        let ask = |address| {
+            let (mut client, request) = (FilesClient::new(io.network.connect(address)), request.clone());
+            async move { (address, io.clock.timeout(patience, client.find(as_member(request))).await) }
+        };
+        let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
+        let (mut holders, mut servers, mut causes) = (1, others.len() + 1, Vec::new());
+        while holders <= servers / 2 {
+            match answers.next().await {
+                Some((_, Ok(Ok(reply)))) => holders += usize::from(reply.get_ref().found),
+                Some((_, Ok(Err(status)))) if status.code() == tonic::Code::Unimplemented => servers -= 1,
+                Some((address, Ok(Err(status)))) => causes.push(format!("{address}: {}", status.message())),
+                Some((address, Err(_))) => causes.push(format!("{address}: no answer within {patience:?}")),
+                None => return Ok(Err(format!("only {holders} of {servers} servers have it ({})", causes.join("; ")))),
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Keeps the blobs here that jobs and tasks may still need, for as long as the server lives. Looking for one also protects it
+    /// from eviction.
+    pub(crate) async fn repair(self) {
+        while let Some(store) = &self.0.files {
+            self.0.io.clock.sleep(REPAIR_PERIOD).await;
+            let Ok((_, rows)) = self.0.reader.view() else { continue };
+            // It reads all jobs and live tasks, which is too much for the runtime's thread.
+            for file in store.ask(move |_| Ok(needed(&rows).unwrap_or_default())).await.unwrap_or_default() {
+                if let Err(status) = self.ensure(&file).await {
+                    tracing::info!(file = file.name, why = status.message(), "cannot replicate a blob");
+                }
+            }
+        }
+    }
+}
+
+fn needed(rows: &View) -> Result<Vec<File>, Fault> {
+    let mut needed = task::live_files(rows)?;
+    for job in job::all(rows)? {
+        let steps = job::current_specs(rows, &job)?.into_iter().flat_map(|spec| spec.steps);
+        for package in steps.filter_map(|step| step.options?.package) {
+            needed.extend(package.files().cloned());
+        }
+        if job.volume.is_empty() {
+            continue;
+        }
+        let is_made = volume::find(rows, &job.volume)?.map_or(job.home > 0, |volume| volume.is_made);
+        if let Some(guest) = vm::of(&job::spec(rows, &job)?) {
+            needed.extend(vm::files(guest).filter(|file| !is_made || vm::origin(guest) != Some(file)).cloned());
+        }
+    }
+    needed.sort_by(|one, other| one.hash.cmp(&other.hash));
+    needed.dedup_by(|one, other| one.hash == other.hash);
+    Ok(needed)
+}
+
+#[tonic::async_trait]
+impl files_server::Files for FilesService {
+    type FetchStream = BoxStream<'static, Result<FilePiece, Status>>;
+
+    async fn find(&self, request: Request<FindFile>) -> Result<Response<FindFileReply>, Status> {
+        let is_from_server = request.metadata().contains_key(FORWARDED) && Caller::of(&request).is_member;
+        let FindFile { hash, fetch } = request.into_inner();
+        if let Some(file) = &fetch {
+            // A client would retry an error, although no server may have the blob.
+            self.ensure(file).await.or_else(|status| if is_from_server { Err(status) } else { Ok(()) })?;
+        }
+        let asked = hash.clone();
+        let bytes = self.store()?.ask(move |files| Ok(files.size(&asked))).await.ok().flatten();
+        let found = self.has(&hash).await?
+            && (is_from_server || self.check_majority(FindFile { hash, fetch }, REQUEST_TIMEOUT / 5).await?.is_ok());
+        Ok(Response::new(FindFileReply { found, bytes }))
+    }
+
+    async fn send(&self, request: Request<Streaming<FilePiece>>) -> Result<Response<SendFileReply>, Status> {
+        let mut pieces = request.into_inner();
+        let first = pieces.message().await?.unwrap_or_default();
+        let file = first.file.clone().unwrap_or_default();
+        self.store()?.take(futures_util::stream::iter([Ok(first)]).chain(pieces), None).await?;
+        let (name, hash) = (file.name.clone(), file.hash.clone());
+        match self.check_majority(FindFile { hash, fetch: Some(file) }, REPLICATION_TIMEOUT).await? {
+            Ok(()) => Ok(Response::new(SendFileReply {})),
+            Err(why) => Err(Status::failed_precondition(format!("{name} was not replicated: {why}"))),
+        }
+    }
+
+    async fn fetch(&self, request: Request<FetchFile>) -> Result<Response<Self::FetchStream>, Status> {
+        let (caller, deadline) = (Caller::of(&request), self.0.deadline(&request));
+        let hash = request.into_inner().hash;
+        if let Some(worker) = caller.worker() {
+            let check = self.0.authorize(deadline, |_, rows| {
+                let tasks = task::of_worker(rows, NodeId(worker))?;
+                let mut files = tasks.iter().flat_map(|task| &task.options).flat_map(TaskOptions::files);
+                if files.any(|file| file.hash == hash) { Ok(()) } else { Err(AuthReject::Denied.into()) }
+            });
+            check.await?;
+        }
+        if !self.has(&hash).await? {
+            return Err(Status::not_found("the blob is not on this server"));
+        }
+        Ok(Response::new(pieces(self.store()?.clone(), hash).boxed()))
+    }
+}

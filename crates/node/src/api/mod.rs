@@ -1,0 +1,217 @@
+//! The services: decode, check, call, encode.
+//!
+//! | file | serves |
+//! |---|---|
+//! | `dispatch`, `answer` | routing of calls to their handlers; large response bodies |
+//! | `admission` | authentication and authorization of every call |
+//! | `origin` | which web pages may call |
+//! | `store` | commands and queries of our own clients, and those that followers forward |
+//! | `cluster` | status, and changes of members |
+//! | `assignments` | the stream that tells a worker-only node what it is to run |
+//! | `output` | task output, from the worker that stores it |
+//! | `meters` | the CPU time and memory of workers and attempts |
+//! | `reach` | permission, audit record and route of a call that reaches into an attempt or a volume |
+//! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
+//! | `worker_only` | the services of a worker-only node |
+//! | `peer` | Raft's messages and snapshots |
+//! | `workflow` | workflow hosts, and runs over plain HTTP |
+//! | `ingress`, `deployments` | calls of handlers over plain HTTP; the registration of deployments |
+//! | `actors`, `tuples` | actors, applications and their nodes from outside; the tuple space |
+//! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
+//! | `observe` | metrics and spans of all calls |
+//! | `dashboard`, `operator` | the files of the dashboard; what it and `cairn debug` ask |
+//! | `survey` | the list of problems, for those and for `metrics` |
+//! | `etcd` | etcd's clients |
+
+mod actors;
+mod admission;
+mod answer;
+mod assignments;
+pub(crate) mod blobs;
+mod cluster;
+pub mod dashboard;
+mod deployments;
+mod dispatch;
+pub mod etcd;
+mod exec;
+mod health;
+pub(crate) mod ingress;
+mod meters;
+mod metrics;
+mod observe;
+pub(crate) mod operator;
+mod origin;
+mod output;
+mod peer;
+mod probe;
+mod reach;
+mod store;
+mod survey;
+mod tuples;
+mod volumes;
+mod worker_only;
+mod workflow;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::middleware::from_fn_with_state;
+use cairn_metrics::Metrics;
+use cairn_model::error::Repeats;
+use cairn_model::io::{AS_JSON, AS_JSON_OLDER, DASHBOARD, Handler, Io, handler_of, is_browser_at_root, routes_of};
+use cairn_model::limits::MESSAGE_BYTES_MAX;
+use cairn_model::proto::etcdserverpb::auth_server::AuthServer;
+use cairn_model::proto::etcdserverpb::cluster_server::ClusterServer as MembersServer;
+use cairn_model::proto::etcdserverpb::lease_server::LeaseServer;
+use cairn_model::proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use cairn_model::proto::health::health_server::HealthServer;
+use cairn_model::proto::v1::actors_server::ActorsServer;
+use cairn_model::proto::v1::applications_server::ApplicationsServer;
+use cairn_model::proto::v1::cluster_server::ClusterServer;
+use cairn_model::proto::v1::deployments_server::DeploymentsServer;
+use cairn_model::proto::v1::exec_server::ExecServer;
+use cairn_model::proto::v1::files_server::FilesServer;
+use cairn_model::proto::v1::meters_server::MetersServer;
+use cairn_model::proto::v1::operator_server::OperatorServer;
+use cairn_model::proto::v1::peer_server::PeerServer;
+use cairn_model::proto::v1::runs_server::RunsServer;
+use cairn_model::proto::v1::store_server::StoreServer;
+use cairn_model::proto::v1::systems_server::SystemsServer;
+use cairn_model::proto::v1::tasks_server::TasksServer;
+use cairn_model::proto::v1::tuples_server::TuplesServer;
+use cairn_model::proto::v1::volumes_server::VolumesServer;
+use cairn_model::proto::v1::work_server::WorkServer;
+use cairn_model::proto::v3electionpb::election_server::ElectionServer;
+use cairn_model::proto::v3lockpb::lock_server::LockServer;
+use cairn_server::Server;
+use cairn_worker::transfer::open_store;
+use tonic::service::Routes;
+
+pub use self::cluster::ClusterService;
+#[doc(hidden)]
+pub use self::etcd::gateway;
+pub use self::health::{Health, HealthService};
+pub use self::worker_only::WorkerService;
+
+/// A slot under a concurrency limit, released on drop.
+pub struct Entered(Arc<AtomicUsize>);
+
+impl Entered {
+    /// Takes a slot, or returns `None` if `max` are taken.
+    fn among(entered: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
+        let one = Self(entered.clone());
+        (entered.fetch_add(1, Ordering::Relaxed) < max).then_some(one)
+    }
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// What the embedding program adds to a member's services.
+#[derive(Default)]
+pub struct Program {
+    /// The files of the dashboard.
+    pub pages: Option<dashboard::Pages>,
+    /// The source of further files for `cairn debug bundle`.
+    pub diagnostics: Option<operator::Diagnostics>,
+}
+
+/// Builds all services of a member. Watches read up to `events_max` changes per batch.
+pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes {
+    routes_of(handler(node, health, events_max, Program::default()))
+}
+
+/// Like `routes`, but returns a handler.
+pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, program: Program) -> Handler {
+    let peer =
+        PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let actors = actors::ActorsService::new(node.clone());
+    let surveyor = survey::Surveyor::new(node.clone(), actors.clone());
+    let lock = etcd::LockService::new(node.clone());
+    let services = Routes::new(HealthServer::new(health.service()))
+        .add_service(peer)
+        .add_service(OperatorServer::new(operator::OperatorService {
+            server: node.clone(),
+            surveyor: surveyor.clone(),
+            diagnostics: program.diagnostics,
+        }))
+        .add_service(LeaseServer::new(etcd::LeaseService::new(node.clone())))
+        .add_service(LockServer::new(lock.clone()))
+        .add_service(ElectionServer::new(lock))
+        .add_service(MembersServer::new(etcd::MembersService(node.clone())))
+        .add_service(AuthServer::new(etcd::AuthService(node.clone())))
+        .add_service(MaintenanceServer::new(etcd::MaintenanceService::new(node.clone())))
+        .add_service(ClusterServer::new(ClusterService(node.clone())))
+        .add_service(TasksServer::new(output::TasksService(node.clone())))
+        .add_service(FilesServer::new(blobs::FilesService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(VolumesServer::new(volumes::VolumesService {
+            id: node.identity.id,
+            store: node.outputs.as_ref().and_then(|_| open_store(&node.io)),
+            server: Some(node.clone()),
+        }))
+        .add_service(ExecServer::new(exec::ExecService {
+            launcher: node.io.launcher.clone(),
+            server: Some(node.clone()),
+        }))
+        .add_service(MetersServer::new(meters::MetersService::new(
+            node.identity.id,
+            Some(node.io.clone()),
+            Some(node.clone()),
+        )))
+        .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
+        .add_service(DeploymentsServer::new(deployments::DeploymentsService(node.clone())))
+        .add_service(ActorsServer::new(actors.clone()))
+        .add_service(ApplicationsServer::new(actors.clone()))
+        .add_service(SystemsServer::new(actors))
+        .add_service(TuplesServer::new(tuples::TuplesService(node.clone())))
+        .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
+        .prepare();
+    let plain = metrics::route(node.clone(), surveyor)
+        .merge(probe::routes(node.clone()))
+        .merge(workflow::http::routes(node.clone()));
+    let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
+    let calls = dispatch::handler(node.clone(), events_max, handler_of(routes.into()));
+    let services = routes_of(calls.clone()).into_axum_router();
+    let web =
+        handler_of(gateway::routes(node, &services).merge(dashboard::routes(program.pages)).merge(services).into());
+    Arc::new(move |request| {
+        let is_web = [AS_JSON, AS_JSON_OLDER, DASHBOARD].iter().any(|start| request.uri().path().starts_with(start));
+        if is_web || is_browser_at_root(&request) { web(request) } else { calls(request) }
+    })
+}
+
+/// Builds all services of a worker-only node.
+pub fn worker_routes(worker: &WorkerService, health: &Health, metrics: &Arc<Metrics>) -> Routes {
+    worker_routes_on(None, worker, health, metrics)
+}
+
+/// Like `worker_routes`, with process and certificate metrics from `io`.
+pub(crate) fn worker_routes_on(
+    io: Option<Io>,
+    worker: &WorkerService,
+    health: &Health,
+    metrics: &Arc<Metrics>,
+) -> Routes {
+    let store = StoreServer::new(worker.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let services = Routes::new(HealthServer::new(health.service()))
+        .add_service(store)
+        .add_service(ClusterServer::new(worker.clone()))
+        .add_service(TasksServer::new(worker.clone()))
+        .add_service(MetersServer::new(meters::MetersService::new(worker.remote.identity.id, io.clone(), None)))
+        .add_service(ExecServer::new(exec::ExecService {
+            launcher: io.as_ref().and_then(|io| io.launcher.clone()),
+            server: None,
+        }))
+        .add_service(VolumesServer::new(volumes::VolumesService {
+            id: worker.remote.identity.id,
+            store: io.as_ref().and_then(open_store),
+            server: None,
+        }))
+        .prepare();
+    let plain = metrics::plain_route(metrics.clone(), io).merge(probe::worker_routes(worker.remote.clone()));
+    let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
+    Routes::from(routes.layer(from_fn_with_state(worker.clone(), admission::admit_members)))
+}

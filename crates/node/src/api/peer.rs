@@ -1,0 +1,120 @@
+//! The `Peer` service: Raft messages and snapshots between members.
+
+use std::sync::Arc;
+
+use cairn_model::error::Repeats;
+use cairn_model::ids::{Index, NodeId, Term};
+use cairn_model::limits::RECONNECT_PAUSE_MAX;
+use cairn_model::proto::v1::{self, RaftFrame, RaftFrameReply, SnapshotChunk, SnapshotRequest};
+use cairn_model::time::WallTime;
+use cairn_raft::codec;
+use cairn_raft::snapshot::Chunk;
+use cairn_raft::transport::{Hello, REMOVED};
+use cairn_server::{Server, internal};
+use cairn_state::member;
+use futures_util::stream::{self, BoxStream};
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, Streaming};
+
+/// The service for peers.
+pub struct PeerService(pub Arc<Server>, pub(super) Repeats);
+
+impl PeerService {
+    /// Identifies and validates the calling peer, and logs refusals.
+    fn greet(&self, metadata: &MetadataMap) -> Result<Hello, Status> {
+        self.check_hello(metadata).inspect_err(|status| {
+            if self.1.is_news(status.message(), self.0.io.clock.now()) {
+                let from = Hello::read(metadata).map(|hello| hello.address.to_string()).unwrap_or_default();
+                tracing::warn!(from, why = status.message(), "refused a peer request");
+            }
+        })
+    }
+
+    fn check_hello(&self, metadata: &MetadataMap) -> Result<Hello, Status> {
+        let me = self.0.identity;
+        let hello = Hello::read(metadata)
+            .map_err(|name| Status::invalid_argument(format!("the metadata {name} is missing or invalid")))?;
+        if hello.cluster != me.cluster {
+            return Err(Status::failed_precondition(format!(
+                "this member belongs to cluster {}, not {}",
+                me.cluster.hex(),
+                hello.cluster.hex()
+            )));
+        }
+        if hello.to != me.id {
+            return Err(Status::failed_precondition(format!("this is member {}, not {}", me.id, hello.to)));
+        }
+        self.check_member(hello.from)?;
+        Ok(hello)
+    }
+
+    /// Refuses a removed member with an error that says so. An unknown sender is accepted, because it may be joining.
+    fn check_member(&self, id: NodeId) -> Result<(), Status> {
+        if self.0.raft.knows(id) {
+            return Ok(());
+        }
+        let (_, rows) = self.0.reader.view().map_err(internal)?;
+        if member::is_removed(&rows, id).map_err(internal)? {
+            sometimes!("a removed member was told so");
+            let mut status = Status::failed_precondition(format!("member {id} was removed"));
+            status.metadata_mut().insert(REMOVED, "1".parse().expect("plain text"));
+            return Err(status);
+        }
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl v1::peer_server::Peer for PeerService {
+    async fn raft(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftFrameReply>, Status> {
+        // Refuse a removed member before its first frame: it may never send one.
+        let hello = self.greet(request.metadata())?;
+        let _hearing = self.0.raft.hear(&hello);
+        let mut frames = request.into_inner();
+        let clock = &self.0.io.clock;
+        loop {
+            // Check on an idle stream too: a removed learner receives no messages, so it sends none.
+            let next = clock.timeout(RECONNECT_PAUSE_MAX, frames.message()).await;
+            self.check_member(hello.from)?;
+            let frame = match next {
+                Err(_) => continue,
+                Ok(frame) => frame?,
+            };
+            let Some(frame) = frame else { break };
+            self.0.raft.note_heard(&hello, WallTime(frame.wall_ms));
+            let decode =
+                |wire| codec::message_from_wire(wire).map_err(|error| Status::invalid_argument(error.to_string()));
+            let messages: Result<Vec<_>, Status> = frame.messages.into_iter().map(decode).collect();
+            sometimes!(messages.is_err(), "a corrupt message was refused");
+            let messages = messages?;
+            if let Some(other) = messages.iter().find(|message| message.from != hello.from.0) {
+                let text = format!("member {} sent a message as member {}", hello.from, other.from);
+                return Err(Status::invalid_argument(text));
+            }
+            if !self.0.raft.deliver(messages) {
+                tracing::warn!(from = %hello.from, "too many frames are queued: dropped one");
+            }
+        }
+        Ok(Response::new(RaftFrameReply {}))
+    }
+
+    type SnapshotStream = BoxStream<'static, Result<SnapshotChunk, Status>>;
+
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+        let Hello { from, incarnation, .. } = self.greet(request.metadata())?;
+        let raft = self.0.raft.clone();
+        let SnapshotRequest { index, term, first_chunk, accepts_zstd } = request.into_inner();
+        let chunks = stream::try_unfold(first_chunk, move |number| {
+            let raft = raft.clone();
+            async move {
+                match raft.snapshot_chunk((from, incarnation), (Index(index), Term(term)), number).await {
+                    Chunk::Data(chunk) if accepts_zstd => Ok(Some((codec::compress_chunk(chunk), number + 1))),
+                    Chunk::Data(chunk) => Ok(Some((chunk, number + 1))),
+                    Chunk::End => Ok(None),
+                    Chunk::Gone => Err(Status::not_found(format!("the snapshot at {index} is not kept here any more"))),
+                }
+            }
+        });
+        Ok(Response::new(Box::pin(chunks)))
+    }
+}

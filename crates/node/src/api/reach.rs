@@ -1,0 +1,66 @@
+//! Permission check, audit record and routing for calls that access an attempt or a volume on a worker.
+
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::io::Channel;
+use cairn_model::io::FORWARDED;
+use cairn_model::proto::v1::{AuditRecord, NamespacePermission as Permission};
+use cairn_model::time::Monotonic;
+use cairn_server::{Caller, Server};
+use cairn_state::{namespace, task};
+use tonic::{Request, Status};
+
+/// One such call.
+pub(super) struct Access<'a> {
+    server: &'a Server,
+    pub(super) caller: Caller,
+    pub(super) deadline: Monotonic,
+    /// Another member has authorized, audited and forwarded the call.
+    pub(super) is_forwarded: bool,
+}
+
+/// An attempt that the caller may reach.
+pub(super) struct Reached {
+    /// The worker that runs or ran the attempt.
+    pub(super) worker: NodeId,
+    /// The task's name.
+    pub(super) name: String,
+}
+
+impl<'a> Access<'a> {
+    pub(super) fn of<T>(server: &'a Server, request: &Request<T>) -> Self {
+        let caller = Caller::of(request);
+        let is_forwarded = caller.is_member && request.metadata().contains_key(FORWARDED);
+        Self { server, caller, deadline: server.deadline(request), is_forwarded }
+    }
+
+    /// Finds an attempt, if the caller has a permission in its namespace.
+    pub(super) async fn reach(&self, (id, token): (u64, u64), permission: Permission) -> Result<Reached, Status> {
+        let found = self.server.authorize(self.deadline, |head, rows| {
+            let task = task::find(rows, TaskId(id))?;
+            self.caller.rights_in(head, rows)?.in_namespace(task.as_ref().map(namespace::of_task), permission)?;
+            Ok(task.unwrap_or_default())
+        });
+        let task = found.await?;
+        match task.attempts.iter().find(|attempt| attempt.token == token) {
+            Some(attempt) => Ok(Reached { worker: NodeId(attempt.worker), name: task::name(&task).into() }),
+            None => Err(Status::not_found(format!("task {id} has no attempt {token}, or none any more"))),
+        }
+    }
+
+    pub(super) async fn audit(&self, record: AuditRecord) -> Result<(), Status> {
+        if self.is_forwarded { Ok(()) } else { self.server.audit(&self.caller, record, self.deadline).await }
+    }
+
+    /// Records an access that takes many calls.
+    pub(super) async fn audit_once(&self, record: AuditRecord) -> Result<(), Status> {
+        if self.is_forwarded { Ok(()) } else { self.server.audit_once(&self.caller, record, self.deadline).await }
+    }
+
+    /// The channel to another node's worker. A call is passed on once.
+    pub(super) fn channel(&self, worker: NodeId) -> Result<Channel, Status> {
+        let found = self.server.worker_channel(worker)?.filter(|_| !self.is_forwarded);
+        found
+            .map(|(_, channel)| channel)
+            .ok_or_else(|| Status::unavailable(format!("worker {worker} cannot be reached")))
+    }
+}

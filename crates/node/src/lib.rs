@@ -1,0 +1,297 @@
+//! The node: wires the components together, serves the [`api`], and runs the lifecycle. It does all I/O through [`Io`].
+//!
+//! ```text
+//!   boot ──► join ──► recover ──► catch up ──► serve ──► drain ──► stop
+//!      └─(has an identity)─┘         └──────(a stop interrupts)────────┘
+//! ```
+//!
+//! Listening and being ready are different states. [`NodeBuilder::start`] returns once the node listens.
+//! [`Node::wait_ready`] and the health service report readiness, which needs one quorum-confirmed read.
+//!
+//! A worker-only node has no state to recover; its lifecycle is in `worker_only.rs`.
+//!
+//! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
+
+#[macro_use(sometimes)]
+extern crate cairn_model;
+
+pub mod api;
+mod builder;
+mod controllers;
+mod enrol;
+mod identity;
+mod join;
+mod observe;
+pub mod remote;
+mod reset;
+mod restore;
+mod space;
+mod start;
+pub mod state_machine;
+pub mod watchdog;
+mod worker_only;
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cairn_metrics::tracer::Tracer;
+#[doc(inline)]
+pub use cairn_model::consensus::Status;
+#[doc(inline)]
+pub use cairn_model::history::History;
+use cairn_model::ids::{Address, Incarnation, NodeId};
+use cairn_model::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
+use cairn_model::limits;
+#[doc(inline)]
+pub use cairn_raft::core::Flow;
+#[doc(inline)]
+pub use cairn_raft::log::Identity;
+#[doc(inline)]
+pub use cairn_raft::tail::Retention;
+use cairn_sdk::actor::{self, Owner, System, SystemBuilder};
+use cairn_sdk::client::Client;
+use cairn_server::Server;
+use cairn_server::invoker::Invoker;
+use cairn_worker::Worker;
+#[doc(inline)]
+pub use cairn_worker::{Offer, WorkerConfig};
+use futures_util::FutureExt as _;
+use futures_util::future::{Either, select};
+use futures_util::stream::{self, BoxStream};
+use tokio::sync::oneshot;
+use tower::service_fn;
+
+pub use self::builder::{NodeBuilder, Origin, Role};
+pub use self::enrol::has_credential;
+pub use self::identity::found;
+pub use self::reset::reset;
+pub use self::restore::{restore, restore_etcd};
+use crate::api::Health;
+use crate::remote::Remote;
+
+/// The handle that stops a running listener.
+struct Serving {
+    stop: oneshot::Sender<()>,
+    ended: oneshot::Receiver<()>,
+}
+
+impl Serving {
+    fn start(io: &Io, listener: Box<dyn Listener>, handler: Handler, threads: usize) -> (Self, TaskHandle) {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (serving_ended, ended) = oneshot::channel();
+        let serve = async move {
+            let stop = Box::pin(async {
+                let _ = stopped.await;
+            });
+            if let Err(error) = listener.serve_on(threads, handler, stop).await {
+                tracing::error!(%error, "the listener failed");
+            }
+            let _ = serving_ended.send(());
+        };
+        (Self { stop, ended }, io.spawn.spawn("server", Box::pin(serve)))
+    }
+}
+
+async fn wait_confirmed(server: &Server) {
+    while server.read_barrier(server.io.clock.now() + limits::REQUEST_TIMEOUT).await.is_err() {
+        server.io.clock.sleep(limits::TICK).await;
+    }
+}
+
+/// The members of the Raft group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Membership {
+    /// The voting members.
+    pub voters: Vec<NodeId>,
+    /// The members that replicate the log but do not vote.
+    pub learners: Vec<NodeId>,
+}
+
+/// A running node. Dropping it cancels its tasks abruptly, like a crash; [`Node::stop`] shuts it down gracefully.
+pub struct Node {
+    io: Io,
+    identity: Identity,
+    health: Health,
+    address: Address,
+    advertised: Address,
+    handler: Handler,
+    life: Life,
+    worker: Option<Worker>,
+    keeps_tasks: bool,
+    serving: Serving,
+    tracer: Option<Arc<Tracer>>,
+    tasks: Vec<TaskHandle>,
+    /// The actor nodes that run on it.
+    systems: Mutex<Vec<Owner>>,
+}
+
+/// The part of a node that depends on its role.
+enum Life {
+    /// A Raft member, with a replica of the state.
+    Member { server: Arc<Server>, incarnation: Incarnation, invoker: Invoker, ingress: Option<(Address, Serving)> },
+    /// A worker-only node, which receives its assignments from a server.
+    Worker(Arc<Remote>),
+}
+
+impl Node {
+    /// The node's cluster id and node id.
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// How many times this member has started. `None` on a worker-only node.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        match &self.life {
+            Life::Member { incarnation, .. } => Some(*incarnation),
+            Life::Worker(_) => None,
+        }
+    }
+
+    /// The address on which the node listens.
+    pub fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// The address that other nodes use to reach this one, and to join through it.
+    pub fn advertised(&self) -> &Address {
+        &self.advertised
+    }
+
+    /// The address on which the [ingress](NodeBuilder::ingress) listens, if there is one.
+    pub fn ingress(&self) -> Option<&Address> {
+        if let Life::Member { ingress: Some((address, _)), .. } = &self.life { Some(address) } else { None }
+    }
+
+    /// The node's Raft status. `None` on a worker-only node.
+    pub fn status(&self) -> Option<Arc<Status>> {
+        match &self.life {
+            Life::Member { server, .. } => Some(server.raft.status()),
+            Life::Worker(_) => None,
+        }
+    }
+
+    /// Creates an in-process client that calls this node without a socket. Calls time out after `timeout`. A
+    /// worker-only node rejects calls that need the replicated state.
+    pub fn client(&self, timeout: Duration) -> Client {
+        Client::over(self.io.clone(), vec![(self.address.clone(), self.channel())], timeout)
+    }
+
+    /// Starts an actor node of this name in this process. It listens on a free port beside this node, and stops with it.
+    ///
+    /// # Errors
+    /// See [`SystemBuilder::start`].
+    pub async fn actors(&self, name: &str) -> Result<System, actor::Error> {
+        self.actors_with(System::builder(name)).await
+    }
+
+    /// Starts an actor node like [`Self::actors`], with the settings of a builder.
+    ///
+    /// # Errors
+    /// See [`SystemBuilder::start`].
+    pub async fn actors_with(&self, mut settings: SystemBuilder) -> Result<System, actor::Error> {
+        let listen = settings.listen.get_or_insert_with(|| self.address.with_port(0));
+        if listen.host() == self.address.host() {
+            settings.advertise.get_or_insert_with(|| self.advertised.with_port(0));
+        }
+        let system = settings.start(self.io.clone(), self.client(limits::REQUEST_TIMEOUT)).await?;
+        let mut systems = self.systems.lock().expect("no code panics while it holds the actor nodes");
+        systems.retain(|owner| !owner.is_halted());
+        systems.push(Owner::of(system.clone()));
+        Ok(system)
+    }
+
+    /// A channel to this node in this process, for generated clients.
+    pub fn channel(&self) -> Channel {
+        let handler = self.handler.clone();
+        Channel::new(service_fn(move |mut request: http::Request<_>| {
+            // In-process callers have the full permissions of the cluster token.
+            request.extensions_mut().insert(Shown::Token);
+            handler(request).map(Ok)
+        }))
+    }
+
+    /// Streams the current leader and each change; `None` while no leader is known. The stream ends when the node
+    /// stops, and is empty on a worker-only node.
+    pub fn leader_changes(&self) -> BoxStream<'static, Option<NodeId>> {
+        self.changes(|status| status.leader)
+    }
+
+    /// Streams the current membership and each change. The stream ends when the node stops, and is empty on a
+    /// worker-only node.
+    pub fn membership_changes(&self) -> BoxStream<'static, Membership> {
+        self.changes(|status| Membership { voters: status.voters.clone(), learners: status.learners.clone() })
+    }
+
+    /// Streams the store's revision whenever entries were applied.
+    #[doc(hidden)]
+    pub fn revisions(&self) -> BoxStream<'static, u64> {
+        use futures_util::StreamExt as _;
+        let Life::Member { server, .. } = &self.life else { return Box::pin(stream::empty()) };
+        let reader = server.reader.clone();
+        let revision = move |_| std::future::ready(reader.view().ok().map(|(head, _)| head.revision));
+        self.changes(|status| status.applied).filter_map(revision).boxed()
+    }
+
+    fn changes<T: Clone + PartialEq + Send + Sync + 'static>(&self, of: fn(&Status) -> T) -> BoxStream<'static, T> {
+        let Life::Member { server, .. } = &self.life else { return Box::pin(stream::empty()) };
+        let raft = server.raft.clone();
+        Box::pin(stream::unfold(None, move |last: Option<T>| {
+            let raft = raft.clone();
+            async move {
+                let other = |status: &Status| Some(of(status)).filter(|now| last.as_ref() != Some(now));
+                match select(pin!(raft.wait(other)), pin!(raft.ended())).await {
+                    Either::Left((now, _)) => Some((now.clone(), Some(now))),
+                    Either::Right(_) => None,
+                }
+            }
+        }))
+    }
+
+    /// Waits until a leader is known and this node is up to date. It has no timeout; the caller should add one.
+    pub async fn wait_ready(&self) {
+        match &self.life {
+            Life::Member { server, .. } => wait_confirmed(server).await,
+            Life::Worker(remote) => worker_only::wait_ready(remote).await,
+        }
+    }
+
+    /// Waits until this node learns that it was removed from the cluster. The caller should then stop it.
+    pub async fn removed(&self) {
+        match &self.life {
+            Life::Member { server, .. } => server.raft.removed().await,
+            Life::Worker(remote) => remote.removed().await,
+        }
+    }
+
+    /// Shuts the node down gracefully. The node shuts its actor nodes down, stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
+    /// tasks, transfers leadership, makes its state durable, and finishes the calls in flight.
+    pub async fn stop(self) {
+        let systems = std::mem::take(&mut *self.systems.lock().expect("no code panics while it holds the actor nodes"));
+        for owner in systems.into_iter().rev() {
+            owner.release().shutdown().await;
+        }
+        self.health.end();
+        let removed = self.removed().now_or_never().is_some();
+        if let Some(worker) = self.worker {
+            match self.keeps_tasks && !removed {
+                true => worker.leave(limits::DRAIN_TIMEOUT).await,
+                false => worker.drain(limits::DRAIN_TIMEOUT, removed).await,
+            }
+        }
+        if let Life::Member { server, invoker, ingress, .. } = self.life {
+            let ingress = ingress.map(|(_, serving)| (serving.stop.send(()), serving.ended).1);
+            invoker.stop().await;
+            // Its callers may wait for runs that take days.
+            let _ = self.io.clock.timeout(limits::TICK * 5, futures_util::future::OptionFuture::from(ingress)).await;
+            server.raft.stop().await;
+        }
+        let _ = self.serving.stop.send(());
+        // Peer streams stay open until the peer closes them, so the wait is bounded.
+        let _ = self.io.clock.timeout(limits::TICK * 5, self.serving.ended).await;
+        if let Some(tracer) = self.tracer {
+            let _ = self.io.clock.timeout(limits::TICK * 5, tracer.flush()).await;
+        }
+        drop(self.tasks);
+    }
+}

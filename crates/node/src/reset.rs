@@ -1,0 +1,101 @@
+//! Takes a node out of its cluster without losing its volumes, so that it can join a cluster again or be restored.
+
+use std::time::Duration;
+
+use cairn_model::consensus::LOG_FILE;
+use cairn_model::error::{Context, Fault};
+use cairn_model::ids::{Address, ClusterId, NodeId};
+use cairn_model::io::Topology;
+use cairn_model::io::{Io, Launcher};
+use cairn_model::limits::{POWER_OFF_GRACE, WORKER_PERIOD};
+use cairn_model::proto::v1::exit::Reason;
+use cairn_raft::log::RETIRED;
+
+use crate::join;
+
+/// How long attempts may take to end after their deadline.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The bits of a cluster's id that its restores inherit, and those that count them.
+const LINEAGE: u64 = 0xffff_ffff_0000_0000;
+const RESTORES_SHIFT: u32 = 24;
+
+/// The id of a cluster that is restored from a backup of `old`. The relation is in the id, because the state of an
+/// older format has no field for it.
+pub(crate) fn restored_id(old: ClusterId, random: u64) -> ClusterId {
+    let restores = ((old.0 >> RESTORES_SHIFT) as u8).wrapping_add(1);
+    ClusterId(old.0 & LINEAGE | u64::from(restores) << RESTORES_SHIFT | random & ((1 << RESTORES_SHIFT) - 1) | 1)
+}
+
+/// Whether `new` was restored from a backup of `old`, or from a backup of the same cluster as `old`.
+fn replaces(new: ClusterId, old: ClusterId) -> bool {
+    let later = ((new.0 >> RESTORES_SHIFT) as u8).wrapping_sub((old.0 >> RESTORES_SHIFT) as u8).cast_signed();
+    new != old && new.0 & LINEAGE == old.0 & LINEAGE && later >= 0
+}
+
+/// Whether a worker's cluster has given way to a restored one: a seed belongs to that, and no known server to the old.
+pub(crate) async fn is_replaced(io: &Io, own: ClusterId, seeds: &[Address], servers: &[Address]) -> bool {
+    let clusters = async |addresses: &[Address]| {
+        // Unlike `Status`, this call needs no user.
+        let answers = join::heard(io, NodeId(0), &addresses.iter().cloned().collect()).await;
+        answers.into_values().map(|answer| ClusterId(answer.cluster_id)).collect::<Vec<_>>()
+    };
+    let at_seeds = clusters(seeds).await;
+    at_seeds.iter().any(|cluster| replaces(*cluster, own))
+        && !at_seeds.contains(&own)
+        && !clusters(servers).await.contains(&own)
+}
+
+/// Stops the node's attempts, and retires its identity, log and state. Volumes and blobs stay. After a crash it can be
+/// repeated.
+pub async fn reset(io: &Io) -> Result<(), Fault> {
+    if let Some(launcher) = &io.launcher {
+        end_attempts(io, &**launcher).await?;
+        let removed = launcher.overlay().map(|overlay| overlay.reconcile(&Topology::default()));
+        removed.transpose().context(|| "remove the devices of private networks".into())?;
+    }
+    let what = || format!("reset {}", io.disk.describe());
+    let names = io.disk.list().context(what)?;
+    // The log goes last: a directory with a state must never have an empty log.
+    let states = names.iter().filter(|name| name.starts_with("state-") && name.ends_with(".redb"));
+    for name in states.map(String::as_str).chain([LOG_FILE]) {
+        io.disk.rename(name, &format!("{RETIRED}{name}")).and_then(|()| io.disk.sync_dir()).context(what)?;
+    }
+    Ok(())
+}
+
+/// Stops all attempts and removes their directories, whose tokens the next cluster may give again.
+async fn end_attempts(io: &Io, launcher: &dyn Launcher) -> Result<(), Fault> {
+    let what = || "stop the tasks of this node".to_owned();
+    let deadline = io.clock.now() + POWER_OFF_GRACE;
+    loop {
+        let (ended, running): (Vec<_>, Vec<_>) =
+            launcher.list().context(what)?.into_iter().partition(|it| it.exit.is_some());
+        ended.iter().try_for_each(|found| launcher.remove(found.token)).context(what)?;
+        let Some(first) = running.first() else { return Ok(()) };
+        if io.clock.now() > deadline + KILL_TIMEOUT {
+            return Err(Fault::new(format!("attempt {} of this node does not end", first.token)));
+        }
+        for found in &running {
+            launcher
+                .stop(found.token, Reason::Drained)
+                .and_then(|()| launcher.extend(found.token, deadline))
+                .context(what)?;
+        }
+        io.clock.sleep(WORKER_PERIOD).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_later_cluster_of_the_same_lineage_replaces_one() {
+        let old = ClusterId(0x1234_5678_ff00_0001);
+        let [first, second] = [2, 4].map(|random| restored_id(old, random));
+        assert!(replaces(first, old) && replaces(restored_id(first, 6), old) && replaces(second, first));
+        assert!(!replaces(old, first) && !replaces(old, old));
+        assert!(!replaces(restored_id(ClusterId(0x9234_5678_ff00_0001), 2), old));
+    }
+}

@@ -1,0 +1,223 @@
+//! Starts a node: opens its log and state, and wires Raft, the services and the worker.
+
+use std::sync::Arc;
+
+use cairn_control::controller::Historian;
+use cairn_metrics::Metrics;
+use cairn_model::consensus::StateMachine as _;
+use cairn_model::error::{Context, Fault};
+use cairn_model::ids::{Address, NodeId};
+use cairn_model::io::Listener;
+use cairn_model::limits;
+use cairn_raft::log::{Identity, Log};
+use cairn_raft::manager::{self, Setup};
+use cairn_server::desired::OwnWorker;
+use cairn_server::invoker::Invoker;
+use cairn_server::{Bounds, Server};
+use cairn_state::member;
+use cairn_worker::{Worker, WorkerConfig};
+use futures_util::future::BoxFuture;
+use futures_util::future::OptionFuture;
+
+use crate::api::Health;
+use crate::identity::{check_role, draw_uuid, establish};
+use crate::join::{Joins, Whereabouts};
+use crate::state_machine::StateSnapshots;
+use crate::{
+    Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, state_machine,
+    wait_confirmed, worker_only,
+};
+
+impl NodeBuilder {
+    /// Starts the node. It is listening when this returns; [`Node::wait_ready`] waits until it can serve.
+    ///
+    /// A node that cannot continue safely (a disk failure, corrupt data, a panicking task) calls
+    /// [`fail_stop`](cairn_model::io::Spawn::fail_stop). With `cairn::os::io`, that prints the reason to standard
+    /// error and exits the process with status 70. To handle it differently, put your own [`Spawn`](cairn_model::io::Spawn)
+    /// in the [`Io`](cairn_model::io::Io).
+    ///
+    /// # Errors
+    /// A setting is out of range, the address is in use, the node has no identity and its origin is
+    /// [`Origin::Existing`], the cluster rejects it, it lacks an executor of its state, or its data is corrupt. Existing data is left unchanged.
+    pub async fn start(self) -> Result<Node, Fault> {
+        self.start_boxed().await
+    }
+
+    /// An `async fn` is compiled in each crate that polls it. The box keeps the node's code in this crate.
+    fn start_boxed(self) -> BoxFuture<'static, Result<Node, Fault>> {
+        Box::pin(self.boot())
+    }
+
+    async fn boot(self) -> Result<Node, Fault> {
+        if self.role == Role::Worker {
+            if let Some(ingress) = &self.ingress {
+                return Err(Fault::new(format!("the ingress {ingress} needs a member; this node's role is worker")));
+            }
+            return worker_only::start(self).await;
+        }
+        self.check()?;
+        crate::enrol::join_token(&self.io, self.role)?;
+        let started = self.io.clock.now();
+        let (listener, address) = self.bind().await?;
+        let bound = listener.address();
+        let io = self.io;
+        let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
+        let ingress = ingress.transpose().context(|| "start the ingress".into())?;
+        space::make_room(&*io.disk, self.free_space_floor);
+        let mut log = Log::open(&*io.disk)?;
+        let uuid = log.uuid(|| draw_uuid(&io))?;
+        let found = log.joined()?;
+        let was_member = found.is_some();
+        let executors = self.executors.versions();
+        let identity = match found {
+            Some(joined) => check_role(&io, &joined, self.role).map(|()| Identity::of(&joined))?,
+            None => {
+                let joins = Joins::Server { standby: self.standby, format: self.newest_format };
+                establish(&io, &mut log, &self.origin, &uuid, (&address, joins), &executors).await?
+            }
+        };
+        // Read the log before opening the state, so that a corrupt log leaves the state untouched.
+        let changed = if was_member { log.changed_members()? } else { Vec::new() };
+        let machine = state_machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
+        let machine = machine.with_executors(self.executors)?;
+        let seeds = match self.origin {
+            Origin::Join(seeds) => seeds,
+            Origin::Existing | Origin::Bootstrap => Vec::new(),
+        };
+        if was_member {
+            // Order the addresses oldest first: the state may lag far behind the log, and the retained log is never
+            // older than the state.
+            let changed = changed.iter().filter_map(|member| Some((NodeId(member.id), member.address.parse().ok()?)));
+            let places = log.first_peers()?.into_iter().chain(machine.peers()?).chain(changed);
+            let (own, others): (Vec<_>, Vec<_>) = places.partition(|(id, _)| *id == identity.id);
+            let known = own.into_iter().map(|(_, place)| place).next_back();
+            let others = others.into_iter().map(|(_, place)| place).collect();
+            let seeds = seeds.iter().filter(|seed| **seed != address).cloned().collect();
+            join::check_alone(&io, identity, Whereabouts { own: address.clone(), known, others, seeds }).await?;
+        }
+        let reader = machine.reader();
+        let metrics = Metrics::new();
+        let (tracer, sending) = observe::trace(&io, self.collector, self.sample_ratio, identity, &metrics).unzip();
+        let setup = Setup {
+            io: io.clone(),
+            identity,
+            address: address.clone(),
+            removed: member::is_removed(&reader.view()?.1, identity.id)?,
+            format: self.newest_format,
+            started,
+            election_ticks: (self.election_timeout.as_millis() / limits::TICK.as_millis()) as usize,
+            lease_reads: self.lease_reads,
+            retention: self.retention,
+            flow: self.flow,
+            log,
+            snapshots: StateSnapshots {
+                reader: reader.clone(),
+                disk: io.disk.clone(),
+                chunk_bytes: self.chunk_bytes,
+                free_space_floor: self.free_space_floor,
+                import: None,
+                defragmenter: machine.defragmenter(),
+            },
+            machine,
+            observer: self.observer,
+            metrics: metrics.clone(),
+        };
+        let (raft, incarnation, manager) = manager::start(setup)?;
+        let outputs = cairn_worker::outputs(&io).filter(|_| self.role == Role::Both);
+        let bounds = Bounds {
+            free_space_floor: self.free_space_floor,
+            keys_quota: self.keys_quota,
+            txn_operations: self.txn_operations,
+            password_rounds: self.password_rounds,
+            newest_format: self.newest_format,
+            progress_interval: self.progress_interval,
+            answer_budget: self.answer_budget,
+        };
+        let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
+        let health = Health::default();
+        let handler = api::handler(&server, &health, self.events_max, self.program);
+        let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
+        let (historian, overload) = (Historian::new(self.history), controllers::Overload::default());
+        let mut tasks = vec![
+            manager,
+            listening,
+            io.spawn.spawn(
+                "controllers",
+                Box::pin(controllers::control(server.clone(), self.voters_max, historian, overload.clone())),
+            ),
+            io.spawn.spawn("scheduler", Box::pin(controllers::schedule(server.clone(), overload))),
+            io.spawn.spawn("sweeps", Box::pin(controllers::sweep(server.clone()))),
+            io.spawn.spawn("runs", Box::pin(controllers::turn_runs(server.clone()))),
+            io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
+            io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
+            io.spawn.spawn("readiness", Box::pin(ready(server.clone(), health.clone()))),
+            io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
+        ];
+        tasks.extend(sending);
+        if !executors.is_empty() {
+            tasks.push(io.spawn.spawn("executors", Box::pin(controllers::enable_executors(server.clone()))));
+        }
+        let ingress = ingress.map(|listener| {
+            let address = listener.address();
+            let (serving, listening) = Serving::start(&io, listener, api::ingress::handler(&server), self.threads);
+            tasks.push(listening);
+            (address, serving)
+        });
+        let invoker = Invoker::start(&server);
+        tasks.push(io.spawn.spawn("blobs", Box::pin(api::blobs::FilesService(server.clone()).repair())));
+        let called = (identity.id, io.rng.stream("life").bits());
+        let config = WorkerConfig { host: address.host().into(), ..self.worker };
+        let start = |outputs| {
+            let desired = Arc::new(OwnWorker::new(server.clone()));
+            Worker::start_traced(io.clone(), called, (config, self.offer), desired, outputs, tracer.clone())
+        };
+        let worker = outputs.map(start);
+        tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
+        let life = Life::Member { server, incarnation, invoker, ingress };
+        let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
+        Ok(Node {
+            io,
+            identity,
+            health,
+            address,
+            advertised,
+            handler,
+            life,
+            worker,
+            keeps_tasks,
+            serving,
+            tracer,
+            tasks,
+            systems: Default::default(),
+        })
+    }
+
+    /// Binds the listen address. Returns the listener and the address to advertise.
+    pub(crate) async fn bind(&self) -> Result<(Box<dyn Listener>, Address), Fault> {
+        let told = self.advertise.as_ref().unwrap_or(&self.listen);
+        if told.is_unspecified() {
+            return Err(Fault::new(format!(
+                "{told} is a wildcard address, which other nodes cannot connect to: set an address to advertise (`cairn start \
+                 --advertise`)"
+            )));
+        }
+        let listener = self.io.network.bind(&self.listen).await.context(|| "start the node".into())?;
+        let bound = listener.address();
+        let address = match &self.advertise {
+            Some(advertised) if advertised.port() == 0 => advertised.with_port(bound.port()),
+            Some(advertised) => advertised.clone(),
+            None => bound,
+        };
+        Ok((listener, address))
+    }
+}
+
+/// Maintains the health status: serving from a quorum-confirmed read until the node loses its leader.
+async fn ready(server: Arc<Server>, health: Health) {
+    loop {
+        wait_confirmed(&server).await;
+        health.set_serving(true);
+        server.raft.wait(|status| status.leader.is_none().then_some(())).await;
+        health.set_serving(false);
+    }
+}

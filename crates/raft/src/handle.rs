@@ -1,0 +1,483 @@
+//! The handle through which any task reaches the Raft manager: proposals, read barriers and status.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use cairn_model::consensus::{Role, Status};
+use cairn_model::entry::Step;
+use cairn_model::ids::{Address, Incarnation, Index, NodeId, Term};
+use cairn_model::io::{Clock, Doorbell};
+use cairn_model::limits;
+use cairn_model::proto::v1;
+use cairn_model::time::{ClusterTime, Monotonic, WallTime};
+use raft::eraftpb::Message;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{Notify, mpsc, oneshot};
+
+use crate::snapshot::{self, Chunk, Copied, Served, SnapshotJob};
+use crate::transport::Hello;
+
+/// Why a proposal failed, or its outcome is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// Not done: this member does not lead.
+    #[error("this member is not the leader")]
+    NotLeader(Option<NodeId>),
+    /// Not done: this member is overloaded.
+    #[error("too many proposals are waiting; try again later")]
+    Busy,
+    /// Not done: this member is stopping.
+    #[error("this member is stopping; ask another")]
+    Stopping,
+    /// Not done: the command is too large for a log entry.
+    #[error("the command has {0} bytes; at most {max}", max = limits::COMMAND_BYTES_MAX)]
+    TooLarge(usize),
+    /// Not done: another leader's entry took its place in the log.
+    #[error("the proposal was superseded by another leader's entry")]
+    Superseded,
+    /// Unknown: this member is stopping, or the deadline passed.
+    #[error("the outcome of the proposal is unknown")]
+    Unknown,
+}
+
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
+
+pub(crate) struct Proposal {
+    pub(crate) command: Bytes,
+    /// Whether the command must be the first of its log entry.
+    pub(crate) first: bool,
+    pub(crate) reply: Reply<(Bytes, Index)>,
+}
+
+pub(crate) enum Request {
+    Propose(Proposal),
+    /// A command that depends on the membership at index `based_on`.
+    ProposeFor {
+        command: Bytes,
+        based_on: Index,
+        reply: Reply<(Bytes, Index)>,
+    },
+    Change {
+        change: v1::MemberChange,
+        based_on: Index,
+        reply: Reply<Index>,
+    },
+    Introduce {
+        id: NodeId,
+        address: Address,
+    },
+    Read {
+        reply: oneshot::Sender<Index>,
+    },
+    HandOver {
+        to: Option<NodeId>,
+        why: &'static str,
+        reply: Reply<NodeId>,
+    },
+    Defragment {
+        reply: oneshot::Sender<Step>,
+    },
+    Stop {
+        reply: oneshot::Sender<()>,
+    },
+}
+
+/// A handle to a running manager. Cheap to clone.
+#[derive(Clone)]
+pub struct RaftHandle {
+    requests: mpsc::Sender<Request>,
+    frames: mpsc::Sender<Vec<Message>>,
+    snapshots: mpsc::Sender<SnapshotJob>,
+    clock: Arc<dyn Clock>,
+    shared: Arc<Shared>,
+}
+
+/// State shared between the manager and its handles.
+pub(crate) struct Shared {
+    /// Wakes the manager when requests are queued.
+    pub(crate) doorbell: Doorbell,
+    status: Mutex<Arc<Status>>,
+    changed: Notify,
+    /// Notified only when the leader changes or becomes unknown.
+    leader_changed: Notify,
+    removed: AtomicBool,
+    /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of the start of its
+    /// term.
+    time: Mutex<(ClusterTime, Monotonic)>,
+    /// The last term in which this member has led and applied an entry of its own, with the cluster time then.
+    anchor: Mutex<Option<(Term, ClusterTime, Monotonic)>>,
+    /// What this member has received from each peer.
+    heard: Mutex<BTreeMap<NodeId, Heard>>,
+    /// Each follower's progress in fetching the current snapshot.
+    served: Mutex<Served>,
+}
+
+/// What this member has received from one peer since it started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Heard {
+    /// The number of frames received.
+    pub frames: u64,
+    /// The address that the peer advertised with its last frame.
+    pub address: Address,
+    /// The peer's latest incarnation, the newest state format that it supports, and its number of open streams.
+    life: (Incarnation, u32),
+    streams: usize,
+    /// Whether the peer's address was successfully queued for the manager.
+    introduced: bool,
+    /// The peer's last reported wall clock, and when it arrived.
+    wall: Option<(WallTime, Monotonic)>,
+}
+
+/// A guard for an open stream from a peer. The peer's supported format counts as known while its incarnation has one.
+pub struct Hearing {
+    raft: RaftHandle,
+    from: NodeId,
+    life: Incarnation,
+}
+
+impl Drop for Hearing {
+    fn drop(&mut self) {
+        if let Some(heard) = self.raft.heard_mut().get_mut(&self.from)
+            && heard.life.0 == self.life
+        {
+            heard.streams = heard.streams.saturating_sub(1);
+        }
+    }
+}
+
+impl Shared {
+    pub(crate) fn new(status: Status, time: ClusterTime, now: Monotonic) -> Self {
+        Self {
+            doorbell: Doorbell::default(),
+            status: Mutex::new(Arc::new(status)),
+            changed: Notify::new(),
+            leader_changed: Notify::new(),
+            removed: AtomicBool::default(),
+            time: Mutex::new((time, now)),
+            anchor: Mutex::default(),
+            heard: Mutex::default(),
+            served: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn note_status(&self, status: Status) {
+        let leader = status.leader;
+        let mut current = self.status.lock().expect("no code panics while it holds the status");
+        let before = std::mem::replace(&mut *current, Arc::new(status)).leader;
+        drop(current);
+        if before != leader {
+            self.leader_changed.notify_waiters();
+        }
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn note_time(&self, time: ClusterTime, now: Monotonic) {
+        *self.time.lock().expect("no code panics while it holds the time") = (time, now);
+    }
+
+    pub(crate) fn note_anchored(&self, term: Term, time: ClusterTime, now: Monotonic) {
+        self.note_time(time, now);
+        *self.anchor.lock().expect("no code panics while it holds the anchor") = Some((term, time, now));
+    }
+
+    pub(crate) fn served(&self) -> MutexGuard<'_, Served> {
+        self.served.lock().expect("no code panics while it holds what was given")
+    }
+
+    pub(crate) fn note_removed(&self) {
+        if !self.removed.swap(true, Ordering::Relaxed) {
+            tracing::error!("this member was removed from the cluster");
+            self.changed.notify_waiters();
+        }
+    }
+}
+
+impl RaftHandle {
+    pub(crate) fn new(
+        requests: mpsc::Sender<Request>,
+        frames: mpsc::Sender<Vec<Message>>,
+        snapshots: mpsc::Sender<SnapshotJob>,
+        clock: Arc<dyn Clock>,
+        shared: Arc<Shared>,
+    ) -> Self {
+        Self { requests, frames, snapshots, clock, shared }
+    }
+
+    /// Proposes an encoded command and waits for its reply. With `first`, the command starts a new log entry. The
+    /// caller should add a deadline: without a quorum, this waits indefinitely.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose(&self, command: Bytes, first: bool) -> Result<(Bytes, Index), ProposeError> {
+        // Every member must be able to accept an appended entry, forever.
+        if command.len() > limits::COMMAND_BYTES_MAX {
+            return Err(ProposeError::TooLarge(command.len()));
+        }
+        let (reply, answer) = oneshot::channel();
+        self.queue(Request::Propose(Proposal { command, first, reply }))?;
+        self.shared.doorbell.ring_soon().await;
+        answer.await.unwrap_or(Err(ProposeError::Unknown))
+    }
+
+    /// Proposes an encoded command that depends on the membership at index `based_on`, and waits for its reply.
+    ///
+    /// # Errors
+    /// See [`ProposeError`]; busy also if members have changed since, or are about to.
+    pub async fn propose_for(&self, command: Bytes, based_on: Index) -> Result<(Bytes, Index), ProposeError> {
+        let (reply, answer) = oneshot::channel();
+        self.request(Request::ProposeFor { command, based_on, reply })?;
+        answer.await.unwrap_or(Err(ProposeError::Unknown))
+    }
+
+    /// Proposes a change of membership that was decided on the state at `based_on`, and waits until it is applied.
+    ///
+    /// # Errors
+    /// See [`ProposeError`]; busy or superseded also if members have changed since, or are about to.
+    pub async fn change_members(&self, change: v1::MemberChange, based_on: Index) -> Result<Index, ProposeError> {
+        let (reply, answer) = oneshot::channel();
+        self.request(Request::Change { change, based_on, reply })?;
+        answer.await.unwrap_or(Err(ProposeError::Unknown))
+    }
+
+    /// Gives the transport the address of a calling peer, which the local log may not have yet. Without replies, that
+    /// peer could neither lead this member nor catch it up. Returns whether the request was queued.
+    pub fn introduce(&self, id: NodeId, address: Address) -> bool {
+        self.request(Request::Introduce { id, address }).is_ok()
+    }
+
+    /// Starts a leadership transfer to `to`, or else to the most up-to-date voter, and returns the target. Use
+    /// [`Self::wait`] to see whether it succeeds.
+    ///
+    /// # Errors
+    /// This member does not lead, or there is no such voter.
+    pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, ProposeError> {
+        self.hand_over_because(to, "an operator asked for it").await
+    }
+
+    /// Like `hand_over`, with a reason to log.
+    pub async fn hand_over_because(&self, to: Option<NodeId>, why: &'static str) -> Result<NodeId, ProposeError> {
+        let (reply, answer) = oneshot::channel();
+        self.request(Request::HandOver { to, why, reply })?;
+        answer.await.unwrap_or(Err(ProposeError::Unknown))
+    }
+
+    /// Waits until this member is told that it was removed from the cluster.
+    pub async fn removed(&self) {
+        loop {
+            let changed = self.shared.changed.notified();
+            if self.shared.removed.load(Ordering::Relaxed) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    fn heard_mut(&self) -> MutexGuard<'_, BTreeMap<NodeId, Heard>> {
+        self.shared.heard.lock().expect("no code panics while it holds the counts")
+    }
+
+    /// Records that a peer has opened a stream, and its advertised address. Returns `None` and records nothing if the
+    /// peer table is full.
+    pub fn hear(&self, hello: &Hello) -> Option<Hearing> {
+        let Hello { from, address, format, incarnation, .. } = hello;
+        let mut heard = self.heard_mut();
+        if !heard.contains_key(from) && heard.len() >= limits::MEMBERS_MAX {
+            heard.retain(|id, _| self.knows(*id));
+            if heard.len() >= limits::MEMBERS_MAX {
+                return None;
+            }
+        }
+        let life = (*incarnation, *format);
+        let new = || Heard { frames: 0, address: address.clone(), life, streams: 0, introduced: false, wall: None };
+        let of = heard.entry(*from).or_insert_with(new);
+        // A late stream from an earlier incarnation carries stale information.
+        let is_late = *incarnation < of.life.0;
+        sometimes!(is_late, "a member was heard late, from an earlier life");
+        if !is_late {
+            of.streams = if *incarnation == of.life.0 { of.streams + 1 } else { 1 };
+            of.life = life;
+            // Do this under the lock, so that a later incarnation's address reaches the manager last.
+            of.introduced = self.introduce(*from, address.clone());
+        }
+        Some(Hearing { raft: self.clone(), from: *from, life: *incarnation })
+    }
+
+    /// Records a frame from a peer, with the peer's wall clock (0 if not reported).
+    pub fn note_heard(&self, hello: &Hello, wall: WallTime) {
+        let Hello { from, address, incarnation, .. } = hello;
+        if let Some(of) = self.heard_mut().get_mut(from) {
+            of.frames += 1;
+            if wall.0 > 0 {
+                of.wall = Some((wall, self.clock.now()));
+            }
+            if of.address != *address {
+                of.address.clone_from(address);
+            }
+            if !of.introduced && of.life.0 == *incarnation {
+                of.introduced = self.introduce(*from, address.clone());
+            }
+        }
+    }
+
+    /// What this member has received from a peer since it started.
+    pub fn heard(&self, from: NodeId) -> Option<Heard> {
+        self.heard_mut().get(&from).cloned()
+    }
+
+    /// As leader: the newest state format that a peer supports, if the peer is active and has a stream open.
+    pub fn newest_format_of(&self, id: NodeId) -> Option<u32> {
+        let answers = self.lock().active.contains(&id);
+        self.heard(id).filter(|heard| answers && heard.streams > 0).map(|heard| heard.life.1)
+    }
+
+    /// The median wall clock of this leader and the active voters. With an even count, the earlier of the middle two.
+    pub fn wall(&self) -> WallTime {
+        let mut clocks = self.wall_clocks();
+        clocks.sort_unstable();
+        clocks[(clocks.len() - 1) / 2]
+    }
+
+    /// The wall clocks of this leader and the active voters.
+    pub fn wall_clocks(&self) -> Vec<WallTime> {
+        let (now, status) = (self.clock.now(), self.status());
+        let heard = self.heard_mut();
+        let others = status.voters.iter().filter(|id| **id != status.id && status.active.contains(id));
+        let shown =
+            others.filter_map(|id| heard.get(id)?.wall).map(|(wall, at)| wall.0 + now.since(at).as_millis() as u64);
+        shown.map(WallTime).chain([self.clock.wall()]).collect()
+    }
+
+    /// Whether a member is in the local Raft configuration.
+    pub fn knows(&self, id: NodeId) -> bool {
+        let status = self.lock();
+        status.voters.contains(&id) || status.learners.contains(&id)
+    }
+
+    /// Waits until this member's state has everything that was committed when this was called. What is read from the
+    /// state after that is linearizable. Give it a deadline: without a majority it waits.
+    ///
+    /// # Errors
+    /// Too many reads wait, or this member is stopping.
+    pub async fn read_barrier(&self) -> Result<Index, ProposeError> {
+        let (reply, answer) = oneshot::channel();
+        self.queue(Request::Read { reply })?;
+        self.shared.doorbell.ring_soon().await;
+        answer.await.map_err(|_| if self.requests.is_closed() { ProposeError::Stopping } else { ProposeError::Busy })
+    }
+
+    fn request(&self, request: Request) -> Result<(), ProposeError> {
+        self.queue(request).inspect(|()| self.shared.doorbell.ring())
+    }
+
+    fn queue(&self, request: Request) -> Result<(), ProposeError> {
+        self.requests.try_send(request).map_err(|refused| match refused {
+            TrySendError::Full(_) => ProposeError::Busy,
+            TrySendError::Closed(_) => ProposeError::Stopping,
+        })
+    }
+
+    /// Queues a peer's messages. Returns false if the queue is full and they were dropped. A stopped member ignores
+    /// them.
+    pub fn deliver(&self, messages: Vec<Message>) -> bool {
+        !matches!(self.frames.try_send(messages), Err(TrySendError::Full(_)))
+    }
+
+    /// Reads a chunk of the snapshot at `position` for a follower, and records that incarnation's progress.
+    pub async fn snapshot_chunk(&self, whom: (NodeId, Incarnation), position: (Index, Term), number: u64) -> Chunk {
+        let chunk = snapshot::read(&self.snapshots, position, number).await;
+        let more = match &chunk {
+            Chunk::Data(_) => true,
+            Chunk::End => false,
+            Chunk::Gone => return chunk,
+        };
+        self.shared.served().note(whom, number, (self.clock.now(), more));
+        chunk
+    }
+
+    /// Copies the current state. `None` if the job queue is full, the disk lacks space, or this member is stopping.
+    pub async fn copy_state(&self) -> Option<Copied> {
+        snapshot::copy(&self.snapshots).await
+    }
+
+    /// Rewrites the state online into a file without free pages, and returns the outcome. It continues even if the
+    /// caller cancels.
+    ///
+    /// # Errors
+    /// A defragmentation is already running, or this member is stopping.
+    pub async fn defragment(&self) -> Result<Step, ProposeError> {
+        let (reply, answer) = oneshot::channel();
+        self.request(Request::Defragment { reply })?;
+        answer.await.map_err(|_| ProposeError::Busy)
+    }
+
+    /// Estimates cluster time: the latest stamp plus the time since it was applied here. On the leader, whose clock is
+    /// authoritative, this is the time of the next stamp.
+    pub fn cluster_time(&self) -> ClusterTime {
+        let (time, at) = *self.shared.time.lock().expect("no code panics while it holds the time");
+        time + self.clock.now().since(at)
+    }
+
+    /// The term in which this member leads, and the time that it stamps entries with. `None` until it has applied an
+    /// entry of that term: [`Self::cluster_time`] then still includes the time without a leader.
+    pub fn leader_time(&self) -> Option<(Term, ClusterTime)> {
+        let (term, time, at) = (*self.shared.anchor.lock().expect("no code panics while it holds the anchor"))?;
+        let status = self.lock();
+        (status.role == Role::Leader && status.term == term).then(|| (term, time + self.clock.now().since(at)))
+    }
+
+    /// The last published Raft status.
+    pub fn status(&self) -> Arc<Status> {
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Arc<Status>> {
+        self.shared.status.lock().expect("no code panics while it holds the status")
+    }
+
+    /// Waits until `check` returns `Some` for the status. The caller should add a deadline.
+    pub async fn wait<T>(&self, check: impl Fn(&Status) -> Option<T>) -> T {
+        loop {
+            let changed = self.shared.changed.notified();
+            if let Some(found) = check(&self.lock()) {
+                return found;
+            }
+            changed.await;
+        }
+    }
+
+    /// Like `wait`, but returns `None` if the manager stops first.
+    pub async fn wait_or_end<T>(&self, check: impl Fn(&Status) -> Option<T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            found = self.wait(check) => Some(found),
+            () = self.ended() => None,
+        }
+    }
+
+    /// Waits until the manager has ended.
+    pub async fn ended(&self) {
+        self.requests.closed().await;
+    }
+
+    /// Waits until a member other than `than` is the leader.
+    pub async fn other_leader(&self, than: NodeId) {
+        loop {
+            let changed = self.shared.leader_changed.notified();
+            if self.lock().leader.is_some_and(|leader| leader != than) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Transfers leadership if this member has it, checkpoints the state and stops the manager.
+    pub async fn stop(&self) {
+        let (reply, answer) = oneshot::channel();
+        if self.requests.send(Request::Stop { reply }).await.is_ok() {
+            self.shared.doorbell.ring();
+            let _ = answer.await;
+        }
+    }
+}

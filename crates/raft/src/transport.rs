@@ -1,0 +1,279 @@
+//! Raft messages to peers: one stream per peer, opened again when it breaks, with a bounded queue in front.
+//!
+//! Raft tolerates message loss. Messages queued for a broken stream are dropped, because newer ones supersede them by
+//! the time the peer is back. Every loss is reported to Raft as an unreachable peer.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use cairn_model::error::Repeats;
+pub use cairn_model::headers::{CLUSTER, TO};
+use cairn_model::ids::{Address, ClusterId, Incarnation, NodeId};
+use cairn_model::io::{ChannelError, Clock, Io, TaskHandle};
+use cairn_model::limits::{
+    APPEND_BYTES_MAX, FORMAT_FIRST, FRAME_MESSAGES_MAX, MEMBERS_MAX, PEER_QUEUE_MAX, RECONNECT_PAUSE_MAX,
+    RECONNECT_PAUSE_MIN,
+};
+use cairn_model::proto::v1;
+use cairn_model::proto::v1::peer_client::PeerClient;
+use futures_util::future::{Either, select};
+use raft::eraftpb::Message;
+use tokio::sync::mpsc;
+use tonic::Request;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataMap;
+
+use crate::codec;
+use crate::log::Identity;
+
+const FROM: &str = "cairn-from";
+const ADDRESS: &str = "cairn-address";
+const INCARNATION: &str = "cairn-incarnation";
+const FORMAT: &str = "cairn-format";
+
+/// A peer stream's metadata, which identifies the sender and the receiver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The sender's cluster.
+    pub cluster: ClusterId,
+    /// The sender.
+    pub from: NodeId,
+    /// The sender's incarnation.
+    pub incarnation: Incarnation,
+    /// The intended receiver.
+    pub to: NodeId,
+    /// The sender's advertised address.
+    pub address: Address,
+    /// The newest state format that the sender supports.
+    pub format: u32,
+}
+
+impl Hello {
+    pub(crate) fn write(&self, metadata: &mut MetadataMap) {
+        metadata.insert(CLUSTER, self.cluster.0.into());
+        metadata.insert(FROM, self.from.0.into());
+        metadata.insert(INCARNATION, self.incarnation.0.into());
+        metadata.insert(TO, self.to.0.into());
+        // Omitted for the first format, as by versions that predate this key.
+        if self.format > FORMAT_FIRST {
+            metadata.insert(FORMAT, self.format.into());
+        }
+        metadata.insert(ADDRESS, self.address.as_str().parse().expect("an address is plain text"));
+    }
+
+    /// Reads the metadata of a stream.
+    ///
+    /// # Errors
+    /// The metadata key that is missing or invalid.
+    pub fn read(metadata: &MetadataMap) -> Result<Self, &'static str> {
+        fn read<T: FromStr>(metadata: &MetadataMap, name: &'static str) -> Result<T, &'static str> {
+            metadata.get(name).and_then(|value| value.to_str().ok()?.parse().ok()).ok_or(name)
+        }
+        Ok(Self {
+            cluster: ClusterId(read(metadata, CLUSTER)?),
+            from: NodeId(read(metadata, FROM)?),
+            incarnation: Incarnation(read(metadata, INCARNATION)?),
+            to: NodeId(read(metadata, TO)?),
+            address: read(metadata, ADDRESS)?,
+            format: if metadata.contains_key(FORMAT) { read(metadata, FORMAT)? } else { FORMAT_FIRST },
+        })
+    }
+}
+
+/// The streams to all peers.
+pub struct Transport {
+    io: Io,
+    identity: Identity,
+    incarnation: Incarnation,
+    /// This member's advertised address.
+    address: Address,
+    /// The newest state format that this member supports.
+    format: u32,
+    /// The members' addresses according to the state.
+    known: BTreeMap<NodeId, Address>,
+    /// The addresses that peers advertise themselves, kept even if the state agrees. A delayed move request from an
+    /// earlier incarnation may overwrite the state's address, and an unreachable member could not correct that.
+    introduced: BTreeMap<NodeId, Address>,
+    links: BTreeMap<NodeId, Link>,
+    news: mpsc::Sender<News>,
+}
+
+/// An event that the transport reports to the manager.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum News {
+    /// A member could not be reached; messages to it may be lost.
+    Unreachable(NodeId),
+    /// A member says that this one was removed from the cluster.
+    Removed,
+}
+
+/// The metadata of a refusal that tells the caller that it was removed.
+pub const REMOVED: &str = "cairn-removed";
+
+struct Link {
+    /// Tried in turn: the address that the peer advertises, then the one in the state.
+    addresses: Vec<Address>,
+    queue: mpsc::Sender<Message>,
+    _task: TaskHandle,
+}
+
+impl Transport {
+    /// Creates a transport without peers, which reports stream events to `news`.
+    pub fn new(
+        io: Io,
+        identity: Identity,
+        incarnation: Incarnation,
+        (address, format): (Address, u32),
+        news: mpsc::Sender<News>,
+    ) -> Self {
+        let (known, introduced, links) = Default::default();
+        Self { io, identity, incarnation, address, format, known, introduced, links, news }
+    }
+
+    /// Updates the peers from the state: opens streams to new members, and closes those to members that left or moved.
+    /// Introduced peers that the state does not have yet are kept.
+    pub fn set_peers(&mut self, peers: &BTreeMap<NodeId, Address>) {
+        self.introduced.retain(|id, _| peers.contains_key(id) || !self.known.contains_key(id));
+        self.known.clone_from(peers);
+        self.relink();
+    }
+
+    /// Records the address that a peer advertises. The state may lack it, or have a different one.
+    pub fn introduce(&mut self, id: NodeId, address: Address) {
+        let known = self.known.get(&id);
+        let room = known.is_some() || self.introduced.contains_key(&id) || self.strangers() < MEMBERS_MAX;
+        if id == self.identity.id || !room {
+            return;
+        }
+        sometimes!(known.is_some_and(|at| *at != address), "a member said that it is elsewhere than the state has it");
+        self.introduced.insert(id, address);
+        self.relink();
+    }
+
+    /// The number of introduced peers that are not in the state.
+    fn strangers(&self) -> usize {
+        self.introduced.keys().filter(|id| !self.known.contains_key(id)).count()
+    }
+
+    /// Opens missing streams, and closes those with outdated addresses.
+    fn relink(&mut self) {
+        let mut wanted: BTreeMap<NodeId, Vec<Address>> = BTreeMap::new();
+        let others = self.introduced.iter().chain(&self.known).filter(|(id, _)| **id != self.identity.id);
+        for (id, address) in others {
+            let addresses = wanted.entry(*id).or_default();
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        self.links.retain(|id, link| wanted.get(id).is_some_and(|addresses| *addresses == link.addresses));
+        for (id, addresses) in wanted {
+            if !self.links.contains_key(&id) {
+                let link = self.open(id, addresses);
+                self.links.insert(id, link);
+            }
+        }
+    }
+
+    /// This member's stream metadata for a peer.
+    pub fn hello(&self, to: NodeId) -> Hello {
+        let Identity { cluster, id: from } = self.identity;
+        let (incarnation, address, format) = (self.incarnation, self.address.clone(), self.format);
+        Hello { cluster, from, incarnation, to, address, format }
+    }
+
+    /// A peer's preferred address.
+    pub fn address_of(&self, id: NodeId) -> Option<&Address> {
+        self.links.get(&id).and_then(|link| link.addresses.first())
+    }
+
+    fn open(&self, to: NodeId, addresses: Vec<Address>) -> Link {
+        let (sender, queue) = mpsc::channel(PEER_QUEUE_MAX);
+        let hello = self.hello(to);
+        let task = run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone());
+        Link { addresses, queue: sender, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
+    }
+
+    /// Queues a message; false if it was dropped, because the peer is unknown or its queue is full.
+    pub fn send(&self, message: Message) -> bool {
+        self.links.get(&NodeId(message.to)).is_some_and(|link| link.queue.try_send(message).is_ok())
+    }
+}
+
+/// Keeps one stream open for as long as the link exists.
+async fn run_link(
+    io: Io,
+    hello: Hello,
+    addresses: Vec<Address>,
+    mut queue: mpsc::Receiver<Message>,
+    news: mpsc::Sender<News>,
+) {
+    let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
+    let mut pause = RECONNECT_PAUSE_MIN;
+    let failures = Repeats::new();
+    for address in addresses.iter().cycle() {
+        let opened = io.clock.now();
+        // Frames wait here only while the connection takes them slower than they come.
+        let (frames, outgoing) = mpsc::channel(1);
+        let mut request = Request::new(ReceiverStream::new(outgoing));
+        hello.write(request.metadata_mut());
+        let mut client = PeerClient::new(io.network.connect(address));
+        {
+            let call = std::pin::pin!(client.raft(request));
+            let feed = std::pin::pin!(feed(&*io.clock, &mut queue, frames));
+            match select(call, feed).await {
+                Either::Left((Err(status), _)) => {
+                    if status.metadata().contains_key(REMOVED) {
+                        let _ = news.try_send(News::Removed);
+                    }
+                    let why = ChannelError::explain(&status);
+                    if failures.is_news(&why, io.clock.now()) {
+                        tracing::warn!(to = %hello.to, %address, why, "there is no way to a member");
+                    }
+                }
+                Either::Left((Ok(_), _)) => tracing::debug!(to = %hello.to, "peer closed the stream"),
+                Either::Right((Feed::QueueClosed, _)) => return,
+                Either::Right((Feed::StreamClosed, _)) => {}
+            }
+        }
+        // If the queue is full, this report is redundant.
+        let _ = news.try_send(News::Unreachable(hello.to));
+        if io.clock.now().since(opened) > RECONNECT_PAUSE_MAX {
+            pause = RECONNECT_PAUSE_MIN;
+        }
+        let millis = pause.as_millis() as u64;
+        io.clock.sleep(Duration::from_millis(millis / 2 + jitter.range(0, millis))).await;
+        pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
+        while queue.try_recv().is_ok() {}
+    }
+}
+
+enum Feed {
+    /// The link is no longer wanted.
+    QueueClosed,
+    /// The stream has closed.
+    StreamClosed,
+}
+
+/// Packs queued messages into frames. They leave at once while the connection keeps up, and in batches when it does
+/// not.
+async fn feed(clock: &dyn Clock, queue: &mut mpsc::Receiver<Message>, frames: mpsc::Sender<v1::RaftFrame>) -> Feed {
+    let mut messages = Vec::new();
+    loop {
+        // Reserve capacity first, so that the messages queued in the meantime share a frame.
+        let Ok(room) = frames.reserve().await else { return Feed::StreamClosed };
+        let Some(first) = queue.recv().await else { return Feed::QueueClosed };
+        let mut bytes = size(&first);
+        messages.push(codec::message_to_wire(&first));
+        while messages.len() < FRAME_MESSAGES_MAX && bytes < APPEND_BYTES_MAX as usize {
+            let Ok(message) = queue.try_recv() else { break };
+            bytes += size(&message);
+            messages.push(codec::message_to_wire(&message));
+        }
+        room.send(v1::RaftFrame { messages: std::mem::take(&mut messages), wall_ms: clock.wall().0 });
+    }
+}
+
+fn size(message: &Message) -> usize {
+    message.entries.iter().map(|entry| entry.data.len() + entry.context.len() + 32).sum()
+}

@@ -1,0 +1,253 @@
+//! An actor's queue, and the requests to stop, which need no room in it.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+
+use cairn_model::io::Clock;
+use cairn_model::time::Monotonic;
+use tokio::sync::Semaphore;
+
+use super::cluster::lease::Lease;
+use super::facet::AnyFacet;
+use super::remote::inlet::Delivery;
+use super::reply::Responder;
+use super::{Actor, Down, Exit, lock};
+
+/// An idle actor gives back a larger buffer.
+const SLOTS_KEPT: usize = 64;
+/// The values of `busy_since` that are no times. The clock is read only for a handler that waits.
+const IDLE: u64 = u64::MAX;
+const HAS_NOT_WAITED: u64 = u64::MAX - 1;
+
+pub(super) enum Envelope<A: Actor> {
+    Message(A::Message, Origin<A::Reply>),
+    /// For one life of the actor. Signals need no room: each timer, monitor and link has at most one.
+    Signal(u64, Box<Signal>),
+}
+
+pub(super) enum Signal {
+    Timer(u64),
+    Down(Down),
+}
+
+/// Who sent a message. Local senders hold room in the mailbox; remote ones have credit instead.
+pub(super) enum Origin<R> {
+    Tell,
+    Ask(Responder<R>),
+    Remote(Delivery),
+}
+
+/// How soon an actor stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Manner {
+    /// After the messages that are queued now.
+    Drain,
+    /// After the current message.
+    Next,
+    /// At the handler's next await point, without the stop hook.
+    Kill,
+}
+
+#[derive(Clone)]
+pub(super) struct Stop {
+    pub(super) exit: Exit,
+    pub(super) manner: Manner,
+    /// Envelopes that go first.
+    after: usize,
+}
+
+/// What applies to each message. Most actors have none.
+pub(super) struct Attachments<A: Actor> {
+    pub(super) facets: Vec<Arc<dyn AnyFacet<A>>>,
+    /// Handlers start only while it holds.
+    pub(super) lease: Option<Arc<Lease>>,
+}
+
+pub(super) enum Popped<A: Actor> {
+    Envelope(Envelope<A>, Option<Arc<Attachments<A>>>),
+    Empty,
+    Stop(Stop),
+}
+
+pub(super) struct Mailbox<A: Actor> {
+    /// Serves waiting senders in order.
+    pub(super) room: Semaphore,
+    pub(super) capacity: u32,
+    is_killed: AtomicBool,
+    /// Counts the starts. It changes only under the lock.
+    life: AtomicU64,
+    /// When the current handler or hook first waited, in nanoseconds.
+    busy_since: AtomicU64,
+    queue: Mutex<Queue<A>>,
+}
+
+struct Queue<A: Actor> {
+    envelopes: VecDeque<Envelope<A>>,
+    /// The actor's task.
+    waker: Option<Waker>,
+    is_idle: bool,
+    is_closed: bool,
+    popped: u64,
+    /// Messages that came by a route; wraps around.
+    routed: u32,
+    stop: Option<Box<Stop>>,
+    attachments: Option<Arc<Attachments<A>>>,
+}
+
+impl<A: Actor> Mailbox<A> {
+    pub(super) fn new(capacity: usize, facets: &[Arc<dyn AnyFacet<A>>]) -> Self {
+        let attachments = (!facets.is_empty()).then(|| Arc::new(Attachments { facets: facets.to_vec(), lease: None }));
+        let (envelopes, waker, is_idle, is_closed, popped, routed, stop) = Default::default();
+        let queue = Mutex::new(Queue { envelopes, waker, is_idle, is_closed, popped, routed, stop, attachments });
+        Self {
+            room: Semaphore::new(capacity),
+            capacity: capacity as u32,
+            is_killed: false.into(),
+            life: 0.into(),
+            busy_since: IDLE.into(),
+            queue,
+        }
+    }
+
+    /// False if the mailbox is closed.
+    pub(super) fn push(&self, envelope: Envelope<A>) -> bool {
+        let mut queue = lock(&self.queue);
+        if queue.is_closed {
+            drop(queue);
+            return false;
+        }
+        queue.routed = queue.routed.wrapping_add(matches!(envelope, Envelope::Message(_, Origin::Remote(_))).into());
+        if queue.envelopes.capacity() == 0 {
+            // Most actors never have a second message waiting, and a queue would begin with room for four.
+            queue.envelopes.reserve_exact(1);
+        }
+        queue.envelopes.push_back(envelope);
+        if std::mem::take(&mut queue.is_idle) {
+            queue.waker.iter().for_each(Waker::wake_by_ref);
+        }
+        true
+    }
+
+    /// After `Empty`, the next push wakes the actor.
+    pub(super) fn pop(&self) -> Popped<A> {
+        self.busy_since.store(HAS_NOT_WAITED, Ordering::Relaxed);
+        let mut guard = lock(&self.queue);
+        let queue = &mut *guard;
+        match &mut queue.stop {
+            Some(stop) if stop.after == 0 || queue.envelopes.is_empty() => return Popped::Stop(Stop::clone(stop)),
+            Some(stop) => stop.after -= 1,
+            None => {}
+        }
+        let Some(envelope) = queue.envelopes.pop_front() else {
+            queue.is_idle = true;
+            self.busy_since.store(IDLE, Ordering::Relaxed);
+            if queue.envelopes.capacity() > SLOTS_KEPT {
+                queue.envelopes = VecDeque::new();
+            }
+            return Popped::Empty;
+        };
+        queue.popped += u64::from(matches!(envelope, Envelope::Message(..)));
+        let attachments = queue.attachments.clone();
+        drop(guard);
+        if matches!(envelope, Envelope::Message(_, Origin::Tell | Origin::Ask(_))) {
+            self.room.add_permits(1);
+        }
+        Popped::Envelope(envelope, attachments)
+    }
+
+    /// Begins a life. Queued messages stay, and an earlier life's stop is forgotten.
+    pub(super) fn begin(&self) {
+        let mut queue = lock(&self.queue);
+        (queue.stop, queue.is_idle) = (None, false);
+        self.busy_since.store(HAS_NOT_WAITED, Ordering::Relaxed);
+        self.is_killed.store(false, Ordering::Relaxed);
+        self.life.store(self.life() + 1, Ordering::Release);
+    }
+
+    pub(super) fn life(&self) -> u64 {
+        self.life.load(Ordering::Acquire)
+    }
+
+    /// Notes that the actor's task has yielded.
+    pub(super) fn note_wait(&self, clock: &dyn Clock) {
+        if self.busy_since.load(Ordering::Relaxed) == HAS_NOT_WAITED {
+            self.busy_since.store(clock.now().as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn busy_since(&self) -> Option<Monotonic> {
+        Some(self.busy_since.load(Ordering::Relaxed)).filter(|it| *it < HAS_NOT_WAITED).map(Monotonic::from_nanos)
+    }
+
+    pub(super) fn set_waker(&self, waker: Option<Waker>) {
+        lock(&self.queue).waker = waker;
+    }
+
+    /// Stops the given life, or the current one. The more urgent of two requests wins.
+    pub(super) fn stop(&self, life: Option<u64>, exit: Exit, manner: Manner) {
+        let mut queue = lock(&self.queue);
+        if life.is_some_and(|life| life != self.life()) || queue.stop.as_ref().is_some_and(|it| it.manner >= manner) {
+            return;
+        }
+        let after = if manner == Manner::Drain { queue.envelopes.len() } else { 0 };
+        queue.stop = Some(Box::new(Stop { exit, manner, after }));
+        self.is_killed.store(manner == Manner::Kill, Ordering::Release);
+        queue.waker.iter().for_each(Waker::wake_by_ref);
+    }
+
+    /// Why the actor was killed, if it was.
+    pub(super) fn killed(&self) -> Option<Exit> {
+        if self.is_killed.load(Ordering::Acquire) { Some(lock(&self.queue).stop.as_ref()?.exit.clone()) } else { None }
+    }
+
+    /// Changes whenever a message comes by a route.
+    pub(super) fn routed(&self) -> u32 {
+        lock(&self.queue).routed
+    }
+
+    /// Refuses further messages; with `routed`, only if the actor is idle and none came since that was read.
+    pub(super) fn refuse(&self, routed: Option<u32>) -> bool {
+        let mut queue = lock(&self.queue);
+        let refuses = routed.is_none_or(|routed| queue.is_idle && queue.routed == routed);
+        queue.is_closed |= refuses;
+        refuses
+    }
+
+    /// Refuses further messages, fails the senders that wait, and returns what is queued.
+    pub(super) fn close(&self) -> VecDeque<Envelope<A>> {
+        let mut queue = lock(&self.queue);
+        queue.is_closed = true;
+        let left = std::mem::take(&mut queue.envelopes);
+        drop(queue);
+        self.room.close();
+        left
+    }
+
+    pub(super) fn attach<T>(&self, change: impl FnOnce(&mut Attachments<A>) -> T) -> T {
+        let mut queue = lock(&self.queue);
+        let (facets, lease) =
+            queue.attachments.as_ref().map(|it| (it.facets.clone(), it.lease.clone())).unwrap_or_default();
+        let mut changed = Attachments { facets, lease };
+        let result = change(&mut changed);
+        let changed = (!changed.facets.is_empty() || changed.lease.is_some()).then(|| Arc::new(changed));
+        let before = std::mem::replace(&mut queue.attachments, changed);
+        drop(queue);
+        drop(before);
+        result
+    }
+
+    /// Queued messages whose stream has ended.
+    pub(super) fn orphans(&self) -> usize {
+        let is_orphan =
+            |envelope: &&Envelope<A>| matches!(envelope, Envelope::Message(_, Origin::Remote(it)) if it.is_orphan());
+        lock(&self.queue).envelopes.iter().filter(is_orphan).count()
+    }
+
+    /// Envelopes that wait, and messages that have left the queue.
+    pub(super) fn counts(&self) -> (usize, u64) {
+        let queue = lock(&self.queue);
+        (queue.envelopes.len(), queue.popped)
+    }
+}

@@ -1,0 +1,208 @@
+//! The receiving end of a route, and the way back to its sender.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use cairn_model::proto::v1::caller_frame::Letter;
+use cairn_model::proto::v1::caller_frame::letter::Mode;
+use cairn_model::proto::v1::node_frame::{Closed, Credit, Kind, Opened, Outcome};
+use cairn_model::proto::v1::{NodeFrame, NodeFrames};
+
+use super::Frames;
+use crate::actor::cell::AnyCell;
+use crate::actor::{Error, lock};
+
+/// What one stream has to send back.
+#[derive(Default)]
+pub(super) struct Replies(Mutex<Queued>);
+
+#[derive(Default)]
+struct Queued {
+    frames: Frames<NodeFrame>,
+    /// The routes that owe credit. It is read when a batch leaves, so one frame covers many messages.
+    owing: Vec<Arc<Inlet>>,
+}
+
+/// Routes whose credit goes into one batch.
+const CREDITS_MAX: usize = 4_096;
+
+impl Replies {
+    pub(super) fn push(&self, frame: Kind) {
+        lock(&self.0).frames.push(NodeFrame { kind: Some(frame) });
+    }
+
+    pub(super) fn close(&self) {
+        let mut queued = lock(&self.0);
+        queued.frames.close();
+        queued.owing.clear();
+    }
+
+    pub(super) fn poll_batch(&self, context: &Context<'_>) -> Poll<Option<NodeFrames>> {
+        let mut queued = lock(&self.0);
+        let mut frames = match queued.frames.poll_batch(context) {
+            Poll::Pending if queued.owing.is_empty() => return Poll::Pending,
+            Poll::Pending => Vec::new(),
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Ready(Some(frames)) => frames,
+        };
+        // Credit must not pass the refusal of an earlier message.
+        let count = if queued.frames.queue.is_empty() { queued.owing.len().min(CREDITS_MAX) } else { 0 };
+        let owing: Vec<_> = queued.owing.drain(..count).collect();
+        drop(queued);
+        for inlet in owing {
+            let mut state = lock(&inlet.state);
+            state.is_owing = false;
+            frames
+                .push(NodeFrame { kind: Some(Kind::Credit(Credit { route: inlet.route, consumed: state.consumed })) });
+        }
+        Poll::Ready(Some(NodeFrames { frames }))
+    }
+}
+
+pub(in crate::actor) struct Inlet {
+    /// Unique on this node.
+    pub(in crate::actor) key: u64,
+    /// The caller's number for it.
+    route: u64,
+    replies: Arc<Replies>,
+    state: Mutex<State>,
+    /// Mirrors the phase for the mailbox, whose lock comes after this one's.
+    is_orphaned: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    phase: Phase,
+    /// The last message that has left the mailbox.
+    consumed: u64,
+    /// The credit that the caller has left.
+    room: u32,
+    is_owing: bool,
+}
+
+#[derive(Default)]
+enum Phase {
+    #[default]
+    Opening,
+    Open(Arc<dyn AnyCell>),
+    /// The caller takes back the queued messages, so they are skipped.
+    Closed,
+    /// The caller is gone, so the queued messages are handled.
+    Orphaned,
+}
+
+impl Inlet {
+    pub(super) fn new(key: u64, route: u64, replies: Arc<Replies>) -> Arc<Self> {
+        Arc::new(Self { key, route, replies, state: Mutex::default(), is_orphaned: false.into() })
+    }
+
+    pub(in crate::actor) fn open(self: &Arc<Self>, cell: &Arc<dyn AnyCell>) {
+        let window = match cell.window() {
+            Ok(window) => window,
+            Err(error) => return self.close(Some(error)),
+        };
+        if !cell.control().add_inlet(self) {
+            return self.close(Some(Error::unavailable(format!("{} is stopping", cell.control().address()))));
+        }
+        let mut state = lock(&self.state);
+        if !matches!(state.phase, Phase::Opening) {
+            drop(state);
+            return cell.control().remove_inlet(self);
+        }
+        (state.phase, state.room) = (Phase::Open(cell.clone()), window);
+        self.replies.push(Kind::Opened(Opened { route: self.route, window }));
+    }
+
+    pub(in crate::actor) fn close(&self, failure: Option<Error>) {
+        let mut state = lock(&self.state);
+        if matches!(state.phase, Phase::Opening | Phase::Open(_)) {
+            let has_worked = matches!(&state.phase, Phase::Open(cell) if cell.has_worked());
+            state.phase = Phase::Closed;
+            let closed =
+                Closed { route: self.route, consumed: state.consumed, failure: failure.map(Into::into), has_worked };
+            self.replies.push(Kind::Closed(closed));
+        }
+    }
+
+    pub(super) fn orphan(&self) {
+        let mut state = lock(&self.state);
+        if !matches!(state.phase, Phase::Closed)
+            && let Phase::Open(cell) = std::mem::replace(&mut state.phase, Phase::Orphaned)
+        {
+            self.is_orphaned.store(true, Ordering::Release);
+            drop(state);
+            cell.control().remove_inlet(self);
+        }
+    }
+
+    pub(in crate::actor) fn has_ended(&self) -> bool {
+        matches!(lock(&self.state).phase, Phase::Closed | Phase::Orphaned)
+    }
+
+    /// Queues a message. False if the caller has no credit for it.
+    pub(super) fn receive(self: &Arc<Self>, letter: &Letter) -> bool {
+        let mut state = lock(&self.state);
+        let Phase::Open(cell) = &state.phase else { return true };
+        if state.room == 0 {
+            return false;
+        }
+        let (seq, mode) = (letter.seq, letter.mode());
+        match cell.deliver(&letter.json, Delivery { inlet: self.clone(), seq, asks: mode == Mode::Ask }) {
+            Ok(true) => {
+                state.room -= 1;
+                if mode == Mode::Confirm {
+                    self.answer(seq, Ok(Bytes::new()));
+                }
+            }
+            // The route is about to close.
+            Ok(false) => {}
+            Err(error) => self.answer(seq, Err(error.undelivered())),
+        }
+        true
+    }
+
+    fn answer(&self, seq: u64, answer: Result<Bytes, Error>) {
+        let (json, failure) = answer.map_or_else(|error| (Bytes::new(), Some(error.into())), |json| (json, None));
+        self.replies.push(Kind::Outcome(Outcome { route: self.route, seq, json, failure }));
+    }
+}
+
+/// Where a queued message came from.
+pub(in crate::actor) struct Delivery {
+    inlet: Arc<Inlet>,
+    seq: u64,
+    pub(in crate::actor) asks: bool,
+}
+
+impl Delivery {
+    /// Takes the message for a handler. False if it has gone back to its sender.
+    pub(in crate::actor) fn consume(&self) -> bool {
+        let mut state = lock(&self.inlet.state);
+        if matches!(state.phase, Phase::Closed) {
+            return false;
+        }
+        (state.consumed, state.room) = (self.seq, state.room + 1);
+        let is_new = !std::mem::replace(&mut state.is_owing, true);
+        if is_new && matches!(state.phase, Phase::Open(_)) {
+            let mut queued = lock(&self.inlet.replies.0);
+            if !queued.frames.is_closed {
+                queued.owing.push(self.inlet.clone());
+            }
+            // The credit for an ask travels with its reply.
+            if !self.asks {
+                queued.frames.wake();
+            }
+        }
+        true
+    }
+
+    pub(in crate::actor) fn answer(&self, answer: Result<Bytes, Error>) {
+        self.inlet.answer(self.seq, answer);
+    }
+
+    pub(in crate::actor) fn is_orphan(&self) -> bool {
+        self.inlet.is_orphaned.load(Ordering::Acquire)
+    }
+}

@@ -1,0 +1,274 @@
+//! The actor that supervises. Its children's cells belong to its own cell, so they outlast its restarts.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_model::time::Monotonic;
+use tokio::sync::oneshot;
+
+use super::{Child, Restart, Strategy, Supervisor};
+use crate::actor::cell::{AnyCell, Duty};
+use crate::actor::mailbox::Manner;
+use crate::actor::watch::Subject;
+use crate::actor::{Actor, ActorError, Context, Down, Error, ErrorKind, Exit, Monitor, life};
+
+pub(super) enum Order {
+    Start(Child),
+    Stop(String),
+    /// The backoff of a round of restarts has passed.
+    Resume(u64),
+}
+
+pub(super) struct Supervising {
+    spec: Arc<Supervisor>,
+    /// By their places, which are in the order of starting.
+    slots: BTreeMap<u64, Slot>,
+    by_monitor: BTreeMap<Monitor, u64>,
+    /// The times and places of the restarts within the period.
+    restarts: VecDeque<(Monotonic, u64)>,
+    /// The last place, and the last round.
+    places: u64,
+    rounds: u64,
+}
+
+struct Slot {
+    child: Arc<Child>,
+    cell: Arc<dyn AnyCell>,
+    is_dynamic: bool,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Running(Monitor),
+    /// For this round of restarts.
+    Waiting(u64),
+    Stopped,
+}
+
+impl Supervising {
+    pub(super) fn new(spec: Arc<Supervisor>) -> Self {
+        let (slots, by_monitor, restarts, places, rounds) = Default::default();
+        Self { spec, slots, by_monitor, restarts, places, rounds }
+    }
+
+    /// Gives a child a place and a cell, which takes its name and queues its messages.
+    fn add(&mut self, child: Arc<Child>, is_dynamic: bool, context: &Context<Self>) -> Result<u64, Error> {
+        self.places += 1;
+        let cell = adopt(&child, self.places, context)?;
+        self.slots.insert(self.places, Slot { child, cell, is_dynamic, state: State::Stopped });
+        Ok(self.places)
+    }
+
+    async fn start(&mut self, place: u64, context: &mut Context<Self>) -> Result<(), Error> {
+        let slot = self.slots.get_mut(&place).expect("it has a place");
+        // An earlier life of this supervisor may have just killed it.
+        slot.cell.control().ended().await;
+        slot.cell = adopt(&slot.child, place, context)?;
+        let name = &slot.cell.control().name;
+        let monitor = context.watch(&Subject::Local(slot.cell.clone()), name.to_string());
+        let (started, outcome) = oneshot::channel();
+        // If the supervisor is killed meanwhile, so is the child.
+        slot.state = State::Running(monitor);
+        let (control, timeout) = (slot.cell.control(), slot.child.start_timeout);
+        let scope = control.scope();
+        let outcome = match slot.child.starter.start(started) {
+            Ok(()) => tokio::select! {
+                biased;
+                outcome = life::await_start(&*slot.cell, outcome, timeout) => outcome,
+                // A supervisor is interrupted in its own child, and stops the others in order.
+                error = control.core.interruption(scope.as_ref().map(|it| &*it.application)), if timeout.is_some() => {
+                    Err(slot.cell.stop_within(Exit::failed(error), Manner::Kill, None).await)
+                }
+            },
+            Err(error) => Err(Exit::failed(error)),
+        };
+        if let Err(exit) = outcome {
+            slot.state = State::Stopped;
+            context.demonitor(monitor);
+            return Err(Error::new(ErrorKind::Failed, format!("the start of {name} {exit}")));
+        }
+        self.by_monitor.insert(monitor, place);
+        Ok(())
+    }
+
+    async fn stop(&mut self, place: u64, manner: Manner, context: &mut Context<Self>) {
+        let slot = self.slots.get_mut(&place).expect("it has a place");
+        if let State::Running(monitor) = slot.state {
+            context.demonitor(monitor);
+            self.by_monitor.remove(&monitor);
+            slot.cell.stop_within(Exit::Shutdown, manner, slot.child.stop_timeout).await;
+        }
+        slot.state = State::Stopped;
+    }
+
+    async fn stop_all(&mut self, manner: Manner, context: &mut Context<Self>) {
+        for place in self.slots.keys().rev().copied().collect::<Vec<_>>() {
+            self.stop(place, manner, context).await;
+        }
+    }
+
+    /// Closes a stopped child's cell. Unless it `keeps_place` for a restart with its siblings, it is forgotten.
+    fn retire(&mut self, place: u64, keeps_place: bool, context: &Context<Self>) {
+        let cell = self.slots[&place].cell.clone();
+        context.cell.control.forget(&Duty::Child(cell.control().name.clone()));
+        cell.retire();
+        if !keeps_place {
+            self.slots.remove(&place);
+        }
+    }
+
+    /// Restarts a child that has exited, with those that the strategy adds. A failed start counts as another exit.
+    async fn restart(
+        &mut self,
+        mut place: u64,
+        mut why: String,
+        context: &mut Context<Self>,
+    ) -> Result<(), ActorError> {
+        let mut has_failed = false;
+        loop {
+            let delay = self.count_restart(place, &why, context)?;
+            let affected = match self.spec.strategy {
+                Strategy::OneForOne => place..=place,
+                Strategy::OneForAll => 0..=u64::MAX,
+                Strategy::RestForOne => place..=u64::MAX,
+            };
+            self.rounds += 1;
+            for place in self.slots.range(affected).rev().map(|(place, _)| *place).collect::<Vec<_>>() {
+                self.stop(place, Manner::Next, context).await;
+                match self.slots.get_mut(&place).filter(|slot| slot.child.restart != Restart::Temporary) {
+                    Some(slot) => slot.state = State::Waiting(self.rounds),
+                    None => self.retire(place, false, context),
+                }
+            }
+            // Slow starts may fail for ever without reaching the intensity, and a stop must get its turn between them.
+            if std::mem::replace(&mut has_failed, true) || !delay.is_zero() {
+                context.after(delay, Order::Resume(self.rounds));
+                return Ok(());
+            }
+            let Some(failed) = self.resume(self.rounds, place, context).await else { return Ok(()) };
+            (place, why) = failed;
+        }
+    }
+
+    /// Returns the backoff, or fails at one restart too many.
+    fn count_restart(&mut self, place: u64, why: &str, context: &Context<Self>) -> Result<Duration, ActorError> {
+        let Supervisor { restarts_max, period, backoff: (first, most), .. } = *self.spec;
+        let now = context.cell.control.core.io.clock.now();
+        while self.restarts.pop_front_if(|(at, _)| now.since(*at) >= period).is_some() {}
+        if self.restarts.len() >= restarts_max {
+            return Err(ActorError::new(format_args!(
+                "more than {restarts_max} restarts within {period:?}; last, {why}"
+            )));
+        }
+        let earlier = self.restarts.iter().filter(|(_, other)| *other == place).take(30).count();
+        self.restarts.push_back((now, place));
+        Ok(first.saturating_mul(1 << earlier).min(most))
+    }
+
+    /// Starts the children of a round in order, and returns the first that fails. `hint` is one of them, or 0.
+    async fn resume(&mut self, round: u64, hint: u64, context: &mut Context<Self>) -> Option<(u64, String)> {
+        let places = if self.spec.strategy == Strategy::OneForOne && hint > 0 { hint..=hint } else { 0..=u64::MAX };
+        let waiting = self.slots.range(places).filter(|(_, slot)| slot.state == State::Waiting(round));
+        for place in waiting.map(|(place, _)| *place).collect::<Vec<_>>() {
+            if let Err(error) = self.start(place, context).await {
+                return Some((place, error.to_string()));
+            }
+        }
+        None
+    }
+
+    async fn start_dynamic(&mut self, child: Child, context: &mut Context<Self>) -> Result<String, Error> {
+        let place = self.add(Arc::new(child), true, context)?;
+        self.start(place, context).await.inspect_err(|_| self.retire(place, false, context))?;
+        Ok(self.slots[&place].cell.control().name.to_string())
+    }
+
+    async fn remove(&mut self, name: &str, context: &mut Context<Self>) -> Result<String, Error> {
+        let found = self.slots.iter().find(|(_, slot)| *slot.cell.control().name == *name).map(|(place, _)| *place);
+        let missing =
+            || Error::new(ErrorKind::NotFound, format!("supervisor {} has no child {name:?}", self.spec.name));
+        let place = found.ok_or_else(missing)?;
+        self.stop(place, Manner::Drain, context).await;
+        self.retire(place, false, context);
+        Ok(name.into())
+    }
+}
+
+fn adopt(child: &Child, place: u64, context: &Context<Supervising>) -> Result<Arc<dyn AnyCell>, Error> {
+    let own = &context.cell.control;
+    let cell = child.starter.cell(&own.core, &child.name)?;
+    cell.control().set_supervisor(own.name.clone(), place);
+    cell.control().set_scope(own.scope());
+    let retired = cell.clone();
+    own.on_close(Duty::Child(cell.control().name.clone()), move || retired.retire());
+    Ok(cell)
+}
+
+impl Actor for Supervising {
+    type Message = Order;
+    type Reply = Result<String, Error>;
+
+    async fn started(&mut self, context: &mut Context<Self>) -> Result<(), ActorError> {
+        // All names first, so that a child can find its later siblings.
+        for child in &self.spec.clone().children {
+            self.add(child.clone(), false, context)?;
+        }
+        for place in 1..=self.places {
+            if let Err(error) = self.start(place, context).await {
+                self.stop_all(Manner::Next, context).await;
+                return Err(error.into());
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle(&mut self, order: Order, context: &mut Context<Self>) -> Result<Self::Reply, ActorError> {
+        Ok(match order {
+            Order::Start(child) => self.start_dynamic(child, context).await,
+            Order::Stop(name) => self.remove(&name, context).await,
+            Order::Resume(round) => {
+                if let Some((place, why)) = self.resume(round, 0, context).await {
+                    self.restart(place, why, context).await?;
+                }
+                Ok(String::new())
+            }
+        })
+    }
+
+    async fn down(&mut self, down: Down, context: &mut Context<Self>) -> Result<(), ActorError> {
+        let Some(place) = down.monitor.and_then(|monitor| self.by_monitor.remove(&monitor)) else { return Ok(()) };
+        let slot = self.slots.get_mut(&place).expect("a monitored child has a place");
+        slot.state = State::Stopped;
+        match (slot.child.restart, &down.exit, slot.is_dynamic) {
+            (Restart::Temporary, ..) => self.retire(place, false, context),
+            (Restart::Transient, Exit::Normal | Exit::Shutdown, is_dynamic) => self.retire(place, !is_dynamic, context),
+            _ => self.restart(place, format!("{} {}", down.address, down.exit), context).await?,
+        }
+        Ok(())
+    }
+
+    async fn stopped(&mut self, _: &Exit, context: &mut Context<Self>) {
+        // Before a restart, the children keep their messages for their next lives.
+        let manner = if context.owned().is_draining { Manner::Drain } else { Manner::Next };
+        self.stop_all(manner, context).await;
+        for place in self.slots.iter().filter(|(_, slot)| slot.is_dynamic).map(|(place, _)| *place).collect::<Vec<_>>()
+        {
+            self.retire(place, false, context);
+        }
+    }
+}
+
+impl Drop for Supervising {
+    /// A supervisor that is killed takes its children along.
+    fn drop(&mut self) {
+        for slot in self.slots.values().rev() {
+            match slot.state {
+                _ if slot.is_dynamic => slot.cell.retire(),
+                State::Running(_) => slot.cell.stop(None, Exit::Killed, Manner::Kill),
+                State::Waiting(_) | State::Stopped => {}
+            }
+        }
+    }
+}

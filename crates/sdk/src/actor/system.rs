@@ -1,0 +1,286 @@
+//! An actor node: its registry of names, and what all its actors share.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cairn_model::error::{Repeats, lacks_subscriber};
+use cairn_model::ids::Address;
+use cairn_model::io::Io;
+use cairn_model::rules::actor::{ActorAddress, check_name};
+use cairn_model::time::Monotonic;
+use tokio::sync::Notify;
+
+use super::application::Applications;
+use super::cell::{AnyCell, Cell};
+use super::cluster::Cluster;
+use super::options::Codec;
+use super::reference::Target;
+use super::reply::Nudger;
+use super::shutdown::Ending;
+use super::tracker::Totals;
+use super::{Actor, ActorRef, Error, ErrorKind, Options, Remote, SystemBuilder, life, lock};
+use crate::client::Client;
+
+/// An actor node: the `node` of `name@node`. Clones are handles to the same node, which runs until
+/// [`shutdown`](Self::shutdown) or the end of its runtime.
+#[derive(Clone)]
+pub struct System(pub(super) Arc<Core>);
+
+pub(super) struct Core {
+    pub(super) name: Arc<str>,
+    pub(super) io: Io,
+    /// The default of asks, and how long a message waits for a route.
+    pub(super) timeout: Duration,
+    pub(super) began: Monotonic,
+    pub(super) nudger: Nudger,
+    pub(super) cluster: Option<Cluster>,
+    pub(super) applications: Applications,
+    pub(super) totals: Totals,
+    pub(super) ending: Ending,
+    registry: Mutex<Registry>,
+    /// Notified when the registry becomes empty.
+    pub(super) emptied: Notify,
+    numbers: AtomicU64,
+    /// Tells the generated names of this process from those of an earlier one.
+    salt: u32,
+    dead_letters: AtomicU64,
+    warnings: Repeats,
+    print: Option<fn(&str)>,
+}
+
+#[derive(Default)]
+struct Registry {
+    cells: BTreeMap<Arc<str>, Arc<dyn AnyCell>>,
+    is_closed: bool,
+}
+
+impl System {
+    /// Starts to configure a node; see [`SystemBuilder`].
+    pub fn builder(name: &str) -> SystemBuilder {
+        SystemBuilder::new(name)
+    }
+
+    /// The node's name.
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Where other nodes reach this one; `None` without a cluster.
+    pub fn address(&self) -> Option<&Address> {
+        self.0.cluster.as_ref().map(|cluster| &cluster.address)
+    }
+
+    /// A client of the node's cluster, for keys and tuples; `None` without a cluster.
+    pub fn client(&self) -> Option<Client> {
+        self.0.cluster.as_ref().map(|cluster| cluster.client.clone())
+    }
+
+    /// Spawns an actor that other nodes reach as `name@node`. An empty name stands for a generated one. Nothing is
+    /// committed.
+    ///
+    /// # Errors
+    /// `Taken` if the name is in use. `Invalid` unless it has up to 128 ASCII letters, digits and `- _ . :`.
+    /// `Unavailable` after a shutdown.
+    pub fn spawn<A: Remote>(&self, name: &str, actor: A) -> Result<ActorRef<A>, Error> {
+        self.spawn_with(name, actor, Options::new())
+    }
+
+    /// Spawns an actor with options; [`Options::local`] needs no serde.
+    ///
+    /// # Errors
+    /// See [`Self::spawn`].
+    pub fn spawn_with<A: Actor>(&self, name: &str, actor: A, options: Options<A>) -> Result<ActorRef<A>, Error> {
+        let cell = self.0.create(name, &options)?;
+        life::start(cell.clone(), actor, None);
+        Ok(ActorRef(Target::Local { cell, follows_name: false }))
+    }
+
+    /// A reference to whichever actor has an address, now or later:
+    ///
+    /// | address | actor |
+    /// |---|---|
+    /// | `name`, `name@node` | spawned on this node, or on that one |
+    /// | `name@global` | registered with [`Self::register_global`] |
+    /// | `kind/id` | virtual: activated by its first message |
+    ///
+    /// # Errors
+    /// The address is malformed. That no actor has it is reported by the first call, or without a cluster here.
+    pub fn actor<A: Remote>(&self, address: &str) -> Result<ActorRef<A>, Error> {
+        let parsed = ActorAddress::parse(address, Some(&self.0.name)).map_err(Error::invalid)?;
+        if let ActorAddress::Named { name, node } = &parsed
+            && **node == *self.0.name
+        {
+            match self.local_actor(name) {
+                Err(_) if self.0.cluster.is_some() => {}
+                found => return found,
+            }
+        }
+        Ok(ActorRef(Target::Routed(self.0.cluster()?.outboxes.get(&self.0, parsed)?, Codec::JSON)))
+    }
+
+    /// A reference to an actor of this node, which need not be [`Remote`].
+    ///
+    /// # Errors
+    /// `NotFound` if no actor has the name; `Invalid` if it has another type.
+    pub fn local_actor<A: Actor>(&self, name: &str) -> Result<ActorRef<A>, Error> {
+        let found = self.0.find(name).ok_or_else(|| self.0.no_actor(name))?;
+        let wrong = || {
+            let (has, wanted) = (found.describe().r#type, std::any::type_name::<A>());
+            Error::invalid(format!("{} is a {has}, not a {wanted}", found.control().address()))
+        };
+        Ok(ActorRef(Target::Local { cell: Core::typed(found.clone()).ok_or_else(wrong)?, follows_name: true }))
+    }
+
+    /// Waits on the node's clock, which is virtual in a simulation.
+    pub async fn sleep(&self, span: Duration) {
+        self.0.io.clock.sleep(span).await;
+    }
+
+    /// How many messages this node has accepted and then could not deliver.
+    pub fn dead_letters(&self) -> u64 {
+        self.0.dead_letter_count()
+    }
+}
+
+impl Core {
+    pub(super) fn new(io: Io, settings: SystemBuilder, cluster: Option<Cluster>) -> Arc<Self> {
+        let began = io.clock.now();
+        let (nudger, applications, totals, registry, emptied, numbers, dead_letters) = Default::default();
+        Arc::new(Self {
+            salt: io.rng.draw(&settings.name, began.as_nanos(), 0) as u32,
+            name: settings.name.into(),
+            io,
+            timeout: settings.timeout,
+            began,
+            nudger,
+            cluster,
+            applications,
+            totals,
+            ending: Ending::new(settings.stop),
+            registry,
+            emptied,
+            numbers,
+            dead_letters,
+            warnings: Repeats::new(),
+            print: settings.print,
+        })
+    }
+
+    pub(super) fn cluster(&self) -> Result<&Cluster, Error> {
+        self.cluster.as_ref().ok_or_else(|| Error::invalid(format!("node {} was started without a cluster", self.name)))
+    }
+
+    /// A number that this node has not used before, from 1.
+    pub(super) fn number(&self) -> u64 {
+        self.numbers.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Creates the cell of a plain actor.
+    pub(super) fn create<A: Actor>(self: &Arc<Self>, name: &str, options: &Options<A>) -> Result<Arc<Cell<A>>, Error> {
+        options.check(false)?;
+        let name = match name {
+            "" => format!("_{:x}.{}", self.salt, self.number()).into(),
+            name => check_name("actor name", name).map(|()| name.into()).map_err(Error::invalid)?,
+        };
+        Cell::create(self, name, options)
+    }
+
+    pub(super) fn register(&self, cell: Arc<dyn AnyCell>) -> Result<(), Error> {
+        let mut registry = lock(&self.registry);
+        if registry.is_closed {
+            return Err(self.stopping());
+        }
+        match registry.cells.entry(cell.control().name.clone()) {
+            Entry::Occupied(_) => Err(Error::new(ErrorKind::Taken, format!("{} exists", cell.control().address()))),
+            Entry::Vacant(free) => {
+                free.insert(cell);
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn unregister(&self, name: &str) {
+        let mut registry = lock(&self.registry);
+        let cell = registry.cells.remove(name);
+        if registry.is_closed && registry.cells.is_empty() {
+            self.emptied.notify_waiters();
+        }
+        drop(registry);
+        drop(cell);
+    }
+
+    /// Refuses further actors, and returns those that there are.
+    pub(super) fn close_registry(&self) -> Vec<Arc<dyn AnyCell>> {
+        let mut registry = lock(&self.registry);
+        registry.is_closed = true;
+        registry.cells.values().cloned().collect()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        lock(&self.registry).cells.len()
+    }
+
+    /// Up to `most` cells, in the order of their names.
+    pub(super) fn cells_after(&self, after: &str, most: usize) -> Vec<Arc<dyn AnyCell>> {
+        let registry = lock(&self.registry);
+        let rest = registry.cells.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        rest.take(most).map(|(_, cell)| cell.clone()).collect()
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<Arc<dyn AnyCell>> {
+        lock(&self.registry).cells.get(name).cloned()
+    }
+
+    /// The actor of this node that has an address now.
+    pub(super) fn resolve(&self, address: &ActorAddress) -> Option<Arc<dyn AnyCell>> {
+        match address {
+            ActorAddress::Named { name, node } => (**node == *self.name).then(|| self.find(name))?,
+            ActorAddress::Global(name) => self.cluster.as_ref()?.registration().ok()?.names.holder(name),
+            ActorAddress::Virtual { .. } => self.find(&address.to_string()),
+        }
+    }
+
+    pub(super) fn typed<A: Actor>(cell: Arc<dyn AnyCell>) -> Option<Arc<Cell<A>>> {
+        (cell as Arc<dyn Any + Send + Sync>).downcast().ok()
+    }
+
+    pub(super) fn no_actor(&self, name: &str) -> Error {
+        Error::new(ErrorKind::NotFound, format!("node {} has no actor named {name:?}", self.name))
+    }
+
+    pub(super) fn stopping(&self) -> Error {
+        Error::unavailable(format!("node {} is shutting down, or has shut down", self.name))
+    }
+
+    /// Runs a task to its end, unless the node has halted.
+    pub(super) fn detach(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        if !self.is_halted() {
+            self.io.spawn.spawn(name, Box::pin(task)).detach();
+        }
+    }
+
+    pub(super) fn dead_letter_count(&self) -> u64 {
+        self.dead_letters.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn dead_letters(&self, count: u64, why: &str) {
+        self.dead_letters.fetch_add(count, Ordering::Relaxed);
+        self.warn(&format!("dead letters: {count}, because {why}"));
+    }
+
+    /// Logs a warning, at most once a minute for each text. Without a `tracing` subscriber it is printed.
+    pub(super) fn warn(&self, text: &str) {
+        if self.is_halted() || !self.warnings.is_news(text, self.io.clock.now()) {
+            return tracing::debug!(node = &*self.name, "{text}");
+        }
+        match self.print.filter(|_| lacks_subscriber()) {
+            Some(print) => print(text),
+            None => tracing::warn!(node = &*self.name, "{text}"),
+        }
+    }
+}

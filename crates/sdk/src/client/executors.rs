@@ -1,0 +1,105 @@
+//! Typed calls of an executor.
+
+use std::marker::PhantomData;
+
+use cairn_model::executor::{self, CommandExecutor};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{ExecutorReply, ExecutorRequest, query_reply, query_request, reply};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Client, ClientError, unexpected};
+
+/// Calls the executor `E` through any member. Clones share the client's session.
+pub struct ExecutorClient<E> {
+    client: Client,
+    executor: PhantomData<fn() -> E>,
+}
+
+/// Why a call of an executor has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExecutorError<E> {
+    /// The executor rejected the request, and nothing has changed.
+    #[error("{0}")]
+    Rejected(E),
+    /// The call failed. After [`ClientError::Unknown`] a command may have taken effect; after the others it has not.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+}
+
+impl Client {
+    /// Returns a client of an executor. It needs the executor's types, and does not run its code.
+    pub fn executor<E: CommandExecutor>(&self) -> ExecutorClient<E> {
+        ExecutorClient { client: self.clone(), executor: PhantomData }
+    }
+}
+
+impl<E> Clone for ExecutorClient<E> {
+    fn clone(&self) -> Self {
+        Self { client: self.client.clone(), executor: PhantomData }
+    }
+}
+
+impl<E: CommandExecutor> ExecutorClient<E> {
+    /// Applies a command exactly once, however often the client retries within its timeout.
+    ///
+    /// # Errors
+    /// See [`ExecutorError`].
+    pub async fn propose(&self, command: E::Command) -> Result<E::Reply, ExecutorError<E::Error>> {
+        match self.client.execute(Kind::RunExecutor(Self::encode(command)?)).await? {
+            reply::Kind::RunExecutor(reply) => Self::decode(&reply, ClientError::Unknown),
+            other => Err(unexpected(&other).into()),
+        }
+    }
+
+    /// Answers a query linearizably: it sees every command that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// See [`ExecutorError`].
+    pub async fn query(&self, query: E::Query) -> Result<E::Answer, ExecutorError<E::Error>> {
+        self.ask(query, false).await
+    }
+
+    /// Answers a query from one member's state, which may be stale. It needs no quorum.
+    ///
+    /// # Errors
+    /// See [`ExecutorError`].
+    pub async fn query_stale(&self, query: E::Query) -> Result<E::Answer, ExecutorError<E::Error>> {
+        self.ask(query, true).await
+    }
+
+    async fn ask(&self, query: E::Query, serializable: bool) -> Result<E::Answer, ExecutorError<E::Error>> {
+        match self.client.query_any(query_request::Kind::AskExecutor(Self::encode(query)?), serializable).await? {
+            query_reply::Kind::AskExecutor(reply) => Self::decode(&reply, ClientError::Invalid),
+            other => Err(unexpected(&other).of_read().into()),
+        }
+    }
+
+    fn encode<T: Serialize + DeserializeOwned>(request: T) -> Result<ExecutorRequest, ClientError> {
+        // JSON turns a NaN into null, for example. Only here can the caller learn the cause.
+        let body = serde_json::to_vec(&request).and_then(|body| serde_json::from_slice::<T>(&body).map(|_| body));
+        let invalid =
+            |error| ClientError::Invalid(format!("executor {}: JSON cannot carry the request: {error}", E::NAME));
+        let request =
+            ExecutorRequest { name: E::NAME.into(), version: E::VERSION, body: body.map_err(invalid)?.into() };
+        executor::check(&request).map_err(|reject| ClientError::Invalid(reject.to_string()))?;
+        Ok(request)
+    }
+
+    /// `undecoded` is the error for a request that has succeeded, with a result of another type.
+    fn decode<T: DeserializeOwned>(
+        reply: &ExecutorReply,
+        undecoded: fn(String) -> ClientError,
+    ) -> Result<T, ExecutorError<E::Error>> {
+        let why =
+            |what, error| format!("executor {} {what} that version {} cannot decode: {error}", E::NAME, E::VERSION);
+        if reply.is_error {
+            let error = serde_json::from_slice(&reply.body);
+            return Err(ExecutorError::Rejected(
+                error.map_err(|error| ClientError::Invalid(why("returned an error", error)))?,
+            ));
+        }
+        Ok(serde_json::from_slice(&reply.body).map_err(|error| undecoded(why("succeeded with a result", error)))?)
+    }
+}

@@ -1,0 +1,698 @@
+//! The client: finds a reachable member, retries, and makes each command take effect exactly once.
+//!
+//! Each command carries a session id and a sequence number, so a retry gets the cached reply from any member, even
+//! after a failover. If an attempt is interrupted and no retry succeeds before the deadline, the client does not guess
+//! the outcome: it returns [`ClientError::Unknown`].
+
+mod access;
+mod actors;
+mod auth;
+mod backup;
+mod batch;
+#[doc(hidden)]
+pub mod executors;
+mod jobs;
+mod kv;
+mod leases;
+mod lock;
+mod maintenance;
+mod networks;
+mod objects;
+mod overview;
+mod tasks;
+mod tuples;
+mod volumes;
+#[doc(hidden)]
+pub mod wasm;
+mod watch;
+mod workflows;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_model::error::{AuthReject, KvReject, Reject};
+use cairn_model::headers;
+use cairn_model::headers::{LEADER_HINT, is_not_done};
+use cairn_model::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
+use cairn_model::io::ChannelError;
+use cairn_model::io::{CREDENTIAL_INVALID, Channel, Io, TOKEN_NEEDED, TOKEN_WRONG, presenting};
+use cairn_model::limits::ANSWER_BYTES_MAX;
+use cairn_model::problems::members;
+use cairn_model::proto::health::HealthCheckRequest;
+use cairn_model::proto::health::health_check_response::ServingStatus;
+use cairn_model::proto::health::health_client::HealthClient;
+use cairn_model::proto::v1::cluster_client::ClusterClient;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::store_client::StoreClient;
+use cairn_model::proto::v1::{self, query_reply, query_request, reply};
+use cairn_model::rules::command;
+use cairn_model::time::Monotonic;
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use tonic::{Code, Request, Status};
+
+use self::batch::Batches;
+pub use self::kv::{is_at, is_created_at, revision, with_prefix};
+pub use self::leases::HeldLease;
+pub use self::lock::{Entered, Line, Turn};
+pub use self::objects::{HandlerCall, HandlerFailure};
+pub use self::tasks::EndedTask;
+pub use self::tuples::{Receipt, Subscription, Tuple, TupleSpace};
+pub use self::watch::{Changes, KeyWatch};
+
+/// The default timeout of one attempt, after which the client tries the next member.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for probing one member's health and status.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Members that are probed at once.
+const ASKED_AT_ONCE: usize = 512;
+/// How long a call goes unanswered before the notice callback runs.
+const SILENCE: Duration = Duration::from_secs(1);
+/// Pause between attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Why a call did not succeed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClientError {
+    /// The cluster rejected the request. Repeating it against the same state gives the same result.
+    #[error("{0}")]
+    Rejected(Reject),
+    /// A precondition on a key's revision does not hold.
+    #[error("the key's revision is {actual}, not {expected} (0 means that the key does not exist)")]
+    RevisionMismatch {
+        /// The revision that the caller expected.
+        expected: Revision,
+        /// The key's modification revision.
+        actual: Revision,
+    },
+    /// The request is invalid, or the member does not support it.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request had no effect: no member accepted it before the deadline. It is safe to retry.
+    #[error("not done: {0}")]
+    Unavailable(String),
+    /// The outcome is unknown: the request may have taken effect, or may still do so.
+    #[error("the outcome is unknown: {0}")]
+    Unknown(String),
+}
+
+impl ClientError {
+    /// Whether the cluster wants a token, or does not accept the one that was sent. Released programs get `Invalid` for
+    /// both, so only the text tells them from other errors.
+    pub(crate) fn is_token_refused(&self) -> bool {
+        matches!(self, Self::Invalid(why) if [CREDENTIAL_INVALID, TOKEN_NEEDED, TOKEN_WRONG].contains(&&**why))
+    }
+
+    /// Maps `Unknown` to `Unavailable`, for calls without side effects.
+    pub(crate) fn of_read(self) -> Self {
+        match self {
+            Self::Unknown(why) => Self::Unavailable(why),
+            other => other,
+        }
+    }
+}
+
+/// A connection to a cluster. Clones share the connection and its session.
+#[derive(Clone)]
+pub struct Client {
+    #[doc(hidden)]
+    pub io: Io,
+    #[doc(hidden)]
+    pub endpoints: Arc<Vec<(Address, Channel)>>,
+    #[doc(hidden)]
+    pub state: Arc<Mutex<State>>,
+    /// The user's credentials, if any.
+    #[doc(hidden)]
+    pub login: Option<Arc<auth::Login>>,
+    /// See [`Client::in_namespace`]; empty without one.
+    #[doc(hidden)]
+    pub namespace: Arc<str>,
+    /// The batchers for key-value commands.
+    #[doc(hidden)]
+    pub batches: Arc<Batches>,
+    #[doc(hidden)]
+    pub timeout: Duration,
+    #[doc(hidden)]
+    pub attempt_timeout: Duration,
+    /// See [`Client::with_notice`].
+    #[doc(hidden)]
+    pub notice: Option<Notice>,
+}
+
+/// Called once per outage, with the last error of each endpoint.
+type Notice = fn(&str);
+
+#[derive(Default)]
+#[doc(hidden)]
+pub struct State {
+    session: Option<SessionId>,
+    next: u64,
+    acknowledged: u64,
+    /// Finished sequence numbers above `acknowledged`.
+    ended: BTreeSet<u64>,
+    /// The endpoint that answered last.
+    preferred: usize,
+    /// Whether the notice callback has run for the current outage.
+    is_silent: bool,
+    /// A format that the cluster is known to have reached.
+    format: u32,
+}
+
+/// Finishes a request even if its future is dropped. A gap in the sequence numbers would stall the session's window.
+struct EndOnDrop<'a> {
+    client: &'a Client,
+    session: SessionId,
+    seq: Seq,
+}
+
+impl Drop for EndOnDrop<'_> {
+    fn drop(&mut self) {
+        self.client.end(self.session, self.seq);
+    }
+}
+
+/// How an attempt at one member failed.
+enum Failure {
+    NotDone(String),
+    Unknown(String),
+    Final(ClientError),
+}
+
+/// One attempt at one member.
+type Attempt<T> = BoxFuture<'static, Result<tonic::Response<T>, Status>>;
+
+fn store(channel: Channel) -> StoreClient<Channel> {
+    StoreClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
+
+fn failure(status: Status) -> Failure {
+    // The etcd-compatible services use etcd's error messages.
+    let text = status.message().trim_start_matches("etcdserver: ").trim_start_matches("not done: ").to_owned();
+    match status.code() {
+        Code::PermissionDenied => Failure::Final(ClientError::Rejected(AuthReject::Denied.into())),
+        Code::InvalidArgument if text == "user name is empty" => {
+            Failure::Final(ClientError::Rejected(AuthReject::UserMissing.into()))
+        }
+        Code::InvalidArgument
+        | Code::Unimplemented
+        | Code::OutOfRange
+        | Code::NotFound
+        | Code::AlreadyExists
+        | Code::FailedPrecondition
+        | Code::Unauthenticated => Failure::Final(ClientError::Invalid(text)),
+        _ if is_not_done(&status) => Failure::NotDone(text),
+        _ => Failure::Unknown(text),
+    }
+}
+
+impl Client {
+    /// Creates a client for the members at `endpoints`. Calls time out after `timeout`, retries included. Outside
+    /// simulation, `io` is [`os::client_io`](cairn_sys::client_io).
+    ///
+    /// # Panics
+    /// If `endpoints` is empty.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use std::time::Duration;
+    /// use cairn_sdk::{client::Client, os};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let members = ["10.0.0.1:7400".parse()?, "10.0.0.2:7400".parse()?, "10.0.0.3:7400".parse()?];
+    /// let client = Client::new(os::client_io(None)?, &members, Duration::from_secs(10));
+    /// println!("{} members", client.status().await?.members.len());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn new(io: Io, endpoints: &[Address], timeout: Duration) -> Self {
+        let channels = endpoints.iter().map(|address| (address.clone(), io.network.connect(address))).collect();
+        Self::over(io, channels, timeout)
+    }
+
+    /// Creates a client over existing channels; see [`Client::new`].
+    ///
+    /// # Panics
+    /// If `channels` is empty.
+    pub fn over(io: Io, channels: Vec<(Address, Channel)>, timeout: Duration) -> Self {
+        assert!(!channels.is_empty(), "a client needs an endpoint");
+        let endpoints = Arc::new(channels);
+        let (state, batches, namespace) = Default::default();
+        Self {
+            io,
+            endpoints,
+            state,
+            login: None,
+            namespace,
+            batches,
+            timeout,
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            notice: None,
+        }
+    }
+
+    /// Returns a clone whose calls time out after `timeout`.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Sets how long one member may take to answer before the client tries the next. The default is 3 seconds.
+    pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
+        Self { attempt_timeout, batches: Arc::default(), ..self }
+    }
+
+    /// Sets a callback that receives the endpoints' errors when a call is still retrying after one second. It is not
+    /// called again until a member has answered.
+    pub fn with_notice(self, notice: fn(&str)) -> Self {
+        Self { notice: Some(notice), batches: Arc::default(), ..self }
+    }
+
+    /// Sleeps for `span` on the client's clock.
+    pub async fn pause(&self, span: Duration) {
+        self.io.clock.sleep(span).await;
+    }
+
+    /// How long a call may take, retries included.
+    #[doc(hidden)]
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Awaits `future` for at most `span`. Returns `None` on timeout.
+    pub async fn within<T>(&self, span: Duration, future: impl Future<Output = T> + Send) -> Option<T> {
+        self.io.clock.timeout(span, future).await.ok()
+    }
+
+    /// The channel to try first: that of the member that answered last, or of the next in rotation.
+    fn preferred(&self) -> Channel {
+        self.endpoints[self.lock().preferred % self.endpoints.len()].1.clone()
+    }
+
+    /// Makes the next member the preferred one.
+    fn turn_away(&self) {
+        let mut state = self.lock();
+        state.preferred = (state.preferred + 1) % self.endpoints.len();
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
+        self.state.lock().expect("no code panics while it holds the client's state")
+    }
+
+    /// Returns the cluster's status as seen by the first member that answers.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn status(&self) -> Result<v1::StatusReply, ClientError> {
+        self.status_of(v1::StatusRequest::default()).await
+    }
+
+    async fn status_of(&self, request: v1::StatusRequest) -> Result<v1::StatusReply, ClientError> {
+        let status =
+            self.attempts(|channel, _| Box::pin(async move { ClusterClient::new(channel).status(request).await }));
+        status.await.map_err(ClientError::of_read)
+    }
+
+    /// Asks each member directly and concurrently whether it is serving, and for its status. A member that does not
+    /// answer within one second maps to `None`.
+    pub async fn ask_each(&self, members: &[v1::Member]) -> BTreeMap<NodeId, Option<(bool, v1::StatusReply)>> {
+        let answers = self.ask_addresses(members).await.into_iter();
+        // Another member may have its address now.
+        answers.map(|(id, answer)| (id, answer.ok().filter(|(_, status)| status.id == id.0))).collect()
+    }
+
+    /// Fetches a member's diagnostic files for a bug report.
+    #[doc(hidden)]
+    pub async fn debug_files(&self, member: &v1::Member) -> Result<Vec<v1::DebugFile>, String> {
+        let address = member.address.parse::<Address>().map_err(|error| error.to_string())?;
+        let client = v1::operator_client::OperatorClient::new(self.signed(self.io.network.connect(&address)));
+        let mut client = client.max_decoding_message_size(cairn_model::limits::MESSAGE_BYTES_MAX);
+        let answer = self.io.clock.timeout(self.timeout, client.debug(v1::DebugRequest {})).await;
+        let answer = answer.map_err(|_| format!("no answer within {:?}", self.timeout))?;
+        answer.map(|reply| reply.into_inner().files).map_err(|status| ChannelError::explain(&status))
+    }
+
+    /// Health and status of whichever node answers at each member's address, or why none does.
+    #[doc(hidden)]
+    pub async fn ask_addresses(
+        &self,
+        members: &[v1::Member],
+    ) -> BTreeMap<NodeId, Result<(bool, v1::StatusReply), String>> {
+        let ask = |member: &v1::Member| {
+            let channel = member.address.parse().ok().map(|address| self.io.network.connect(&address));
+            // A worker with a credential of its own is not trusted with the client's.
+            let channel = channel.map(|it| if member.credential > 0 { presenting(it, None) } else { self.signed(it) });
+            async move {
+                let channel = channel.ok_or_else(|| Status::invalid_argument("invalid address"))?;
+                let health =
+                    HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await?.into_inner();
+                let status = ClusterClient::new(channel).status(v1::StatusRequest::default()).await?.into_inner();
+                Ok((health.status() == ServingStatus::Serving, status))
+            }
+        };
+        let answers = members.iter().map(|member| {
+            let answer = self.io.clock.timeout(ASK_TIMEOUT, ask(member));
+            async move { (NodeId(member.id), members::explained(answer.await)) }
+        });
+        // Bound the concurrency: each probe takes a socket, and a cluster may have thousands of workers.
+        futures_util::stream::iter(answers.collect::<Vec<_>>()).buffer_unordered(ASKED_AT_ONCE).collect().await
+    }
+
+    /// Reserves a member id for a node that will join from `address`. A `standby` does not vote until it is promoted.
+    /// Repeating the call returns the same id.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` if a member has the address, or the member limit is reached.
+    pub async fn expect_member(&self, address: &Address, standby: bool) -> Result<NodeId, ClientError> {
+        self.attempts(|channel, _| {
+            let request = v1::ExpectRequest { address: address.to_string(), standby };
+            Box::pin(async move { ClusterClient::new(channel).expect(request).await })
+        })
+        .await
+        .map(|reply| NodeId(reply.id))
+    }
+
+    /// Promotes a learner to voter. Idempotent.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` if there is no such learner, or it has not caught up.
+    pub async fn promote_member(&self, id: NodeId) -> Result<(), ClientError> {
+        self.attempts(|channel, _| {
+            let request = v1::PromoteRequest { id: id.0 };
+            Box::pin(async move { ClusterClient::new(channel).promote(request).await })
+        })
+        .await
+        .map(|_| ())
+    }
+
+    /// Removes a member permanently. Idempotent.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` if the member does not exist, or the remaining voters have no reachable quorum.
+    pub async fn remove_member(&self, id: NodeId) -> Result<(), ClientError> {
+        self.attempts(|channel, _| {
+            let request = v1::RemoveRequest { id: id.0 };
+            Box::pin(async move { ClusterClient::new(channel).remove(request).await })
+        })
+        .await
+        .map(|_| ())
+    }
+
+    /// Updates a member's address. The member itself calls this. Idempotent.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` if there is no member of this id and uuid.
+    pub async fn move_member(&self, id: NodeId, uuid: Bytes, address: &Address) -> Result<(), ClientError> {
+        self.attempts(|channel, _| {
+            let request = v1::MoveRequest { id: id.0, uuid: uuid.clone(), address: address.to_string() };
+            Box::pin(async move { ClusterClient::new(channel).r#move(request).await })
+        })
+        .await
+        .map(|_| ())
+    }
+
+    /// Transfers leadership to `to`, or by default to the voter with the most up-to-date log. Returns the new leader.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` if `to` is not a voter.
+    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
+        self.attempts(|channel, _| {
+            let request = v1::TransferLeaderRequest { to: to.map_or(0, |id| id.0) };
+            Box::pin(async move { ClusterClient::new(channel).transfer_leader(request).await })
+        })
+        .await
+        .map(|reply| NodeId(reply.leader))
+    }
+
+    /// Executes a command without a session, and only on the cluster with the id `cluster`. The command must carry
+    /// preconditions that make it idempotent.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A rejection by the state machine is returned in the reply, not as an error.
+    pub async fn execute_again(&self, cluster: ClusterId, kind: Kind) -> Result<v1::Reply, ClientError> {
+        self.attempts(|channel, deadline| {
+            let mut request = Request::new(command::plain("", kind.clone()));
+            headers::name(cluster, None, request.metadata_mut());
+            request.set_timeout(deadline.since(self.io.clock.now()));
+            Box::pin(async move { store(channel).execute(request).await })
+        })
+        .await
+    }
+
+    /// Executes a command exactly once. Concurrent key-value commands are batched into shared calls, so many can be in
+    /// flight at once.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn execute(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
+        if batch::may_share(&kind) {
+            return self.execute_batched(kind).await;
+        }
+        self.execute_alone(kind).await
+    }
+
+    /// Executes a command exactly once, without batching.
+    async fn execute_alone(&self, mut kind: Kind) -> Result<reply::Kind, ClientError> {
+        self.qualify_command(&mut kind);
+        let deadline = self.io.clock.now() + self.timeout;
+        loop {
+            let (session, seq) = self.begin().await?;
+            let _ended = EndOnDrop { client: self, session, seq };
+            match self.execute_once(session, seq, &kind).await {
+                // An older request still holds the window. This one was not applied, and fits once that one ends.
+                Err(ClientError::Rejected(Reject::WindowFull { .. })) if self.io.clock.now() < deadline => {
+                    self.io.clock.sleep(RETRY_PAUSE).await;
+                }
+                // The session expired before the first attempt, so a retry in a new session is safe.
+                Err(ClientError::Rejected(Reject::SessionExpired(expired))) if expired == session => {
+                    self.forget(session)
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn execute_once(&self, session: SessionId, seq: Seq, kind: &Kind) -> Result<reply::Kind, ClientError> {
+        let mut unsure = false;
+        let result = self
+            .attempts_noting(&mut unsure, |channel, deadline| {
+                let acknowledged = self.acknowledged(session);
+                let header = v1::SessionHeader { session: session.0, seq: seq.0, acknowledged };
+                let command = v1::Command { session: Some(header), ..command::plain("", kind.clone()) };
+                let mut request = Request::new(command);
+                request.set_timeout(deadline.since(self.io.clock.now()));
+                Box::pin(async move { store(channel).execute(request).await })
+            })
+            .await?;
+        match answer(result) {
+            // An earlier attempt may have taken effect before the session expired.
+            Err(ClientError::Rejected(reject @ Reject::SessionExpired(_))) if unsure => {
+                self.forget(session);
+                Err(ClientError::Unknown(reject.to_string()))
+            }
+            // These rejections are not cached, so an earlier attempt that is still in flight may take effect.
+            Err(ClientError::Rejected(
+                reject @ (Reject::WindowFull { .. }
+                | Reject::Stale { .. }
+                | Reject::Invalid { .. }
+                | Reject::Kv(KvReject::EntryFull)
+                | Reject::Auth(AuthReject::UserMissing | AuthReject::Denied)),
+            )) if unsure => Err(ClientError::Unknown(reject.to_string())),
+            answer => answer,
+        }
+    }
+
+    /// Returns the session, opened on first use, and its next sequence number. Both are read under one lock, because a
+    /// sequence number is valid only in its own session.
+    async fn begin(&self) -> Result<(SessionId, Seq), ClientError> {
+        loop {
+            {
+                let mut state = self.lock();
+                if let Some(session) = state.session {
+                    state.next += 1;
+                    return Ok((session, Seq(state.next)));
+                }
+            }
+            self.open_session().await?;
+        }
+    }
+
+    /// The highest sequence number to acknowledge, or 0 if the session was abandoned.
+    fn acknowledged(&self, session: SessionId) -> u64 {
+        let state = self.lock();
+        if state.session == Some(session) { state.acknowledged } else { 0 }
+    }
+
+    /// Marks a request as finished: it will not be retried.
+    fn end(&self, session: SessionId, seq: Seq) {
+        let mut state = self.lock();
+        if state.session != Some(session) {
+            return;
+        }
+        state.ended.insert(seq.0);
+        while let Some(next) = state.ended.first().copied().filter(|first| *first == state.acknowledged + 1) {
+            state.ended.remove(&next);
+            state.acknowledged = next;
+        }
+    }
+
+    fn forget(&self, session: SessionId) {
+        let mut state = self.lock();
+        if state.session == Some(session) {
+            let preferred = state.preferred;
+            *state = State { preferred, ..State::default() };
+        }
+    }
+
+    async fn open_session(&self) -> Result<(), ClientError> {
+        // A retry may open a second session, which only costs a row until it expires.
+        match self.execute_plain(Kind::OpenSession(v1::OpenSession::default())).await? {
+            reply::Kind::OpenSession(reply) => {
+                // Another clone may have opened a session first; this one then idles until it expires.
+                self.lock().session.get_or_insert(SessionId(reply.session));
+                Ok(())
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Executes a command without a session, so it may take effect more than once.
+    async fn execute_plain(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
+        let command = command::plain("", kind);
+        let reply = self
+            .attempts(|channel, deadline| {
+                let mut request = Request::new(command.clone());
+                request.set_timeout(deadline.since(self.io.clock.now()));
+                Box::pin(async move { store(channel).execute(request).await })
+            })
+            .await?;
+        answer(reply)
+    }
+
+    async fn query(&self, kind: query_request::Kind) -> Result<query_reply::Kind, ClientError> {
+        self.query_any(kind, false).await
+    }
+
+    /// Queries the state machine. With `serializable`, any member answers from its local, possibly stale state.
+    async fn query_any(
+        &self,
+        mut kind: query_request::Kind,
+        serializable: bool,
+    ) -> Result<query_reply::Kind, ClientError> {
+        self.qualify_query(&mut kind);
+        let query = v1::QueryRequest { serializable, namespace: self.namespace.to_string(), kind: Some(kind) };
+        let reply = self
+            .attempts(|channel, deadline| {
+                let mut request = Request::new(query.clone());
+                request.set_timeout(deadline.since(self.io.clock.now()));
+                Box::pin(async move { store(channel).query(request).await })
+            })
+            .await
+            .map_err(ClientError::of_read)?;
+        match reply.kind {
+            Some(query_reply::Kind::Rejection(rejection)) => Err(rejected(&rejection)),
+            kind => kind.ok_or_else(|| ClientError::Unavailable("an answer from a newer version".into())),
+        }
+    }
+
+    async fn attempts<T>(&self, attempt: impl Fn(Channel, Monotonic) -> Attempt<T> + Send) -> Result<T, ClientError> {
+        self.attempts_noting(&mut false, attempt).await
+    }
+
+    /// Tries the members in turn until one answers or the deadline passes. Sets `unsure` if an attempt's outcome is
+    /// unknown.
+    async fn attempts_noting<T>(
+        &self,
+        unsure: &mut bool,
+        attempt: impl Fn(Channel, Monotonic) -> Attempt<T> + Send,
+    ) -> Result<T, ClientError> {
+        let clock = &self.io.clock;
+        let began = clock.now();
+        let deadline = began + self.timeout;
+        // The last error of each endpoint: together they explain more than any single one.
+        let mut said: BTreeMap<usize, String> = BTreeMap::new();
+        loop {
+            let turn = self.lock().preferred % self.endpoints.len();
+            let (address, channel) = &self.endpoints[turn];
+            let until = deadline.min(clock.now() + self.attempt_timeout);
+            let mut hint = None;
+            let mut token = None;
+            let asked = async {
+                self.log_in(channel, until).await?;
+                token = self.token();
+                Ok(clock.deadline(until, attempt(channel.clone(), until)).await)
+            };
+            let outcome = match asked.await {
+                Err(failure) => failure,
+                Ok(Ok(Ok(response))) => {
+                    sometimes!(*unsure, "a command was answered after an attempt of unknown outcome");
+                    self.lock().is_silent = false;
+                    return Ok(response.into_inner());
+                }
+                Ok(Ok(Err(status))) if self.is_outdated(&status, token.as_ref()) => {
+                    Failure::NotDone(status.message().to_owned())
+                }
+                Ok(Ok(Err(status))) => {
+                    let value = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
+                    hint = value.map(str::to_owned);
+                    failure(status)
+                }
+                Ok(Err(_)) => Failure::Unknown("no answer in time".into()),
+            };
+            match outcome {
+                // This attempt had no effect, but an earlier one may have taken effect, or may still do so.
+                Failure::Final(error) if *unsure => return Err(ClientError::Unknown(error.to_string())),
+                Failure::Final(error) => return Err(error),
+                Failure::NotDone(why) => drop(said.insert(turn, format!("{address}: {why}"))),
+                Failure::Unknown(why) => {
+                    *unsure = true;
+                    let why = format!("{address}: {why}");
+                    // Keep the earlier error: it says more than an attempt that the deadline cut short.
+                    match clock.now() >= deadline {
+                        true => drop(said.entry(turn).or_insert(why)),
+                        false => drop(said.insert(turn, why)),
+                    }
+                }
+            }
+            sometimes!(hint.is_some(), "a client was told who leads");
+            let named = hint.and_then(|hint| self.endpoints.iter().position(|(address, _)| address.as_str() == hint));
+            self.lock().preferred = named.unwrap_or(turn + 1);
+            if clock.now() + RETRY_PAUSE >= deadline {
+                break;
+            }
+            if let Some(notice) = self.notice.filter(|_| clock.now().since(began) >= SILENCE)
+                && !std::mem::replace(&mut self.lock().is_silent, true)
+            {
+                notice(&said.values().cloned().collect::<Vec<_>>().join(", "));
+            }
+            clock.sleep(RETRY_PAUSE).await;
+        }
+        let said = said.into_values().collect::<Vec<_>>().join(", ");
+        Err(if *unsure { ClientError::Unknown(said) } else { ClientError::Unavailable(said) })
+    }
+}
+
+fn answer(reply: v1::Reply) -> Result<reply::Kind, ClientError> {
+    match reply.kind {
+        Some(reply::Kind::Rejection(rejection)) => Err(rejected(&rejection)),
+        Some(kind) => Ok(kind),
+        None => Err(ClientError::Unknown("an answer from a newer version".into())),
+    }
+}
+
+fn rejected(rejection: &v1::Rejection) -> ClientError {
+    match command::reject(rejection) {
+        // The command was applied, so it must not be reported as rejected.
+        Some(reject @ Reject::AnswerNotKept(_)) => {
+            sometimes!("a client was told that an answer was not kept");
+            ClientError::Unknown(reject.to_string())
+        }
+        Some(reject) => ClientError::Rejected(reject),
+        None => ClientError::Invalid("refused for a reason that only a newer version knows".into()),
+    }
+}
+
+fn unexpected(answer: &impl std::fmt::Debug) -> ClientError {
+    ClientError::Unknown(format!("unexpected reply type: {answer:?}"))
+}

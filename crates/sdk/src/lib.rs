@@ -1,0 +1,37 @@
+//! The library for programs that use a Cairn cluster.
+//!
+//! | to | use |
+//! |---|---|
+//! | call a cluster: keys, watches, leases, locks, tuples, tasks, jobs | [`client`] |
+//! | write and serve durable workflows and objects | [`workflow`] |
+//! | run actors, supervision trees and applications | [`actor`] |
+//! | call a state machine that the members embed | [`executor`] |
+//!
+//! The other modules have the types that these take and return. This crate contains no node. The crate `cairn` exports
+//! the same types under the same paths, and adds embedded nodes and the test kits.
+
+#[macro_use(sometimes)]
+extern crate cairn_model;
+
+pub mod actor;
+pub mod client;
+#[doc(hidden)]
+pub mod connection;
+pub mod workflow;
+
+#[doc(inline)]
+pub use cairn_model::{error, ids, io, limits, proto, time};
+
+/// The caller's side of executors; see [`Client::executor`](client::Client::executor).
+pub mod executor {
+    #[doc(inline)]
+    pub use cairn_model::executor::{Abort, CommandExecutor, RowError, Rows};
+
+    pub use crate::client::executors::{ExecutorClient, ExecutorError};
+}
+
+/// The real implementations of the [I/O traits](io) that a client needs.
+pub mod os {
+    #[doc(inline)]
+    pub use cairn_sys::{Tls, client_io, stop_signal};
+}

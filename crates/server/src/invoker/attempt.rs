@@ -1,0 +1,457 @@
+//! One attempt of a run: one request, whose body is the journal and whose response is the handler's commands.
+//!
+//! The SDK hears of an answer only from this member's own state, so only after its commit. Commands that need no
+//! answer wait a moment for others: a handler that reads, writes and returns costs one commit.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use cairn_model::error::Fault;
+use cairn_model::limits::{OPERATIONS_MAX, RUN_ERROR_BYTES_MAX, RUN_KEPT_MAX, TICK};
+use cairn_model::proto::restate as wire;
+use cairn_model::proto::restate::error::Behavior;
+use cairn_model::proto::restate::output;
+use cairn_model::proto::v1::attempt_progress::{End, Failure};
+use cairn_model::proto::v1::operation::Kind;
+use cairn_model::proto::v1::{AttemptProgress, CallOutcome, DurableHandler, Operation, Run};
+use cairn_model::rules::task::cut;
+use cairn_model::rules::workflow::object::BUILT_IN;
+use cairn_model::time::{Monotonic, WallTime};
+use cairn_state::workflow::object;
+use cairn_state::{calendar, workflow};
+use futures_util::StreamExt as _;
+use http_body_util::{BodyExt as _, StreamBody};
+use prost::Message as _;
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::commands::{Undecoded, message};
+use super::endpoint::{Endpoint, refusal, root_cause, their_time};
+use super::frame::{Decoder, Frame, kind};
+use super::journal::Journal;
+use super::{Host, Site, built_in, commands, journal};
+
+/// After this long without a frame, the handler is asked to suspend; so much later, the attempt fails.
+const INACTIVITY: Duration = Duration::from_secs(60);
+const ABORT: Duration = Duration::from_secs(600);
+/// The inactivity timeout while other runs are queued for the deployment.
+const INACTIVITY_CROWDED: Duration = Duration::from_millis(250);
+/// How long a run waits for an instance before it may move to another deployment, and how often it looks for one.
+const INSTANCE_PATIENCE: Duration = Duration::from_secs(10);
+const INSTANCE_POLL: Duration = Duration::from_millis(500);
+/// How long a run waits for a deployment of its service before it is stuck, and the longest pause between its looks.
+const SERVICE_PATIENCE_MS: u64 = 3_600_000;
+const SERVICE_POLL_MS: u64 = 8_000;
+/// How often an attempt that gets no frames checks whether its instance has been given up.
+const LOSS_POLL: Duration = Duration::from_secs(2);
+const RETRY_FIRST_MS: u64 = 100;
+const RETRY_MOST_MS: u64 = 60_000;
+const ATTEMPTS: u64 = 70;
+/// How long commands that need no answer wait for others.
+const LINGER: Duration = Duration::from_millis(2);
+/// The bytes of commands that are committed without waiting. A larger frame counts against the deployment's buffer.
+const HELD_BYTES: usize = 64 * 1024;
+/// Frames of one attempt that add nothing to the journal.
+const HINTS_MAX: u32 = 100_000;
+
+/// Why an attempt ends early.
+enum Stop {
+    /// This attempt has lost ownership of the run.
+    Fenced,
+    /// The deployment is at fault, and may recover.
+    Failed(String),
+    /// A retry would fail in the same way.
+    Unsupported(String),
+    Broken(Fault),
+}
+
+impl From<Fault> for Stop {
+    fn from(fault: Fault) -> Self {
+        Self::Broken(fault)
+    }
+}
+
+impl From<Undecoded> for Stop {
+    fn from(undecoded: Undecoded) -> Self {
+        match undecoded {
+            Undecoded::Malformed(why) => Self::Failed(why),
+            Undecoded::Unsupported(why) => Self::Unsupported(why),
+        }
+    }
+}
+
+/// State shared by the request's writer and the response's reader.
+struct Shared {
+    journal: Journal,
+    /// When a frame last went in either direction.
+    active: Monotonic,
+    /// The request's body has ended.
+    is_closed: bool,
+}
+
+struct Attempt<'a> {
+    host: &'a Host,
+    site: &'a Site,
+    endpoint: &'a Endpoint,
+    run: &'a Run,
+    handler: DurableHandler,
+    shared: Mutex<Shared>,
+}
+
+/// The commands that have been read.
+#[derive(Default)]
+struct Reading {
+    held: Vec<Operation>,
+    bytes: usize,
+    /// When the held ones are to be committed.
+    due: Option<Monotonic>,
+    room: Option<OwnedSemaphorePermit>,
+    records: u64,
+    commands: u32,
+    hints: u32,
+    has_progressed: bool,
+    /// When the response began, and what the deployment's clock showed then.
+    clock: Option<(Monotonic, WallTime)>,
+    output: Option<CallOutcome>,
+    /// The hash of the last value of each name of the state.
+    values: BTreeMap<String, u128>,
+}
+
+/// Makes an attempt, and records its end. `changed` is notified when the run has.
+pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -> Result<(), Fault> {
+    let endpoint = endpoint_for(host, site, run).await?;
+    let (name, view) = (run.invocation.as_ref().map_or("", |it| &it.handler), host.server.reader.shared_view()?);
+    // The state that it begins with must be that of its journal.
+    if workflow::find(&view.1, &run.workflow, &run.id)?.is_none_or(|now| now.fence != run.fence) {
+        return Ok(());
+    }
+    let service = object::service_at(&view.1, &run.workflow, run.version)?.unwrap_or_default();
+    let Ok(handler) = object::handler_of(&service, name).cloned() else {
+        let why = match object::deployment(&view.1, run.version)? {
+            Some(_) => format!("deployment {} has no handler {}/{name} any more", run.version, run.workflow),
+            None => format!("no deployment has the service {}", run.workflow),
+        };
+        // Without commands, its next attempt goes to the deployment that has the service then.
+        let end = match run.invocation.as_ref().is_some_and(|it| it.is_pinned) {
+            true => End::Stuck(why),
+            false => {
+                let (retry_most_ms, attempts) = (Some(SERVICE_POLL_MS), Some(SERVICE_PATIENCE_MS / SERVICE_POLL_MS));
+                next_attempt(run, &DurableHandler { retry_most_ms, attempts, ..Default::default() }, false, why)
+            }
+        };
+        drop(view);
+        host.record(run, (1, 0), AttemptProgress { operations: Vec::new(), end: Some(end) }).await;
+        return Ok(());
+    };
+    let Some(endpoint) = endpoint else {
+        let why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
+        let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true }));
+        drop(view);
+        host.record(run, (1, 0), AttemptProgress { operations: Vec::new(), end }).await;
+        return Ok(());
+    };
+    let start = journal::start(
+        &view.1,
+        run,
+        &handler,
+        calendar::at(&view.0, host.server.raft.cluster_time()).unwrap_or_default(),
+    )?;
+    drop(view);
+    let shared =
+        Mutex::new(Shared { journal: Journal::new(run), active: host.server.io.clock.now(), is_closed: false });
+    let (attempt, mut reading) =
+        (Attempt { host, site, endpoint: &endpoint, run, handler, shared }, Reading::default());
+    let (sender, frames) = mpsc::channel(1);
+    let body = ReceiverStream::new(frames).map(|bytes| Ok::<_, Infallible>(http_body::Frame::data(bytes)));
+    let ended = tokio::select! {
+        biased;
+        stop = attempt.write(start, sender, changed) => Err(stop),
+        ended = attempt.read(Body::new(StreamBody::new(body)), &mut reading) => ended,
+    };
+    let end = match ended {
+        Ok(end) => end,
+        Err(Stop::Fenced) => return Ok(()),
+        Err(Stop::Broken(fault)) => return Err(fault),
+        Err(Stop::Failed(why)) => {
+            next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url))
+        }
+        Err(Stop::Unsupported(why)) => End::Stuck(short(&why)),
+    };
+    drop(attempt.commit(&mut reading, Some(end)).await);
+    Ok(())
+}
+
+/// Waits a while for an instance if the deployment is a job that has none. A run without a reason gets one soon.
+async fn endpoint_for(host: &Host, site: &Site, run: &Run) -> Result<Option<Arc<Endpoint>>, Fault> {
+    let (clock, failures) = (&host.server.io.clock, run.invocation.as_ref().map_or(0, |it| it.failures));
+    let until = clock.now() + if run.trouble.is_empty() { TICK } else { INSTANCE_PATIENCE };
+    loop {
+        let found = site.endpoint(&host.server.reader.shared_view()?.1, run.number + u64::from(failures))?;
+        if found.is_some() || clock.now() >= until {
+            return Ok(found);
+        }
+        clock.sleep(INSTANCE_POLL).await;
+    }
+}
+
+fn short(text: &str) -> String {
+    cut(text, RUN_ERROR_BYTES_MAX).into()
+}
+
+/// What the handler's retry policy makes of a failed attempt.
+fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: bool, why: String) -> End {
+    let before = run.invocation.as_ref().filter(|_| !has_progressed).map_or(0, |it| it.failures);
+    let (failed, why) = (u64::from(before) + 1, short(&why));
+    if failed >= handler.attempts.unwrap_or(ATTEMPTS) {
+        return match handler.gives_up {
+            true => End::Result(object::failure(500, why)),
+            false => End::Stuck(short(&format!("{failed} attempts have failed, the last with: {why}"))),
+        };
+    }
+    let factor = handler.retry_factor.unwrap_or(2_000) as f64 / 1_000.0;
+    let pause = handler.retry_first_ms.unwrap_or(RETRY_FIRST_MS) as f64 * factor.powi(before.min(1_000) as i32);
+    let pause_ms = (pause as u64).min(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
+    End::Failed(Failure { why, pause_ms, is_unsent: false })
+}
+
+impl Attempt<'_> {
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().expect("no code panics while it holds the journal")
+    }
+
+    fn now(&self) -> Monotonic {
+        self.host.server.io.clock.now()
+    }
+
+    fn timeouts(&self) -> (Duration, Duration) {
+        let span = |ms: Option<u64>, usual| ms.map_or(usual, Duration::from_millis).min(RUN_KEPT_MAX);
+        (span(self.handler.inactivity_ms, INACTIVITY), span(self.handler.abort_ms, ABORT))
+    }
+
+    /// Sends the journal for as long as the handler is active. It returns only to stop the attempt.
+    async fn write(&self, mut out: BytesMut, sender: mpsc::Sender<Bytes>, changed: &Notify) -> Stop {
+        let (clock, (inactivity, _)) = (&self.host.server.io.clock, self.timeouts());
+        loop {
+            let is_replaying = match self.next_frames(&mut out) {
+                Ok(is_replaying) => is_replaying,
+                Err(stop) => return stop,
+            };
+            if !out.is_empty() {
+                if sender.send(out.split().freeze()).await.is_err() {
+                    break;
+                }
+                self.shared().active = self.now();
+                continue;
+            }
+            let crowded = self.site.crowded.notified();
+            let patience = if self.site.is_crowded() { INACTIVITY_CROWDED.min(inactivity) } else { inactivity };
+            let until = self.shared().active + patience;
+            if !is_replaying && (!self.site.deployment.is_streaming || self.now() >= until) {
+                self.shared().is_closed = true;
+                break;
+            }
+            tokio::select! {
+                biased;
+                () = changed.notified() => {}
+                () = crowded => {}
+                () = clock.sleep_until(until) => {}
+            }
+        }
+        // The end of the body asks the handler to suspend.
+        drop(sender);
+        std::future::pending().await
+    }
+
+    /// Appends the frames of entries that have not been sent. True while some of the replay is left.
+    fn next_frames(&self, out: &mut BytesMut) -> Result<bool, Stop> {
+        let (view, journal) = (self.host.server.reader.shared_view()?, &mut self.shared().journal);
+        let found = workflow::find(&view.1, &self.run.workflow, &self.run.id)?;
+        // The attempt's own last record takes the run from it. That is for the reader to find out.
+        let Some(run) = found.filter(|run| run.fence == self.run.fence && !workflow::is_ended(run)) else {
+            return Ok(false);
+        };
+        let until = if self.site.deployment.is_streaming { run.entries } else { journal.replayed };
+        while out.is_empty() && journal.sent < until || journal.sent == 0 {
+            journal.read(&view.1, &run, until, out)?;
+        }
+        Ok(journal.sent < journal.replayed)
+    }
+
+    /// Reads the response up to its last frame.
+    async fn read(&self, body: Body, reading: &mut Reading) -> Result<End, Stop> {
+        let (endpoint, handler) = (self.endpoint, &self.handler.name);
+        let signer =
+            self.host.signer()?.ok_or_else(|| Stop::Failed("the cluster has no key to sign with yet".into()))?;
+        let path = format!("/invoke/{}/{handler}", self.run.workflow);
+        let kind = format!("application/vnd.restate.invocation.v{}", self.site.deployment.protocol);
+        let (mut connection, sent) = (endpoint.connection(), self.host.server.io.clock.wall());
+        let response =
+            self.unless_aborted(endpoint.request((&connection, &signer), (&path, &kind), Some(body))).await?;
+        let (parts, mut body) = response.map_err(Stop::Failed)?.into_parts();
+        match parts.headers.get(http::header::CONTENT_TYPE) {
+            _ if !parts.status.is_success() => return Err(Stop::Failed(refusal(parts.status))),
+            Some(found) if *found == *kind => {}
+            found => {
+                return Err(Stop::Failed(format!("its content type is {:.100}, not {kind}", format!("{found:?}"))));
+            }
+        }
+        reading.clock = Some((self.now(), their_time(&parts.headers, sent, self.host.server.io.clock.wall())));
+        let mut decoder = Decoder::default();
+        loop {
+            while let Some(frame) = decoder.pop().map_err(Stop::Unsupported)? {
+                if let Some(end) = self.take(&frame, reading)? {
+                    // A connection of HTTP/1.1 is kept only if its response was read to the end.
+                    if endpoint.is_http1 {
+                        drop(self.host.server.io.clock.timeout(LINGER, body.frame()).await);
+                    }
+                    connection.is_reusable = true;
+                    return Ok(end);
+                }
+                if reading.held.len() >= OPERATIONS_MAX || reading.bytes >= HELD_BYTES {
+                    self.commit(reading, None).await?;
+                }
+            }
+            if let Some(bytes) = decoder.expected().filter(|bytes| *bytes > HELD_BYTES && reading.room.is_none()) {
+                self.commit(reading, None).await?;
+                reading.room = self.site.buffer.clone().acquire_many_owned(bytes as u32).await.ok();
+            }
+            let due = reading.due.map(|due| self.host.server.io.clock.sleep_until(due));
+            let is_due = reading.due.is_some_and(|due| due <= self.now());
+            tokio::select! {
+                biased;
+                () = std::future::ready(()), if is_due => self.commit(reading, None).await?,
+                chunk = self.unless_aborted(body.frame()) => match chunk? {
+                    Some(Ok(chunk)) => decoder.push(&chunk.into_data().unwrap_or_default()),
+                    Some(Err(error)) => return Err(Stop::Failed(root_cause(&error))),
+                    None => return Err(Stop::Failed("its response has ended without a result".into())),
+                },
+                Some(()) = futures_util::future::OptionFuture::from(due) => {}
+            }
+        }
+    }
+
+    async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
+        let (mut work, (inactivity, abort)) = (std::pin::pin!(work), self.timeouts());
+        loop {
+            let until = self.shared().active + inactivity + abort;
+            if self.now() >= until {
+                return Err(Stop::Failed(format!("it has sent nothing for {:?}", inactivity + abort)));
+            }
+            if let Ok(done) = self.host.server.io.clock.deadline(until.min(self.now() + LOSS_POLL), &mut work).await {
+                return Ok(done);
+            }
+            if self.site.is_replaced(&self.host.server.reader.shared_view()?.1, self.endpoint)? {
+                return Err(Stop::Failed("its worker is silent, or the instance has ended".into()));
+            }
+        }
+    }
+
+    /// Takes a frame, and returns the attempt's end if it is the last.
+    fn take(&self, frame: &Frame, reading: &mut Reading) -> Result<Option<End>, Stop> {
+        match frame.kind {
+            kind::AWAITING | kind::OUTPUT if reading.hints >= HINTS_MAX => {
+                return Err(Stop::Failed(format!("it has sent {HINTS_MAX} frames that are no commands")));
+            }
+            kind::AWAITING => reading.hints += 1,
+            kind::OUTPUT => {
+                reading.hints += 1;
+                reading.output = Some(match message::<wire::Output>(frame)?.result {
+                    Some(output::Result::Value(value)) => commands::of_value(value.content),
+                    Some(output::Result::Failure(failure)) => commands::of_failure(failure),
+                    None => return Err(Stop::Failed("its output is empty".into())),
+                });
+            }
+            kind::END => {
+                let output =
+                    reading.output.take().ok_or_else(|| Stop::Failed("it has ended without an output".into()))?;
+                return Ok(Some(End::Result(CallOutcome { message: short(&output.message), ..output })));
+            }
+            kind::SUSPENSION => return Ok(Some(End::Suspended(self.shared().journal.waits_for(&reading.held)))),
+            kind::ERROR => return Ok(Some(self.on_error(message(frame)?, reading))),
+            _ => self.hold(frame, reading)?,
+        }
+        Ok(None)
+    }
+
+    fn on_error(&self, error: wire::Error, reading: &Reading) -> End {
+        let within = error.command_name.as_ref().filter(|name| !name.is_empty()).map(|name| format!("{name}: "));
+        let why = short(&format!("[{}] {}{}", error.code, within.unwrap_or_default(), error.message));
+        match (error.behavior(), error.retry_in_ms) {
+            (Behavior::Pause, _) => End::Stuck(why),
+            (Behavior::Fail, _) => End::Result(object::failure(error.code.max(1), short(&error.message))),
+            // The SDK counts the attempts of a step that has its own policy.
+            (Behavior::Retry, Some(pause_ms)) => End::Failed(Failure { why, pause_ms, is_unsent: false }),
+            (Behavior::Retry, None) => next_attempt(self.run, &self.handler, reading.has_progressed, why),
+        }
+    }
+
+    fn hold(&self, frame: &Frame, reading: &mut Reading) -> Result<(), Stop> {
+        let wall = reading.clock.map_or(0, |(at, wall)| wall.0 + self.now().since(at).as_millis() as u64);
+        let mut operation = commands::decode(frame, WallTime(wall))?;
+        let (mut shared, now) = (self.shared(), self.now());
+        let journal = &mut shared.journal;
+        let mut may_linger = !frame.wants_ack;
+        match &mut operation.kind {
+            Some(Kind::SawState(state)) if let Some(value) = &state.value => {
+                state.is_repeat = reading.values.insert(state.name.clone(), xxh3_128(value)) == Some(xxh3_128(value));
+                state.value.take_if(|_| state.is_repeat);
+            }
+            Some(Kind::WriteState(state) | Kind::SawState(state)) => match &state.value {
+                Some(value) => drop(reading.values.insert(state.name.clone(), xxh3_128(value))),
+                None => drop(reading.values.remove(&state.name)),
+            },
+            Some(Kind::Call(call)) => {
+                let invoke = call.invoke.clone().unwrap_or_default();
+                if let Some(target) = invoke.target.filter(|target| target.service == BUILT_IN) {
+                    match built_in::command(&target.handler, &invoke.input, &self.site.deployment.namespace) {
+                        _ if invoke.delay_ms > 0 => call.refused = format!("the service {BUILT_IN} takes no delay"),
+                        _ if !invoke.idempotency_key.is_empty() => {
+                            call.refused = format!("the service {BUILT_IN} takes no idempotency key");
+                        }
+                        Ok(command) => call.command = command,
+                        Err(why) => call.refused = why,
+                    }
+                }
+                may_linger = call.is_send;
+            }
+            Some(Kind::StepResult(_)) => {
+                journal.step_acks.extend(frame.wants_ack.then_some(operation.answer));
+                may_linger = false;
+            }
+            Some(Kind::Step(_) | Kind::ClearState(_) | Kind::SawNames(_) | Kind::Signal(_) | Kind::Sleep(_)) => {}
+            _ => may_linger = false,
+        }
+        if frame.kind != kind::STEP_RESULT {
+            journal.command_acks.extend(frame.wants_ack.then_some(journal.replayed_commands + reading.commands));
+            reading.commands += 1;
+        }
+        // Without a stream no answer can come, and the handler is about to suspend.
+        let due = if may_linger || shared.is_closed { now + LINGER } else { now };
+        reading.due = Some(reading.due.map_or(due, |earlier| earlier.min(due)));
+        (shared.active, reading.has_progressed) = (now, true);
+        reading.bytes += operation.encoded_len();
+        reading.held.push(operation);
+        Ok(())
+    }
+
+    async fn commit(&self, reading: &mut Reading, end: Option<End>) -> Result<(), Stop> {
+        let operations = std::mem::take(&mut reading.held);
+        if operations.is_empty() && end.is_none() {
+            return Ok(());
+        }
+        // A handler that suspends by itself may have missed all that was sent after the replay.
+        let seen = match &*self.shared() {
+            Shared { journal, is_closed: true, .. } => journal.sent,
+            Shared { journal, .. } => journal.replayed,
+        };
+        (reading.records, reading.bytes, reading.due) = (reading.records + 1, 0, None);
+        let is_current = self.host.record(self.run, (reading.records, seen), AttemptProgress { operations, end }).await;
+        reading.room = None;
+        if is_current { Ok(()) } else { Err(Stop::Fenced) }
+    }
+}

@@ -1,0 +1,81 @@
+//! What a member's attempts at one deployment share. No bound is shared between deployments.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use cairn_model::error::Fault;
+use cairn_model::io::Io;
+use cairn_model::limits::DEPLOYMENT_BUFFER_BYTES;
+use cairn_model::proto::v1::Deployment;
+use cairn_model::table::Read;
+use cairn_state::job;
+use cairn_state::workflow::object::jobs;
+use tokio::sync::{Notify, Semaphore};
+
+use super::endpoint::Endpoint;
+
+pub(super) struct Site {
+    pub(super) deployment: Deployment,
+    io: Io,
+    endpoints: Mutex<Endpoints>,
+    pub(super) buffer: Arc<Semaphore>,
+    /// Runs wait for their turn, or the member stops: handlers that only wait are to suspend.
+    is_crowded: AtomicBool,
+    pub(super) crowded: Notify,
+}
+
+#[derive(Default)]
+struct Endpoints {
+    all: Vec<Arc<Endpoint>>,
+    /// The URLs at which attempts may go on.
+    running: Vec<String>,
+    /// The job's count of changes when they were read.
+    changes: Option<u64>,
+}
+
+impl Site {
+    pub(super) fn new(io: &Io, deployment: Deployment) -> Self {
+        let own = deployment.job.is_empty().then(|| Arc::new(Endpoint::new(io, &deployment.url, deployment.is_http1)));
+        let endpoints = Mutex::new(Endpoints { all: own.into_iter().collect(), ..Endpoints::default() });
+        let buffer = Arc::new(Semaphore::new(DEPLOYMENT_BUFFER_BYTES));
+        Self { deployment, io: io.clone(), endpoints, buffer, is_crowded: false.into(), crowded: Notify::new() }
+    }
+
+    /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none.
+    pub(super) fn endpoint(&self, rows: &impl Read, number: u64) -> Result<Option<Arc<Endpoint>>, Fault> {
+        let known = self.refresh(rows)?;
+        Ok(number.checked_rem(known.all.len() as u64).map(|at| known.all[at as usize].clone()))
+    }
+
+    /// Whether a job's instance is lost, and another can take its calls. A frozen one keeps its connections open.
+    pub(super) fn is_replaced(&self, rows: &impl Read, endpoint: &Endpoint) -> Result<bool, Fault> {
+        let known = self.refresh(rows)?;
+        Ok(!self.deployment.job.is_empty() && !known.all.is_empty() && !known.running.contains(&endpoint.url))
+    }
+
+    fn refresh(&self, rows: &impl Read) -> Result<MutexGuard<'_, Endpoints>, Fault> {
+        let mut known = self.endpoints.lock().expect("no code panics while it holds the endpoints");
+        if !self.deployment.job.is_empty() {
+            let changes = job::find(rows, &self.deployment.job)?.map(|job| job.changes);
+            if changes != known.changes {
+                let endpoint = |url: &String| {
+                    let open = known.all.iter().find(|it| it.url == *url).cloned();
+                    open.unwrap_or_else(|| Arc::new(Endpoint::new(&self.io, url, self.deployment.is_http1)))
+                };
+                let all = jobs::urls(rows, &self.deployment)?.iter().map(endpoint).collect();
+                *known = Endpoints { all, running: jobs::running_urls(rows, &self.deployment)?, changes };
+            }
+        }
+        Ok(known)
+    }
+
+    pub(super) fn is_crowded(&self) -> bool {
+        self.is_crowded.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_crowded(&self, is_crowded: bool) {
+        if !self.is_crowded.swap(is_crowded, Ordering::Relaxed) && is_crowded {
+            self.crowded.notify_waiters();
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! The write path: proposes a checked command, locally or through the leader.
+//!
+//! ```text
+//!   leader known? ──(another member)──► forward ──► wait until the own state has the result ──► reply
+//!        └───────(this member)───────► disk space, keys' quota ──► propose ──► committed, applied ──► reply
+//! ```
+
+use bytes::Bytes;
+use cairn_control::controller;
+use cairn_model::ids::{Index, LeaseId, NodeId};
+use cairn_model::limits::{CONTROL_PERIOD, TICK};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{self, reply};
+use cairn_model::rules::kind::{Growth, Visibility, traits};
+use cairn_model::time::Monotonic;
+use cairn_raft::handle::ProposeError;
+use cairn_state::command::Checked;
+use cairn_state::{auth, calendar, command, format, member};
+use prost::Message;
+use tonic::{Code, Status};
+
+use crate::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
+use crate::{SHORT_OF_SPACE, Server, code_of, internal, records};
+
+/// Where a command comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A client of this member.
+    Client,
+    /// A follower that forwarded it alone.
+    Follower,
+    /// A follower that forwarded it in a call with others.
+    FollowerBatch,
+}
+
+/// The maximum size of a reply that postpones a command.
+const POSTPONED_BYTES_MAX: usize = 64;
+
+/// Whether a reply says that its log entry had no room for the command, which is to be proposed again.
+fn is_postponed(reply: &Bytes) -> bool {
+    reply.len() <= POSTPONED_BYTES_MAX
+        && v1::Reply::decode(reply.clone()).is_ok_and(|reply| command::is_put_off(&reply))
+}
+
+impl Server {
+    /// Executes a command. When the reply is returned, the local state reflects the command too.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` and `RESOURCE_EXHAUSTED`: not done. `ABORTED`: the outcome is unknown, or this member forwarded the command
+    /// and its own state has not caught up in time.
+    pub async fn execute(&self, command: Checked, deadline: Monotonic) -> Result<v1::Reply, Status> {
+        self.execute_borrowed(&command, deadline).await
+    }
+
+    /// Like `execute`, but borrows the command so that the caller can retry.
+    pub async fn execute_borrowed(&self, command: &Checked, deadline: Monotonic) -> Result<v1::Reply, Status> {
+        let physical = match command.kind() {
+            Kind::Compact(compact) if compact.physical => u64::try_from(compact.revision).ok(),
+            _ => None,
+        };
+        let began = self.io.clock.now();
+        let (reply, _) = self.propose(command, deadline, Source::Client).await?;
+        let count = if let Kind::Batch(batch) = command.kind() { batch.commands.len() as u32 } else { 1 };
+        self.metrics.history.writes.observe(self.io.clock.now().since(began), count);
+        let reply = v1::Reply::decode(reply).map_err(|error| Status::internal(format!("decode a reply: {error}")))?;
+        if let (Some(revision), Some(reply::Kind::Compact(_))) = (physical, &reply.kind) {
+            Box::pin(self.swept(revision, deadline)).await?;
+        }
+        Ok(reply)
+    }
+
+    /// Carries out a command that a follower forwarded, `alone` or with others in one call. Returns the encoded reply.
+    ///
+    /// # Errors
+    /// See [`Self::execute`].
+    pub async fn execute_forwarded(&self, command: Bytes, deadline: Monotonic, alone: bool) -> Result<Done, Status> {
+        let command = Checked::decode(command).map_err(|reject| Status::invalid_argument(reject.to_string()))?;
+        let source = if alone { Source::Follower } else { Source::FollowerBatch };
+        self.propose(&command, deadline, source).await
+    }
+
+    /// Proposes a command here if this member leads, and forwards it to the leader otherwise.
+    async fn propose(&self, command: &Checked, deadline: Monotonic, source: Source) -> Result<Done, Status> {
+        let traits = traits(command.kind());
+        // A postponed command is proposed again as the first of an entry.
+        let mut first = false;
+        loop {
+            let leader = self.await_leader(deadline).await?;
+            if let Kind::RunExecutor(request) = command.kind() {
+                self.check_executor(request)?;
+            }
+            if leader != self.identity.id {
+                if source != Source::Client {
+                    return Err(not_leader(self.address_of(leader)?.as_ref()));
+                }
+                let channel = || Ok(self.address_of(leader)?.map(|address| self.channel(&address)));
+                let shares_call = traits.has_short_reply && !first;
+                let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
+                match Box::pin(self.forwarder.pass_on(leader, channel, passed, deadline, moved)).await? {
+                    // Forward a postponed command again on its own, so that the rest of the batch does not wait for it.
+                    Some((reply, _)) if is_postponed(&reply) && !first => first = true,
+                    Some(done) => {
+                        if traits.visibility == Visibility::Visible {
+                            self.await_applied(done.1, deadline).await?;
+                        }
+                        return Ok(done);
+                    }
+                    None => {}
+                }
+                continue;
+            }
+            if let Kind::LeaseKeepAlive(keep) = command.kind()
+                && let Some(done) = Box::pin(self.renew_from_reserve(command, LeaseId(keep.id), deadline)).await?
+            {
+                return Ok(done);
+            }
+            match self.check_format(traits.format) {
+                // Waiting would delay the other commands of a follower's call.
+                Err(status) if status.code() == Code::Unavailable && source != Source::FollowerBatch => {
+                    Box::pin(self.await_format(traits.format, deadline)).await?;
+                }
+                checked => checked?,
+            }
+            self.check_space(traits.growth)?;
+            if matches!(command.kind(), Kind::RunExecutor(_)) {
+                self.check_calendar()?;
+            }
+            let screened = self.screen_records(command)?;
+            let command = screened.as_ref().unwrap_or(command);
+            self.check_quota(command, deadline).await?;
+            let began = self.io.clock.now();
+            match self.io.clock.deadline(deadline, self.raft.propose(command.encoded(), first)).await {
+                Ok(Ok((reply, _))) if is_postponed(&reply) && !first && source != Source::FollowerBatch => {
+                    sometimes!("there was no room in its entry for a command");
+                    sometimes!(source == Source::Follower, "there was no room in its entry for what was passed on");
+                    first = true;
+                }
+                Ok(Ok(done)) => {
+                    self.metrics.commands.observe(self.io.clock.now().since(began));
+                    return Ok(done);
+                }
+                // The command certainly had no effect, so retry with the next leader.
+                Ok(Err(ProposeError::NotLeader(_) | ProposeError::Superseded)) => {
+                    self.io.clock.sleep(TICK / 10).await;
+                }
+                Ok(Err(ProposeError::Unknown)) | Err(_) => return Err(unknown_outcome()),
+                Ok(Err(error)) => {
+                    if error == ProposeError::Busy {
+                        self.metrics.commands_refused.inc();
+                    }
+                    return Err(not_done(code_of(error), error.to_string()));
+                }
+            }
+        }
+    }
+
+    /// Waits until this member has applied `index`, so that a client reads its own write at the member that
+    /// acknowledged it.
+    async fn await_applied(&self, index: Index, deadline: Monotonic) -> Result<(), Status> {
+        let applied = self.raft.wait_or_end(|status| (status.applied >= index).then_some(()));
+        match self.io.clock.deadline(deadline, applied).await {
+            Ok(Some(())) => Ok(()),
+            Ok(None) | Err(_) => Err(not_here_yet()),
+        }
+    }
+
+    /// Waits up to a control period for the leader to enable a format and set the calendar. A new cluster does both
+    /// within milliseconds, and a refused client would pause for longer.
+    async fn await_format(&self, format: u32, deadline: Monotonic) -> Result<(), Status> {
+        let deadline = deadline.min(self.io.clock.now() + CONTROL_PERIOD);
+        loop {
+            let seen = self.raft.status().applied;
+            match self.check_format(format) {
+                Err(status) if status.code() == Code::Unavailable => {
+                    self.await_applied(seen.next(), deadline).await.map_err(|_| status)?;
+                }
+                checked => return checked,
+            }
+        }
+    }
+
+    /// Refuses a command whose state format is not enabled yet. A member that does not know the command would stop on
+    /// it.
+    pub(crate) fn check_format(&self, format: u32) -> Result<(), Status> {
+        if format <= format::FIRST {
+            return Ok(());
+        }
+        let (head, rows) = self.reader.view().map_err(internal)?;
+        if head.format >= format {
+            // Commands from the calendar's format on may need the calendar to be set.
+            return match format >= format::CALENDAR && calendar::now(&head).is_none() {
+                true => {
+                    let text = "not done: the cluster's calendar time is not set yet; try again";
+                    Err(not_done(Code::Unavailable, text.into()))
+                }
+                false => Ok(()),
+            };
+        }
+        let members = member::servers(&rows).map_err(internal)?;
+        let servers = |is_it: &dyn Fn(Option<u32>) -> bool| -> Vec<String> {
+            let ids = members.iter().map(|member| NodeId(member.id));
+            ids.filter(|id| is_it(self.newest_format_of(*id))).map(|id| id.to_string()).collect()
+        };
+        let (old, unheard) = (servers(&|newest| newest.is_some_and(|it| it < format)), servers(&|it| it.is_none()));
+        let text = match &old[..] {
+            [] if unheard.is_empty() => {
+                let text = "not done: the cluster is about to enable the state format that this needs; try again";
+                return Err(not_done(Code::Unavailable, text.into()));
+            }
+            // The silent member may have just joined, so a workflow host must not treat this error as permanent.
+            [] => {
+                let text = format!(
+                    "not done: this needs format {format} of the state, and the cluster stays in {} until member {} \
+                     answers or is removed",
+                    head.format,
+                    unheard.join(", ")
+                );
+                return Err(not_done(Code::Unavailable, text));
+            }
+            old => format!(
+                "not done: this needs format {format} of the state, and the cluster is in {}: upgrade member {}, or start it without \
+                 --format-max",
+                head.format,
+                old.join(", ")
+            ),
+        };
+        Err(not_done(Code::FailedPrecondition, text))
+    }
+
+    /// Refuses a command that grows the state while disk space is low. Sessions are exempt, because an operator needs
+    /// one to free space.
+    fn check_space(&self, growth: Growth) -> Result<(), Status> {
+        match *self.short_of_space.lock().expect("no code panics while it holds the mark") {
+            Some((free, floor)) if growth != Growth::None => {
+                sometimes!("growth was refused for want of space");
+                self.metrics.commands_refused.inc();
+                let (place, mib) = (self.io.disk.describe(), |bytes: u64| bytes >> 20);
+                let text = format!(
+                    "{SHORT_OF_SPACE}: on the leader, member {}, {place} has {} MiB left, the floor is \
+                     {} MiB; free space up to a sixteenth above the floor, or lower --free-space-floor",
+                    self.identity.id,
+                    mib(free),
+                    mib(floor)
+                );
+                Err(not_done(Code::ResourceExhausted, text))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Raises the alarm NOSPACE before a command is proposed that would take the keys beyond their quota: then apply refuses the
+    /// command, on all members alike.
+    async fn check_quota(&self, command: &Checked, deadline: Monotonic) -> Result<(), Status> {
+        if !self.is_above_quota(command)? {
+            return Ok(());
+        }
+        sometimes!("keys and their history took more than they may");
+        tracing::error!(
+            quota = self.bounds.keys_quota,
+            "the keys exceed their quota: puts are refused. Delete keys, compact, and then: cairn alarm disarm"
+        );
+        let raise = Bytes::from(controller::raise_no_space(self.identity.id).encode_to_vec());
+        match self.io.clock.deadline(deadline, self.raft.propose(raise, false)).await {
+            // A member that no longer leads cannot propose the command either.
+            Ok(Ok(_) | Err(ProposeError::NotLeader(_) | ProposeError::Superseded)) => Ok(()),
+            Ok(Err(error)) => Err(not_done(code_of(error), error.to_string())),
+            Err(_) => Err(not_done(Code::Unavailable, "not done: an alarm could not be raised in time".into())),
+        }
+    }
+
+    /// Whether the command takes the keys beyond their quota while no alarm is raised.
+    fn is_above_quota(&self, command: &Checked) -> Result<bool, Status> {
+        let adds = |kind: &Kind| traits(kind).growth == Growth::Keys;
+        let fits = |bytes: usize| self.reader.keys_bytes() + bytes as u64 <= self.bounds.keys_quota;
+        let (kind, bytes) = (command.kind(), command.encoded().len());
+        if !adds(kind) && !matches!(kind, Kind::RecordRuns(_)) || fits(bytes) {
+            return Ok(false);
+        }
+        let (head, rows) = self.reader.view().map_err(internal)?;
+        // Commands that their user has no permission for take no space.
+        let takes = |kind: &Kind| adds(kind) && auth::check_command(rows.auth(), command.command(), kind).is_ok();
+        let taken = match kind {
+            Kind::Batch(batch) => {
+                let taking = batch.commands.iter().filter(|command| command.kind.as_ref().is_some_and(takes));
+                taking.map(Message::encoded_len).sum()
+            }
+            Kind::RecordRuns(request) => {
+                request.records.iter().flat_map(records::commands_of).filter(takes).map(|kind| kind.encoded_len()).sum()
+            }
+            kind if takes(kind) => bytes,
+            _ => 0,
+        };
+        Ok(head.alarms_no_space == 0 && taken > 0 && !fits(taken))
+    }
+}

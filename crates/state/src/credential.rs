@@ -1,0 +1,238 @@
+//! Credentials other than logins: join tokens, tokens of roles, and those of workers and attempts.
+//!
+//! | text | its holder | valid while |
+//! |---|---|---|
+//! | `cairn-join-ID` | a node that joins as a worker | its row exists and has not expired |
+//! | `cairn-role-ID` | a program, such as Prometheus | the same |
+//! | `cairn-worker-ID-TOKEN` | a worker | the member's row names that join token, and it is not revoked |
+//! | `cairn-attempt-TASK-TOKEN` | an attempt | the attempt is under way |
+//! | `cairn-server-ID-TOKEN` | the servers, towards that worker alone | the worker keeps it |
+//!
+//! A dot and an HMAC-SHA256 follow the text. No row holds a secret, and no backup holds the key.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::io::{CREDENTIAL_PREFIX, JOIN_TOKEN_PREFIX};
+use cairn_model::limits::TOKENS_MAX;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{
+    CreateToken, Head, IssuedCredential, ListTokensReply, Member, MemberRole, SetCredentialKey, Task, TokenRow,
+    WorkerCredential,
+};
+use cairn_model::rules::auth::Principal;
+pub use cairn_model::rules::credential::KEY_BYTES;
+pub(crate) use cairn_model::rules::credential::role_of;
+use cairn_model::table::{Read, Table};
+use cairn_model::time::WallTime;
+use prost::Message as _;
+use ring::hmac;
+
+use crate::feed::Change;
+use crate::machine::Apply;
+use crate::table::{ALL, View, key_number, number_key};
+use crate::{actor, calendar, member, table, task};
+
+/// Signs a text; `None` while the state has no key.
+fn sign(head: &Head, text: String) -> Option<String> {
+    let key = Some(&head.credential_key).filter(|key| !key.is_empty())?;
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes());
+    Some(format!("{text}.{}", BASE64.encode(tag)))
+}
+
+/// The text of a token.
+pub fn of_token(head: &Head, row: &TokenRow) -> Option<String> {
+    match row.role.is_empty() {
+        true => sign(head, format!("{JOIN_TOKEN_PREFIX}{}", row.id)),
+        false => sign(head, format!("{CREDENTIAL_PREFIX}role-{}", row.id)),
+    }
+}
+
+/// The credential of a worker that has joined with a join token.
+pub fn of_worker(head: &Head, Member { id, credential, .. }: &Member) -> Option<IssuedCredential> {
+    let signed = |kind: &str| sign(head, format!("{CREDENTIAL_PREFIX}{kind}-{id}-{credential}"));
+    Some(IssuedCredential { token: *credential, outgoing: signed("worker")?, incoming: signed("server")? })
+}
+
+/// Gives a task with a role, which is to be started, its token and the servers' addresses.
+pub fn supply(head: &Head, rows: &View, task: &mut Task) -> Result<(), Fault> {
+    let is_client = task.options.as_ref().is_some_and(|options| options.is_client());
+    let Some(attempt) = task::current(task).filter(|_| is_client) else { return Ok(()) };
+    if !role_of(task).is_empty() {
+        let text = format!("{CREDENTIAL_PREFIX}attempt-{}-{}", task.id, attempt.token);
+        task.credential = sign(head, text).unwrap_or_default();
+    }
+    task.endpoints = member::servers(rows)?.into_iter().map(|server| server.address).collect();
+    Ok(())
+}
+
+/// The signed part of a credential, if its signature is right.
+pub fn verify<'a>(head: &Head, credential: &'a str) -> Option<&'a str> {
+    let (text, tag) = credential.split_once('.').filter(|_| !head.credential_key.is_empty())?;
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &head.credential_key);
+    hmac::verify(&key, text.as_bytes(), &BASE64.decode(tag).ok()?).ok()?;
+    text.strip_prefix(CREDENTIAL_PREFIX)
+}
+
+/// The [name](Principal::name) of the holder of a [verified](verify) credential, if that is valid at `now`.
+pub fn holder(head: &Head, rows: &impl Read, claims: &str, now: WallTime) -> Result<Option<String>, Fault> {
+    let mut words = claims.split('-');
+    let kind = words.next().unwrap_or_default();
+    let numbers: Vec<u64> = words.filter_map(|word| word.parse().ok()).collect();
+    let (row, found);
+    let principal = match (kind, &numbers[..]) {
+        ("join", &[id]) => Principal::Joining { id },
+        ("role", &[id]) => {
+            row = find(rows, id)?.unwrap_or_default();
+            Principal::Token { id, role: &row.role }
+        }
+        ("worker", &[id, credential]) => Principal::Worker { id, credential },
+        ("attempt", &[id, token]) => {
+            found = task::find(rows, TaskId(id))?.unwrap_or_default();
+            Principal::Attempt { task: id, token, role: role_of(&found) }
+        }
+        _ => return Ok(None),
+    };
+    Ok(is_valid_at(head, rows, principal, now)?.then(|| principal.name()))
+}
+
+/// Whether a caller's credential is still valid. A user has none here.
+pub fn is_valid(head: &Head, rows: &impl Read, user: &str) -> Result<bool, Fault> {
+    let Some(principal) = Principal::of(user) else { return Ok(true) };
+    is_valid_at(head, rows, principal, calendar::now(head).unwrap_or_default())
+}
+
+fn is_valid_at(head: &Head, rows: &impl Read, principal: Principal<'_>, now: WallTime) -> Result<bool, Fault> {
+    Ok(match principal {
+        _ if head.credential_key.is_empty() => false,
+        Principal::Token { id, .. } | Principal::Joining { id } => {
+            find(rows, id)?.is_some_and(|row| !has_expired(&row, now))
+        }
+        Principal::Attempt { task, token, .. } => {
+            task::find(rows, TaskId(task))?.as_ref().and_then(task::current).is_some_and(|it| it.token == token)
+        }
+        Principal::Deployment { .. } => false,
+        // A removed worker keeps it, so that it can be told of its removal.
+        Principal::Worker { id, credential } => match member::find(rows, NodeId(id))? {
+            Some(member) => member.credential == credential && !is_revoked(rows, &member)?,
+            None => false,
+        },
+    })
+}
+
+fn find(rows: &impl Read, id: u64) -> Result<Option<TokenRow>, Fault> {
+    table::find(rows, Table::Tokens, &number_key(id))
+}
+
+fn has_expired(row: &TokenRow, now: WallTime) -> bool {
+    (1..=now.0).contains(&row.expires_ms)
+}
+
+/// Whether the credential that a worker's row names was revoked.
+pub fn is_revoked(rows: &impl Read, member: &Member) -> Result<bool, Fault> {
+    let revoked = rows.get(Table::Revoked, &number_key(member.id))?.map(|row| key_number(&row)).transpose()?;
+    Ok(revoked == Some(member.credential))
+}
+
+/// Whether a worker's credential allows a command: only those about that worker, and about its own attempts.
+pub fn allows_worker(rows: &impl Read, id: u64, kind: &Kind) -> Result<bool, Fault> {
+    let (worker, attempts): (u64, Vec<(u64, u64)>) = match kind {
+        Kind::RegisterWorker(register) => (register.worker, Vec::new()),
+        Kind::RenewWorker(renew) => (renew.worker, Vec::new()),
+        // A drain that an operator has asked for is not the worker's to end.
+        Kind::SetWorkerStatus(set) if !set.wish => (set.worker, Vec::new()),
+        Kind::ReportAway(report) => (report.worker, Vec::new()),
+        Kind::ReportAttempt(report) => (id, vec![(report.task, report.token)]),
+        Kind::ReportVolumes(report) => (report.worker, report.vms.iter().map(|vm| (vm.task, vm.token)).collect()),
+        Kind::ReportHealth(report) => {
+            let health = report.changes.iter().map(|change| (change.task, change.token));
+            let templates = report.templates.iter().map(|it| (it.task, it.token));
+            let progress = report.progress.iter().map(|it| (it.task, it.token));
+            (report.worker, health.chain(templates).chain(progress).collect())
+        }
+        _ => return Ok(false),
+    };
+    for (task, token) in attempts {
+        // A report about an attempt that has ended changes nothing.
+        let task = task::find(rows, TaskId(task))?;
+        if task.as_ref().and_then(task::current).is_some_and(|attempt| attempt.token == token && attempt.worker != id) {
+            return Ok(false);
+        }
+    }
+    Ok(worker == id && member::is_live(rows, NodeId(id))?)
+}
+
+/// Sets the key unless there is one. Any tokens and actor nodes are from before a restore, and had another key.
+pub(crate) fn set_key(apply: &mut Apply<'_>, set: &SetCredentialKey) -> Result<(), Fault> {
+    if !apply.head.credential_key.is_empty() {
+        return Ok(());
+    }
+    apply.head.credential_key = set.key.to_vec().into();
+    actor::remove_all(apply)?;
+    remove_where(apply, |_| true).map(drop)
+}
+
+/// Removes tokens, and returns how many are left.
+fn remove_where(apply: &mut Apply<'_>, is_meant: impl Fn(&TokenRow) -> bool) -> Result<usize, Fault> {
+    let (gone, left): (Vec<_>, Vec<_>) =
+        table::collect(&apply.rows, Table::Tokens, ALL)?.into_iter().partition(is_meant);
+    gone.iter().try_for_each(|row| apply.rows.remove(Table::Tokens, &number_key(row.id)).map(drop))?;
+    Ok(left.len())
+}
+
+pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Result<TokenRow, Reject>, Fault> {
+    let CreateToken { name, role, ttl_ms } = create.clone();
+    let Some(now) = calendar::now(&apply.head).filter(|_| !apply.head.credential_key.is_empty()) else {
+        return Ok(Err(Reject::Conflict("the cluster cannot sign tokens yet; try again in a moment".into())));
+    };
+    if !role.is_empty() && !apply.auth.has_role(&role) {
+        return Ok(Err(Reject::NotFound(format!("role {role:?}"))));
+    }
+    if remove_where(apply, |row| has_expired(row, now))? >= TOKENS_MAX {
+        return Ok(Err(Reject::LimitReached { what: "tokens".into(), limit: TOKENS_MAX as u64 }));
+    }
+    apply.head.tokens_created += 1;
+    let expires_ms = if ttl_ms == 0 { 0 } else { now.0 + ttl_ms };
+    let row = TokenRow { id: apply.head.tokens_created, name, role, created_ms: now.0, expires_ms };
+    apply.rows.put(Table::Tokens, &number_key(row.id), &row.encode_to_vec())?;
+    Ok(Ok(row))
+}
+
+pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<Result<(), Reject>, Fault> {
+    let now = calendar::now(&apply.head).unwrap_or_default();
+    match find(&apply.rows, id)?.filter(|row| !has_expired(row, now)) {
+        Some(_) => apply.rows.remove(Table::Tokens, &number_key(id)).map(|_| Ok(())),
+        None => Ok(Err(Reject::NotFound(format!("valid token {id}")))),
+    }
+}
+
+/// Revokes the tokens of a deleted role, which a later role of its name must not revive.
+pub(crate) fn revoke_role(apply: &mut Apply<'_>, role: &str) -> Result<(), Fault> {
+    remove_where(apply, |row| row.role == role).map(drop)
+}
+
+pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<Result<(), Reject>, Fault> {
+    match member::find(&apply.rows, id)? {
+        None => Ok(Err(Reject::NotFound(format!("worker {id}")))),
+        Some(Member { credential: 0, .. }) => Ok(Err(Reject::Conflict(format!(
+            "node {id} has no credential of its own: it holds the cluster's token, which can only be rotated"
+        )))),
+        Some(member) => {
+            apply.changes.push(Change::Orders(id));
+            apply.rows.put(Table::Revoked, &number_key(id.0), &number_key(member.credential)).map(Ok)
+        }
+    }
+}
+
+/// The tokens that are valid at `now`, and what each worker-only node authenticates with.
+pub fn list(head: &Head, rows: &impl Read, now: WallTime) -> Result<ListTokensReply, Fault> {
+    let mut tokens = table::collect(rows, Table::Tokens, ALL)?;
+    tokens.retain(|row| !head.credential_key.is_empty() && !has_expired(row, now));
+    let describe = |member: Member| {
+        let is_revoked = is_revoked(rows, &member)?;
+        Ok(WorkerCredential { worker: member.id, address: member.address, token: member.credential, is_revoked })
+    };
+    let workers = member::all(rows)?.into_iter().filter(|member| member.role() == MemberRole::Worker);
+    Ok(ListTokensReply { tokens, workers: workers.map(describe).collect::<Result<_, Fault>>()? })
+}

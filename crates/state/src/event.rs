@@ -1,0 +1,155 @@
+//! The event log: the cluster's decisions, with their subjects and reasons. The entry that makes a decision also writes
+//! its event.
+
+use std::ops::{Bound, ControlFlow};
+
+use cairn_model::error::Fault;
+use cairn_model::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT, JOBS_PAGE_MAX};
+use cairn_model::proto::v1::{self, Event};
+use cairn_model::table::{Read, Table, prefix_range};
+use prost::Message as _;
+
+use crate::machine::Apply;
+use crate::table::{key_number, number_key};
+use crate::{calendar, format, table};
+
+/// The key prefix of a job's rows. Job names contain no zero byte.
+pub(crate) fn job_prefix(job: &str) -> Vec<u8> {
+    [job.as_bytes(), &[0]].concat()
+}
+
+/// The key of a job's numbered row, such as a version, run or event.
+pub(crate) fn job_key(job: &str, number: u64) -> Vec<u8> {
+    [job.as_bytes(), &[0], &number_key(number)].concat()
+}
+
+/// The numbers of a job's rows in `table`, ascending.
+pub(crate) fn numbers_of_job(rows: &impl Read, table: Table, job: &str) -> Result<Vec<u64>, Fault> {
+    let prefix = job_prefix(job);
+    let mut numbers = Vec::new();
+    rows.scan(table, prefix_range(&prefix), &mut |key, _| {
+        numbers.push(key_number(&key[prefix.len()..])?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(numbers)
+}
+
+/// Records an event, filling in its number and time. Deletes the oldest beyond the limit.
+pub(crate) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
+    apply.head.events += 1;
+    let number = apply.head.events;
+    let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    let event = Event { number, at_ms, ..event };
+    apply.rows.put(Table::Events, &number_key(number), &event.encode_to_vec())?;
+    if !event.job.is_empty() {
+        apply.rows.put(Table::JobEvents, &job_key(&event.job, number), &[])?;
+        apply.jobs_with_new_events.insert(event.job);
+    }
+    if number > EVENTS_KEPT { forget(apply, number - EVENTS_KEPT) } else { Ok(()) }
+}
+
+/// Records a term's leader, once. A proposal that was delayed into a later term has no effect.
+pub(crate) fn note_leader(apply: &mut Apply<'_>, noted: &v1::NoteLeader) -> Result<v1::NoteLeaderReply, Fault> {
+    let v1::NoteLeader { leader, term, reason } = noted;
+    if *term == apply.head.applied_term && *term != apply.head.noted_term {
+        apply.head.noted_term = *term;
+        note_node(apply, *leader, "leader", format!("member {leader} leads in term {term} ({reason})"))?;
+    }
+    Ok(v1::NoteLeaderReply {})
+}
+
+/// Records an event about a member or a worker, if the format supports that.
+pub(crate) fn note_node(apply: &mut Apply<'_>, worker: u64, kind: &str, text: String) -> Result<(), Fault> {
+    let event = Event { kind: kind.into(), worker, text, ..Event::default() };
+    if apply.has(format::CLUSTER_EVENTS) { note(apply, event) } else { Ok(()) }
+}
+
+/// Deletes all but the newest events of each job that got new ones. Call it at the end of each entry.
+///
+/// The rows are then the same as if this were done after each event, as members of earlier versions do.
+pub(crate) fn trim(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    for job in std::mem::take(&mut apply.jobs_with_new_events) {
+        let numbers = numbers_of_job(&apply.rows, Table::JobEvents, &job)?;
+        numbers[..numbers.len().saturating_sub(JOB_EVENTS_KEPT)].iter().try_for_each(|old| forget(apply, *old))?;
+    }
+    Ok(())
+}
+
+/// Deletes an event, if it exists.
+fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
+    let event: Option<Event> = table::find(&apply.rows, Table::Events, &number_key(number))?;
+    let Some(event) = event else { return Ok(()) };
+    apply.rows.remove(Table::Events, &number_key(number))?;
+    if !event.job.is_empty() {
+        apply.rows.remove(Table::JobEvents, &job_key(&event.job, number))?;
+    }
+    Ok(())
+}
+
+/// Lists the events after `asked.after`, oldest first, optionally of one job. A limit selects the newest of them.
+///
+/// # Errors
+/// The database failed.
+pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsReply, Fault> {
+    if asked.worker > 0 || asked.before > 0 || !asked.kind.is_empty() {
+        return list_in(rows, asked, &|_| true);
+    }
+    let mut events = Vec::new();
+    if asked.job.is_empty() {
+        let after = match asked.limit {
+            0 => asked.after,
+            // Event numbers are consecutive, except where a busy job's events were trimmed.
+            limit => asked.after.max(newest(rows)?.saturating_sub(limit.into())),
+        };
+        let range = (Bound::Excluded(number_key(after).to_vec()), Bound::Unbounded);
+        table::each(rows, Table::Events, range, |event| {
+            events.push(event);
+            Ok(if events.len() < JOBS_PAGE_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        return Ok(v1::ListEventsReply { events });
+    }
+    let mut numbers = numbers_of_job(rows, Table::JobEvents, &asked.job)?;
+    numbers.retain(|number| *number > asked.after);
+    let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { asked.limit as usize };
+    for number in &numbers[numbers.len().saturating_sub(limit)..] {
+        events.extend(table::find::<Event>(rows, Table::Events, &number_key(*number))?);
+    }
+    Ok(v1::ListEventsReply { events })
+}
+
+/// The newest page of the visible events that pass all filters; the oldest if no more than a
+/// position is given. The table is bounded, so it is read whole.
+pub fn list_in(
+    rows: &impl Read,
+    asked: &v1::ListEvents,
+    is_visible: &dyn Fn(&Event) -> bool,
+) -> Result<v1::ListEventsReply, Fault> {
+    let wants_oldest = *asked == v1::ListEvents { after: asked.after, ..v1::ListEvents::default() };
+    let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { JOBS_PAGE_MAX.min(asked.limit as usize) };
+    let mut events = std::collections::VecDeque::new();
+    let range = (Bound::Excluded(number_key(asked.after).to_vec()), Bound::Unbounded);
+    table::each(rows, Table::Events, range, |event: Event| {
+        if asked.before > 0 && event.number >= asked.before || wants_oldest && events.len() == limit {
+            return Ok(ControlFlow::Break(()));
+        }
+        let is = |asked: &str, found: &str| asked.is_empty() || asked == found;
+        let passes =
+            is(&asked.job, &event.job) && is(&asked.kind, &event.kind) && [0, event.worker].contains(&asked.worker);
+        if passes && is_visible(&event) {
+            events.push_back(event);
+            events.drain(..events.len().saturating_sub(limit));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(v1::ListEventsReply { events: events.into() })
+}
+
+fn newest(rows: &impl Read) -> Result<u64, Fault> {
+    // The table is bounded, and its keys are small.
+    let mut newest = 0;
+    rows.scan(Table::Events, table::ALL, &mut |key, _| {
+        newest = key_number(key)?;
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(newest)
+}

@@ -1,0 +1,62 @@
+//! State formats, which let members of different versions run together. The format is part of the replicated state, so
+//! all members switch at the same entry.
+//!
+//! ```text
+//!   1 ──(all servers support 2)──► 2 ──► 3 ──► …
+//! ```
+//!
+//! | format | what it adds |
+//! |---|---|
+//! | 1 | the final behaviour of version 0.1.0 |
+//! | 2 | the command that raises the format |
+//! | 3 | random session ids; bounds on cached replies and on the bytes that an entry reads; apply checks login tokens again, and enabling authentication invalidates earlier ones; a task that was lost more than once backs off |
+//! | 4 | calendar time, events and jobs; tasks with options and standard input; workers report what they support, and may keep tasks across a restart; longer transactions, if a member is configured for them |
+//! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
+//! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
+//! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
+//!
+//! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
+//! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
+//! leader proposes the newest that all support. The format is never lowered. A member that does not support a format
+//! stops at the entry that activates it, and refuses to start on a state in it. The entry takes effect only if the
+//! servers are still those that the leader checked.
+
+use cairn_model::error::Fault;
+/// The format of a new state.
+pub use cairn_model::limits::FORMAT_FIRST as FIRST;
+use cairn_model::proto::v1;
+pub use cairn_model::rules::format::{
+    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, DURABLE_RUNS, EXECUTORS, NEWEST, ROLLOUTS, SCHEDULING, SERVICES,
+    SWEPT_BY_BYTES, TRACED, VOLUMES,
+};
+pub(crate) use cairn_model::rules::format::{ACTORS, BOUNDED, LEASE_RESERVES, UNIQUE_DISKS, check};
+
+use crate::machine::Apply;
+use crate::{member, namespace, volume, workflow};
+
+/// Activates a format, if the servers are still those that the leader checked. A member that does not support the
+/// format stops either way, as do older versions that do not know the command.
+pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1::RaiseFormatReply, Fault> {
+    check(raise.to, apply.newest).map_err(|why| Fault::because("switch to the cluster's format", why))?;
+    if member::are_the_servers(&apply.rows, &raise.members)? && raise.to > apply.head.format {
+        sometimes!("a format was begun");
+        let had_volumes = apply.has(VOLUMES);
+        let had_durable_runs = apply.has(DURABLE_RUNS);
+        let had_access = apply.has(ACCESS);
+        if !apply.has(LEASE_RESERVES) && raise.to >= LEASE_RESERVES {
+            // Holders may have been told a time to live that includes this term's grace.
+            apply.head.grace_floor_ms = apply.head.term_began_ms;
+        }
+        apply.head.format = raise.to;
+        if !had_access && apply.has(ACCESS) {
+            namespace::count_all_tasks(apply)?;
+        }
+        if !had_volumes && apply.has(VOLUMES) {
+            volume::migrate(apply)?;
+        }
+        if !had_durable_runs && apply.has(DURABLE_RUNS) {
+            workflow::migrate(apply)?;
+        }
+    }
+    Ok(v1::RaiseFormatReply { format: apply.head.format })
+}

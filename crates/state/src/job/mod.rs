@@ -1,0 +1,381 @@
+//! Jobs: tasks that run on a schedule, or as steps that depend on each other. A job that runs continuously is a
+//! [`service`].
+//!
+//! ```text
+//!   (put) ──► version 1 ──(put)──► version 2 …           ──(stop)──► stopped: nothing begins
+//!                │
+//!                ├──(no schedule: at once)─────┐
+//!                └──(the leader: when due)─────┴──► run: its steps are tasks ──► succeeded, failed or stopped
+//! ```
+//!
+//! A run carries its scheduled time, and apply accepts it only if that is later than the previous one, so each time
+//! gets at most one run. A step starts in the entry in which its last dependency ends.
+
+mod control;
+pub mod past;
+mod runs;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::{JOB_RUNS_KEPT, JOB_VERSIONS_KEPT, JOBS_MAX, JOBS_PAGE_MAX};
+use cairn_model::proto::v1::{self, Event, Job, JobRun, JobSpec, JobVersion};
+pub(crate) use cairn_model::rules::job::check_name;
+pub use cairn_model::rules::job::check_put;
+use cairn_model::rules::job::check_spec;
+use cairn_model::rules::schedule::Schedule;
+use cairn_model::table::{Read, Table};
+use prost::Message as _;
+
+pub(crate) use self::control::control;
+use self::runs::{as_now, live, run_of};
+pub(crate) use self::runs::{go_back, live as live_runs, on_task_ended, on_workflow_ended, start_run};
+use crate::event::{job_key, job_prefix, numbers_of_job};
+use crate::feed::Change;
+use crate::machine::Apply;
+use crate::network::allocation::{self, Outcome};
+use crate::{calendar, event, format, namespace, publish, service, table, task, template, vm, volume, workflow};
+
+/// A job, if it exists.
+///
+/// # Errors
+/// The database failed.
+pub fn find(rows: &impl Read, name: &str) -> Result<Option<Job>, Fault> {
+    table::find(rows, Table::Jobs, name.as_bytes())
+}
+
+/// A job's current specification.
+///
+/// # Errors
+/// The database failed.
+pub fn spec(rows: &impl Read, job: &Job) -> Result<JobSpec, Fault> {
+    let missing = || Fault::new(format!("job {} has no version {}", job.name, job.version));
+    version(rows, &job.name, job.version)?.ok_or_else(missing)
+}
+
+/// The specification of one version of a job; `None` if that version is not stored.
+///
+/// # Errors
+/// The database failed.
+pub fn version(rows: &impl Read, name: &str, number: u64) -> Result<Option<JobSpec>, Fault> {
+    let version: Option<JobVersion> = table::find(rows, Table::JobVersions, &job_key(name, number))?;
+    Ok(version.and_then(|version| version.spec))
+}
+
+fn all_of<M: prost::Message + Default>(rows: &impl Read, table: Table, job: &str) -> Result<Vec<M>, Fault> {
+    table::collect(rows, table, table::prefix_range(&job_prefix(job)))
+}
+
+/// A job with its versions and runs.
+///
+/// # Errors
+/// The database failed.
+pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
+    let Some(job) = find(rows, name)? else { return Ok(v1::GetJobReply::default()) };
+    let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, name)?;
+    let in_force = versions.last().and_then(|version| version.spec.as_ref());
+    let interface = in_force.map(|spec| allocation::of_job(rows, spec)).transpose()?.flatten();
+    let runs = all_of(rows, Table::JobRuns, name)?.into_iter().map(|run| as_now(rows, run));
+    let instances = service::outline(rows, name)?;
+    let volume = volume::find(rows, &job.volume)?;
+    let hook = service::hook(rows, &job)?;
+    let mut preparations = service::preparation::all(rows, &job)?;
+    preparations.iter_mut().for_each(|task| task.options = None);
+    let runs = runs.collect::<Result<_, Fault>>()?;
+    let schedule = in_force.and_then(|spec| Schedule::read(&spec.schedule, &spec.timezone).ok());
+    let next_ms = schedule.and_then(|it| it.upcoming(&job).next()).map_or(0, |next| next.0);
+    Ok(v1::GetJobReply { job: Some(job), versions, runs, instances, volume, hook, preparations, interface, next_ms })
+}
+
+/// The versions that may start again without being put from a file: the newest, those that runs and deployments use,
+/// and the last two good ones, between which `job revert` goes.
+pub fn current_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault> {
+    let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, &job.name)?;
+    let good = versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.clone());
+    let is_other =
+        |it: &&JobVersion| it.spec.as_ref().zip(good.as_ref()).is_some_and(|(a, b)| !service::is_alike(a, b));
+    let earlier = versions.iter().rev().filter(|it| it.was_good).find(is_other);
+    let mut numbers = vec![job.version, job.good_version, earlier.map_or(job.version - 1, |it| it.version)];
+    numbers.extend(live(rows, &job.name)?.iter().map(|run| run.version));
+    numbers.extend(job.deployments.iter().map(|deployment| deployment.version));
+    Ok(versions.into_iter().filter(|it| numbers.contains(&it.version)).filter_map(|it| it.spec).collect())
+}
+
+/// A page of jobs, in the order of their names.
+///
+/// # Errors
+/// The database failed.
+pub fn list(rows: &impl Read, asked: &v1::ListJobs) -> Result<v1::ListJobsReply, Fault> {
+    list_in(rows, asked, &|_| true)
+}
+
+/// Like `list`, but only for the visible namespaces.
+pub fn list_in(
+    rows: &impl Read,
+    asked: &v1::ListJobs,
+    is_visible: &dyn Fn(&str) -> bool,
+) -> Result<v1::ListJobsReply, Fault> {
+    let after = std::ops::Bound::Excluded(asked.after.as_bytes().to_vec());
+    let mut found: Vec<Job> = Vec::new();
+    table::each(rows, Table::Jobs, (after, std::ops::Bound::Unbounded), |job: Job| {
+        found.extend(Some(job).filter(|job| is_visible(namespace::of(&job.name))));
+        let is_full = found.len() > JOBS_PAGE_MAX;
+        Ok(if is_full { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) })
+    })?;
+    let more = found.len() > JOBS_PAGE_MAX;
+    found.truncate(JOBS_PAGE_MAX);
+    let summary = |job: Job| {
+        let run = run_of(rows, &job.name, job.runs)?;
+        let (spec, run) = (spec(rows, &job)?, run.map(|run| as_now(rows, run)).transpose()?);
+        let healthy = match spec.service {
+            Some(_) => publish::healthy_places(&service::instances(rows, &job.name)?),
+            None => 0,
+        };
+        let last_result = runs::last_result(rows, &job)?.into();
+        Ok(v1::JobSummary { job: Some(job), spec: Some(spec), run, healthy, last_result })
+    };
+    Ok(v1::ListJobsReply { jobs: found.into_iter().map(summary).collect::<Result<_, Fault>>()?, more })
+}
+
+/// The tasks of a job that have not ended: its instances, and the steps of its runs.
+pub fn live_tasks(rows: &impl Read, name: &str) -> Result<Vec<v1::Task>, Fault> {
+    let mut tasks = service::instances(rows, name)?;
+    for step in live(rows, name)?.iter().flat_map(|run| &run.steps) {
+        tasks.extend(task::find(rows, TaskId(step.task))?);
+    }
+    tasks.retain(|task| !task::is_ended(task));
+    Ok(tasks)
+}
+
+/// All jobs, in the order of their names.
+///
+/// # Errors
+/// The database failed.
+pub fn all(rows: &impl Read) -> Result<Vec<Job>, Fault> {
+    table::collect(rows, Table::Jobs, table::ALL)
+}
+
+pub(crate) fn write(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    apply.rows.put(Table::Jobs, job.name.as_bytes(), &job.encode_to_vec())
+}
+
+pub(crate) fn note(apply: &mut Apply<'_>, job: &str, kind: &str, text: String) -> Result<(), Fault> {
+    event::note(apply, Event { kind: kind.into(), job: job.into(), text, ..Event::default() })
+}
+
+pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
+    let spec = match check_spec(put.spec.as_ref()) {
+        Ok(spec) => spec,
+        Err(reject) => return Ok(Err(reject)),
+    };
+    let Some(now) = calendar::now(&apply.head) else {
+        let text = "the cluster does not know the time yet; try again in a moment";
+        return Ok(Err(Reject::Conflict(text.into())));
+    };
+    let found = find(&apply.rows, &spec.name)?;
+    let version = found.as_ref().map_or(0, |job| job.version);
+    if put.replaces.is_some_and(|replaces| replaces != version) {
+        let text = format!("job {} is at version {version}, not {}", spec.name, put.replaces.unwrap_or_default());
+        return Ok(Err(Reject::Conflict(text)));
+    }
+    if found.is_none() && apply.head.jobs >= JOBS_MAX {
+        return Ok(Err(Reject::LimitReached { what: "jobs".into(), limit: JOBS_MAX }));
+    }
+    let before = found.as_ref().map(|job| self::spec(&apply.rows, job)).transpose()?;
+    let is_same = before.as_ref() == Some(spec);
+    if let Err(reject) = publish::check_free(apply, spec, before.as_ref())? {
+        return Ok(Err(reject));
+    }
+    let may_be = found.as_ref().zip(before.as_ref()).map_or(Ok(()), |(job, before)| vm::check_put(job, before, spec));
+    if let Err(reject) = may_be {
+        return Ok(Err(reject));
+    }
+    if let Err(reject) = volume::check_put(apply, found.as_ref(), spec)? {
+        return Ok(Err(reject));
+    }
+    if let Some(before) = before.as_ref().filter(|_| apply.has(format::ROLLOUTS))
+        && let Err(reject) = service::check_change(before, spec, service::is_live(&apply.rows, &spec.name)?)
+    {
+        return Ok(Err(reject));
+    }
+    if let Some(job) = &found
+        && let Err(reject) = workflow::object::jobs::check_version(&apply.rows, job, spec)?
+    {
+        return Ok(Err(reject));
+    }
+    if let Err(reject) = template::check_cycles(&apply.rows, spec)? {
+        return Ok(Err(reject));
+    }
+    let address = match allocation::check_put(&apply.rows, spec)? {
+        Ok(outcome) => outcome,
+        Err(reject) => return Ok(Err(reject)),
+    };
+    let runs_now = spec.schedule.is_empty() && spec.service.is_none();
+    // Ending the last run of a job that is being removed would delete the row that was read above.
+    if runs_now && found.as_ref().is_some_and(|job| !job.removed) {
+        runs::supersede(apply, &spec.name, version + u64::from(!is_same))?;
+    }
+    if runs_now
+        && !spec.overlap
+        && let Some(run) = live(&apply.rows, &spec.name)?.first()
+    {
+        return Ok(Err(not_ended(run.run, &spec.name)));
+    }
+    let is_new = found.is_none();
+    let mut job = found.unwrap_or_else(|| Job { name: spec.name.clone(), ..Job::default() });
+    let was_stopped = std::mem::take(&mut job.stopped);
+    job.suspended = false;
+    if job.removed && apply.has(format::ROLLOUTS) {
+        disown_versions(apply, &mut job)?;
+    }
+    if let Outcome::Changes(address) = address {
+        // A rollback would need the address that the job gives up.
+        disown_versions(apply, &mut job)?;
+        before.iter().try_for_each(|before| allocation::leave(apply, before))?;
+        address.into_iter().try_for_each(|address| allocation::take(apply, spec, address))?;
+    }
+    job.paused &= !was_stopped && !runs_now;
+    service::on_started(apply, &mut job, before.as_ref(), spec)?;
+    if apply.has(format::SERVICES) {
+        job.removed = false;
+    }
+    if let Some(guest) = vm::of(spec).filter(|_| job.volume.is_empty()) {
+        // The timestamp gives a later job of the same name a different disk.
+        job.volume = if guest.volume.is_empty() {
+            format!("{}-{}", namespace::flat(&job.name), now.0)
+        } else {
+            guest.volume.clone()
+        };
+    }
+    if !is_same {
+        job.gone_back_from = 0;
+        add_version(apply, &mut job, spec, "")?;
+    }
+    if !is_same || was_stopped {
+        if let Some(before) = before.filter(|before| before.service.is_some() || spec.service.is_some()) {
+            service::on_put(apply, &mut job, &before, spec)?;
+        }
+        // The schedule first fires at its next time after now.
+        job.last_ms = now.0;
+        job.updated_ms = now.0;
+        note(apply, &job.name, "put", format!("version {} is in force", job.version))?;
+    }
+    apply.head.jobs += u64::from(is_new);
+    apply.changes.extend(spec.service.is_some().then_some(Change::Service));
+    write(apply, &job)?;
+    volume::on_put(apply, &mut job, spec)?;
+    let run = if runs_now { runs::begin(apply, &mut job, spec, 0)? } else { Some(0) };
+    let Some(run) = run else {
+        let text = format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name);
+        return Ok(Err(Reject::Conflict(text)));
+    };
+    service::drop_obsolete_hook(apply, &job)?;
+    Ok(Ok(v1::PutJobReply { version: job.version, changed: !is_same, run }))
+}
+
+/// Keeps a job from rolling back to any of its versions so far. One that is put during its removal is a new job.
+fn disown_versions(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
+    job.good_version = 0;
+    job.gone_back_from = 0;
+    job.rollout = None;
+    for row in all_of::<JobVersion>(&apply.rows, Table::JobVersions, &job.name)? {
+        let key = job_key(&job.name, row.version);
+        apply.rows.put(Table::JobVersions, &key, &JobVersion { was_good: false, ..row }.encode_to_vec())?;
+    }
+    Ok(())
+}
+
+fn not_ended(run: u64, job: &str) -> Reject {
+    Reject::Conflict(format!("run {run} of job {job} has not ended; wait for it, or stop the job"))
+}
+
+/// Adds a version of a job's specification. Deletes old versions beyond the limit, unless they are in use.
+pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, why: &str) -> Result<(), Fault> {
+    let put_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    job.version += 1;
+    job.updated_ms = put_ms;
+    let row = JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), was_good: false };
+    apply.rows.put(Table::JobVersions, &job_key(&job.name, job.version), &row.encode_to_vec())?;
+    let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
+    in_use.push(job.good_version);
+    in_use.extend(job.deployments.iter().map(|deployment| deployment.version));
+    let instances = service::instances(&apply.rows, &job.name)?;
+    let instances = instances.iter().filter(|task| !task::is_ended(task));
+    in_use.extend(instances.filter_map(|task| Some(task.instance.as_ref()?.version)));
+    for old in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
+        if old + JOB_VERSIONS_KEPT <= job.version && !in_use.contains(&old) {
+            apply.rows.remove(Table::JobVersions, &job_key(&job.name, old))?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a job that is marked as removed, once all its runs and tasks have ended.
+pub(crate) fn remove_if_over(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let is_over = job.removed && live(&apply.rows, &job.name)?.is_empty() && !service::is_live(&apply.rows, &job.name)?;
+    let is_over = is_over && service::hook(&apply.rows, job)?.as_ref().is_none_or(task::is_ended);
+    let is_over = is_over && service::preparation::all(&apply.rows, job)?.iter().all(task::is_ended);
+    if is_over { remove(apply, job) } else { Ok(()) }
+}
+
+/// Deletes a job that has no live tasks.
+fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    for run in all_of::<JobRun>(&apply.rows, Table::JobRuns, &job.name)? {
+        runs::forget_run(apply, &job.name, &run)?;
+    }
+    service::forget_all(apply, &job.name)?;
+    allocation::leave(apply, &spec(&apply.rows, job)?)?;
+    workflow::object::jobs::on_removed(apply, job)?;
+    if job.hook > 0 {
+        task::forget(apply, TaskId(job.hook))?;
+    }
+    job.preparations.iter().try_for_each(|id| task::forget(apply, TaskId(*id)))?;
+    match apply.has(format::VOLUMES) {
+        true => volume::on_removed(apply, job)?,
+        false => vm::on_removed(apply, job)?,
+    }
+    for version in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
+        apply.rows.remove(Table::JobVersions, &job_key(&job.name, version))?;
+    }
+    apply.rows.remove(Table::Jobs, job.name.as_bytes())?;
+    apply.head.jobs -= 1;
+    note(apply, &job.name, "removed", "the job and its runs are forgotten".into())
+}
+
+pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v1::StopJobReply, Reject>, Fault> {
+    let Some(mut job) = find(&apply.rows, &stop.name)? else {
+        return Ok(Err(Reject::NotFound(format!("job {}", stop.name))));
+    };
+    if !job.stopped {
+        job.stopped = true;
+        note(apply, &job.name, "stopped", "nothing begins until the job is put again".into())?;
+    }
+    service::release_reserves(apply, &mut job)?;
+    job.rebalance_up_to = 0;
+    job.removed |= stop.remove;
+    if stop.remove {
+        volume::on_removing(apply, &job)?;
+    }
+    if service::is_live(&apply.rows, &job.name)? {
+        job.suspended = stop.suspend;
+    }
+    job.changes += u64::from(job.rollout.is_some() || service::is_live(&apply.rows, &job.name)?);
+    write(apply, &job)?;
+    let runs = live(&apply.rows, &job.name)?;
+    for run in &runs {
+        runs::stop(apply, &job.name, run)?;
+    }
+    if job.hook > 0 {
+        let _ = task::stop(apply, TaskId(job.hook))?;
+    }
+    let mut instances = service::instances(&apply.rows, &job.name)?;
+    instances.retain(|task| !task::is_ended(task));
+    for task in &instances {
+        service::suspend(apply, task, stop.suspend)?;
+        let _ = task::stop(apply, TaskId(task.id))?;
+    }
+    // Pending tasks have already ended. If a task is still running, its end removes the job instead.
+    if let Some(job) = find(&apply.rows, &stop.name)? {
+        remove_if_over(apply, &job)?;
+    }
+    Ok(Ok(v1::StopJobReply { stopping: (runs.len() + instances.len()) as u64 }))
+}

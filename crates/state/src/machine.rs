@@ -1,0 +1,700 @@
+//! The database of the replicated state and the one way to change it.
+//!
+//! Entries are applied in redb transactions that are not durable by themselves: the log is. A durable checkpoint is
+//! taken every [`CHECKPOINT_ENTRIES_MAX`] entries or [`CHECKPOINT_BYTES_MAX`] bytes; after a crash the database is
+//! as of the last one and the log is replayed from there. Applied index and term, sessions, membership and every
+//! other row change in the same transaction, so what is replayed is exactly what is missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, RwLock};
+
+use bytes::Bytes;
+use cairn_model::consensus::StateMachine;
+use cairn_model::entry::{Body, Entry, Outcome, Step};
+use cairn_model::error::{Context, Fault};
+use cairn_model::ids::{Address, Index, NodeId, Term};
+use cairn_model::io::{Disk, Wanted, open_for_database};
+use cairn_model::limits::{
+    ANSWERS_BYTES_MAX, CHECKPOINT_BYTES_MAX, CHECKPOINT_ENTRIES_MAX, READ_BYTES_MAX, STATE_CACHE_BYTES,
+};
+use cairn_model::proto::v1;
+use cairn_model::time::ClusterTime;
+use prost::Message;
+use redb::{
+    Builder, Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend as _, StorageError,
+    TableDefinition,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::auth::Auth;
+use crate::budget::Budget;
+use crate::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
+use crate::executor::Registry;
+use crate::feed::{Change, Feed};
+use crate::kv::KeyIndex;
+use crate::shared_view::SharedView;
+use crate::table::{Rows, View, full_digest};
+use crate::{command, event, executor, format, member};
+
+/// The name prefix of state files.
+const STATE_PREFIX: &str = "state-";
+
+pub(crate) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
+
+/// The file that holds the state installed from the snapshot at `index`, or built by applying from the first entry on
+/// if that is 0.
+pub fn file_name(index: Index) -> String {
+    format!("{STATE_PREFIX}{index}.redb")
+}
+
+/// The total size of the state files, in bytes.
+///
+/// # Errors
+/// An I/O error.
+pub fn file_bytes(disk: &dyn Disk) -> std::io::Result<u64> {
+    let names = disk.list()?;
+    let size = |name: &String| match disk.size(name) {
+        // The file was replaced after it was listed.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+        size => size,
+    };
+    names.iter().filter(|name| name.starts_with(STATE_PREFIX)).map(size).sum()
+}
+
+/// Removes a state file, if it exists.
+pub(crate) fn remove_file(disk: &dyn Disk, name: &str) -> Result<(), Fault> {
+    let what = || format!("remove {name} in {}", disk.describe());
+    if disk.list().context(what)?.iter().any(|other| other == name) {
+        disk.remove(name).context(what)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
+    open_as_left(disk, name).map(|(db, _)| db)
+}
+
+/// Opens a database, and also returns whether it was shut down cleanly. In that case redb has not verified its pages.
+fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> {
+    let what = || format!("open {name} in {}", disk.describe());
+    // A state built from the first log entry can be rebuilt by replay.
+    let backend = open_for_database(disk, name, name == file_name(Index(0))).context(what)?;
+    let is_new = backend.len().context(what)? == 0;
+    let repaired = Arc::new(AtomicBool::new(false));
+    let mut builder = Builder::new();
+    builder.set_cache_size(STATE_CACHE_BYTES);
+    let note = repaired.clone();
+    builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
+    let db = builder.create_with_backend(backend).context(what)?;
+    let repaired = repaired.load(Ordering::Relaxed);
+    sometimes!(repaired, "a state was opened that had not been closed");
+    sometimes!(!repaired && !is_new, "a state was opened that had been closed");
+    Ok((db, !repaired && !is_new))
+}
+
+/// Opens a database and verifies all its pages, to detect corruption at rest.
+fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
+    let (mut db, was_closed) = open_as_left(disk, name)?;
+    if !was_closed {
+        return Ok(db);
+    }
+    match db.check_integrity() {
+        Ok(is_clean) => {
+            if !is_clean {
+                tracing::warn!(name, place = disk.describe(), "the record of free pages was wrong and is rebuilt");
+            }
+            Ok(db)
+        }
+        Err(DatabaseError::Storage(StorageError::Corrupted(why))) => {
+            sometimes!("a state that had been closed was found to have rotted");
+            // Closing it would write to it.
+            std::mem::forget(db);
+            let place = disk.describe();
+            let what = format!("{name} in {place} is damaged; remove this member, run `cairn reset`, and join again");
+            Err(Fault::because(what, why))
+        }
+        Err(error) => Err(error).context(|| format!("check {name} in {}", disk.describe())),
+    }
+}
+
+/// The context in which one batch of entries is applied.
+pub(crate) struct Apply<'txn> {
+    pub(crate) rows: Rows<'txn>,
+    pub(crate) head: v1::Head,
+    /// The key index. Readers see its changes before the rows are committed, but ignore versions after their revision.
+    pub(crate) index: Arc<RwLock<KeyIndex>>,
+    /// Users and permissions, as of these rows.
+    pub(crate) auth: Arc<Auth>,
+    /// The newest format that this member supports.
+    pub(crate) newest: u32,
+    pub(crate) executors: &'txn Registry,
+    /// The current entry's read budget.
+    pub(crate) budget: Budget,
+    /// What the batch has changed, for the [`Feed`].
+    pub(crate) changes: Vec<Change>,
+    /// See [`event::trim`].
+    pub(crate) jobs_with_new_events: BTreeSet<String>,
+}
+
+impl Apply<'_> {
+    /// Whether the state is in `format` or a later one.
+    pub(crate) fn has(&self, format: u32) -> bool {
+        self.head.format >= format
+    }
+}
+
+/// The replicated state of one member. Owned by one thread; read through [`StateReader`]s by any.
+pub struct State {
+    disk: Arc<dyn Disk>,
+    /// The file's name.
+    name: String,
+    /// Declared before the database, so that it is dropped first.
+    shared: SharedView,
+    /// The current store, shared with readers.
+    current: Current,
+    store: Store,
+    feed: Arc<Feed>,
+    head: v1::Head,
+    /// Applied index at the last durable checkpoint.
+    durable: Index,
+    /// Bytes applied since that checkpoint.
+    since_durable: u64,
+    /// Tracks the rows that change during defragmentation.
+    notes: Notes,
+    /// The newest format that this member supports.
+    newest: u32,
+    /// The read budget of one entry, in bytes.
+    entry_reads: u64,
+    executors: Arc<Registry>,
+}
+
+/// A database with its in-memory key index and permissions.
+#[derive(Clone)]
+struct Store {
+    db: Arc<Database>,
+    index: Arc<RwLock<KeyIndex>>,
+    auth: Arc<Auth>,
+}
+
+impl Store {
+    fn new(db: Database, head: &v1::Head) -> Result<Self, Fault> {
+        let index = load_index(&db, head)?;
+        let rows = View::new(db.begin_read().context(|| "read the users".into())?, Arc::default());
+        let auth = Arc::new(Auth::load(&rows, head)?);
+        drop(rows);
+        Ok(Self { db: Arc::new(db), index: Arc::new(RwLock::new(index)), auth })
+    }
+
+    fn members(&self) -> Result<Vec<v1::Member>, Fault> {
+        member::all(&View::new(self.db.begin_read().context(|| "read the members".into())?, Arc::default()))
+    }
+}
+
+fn load_index(db: &Database, head: &v1::Head) -> Result<KeyIndex, Fault> {
+    let rows = View::new(db.begin_read().context(|| "read the keys".into())?, Arc::default());
+    KeyIndex::load(&rows, head.compacted)
+}
+
+type Current = Arc<Mutex<Store>>;
+
+pub(crate) fn read_head(table: &impl ReadableTable<(), &'static [u8]>) -> Result<v1::Head, Fault> {
+    let what = || "read the head of the state".to_string();
+    match table.get(()).context(what)? {
+        Some(row) => v1::Head::decode(row.value()).context(what),
+        // An empty store is at revision 1, as etcd's is.
+        None => Ok(v1::Head { revision: 1, format: format::FIRST, ..v1::Head::default() }),
+    }
+}
+
+impl State {
+    /// Calls [`Self::open_upto`] with the newest format that this version supports.
+    ///
+    /// # Errors
+    /// See `open_upto`.
+    pub fn open(disk: Arc<dyn Disk>, installed: Index) -> Result<Self, Fault> {
+        Self::open_upto(disk, installed, format::NEWEST)
+    }
+
+    /// Opens the state installed from the snapshot at `installed`. If that is 0, no snapshot was installed, and a
+    /// missing file is created empty. Other state files are left over from an interrupted install, and are deleted.
+    /// Formats after `newest` are not supported.
+    ///
+    /// # Errors
+    /// The database is missing, cannot be opened, is in a newer format, or is corrupt. Every page's checksum and the
+    /// digest of all rows are verified.
+    pub fn open_upto(disk: Arc<dyn Disk>, installed: Index, newest: u32) -> Result<Self, Fault> {
+        let name = file_name(installed);
+        let what = || format!("open {name} in {}", disk.describe());
+        Self::check_there(&*disk, installed, &name)?;
+        for other in disk.list().context(what)? {
+            if other.starts_with(STATE_PREFIX) && other != name {
+                disk.remove(&other).context(what)?;
+            }
+        }
+        let db = open_checked(&*disk, &name)?;
+        let head = Self::load(&*disk, &name, &db, newest)?;
+        disk.sync_dir().context(what)?;
+        // Page checksums miss a row that was corrupted at run time and then rewritten with its page.
+        if full_digest(&View::new(db.begin_read().context(what)?, Arc::default()))? != head.rows_digest {
+            sometimes!("the rows of a state were not those that its digest counts");
+            // Closing the database would write to it, and destroy evidence.
+            std::mem::forget(db);
+            let disk = disk.describe();
+            return Err(Fault::new(format!(
+                "{name} in {disk} is damaged: its rows do not match its digest. Remove this member, run \
+                 `cairn reset`, and join again"
+            )));
+        }
+        let store = Store::new(db, &head)?;
+        let durable = Index(head.applied_index);
+        let feed = Arc::new(Feed::default());
+        feed.reset(durable, &store.members()?);
+        let current = Arc::new(Mutex::new(store.clone()));
+        let (since_durable, notes, entry_reads) = (0, Notes::default(), READ_BYTES_MAX);
+        Ok(Self {
+            disk,
+            name,
+            shared: SharedView::default(),
+            current,
+            store,
+            feed,
+            head,
+            durable,
+            since_durable,
+            notes,
+            newest,
+            entry_reads,
+            executors: Arc::default(),
+        })
+    }
+
+    /// Sets the read budget of one entry, in bytes; the default is [`READ_BYTES_MAX`]. It must always be the same on
+    /// all members, or their states diverge.
+    #[must_use]
+    pub fn entry_reads(mut self, bytes: u64) -> Self {
+        self.entry_reads = bytes;
+        self
+    }
+
+    /// Sets the executors, which must include those that the state has enabled.
+    pub fn with_executors(mut self, executors: Registry) -> Result<Self, Fault> {
+        executors.check_state(&self.head)?;
+        self.executors = Arc::new(executors);
+        Ok(self)
+    }
+
+    /// See [`executor::last_upgrade`].
+    pub(crate) fn last_upgrade(&self) -> Index {
+        executor::last_upgrade(&self.head)
+    }
+
+    /// Checks that an installed snapshot's file exists. Opening would otherwise silently create an empty state.
+    fn check_there(disk: &dyn Disk, installed: Index, name: &str) -> Result<(), Fault> {
+        let missing = || Fault::new(format!("{name} is missing in {}: was it removed?", disk.describe()));
+        let names = disk.list().context(|| format!("find {name}"))?;
+        (installed == Index(0) || names.iter().any(|other| other == name)).then_some(()).ok_or_else(missing)
+    }
+
+    fn load(disk: &dyn Disk, name: &str, db: &Database, newest: u32) -> Result<v1::Head, Fault> {
+        let what = || format!("read {name} in {}", disk.describe());
+        let txn = db.begin_write().context(what)?;
+        let head = {
+            let head = read_head(&txn.open_table(HEAD).context(what)?)?;
+            if let Err(why) = format::check(head.format, newest) {
+                return Err(Fault::because(what(), why));
+            }
+            Rows::new(&txn, head.rows_digest).make_tables()?;
+            head
+        };
+        txn.commit().context(what)?;
+        Ok(head)
+    }
+
+    /// Switches the state and its readers to the snapshot that [`crate::snapshot::Import`] built at `index`, and
+    /// deletes the previous file.
+    ///
+    /// # Errors
+    /// The database cannot be opened or is not of that index; this member must stop.
+    pub fn install(&mut self, index: Index) -> Result<(), Fault> {
+        let name = file_name(index);
+        Self::check_there(&*self.disk, index, &name)?;
+        let db = open_database(&*self.disk, &name)?;
+        let head = Self::load(&*self.disk, &name, &db, self.newest)?;
+        if head.applied_index != index.0 {
+            return Err(Fault::new(format!("{name} holds the state at {}", head.applied_index)));
+        }
+        self.executors.check_state(&head)?;
+        let installed = Store::new(db, &head)?;
+        self.feed.reset(index, &installed.members()?);
+        self.go_over_to(installed);
+        self.feed.wake();
+        *self.notes.lock() = Noted::Off;
+        (self.head, self.durable, self.since_durable) = (head, index, 0);
+        let before = std::mem::replace(&mut self.name, name);
+        self.disk.remove(&before).context(|| format!("remove {before} in {}", self.disk.describe()))
+    }
+
+    fn go_over_to(&mut self, store: Store) {
+        let _changing = self.shared.changing();
+        self.store = store.clone();
+        let mut current = self.current.lock().expect("no code panics while it holds the database");
+        let before = std::mem::replace(&mut *current, store);
+        drop(current);
+        // Closing the old file can be slow, so do it without the lock that readers need.
+        drop(before);
+    }
+
+    /// Creates a defragmenter for this state.
+    pub fn defragmenter(&self) -> Defragmenter {
+        Defragmenter::new(self.disk.clone(), self.reader(), self.notes.clone())
+    }
+
+    /// Copies the changes since a [`Defragmenter`]'s last step, and switches to its file. Open views stay valid.
+    ///
+    /// # Errors
+    /// The copy's digest differs from the state's, or the file could not be replaced; this member must stop.
+    pub fn go_over(&mut self) -> Result<Step, Fault> {
+        let what = || format!("switch to {NEW_FILE} in {}", self.disk.describe());
+        let changes = match &mut *self.notes.lock() {
+            Noted::On(changes) => std::mem::take(changes),
+            noted @ (Noted::Off | Noted::TooMany) => return noted.give_up(&*self.disk),
+        };
+        *self.notes.lock() = Noted::Off;
+        let (db, written) = match self.write_rest(&changes) {
+            Ok(written) => written,
+            Err(fault) => return not_written(&fault, &*self.disk),
+        };
+        if written != self.head.rows_digest {
+            let there = self.head.rows_digest;
+            let why = format!("its rows have the digest {written:016x}, but the current state has {there:016x}");
+            return Err(Fault::because(what(), why.as_str()));
+        }
+        sometimes!("a state that was written anew is to take the old one's place");
+        self.disk.rename(NEW_FILE, &self.name).context(what)?;
+        sometimes!("a state that was written anew has taken the old one's place");
+        self.disk.sync_dir().context(what)?;
+        self.go_over_to(Store { db: Arc::new(db), ..self.store.clone() });
+        self.note_durable();
+        Ok(Step::Whole)
+    }
+
+    /// Durably writes the remaining changes and the head to the new file. Returns that database and the digest of its
+    /// rows.
+    fn write_rest(&self, changes: &Changes) -> Result<(Database, u64), Fault> {
+        let what = || format!("write the rest of {NEW_FILE}");
+        let db = open_database(&*self.disk, NEW_FILE)?;
+        let (_, view) = self.reader().view()?;
+        let txn = db.begin_write().context(what)?;
+        let digest = {
+            let mut table = txn.open_table(HEAD).context(what)?;
+            let mut rows = Rows::new(&txn, read_head(&table)?.rows_digest);
+            copy_changes(&view, &mut rows, changes)?;
+            table.insert((), &*self.head.encode_to_vec()).context(what)?;
+            rows.digest()
+        };
+        txn.commit().context(what)?;
+        Ok((db, digest))
+    }
+
+    /// Index and term of the last applied entry; zero if there is none.
+    pub fn applied(&self) -> (Index, Term) {
+        (Index(self.head.applied_index), Term(self.head.applied_term))
+    }
+
+    /// The applied index that survives a crash. The log before it may be compacted.
+    pub fn durable(&self) -> Index {
+        self.durable
+    }
+
+    /// The cluster time: the latest timestamp of an applied entry.
+    pub fn cluster_time(&self) -> ClusterTime {
+        ClusterTime(self.head.cluster_time_ms)
+    }
+
+    /// Raft's configuration at the applied index, as given with the last [`Body::Members`]; empty if there was none.
+    pub fn conf_state(&self) -> &[u8] {
+        &self.head.conf_state
+    }
+
+    /// The digest of the whole state: equal on all members at the same applied index.
+    pub fn digest(&self) -> u64 {
+        head_digest(&self.head)
+    }
+
+    /// Returns a reader that any number of threads may use, even while entries are applied.
+    pub fn reader(&self) -> StateReader {
+        StateReader {
+            shared: self.shared.clone(),
+            current: self.current.clone(),
+            feed: self.feed.clone(),
+            executors: self.executors.clone(),
+        }
+    }
+
+    /// Applies entries, which must follow the last applied one without a gap. Stops early once the replies exceed
+    /// [`ANSWERS_BYTES_MAX`], and returns the outcomes of the entries that it applied. Readers see all of those or
+    /// none.
+    ///
+    /// # Errors
+    /// The database failed, or an entry is not one that this version can apply. The state is as before; this member
+    /// must stop.
+    pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
+        let result = self.apply_batch(entries);
+        if result.is_err() {
+            // The rows were rolled back, so rebuild the index to match.
+            let index = load_index(&self.store.db, &self.head)?;
+            *self.store.index.write().expect("no code panics while it holds the index") = index;
+        }
+        result
+    }
+
+    /// Lets a test reach a limit without the rows that it would take.
+    #[doc(hidden)]
+    pub fn head_mut(&mut self) -> &mut v1::Head {
+        &mut self.head
+    }
+
+    fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
+        let Some(last) = entries.last() else { return Ok(Vec::new()) };
+        let what = || format!("apply entries up to {}", last.index);
+        let mut bytes = 0;
+        let notes = self.notes.clone();
+        let mut noted = notes.lock();
+        let mut txn = self.store.db.begin_write().context(what)?;
+        let (head, auth, changed, changes, outcomes) = {
+            let rows = Rows::new(&txn, self.head.rows_digest).noting(matches!(*noted, Noted::On(_)));
+            let (index, auth) = (self.store.index.clone(), self.store.auth.clone());
+            let (head, newest) = (self.head.clone(), self.newest);
+            let budget = Budget::of(self.entry_reads);
+            let (changes, jobs_with_new_events) = Default::default();
+            let executors = &*self.executors;
+            let mut apply = Apply { rows, head, index, auth, newest, executors, budget, changes, jobs_with_new_events };
+            let mut outcomes = Vec::with_capacity(entries.len());
+            let mut answered = 0;
+            for entry in entries {
+                if answered > ANSWERS_BYTES_MAX {
+                    break;
+                }
+                assert_eq!(entry.index.0, apply.head.applied_index + 1, "entries are applied in order, each once");
+                assert!(entry.term.0 >= apply.head.applied_term, "terms never go back along the log");
+                if entry.term.0 > apply.head.applied_term {
+                    apply.head.term_began_ms = apply.head.cluster_time_ms;
+                }
+                apply.budget = Budget::of(self.entry_reads);
+                let replies = apply_one(&mut apply, &entry.body, &mut bytes)?;
+                event::trim(&mut apply)?;
+                apply.head.applied_index = entry.index.0;
+                apply.head.applied_term = entry.term.0;
+                apply.head.rows_digest = apply.rows.digest();
+                answered += replies.iter().map(Bytes::len).sum::<usize>();
+                outcomes.push(Outcome { replies, digest: head_digest(&apply.head) });
+            }
+            let mut table = txn.open_table(HEAD).context(what)?;
+            table.insert((), &*apply.head.encode_to_vec()).context(what)?;
+            (apply.head, apply.auth, apply.rows.changed(), apply.changes, outcomes)
+        };
+        let since = head.applied_index - self.durable.0;
+        // A start with the wrong executors is refused only by what the durable state says.
+        let has_enabled =
+            head.executors.iter().map(|it| it.version).ne(self.head.executors.iter().map(|it| it.version));
+        let checkpoint =
+            has_enabled || since >= CHECKPOINT_ENTRIES_MAX || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
+        if !checkpoint {
+            txn.set_durability(Durability::None).context(what)?;
+        }
+        self.feed.publish(&head, changes);
+        let changing = self.shared.changing();
+        txn.commit().context(what)?;
+        noted.add(changed);
+        if head.auth_revision != self.head.auth_revision {
+            self.store.auth = auth.clone();
+            self.current.lock().expect("no code panics while it holds the database").auth = auth;
+        }
+        drop(changing);
+        self.feed.wake();
+        self.head = head;
+        self.since_durable += bytes;
+        if checkpoint {
+            self.note_durable();
+        }
+        Ok(outcomes)
+    }
+
+    /// Makes everything applied so far survive a crash.
+    ///
+    /// # Errors
+    /// The database failed; this member must stop.
+    pub fn checkpoint(&mut self) -> Result<(), Fault> {
+        if self.durable.0 == self.head.applied_index {
+            return Ok(());
+        }
+        let what = || format!("checkpoint the state at {}", self.head.applied_index);
+        let _changing = self.shared.changing();
+        self.store.db.begin_write().context(what)?.commit().context(what)?;
+        self.note_durable();
+        Ok(())
+    }
+
+    fn note_durable(&mut self) {
+        self.durable = Index(self.head.applied_index);
+        self.since_durable = 0;
+    }
+}
+
+fn apply_one(apply: &mut Apply<'_>, body: &Body, bytes: &mut u64) -> Result<Vec<Bytes>, Fault> {
+    match body {
+        Body::Empty => Ok(Vec::new()),
+        Body::Commands { stamp, commands } => {
+            apply.head.cluster_time_ms = apply.head.cluster_time_ms.max(stamp.0);
+            *bytes += commands.iter().map(|command| command.len() as u64).sum::<u64>();
+            commands.iter().map(|command| command::execute(apply, command)).collect()
+        }
+        Body::Members { conf_state, change } => {
+            let change = v1::MemberChange::decode(&**change).context(|| "decode a change of members".into())?;
+            member::change(apply, &change)?;
+            apply.head.conf_state = conf_state.clone();
+            Ok(Vec::new())
+        }
+    }
+}
+
+/// The digest of the state with this head. It excludes the signing keys, which backups omit.
+pub fn head_digest(head: &v1::Head) -> u64 {
+    match head.auth_key.is_empty() && head.credential_key.is_empty() {
+        true => xxh3_64(&head.encode_to_vec()),
+        false => xxh3_64(&without_keys(head.clone()).encode_to_vec()),
+    }
+}
+
+/// A head without the keys that sign tokens.
+pub fn without_keys(head: v1::Head) -> v1::Head {
+    v1::Head { auth_key: Bytes::new(), credential_key: Bytes::new(), ..head }
+}
+
+/// Reads the state as of its last applied batch.
+#[derive(Clone)]
+pub struct StateReader {
+    shared: SharedView,
+    current: Current,
+    feed: Arc<Feed>,
+    executors: Arc<Registry>,
+}
+
+impl StateReader {
+    /// The command executors that are registered on this member, enabled or not.
+    pub fn executors(&self) -> &Arc<Registry> {
+        &self.executors
+    }
+
+    /// The in-memory record of the tasks, workers and members that applied entries have changed.
+    pub fn feed(&self) -> &Arc<Feed> {
+        &self.feed
+    }
+
+    /// Opens a consistent, immutable view of the state. Hold it briefly: it keeps old pages alive.
+    ///
+    /// # Errors
+    /// The database failed.
+    pub fn view(&self) -> Result<(v1::Head, View), Fault> {
+        self.view_while(Wanted::default())
+    }
+
+    /// Returns the view that brief reads share until the state changes.
+    pub fn shared_view(&self) -> Result<Arc<(v1::Head, View)>, Fault> {
+        self.shared.get(|| self.view())
+    }
+
+    /// Opens a view whose reads fail once the caller has cancelled.
+    ///
+    /// # Errors
+    /// The database failed.
+    pub fn view_while(&self, wanted: Wanted) -> Result<(v1::Head, View), Fault> {
+        let what = || "read the state".to_string();
+        let store = self.current.lock().expect("no code panics while it holds the database").clone();
+        let txn = store.db.begin_read().context(what)?;
+        let head = read_head(&txn.open_table(HEAD).context(what)?)?;
+        let view = View::new(txn, store.index).with_feed(self.feed.clone()).shown_while(wanted);
+        // The cached permissions are published shortly after the commit. Reload them if they do not match these rows.
+        let auth = match store.auth.revision() == head.auth_revision {
+            true => store.auth,
+            false => Arc::new(Auth::load(&view, &head)?),
+        };
+        Ok((head, view.with_auth(auth)))
+    }
+
+    /// The cached users and permissions, which may briefly lag the last commit.
+    pub fn auth(&self) -> Arc<Auth> {
+        self.current.lock().expect("no code panics while it holds the database").auth.clone()
+    }
+
+    /// The size of the keys and their history, in bytes.
+    pub fn keys_bytes(&self) -> u64 {
+        let index = self.current.lock().expect("no code panics while it holds the database").index.clone();
+        index.read().expect("no code panics while it holds the index").bytes()
+    }
+
+    /// Recomputes the state's digest from every row. It equals [`State::digest`] unless rows were changed outside
+    /// apply.
+    ///
+    /// # Errors
+    /// The database failed.
+    pub fn full_digest(&self) -> Result<u64, Fault> {
+        let (mut head, rows) = self.view()?;
+        head.rows_digest = full_digest(&rows)?;
+        Ok(head_digest(&head))
+    }
+}
+
+impl StateMachine for State {
+    fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
+        self.apply(entries)
+    }
+
+    fn checkpoint(&mut self) -> Result<(), Fault> {
+        self.checkpoint()
+    }
+
+    fn install(&mut self, index: Index) -> Result<(), Fault> {
+        self.install(index)
+    }
+
+    fn go_over(&mut self) -> Result<Step, Fault> {
+        self.go_over()
+    }
+
+    fn durable(&self) -> Index {
+        self.durable()
+    }
+
+    fn digest(&self) -> u64 {
+        self.digest()
+    }
+
+    fn applied(&self) -> (Index, Term) {
+        self.applied()
+    }
+
+    fn conf_state(&self) -> &[u8] {
+        self.conf_state()
+    }
+
+    fn cluster_time(&self) -> ClusterTime {
+        self.cluster_time()
+    }
+
+    fn replay_floor(&self) -> Index {
+        self.last_upgrade()
+    }
+
+    fn peers(&self) -> Result<BTreeMap<NodeId, Address>, Fault> {
+        let (_, rows) = self.reader().view()?;
+        let servers = member::servers(&rows)?.into_iter();
+        servers
+            .map(|member| {
+                let address = member.address.parse().context(|| format!("read the address of member {}", member.id))?;
+                Ok((NodeId(member.id), address))
+            })
+            .collect()
+    }
+}

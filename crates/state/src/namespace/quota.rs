@@ -1,0 +1,261 @@
+//! Quotas. They count what jobs and tasks ask for, and refuse at submission, so a deployed service never waits for
+//! quota. The usage of jobs is computed from their rows. That of other tasks is a running sum, because a submission must
+//! not read all live tasks.
+
+use std::collections::BTreeMap;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage};
+use cairn_model::rules::namespace;
+use cairn_model::rules::namespace::DEFAULT;
+use cairn_model::rules::namespace::invalid;
+use cairn_model::rules::namespace::quota::{Dimension, limits};
+use cairn_model::table::{Read, Table};
+use prost::Message as _;
+
+use crate::machine::Apply;
+use crate::{format, job, service, table, task, vm, volume, worker};
+
+/// An amount in each of [`DIMENSIONS`].
+#[derive(Clone, Copy, Default)]
+struct Amounts([u64; 5]);
+
+fn is_limited(namespace: &Namespace) -> bool {
+    limits(namespace).iter().any(|(_, max)| max.is_some())
+}
+
+impl Amounts {
+    fn of_task(Resources { cpu_milli, memory_bytes, disk_bytes }: Resources) -> Self {
+        Self([cpu_milli, memory_bytes, disk_bytes, 1, 0])
+    }
+
+    fn with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        Self(std::array::from_fn(|at| combine(self.0[at], other.0[at])))
+    }
+
+    fn usage(self) -> Usage {
+        let Self([cpu_milli, memory_bytes, disk_bytes, instances, vms]) = self;
+        Usage { cpu_milli, memory_bytes, disk_bytes, instances, vms }
+    }
+
+    fn plus(self, other: Self) -> Self {
+        self.with(other, u64::saturating_add)
+    }
+
+    fn max(self, other: Self) -> Self {
+        self.with(other, u64::max)
+    }
+}
+
+/// What a VM takes while it is off.
+fn of_disk(spec: &JobSpec, known_bytes: u64) -> Amounts {
+    let Some(guest) = vm::of(spec) else { return Amounts::default() };
+    Amounts([0, 0, stated_bytes(guest).max(known_bytes), 0, 1])
+}
+
+/// The size of a VM's disk by its specification, or 0. A worker creates no larger one.
+fn stated_bytes(guest: &Guest) -> u64 {
+    guest.disk_bytes.max(guest.imported.as_ref().map_or(0, |manifest| manifest.disk_bytes))
+}
+
+/// The state cannot read an image's header, and a small file can hold a huge disk.
+fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &JobSpec) -> Result<(), Reject> {
+    let is_new = !before.and_then(vm::of).is_some_and(vm::has_disk);
+    let is_unsized = vm::of(spec).is_some_and(|guest| vm::has_disk(guest) && stated_bytes(guest) == 0);
+    match is_new && is_unsized && namespace.quota.is_some_and(|quota| quota.disk_bytes.is_some()) {
+        true => invalid(
+            "vm.disk",
+            format!("missing; the namespace {} has a quota for it, so give a size: --disk", namespace.name),
+        ),
+        false => Ok(()),
+    }
+}
+
+/// What all instances of a service reserve, or all steps of one run.
+fn of_spec(rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fault> {
+    let count = match &spec.service {
+        Some(service) if service.on_all_workers => worker::of_members(rows)?.len().max(1) as u64,
+        Some(service) => service.count.into(),
+        None => 1,
+    };
+    let steps = spec.steps.iter().filter_map(|step| step.task.as_ref());
+    let each = steps.map(|task| Amounts::of_task(task.resources.unwrap_or_default()));
+    let tasks = each.fold(Amounts::default(), Amounts::plus).with(Amounts([count; 5]), u64::saturating_mul);
+    Ok(tasks.plus(of_disk(spec, 0)))
+}
+
+/// What a job counts for: the most that it can come to without another command.
+fn of_job(rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
+    let spec = job::spec(rows, job)?;
+    let of_version =
+        |number| job::version(rows, &job.name, number)?.map_or(Ok(Amounts::default()), |it| of_spec(rows, &it));
+    let mut running = Amounts::default();
+    for run in job::live_runs(rows, &job.name)? {
+        running = running.plus(of_version(run.version)?);
+    }
+    // An instance and its successor count once, but the versions of a deployment each.
+    let mut places: BTreeMap<(u32, u64), Amounts> = BTreeMap::new();
+    for task in service::instances(rows, &job.name)?.iter().filter(|task| !task::is_ended(task)) {
+        let place = places.entry(task.instance.as_ref().map_or((0, 0), |it| (it.place, it.program))).or_default();
+        *place = place.max(Amounts::of_task(task::wanted(task)));
+    }
+    let manifest = volume::find(rows, &job.volume)?.and_then(|volume| volume.manifest);
+    let disk = of_disk(&spec, manifest.map_or(0, |manifest| manifest.disk_bytes));
+    let running = places.into_values().fold(running.plus(disk), Amounts::plus);
+    Ok(match (job.stopped, spec.service.is_some()) {
+        // An update may roll back.
+        (false, true) => running.max(of_spec(rows, &spec)?).max(of_version(job.good_version)?),
+        (false, false) if !spec.schedule.is_empty() => running.max(of_spec(rows, &spec)?),
+        _ => running,
+    })
+}
+
+fn amounts(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
+    let mut all: BTreeMap<String, Amounts> = BTreeMap::new();
+    let is_wanted = |name: &str| only.is_none_or(|only| namespace::of(name) == only);
+    for job in job::all(rows)?.iter().filter(|job| is_wanted(&job.name)) {
+        let sum = all.entry(namespace::of(&job.name).into()).or_default();
+        *sum = sum.plus(of_job(rows, job)?);
+    }
+    let names = match only {
+        Some(name) => vec![name.to_owned()],
+        None => super::all(rows)?.into_iter().map(|it| it.name).collect(),
+    };
+    for name in names {
+        let tasks = of_tasks(rows, &name)?;
+        let sum = all.entry(name).or_default();
+        *sum = sum.plus(tasks);
+    }
+    Ok(all)
+}
+
+/// What a namespace's live tasks use that belong to no job.
+fn of_tasks(rows: &impl Read, namespace: &str) -> Result<Amounts, Fault> {
+    let row: Usage = table::find(rows, Table::TaskUsage, namespace.as_bytes())?.unwrap_or_default();
+    Ok(Amounts([row.cpu_milli, row.memory_bytes, row.disk_bytes, row.instances, row.vms]))
+}
+
+/// Adds a new task to its namespace's sum, or subtracts one that has ended.
+pub(crate) fn count_task(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    if !task.job.is_empty() || !apply.has(format::ACCESS) {
+        return Ok(());
+    }
+    let namespace = namespace::of_task(task);
+    // Saturating would lose count of a task that asks for more than any worker has.
+    let combine = if task::is_ended(task) { u64::wrapping_sub } else { u64::wrapping_add };
+    let sum = of_tasks(&apply.rows, namespace)?.with(Amounts::of_task(task::wanted(task)), combine);
+    write_usage(apply, namespace, sum)
+}
+
+/// Counts the tasks of earlier formats, which are all in the default namespace.
+pub(crate) fn count_all_tasks(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let mut sum = Amounts::default();
+    task::each_live(&apply.rows, |task| {
+        if task.job.is_empty() {
+            sum = sum.with(Amounts::of_task(task::wanted(&task)), u64::wrapping_add);
+        }
+    })?;
+    write_usage(apply, DEFAULT, sum)
+}
+
+fn write_usage(apply: &mut Apply<'_>, namespace: &str, sum: Amounts) -> Result<(), Fault> {
+    match sum.usage() {
+        Usage { instances: 0, .. } => apply.rows.remove(Table::TaskUsage, namespace.as_bytes()).map(drop),
+        usage => apply.rows.put(Table::TaskUsage, namespace.as_bytes(), &usage.encode_to_vec()),
+    }
+}
+
+/// What one namespace uses, or each.
+pub(super) fn usage(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Usage>, Fault> {
+    Ok(amounts(rows, only)?.into_iter().map(|(name, amounts)| (name, amounts.usage())).collect())
+}
+
+/// Refuses growth beyond the quota. What adds nothing passes, also in a namespace that is above it.
+fn check(rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<Result<(), Reject>, Fault> {
+    let used = amounts(rows, Some(&namespace.name))?.into_values().next().unwrap_or_default();
+    for ((Dimension { name, text }, max), (used, more)) in
+        limits(namespace).into_iter().zip(used.0.into_iter().zip(more.0))
+    {
+        if let Some(max) = max.filter(|max| more > 0 && used.saturating_add(more) > *max) {
+            sometimes!("a namespace's quota refused a deployment");
+            return Ok(Err(Reject::Conflict(format!(
+                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. Free some, or have \
+                 root raise it: cairn namespace update {0} --{name}",
+                namespace.name,
+                text(max),
+                text(used),
+                text(more)
+            ))));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// A task that reserves nothing would pass any quota.
+fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), Reject> {
+    let (quota, wanted) = (namespace.quota.unwrap_or_default(), task.resources.unwrap_or_default());
+    for (field, max, amount) in
+        [("cpu", quota.cpu_milli, wanted.cpu_milli), ("memory", quota.memory_bytes, wanted.memory_bytes)]
+    {
+        if max.is_some() && amount == 0 {
+            return invalid(field, format!("0; the namespace {} has a quota for it, so reserve some", namespace.name));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_task(
+    rows: &impl Read,
+    namespace: &Namespace,
+    task: &TaskSpec,
+) -> Result<Result<(), Reject>, Fault> {
+    if !is_limited(namespace) {
+        return Ok(Ok(()));
+    }
+    match check_reserves(namespace, task) {
+        Ok(()) => check(rows, namespace, Amounts::of_task(task.resources.unwrap_or_default())),
+        Err(reject) => Ok(Err(reject)),
+    }
+}
+
+pub(super) fn check_job(
+    rows: &impl Read,
+    namespace: &Namespace,
+    before: Option<&Job>,
+    spec: &JobSpec,
+) -> Result<Result<(), Reject>, Fault> {
+    if !is_limited(namespace) {
+        return Ok(Ok(()));
+    }
+    if spec.overlap && !spec.schedule.is_empty() {
+        let why = format!("\"allow\"; runs that pile up would pass the quota of the namespace {}", namespace.name);
+        return Ok(invalid("overlap", why));
+    }
+    if let Err(reject) = spec.steps.iter().flat_map(|step| &step.task).try_for_each(|it| check_reserves(namespace, it))
+    {
+        return Ok(Err(reject));
+    }
+    let earlier = before.map(|job| job::spec(rows, job)).transpose()?;
+    if let Err(reject) = check_states_disk(namespace, earlier.as_ref(), spec) {
+        return Ok(Err(reject));
+    }
+    // A new version takes over what the job has, unless it runs beside the earlier runs. One old version of a
+    // deployment may stay beyond the quota, but no second one.
+    let program = service::program_of(spec);
+    let is_further = |job: &Job| job.deployments.len() > 1 && job.deployments.iter().all(|it| it.program != program);
+    let had = before
+        .filter(|job| !spec.overlap && !is_further(job))
+        .map(|job| of_job(rows, job))
+        .transpose()?
+        .unwrap_or_default();
+    Ok(check(rows, namespace, of_spec(rows, spec)?.with(had, u64::saturating_sub))?.map_err(|reject| match reject {
+        Reject::Conflict(why) if before.is_some_and(is_further) => Reject::Conflict(format!(
+            "{why}. The job's old versions count until their runs end; see: cairn deployment list"
+        )),
+        reject => reject,
+    }))
+}
+
+pub(super) fn check_trigger(rows: &impl Read, namespace: &Namespace, job: &Job) -> Result<Result<(), Reject>, Fault> {
+    check_job(rows, namespace, Some(job), &job::spec(rows, job)?)
+}

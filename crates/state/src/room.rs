@@ -1,0 +1,231 @@
+//! A worker's room: what its attempts have reserved, what it holds for pending tasks, and what is left for a task.
+//!
+//! The scheduler and apply do this arithmetic with the same functions, so apply accepts what the scheduler has planned.
+
+use cairn_model::error::Fault;
+use cairn_model::ids::{NodeId, Token};
+use cairn_model::proto::v1::hold::Cause;
+use cairn_model::proto::v1::{Counted, Hold, Resources, RollbackReserve, Task, Units, Worker};
+pub use cairn_model::rules::scheduling::count_of;
+use cairn_model::rules::scheduling::units_of;
+use cairn_model::time::ClusterTime;
+
+use crate::machine::Apply;
+use crate::{format, scheduling, task, worker};
+
+/// What one attempt has reserved.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Share {
+    /// The id of the task that has this share.
+    pub task: u64,
+    /// The CPU, memory and disk that the task requests.
+    pub resources: Resources,
+    pub(crate) ports: Vec<u32>,
+    pub(crate) units: Vec<Units>,
+}
+
+impl Share {
+    /// That of a task's last attempt.
+    pub fn of(task: &Task) -> Self {
+        let units = task.attempts.last().map(|attempt| attempt.units.clone()).unwrap_or_default();
+        Self { task: task.id, resources: task::wanted(task), ports: task::fixed_ports(task).collect(), units }
+    }
+}
+
+/// Whether a hold keeps its room from a task.
+pub fn binds(hold: &Hold, task: &Task) -> bool {
+    hold.task != task.id
+        && match hold.cause() {
+            Cause::Instance => true,
+            Cause::Preemption => hold.priority >= scheduling::priority(task),
+            Cause::Starvation => hold.priority >= scheduling::priority(task) && task.is_batch(),
+        }
+}
+
+fn holds<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a Hold> {
+    worker.holds.iter().filter(|hold| binds(hold, task))
+}
+
+fn foreign_reserves<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a RollbackReserve> {
+    worker.rollback_reserves.iter().filter(|reserve| reserve.job != task.job)
+}
+
+/// What no attempt has reserved. Holds are not subtracted.
+pub fn unused(worker: &Worker) -> Resources {
+    minus(worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default())
+}
+
+/// What a task could have of a worker's resources: what is not reserved, and not held against this task.
+pub fn remaining_for(worker: &Worker, task: &Task) -> Resources {
+    let held = holds(worker, task).map(|hold| minus(hold.wanted.unwrap_or_default(), hold.shared.unwrap_or_default()));
+    held.chain(foreign_reserves(worker, task).filter_map(|reserve| reserve.resources)).fold(unused(worker), minus)
+}
+
+/// A fixed port of a task that another task has on a worker, or is about to get.
+pub fn taken_port(worker: &Worker, task: &Task) -> Option<u32> {
+    let is_held = |port: &u32| holds(worker, task).any(|hold| hold.ports.contains(port));
+    let is_reserved = |port: &u32| foreign_reserves(worker, task).any(|reserve| reserve.ports.contains(port));
+    task::fixed_ports(task).find(|port| worker.ports.contains(port) || is_held(port) || is_reserved(port))
+}
+
+/// The units of a counted resource that no attempt has. Holds are not subtracted.
+pub fn unused_units(worker: &Worker, name: &str) -> u32 {
+    count_of(&worker.counted, name).saturating_sub(units_of(&worker.taken, name).len() as u32)
+}
+
+/// How many of the wanted units a task cannot have.
+pub fn missing_units(worker: &Worker, task: &Task, Counted { name, count }: &Counted) -> u32 {
+    let held =
+        holds(worker, task).map(|hold| &hold.counted).chain(foreign_reserves(worker, task).map(|it| &it.counted));
+    let left = held.fold(unused_units(worker, name), |left, held| left.saturating_sub(count_of(held, name)));
+    count.saturating_sub(left)
+}
+
+/// The first counted resource of which a task cannot have enough, and how many units it lacks.
+pub fn short_of_counted<'a>(worker: &Worker, task: &'a Task) -> Option<(&'a str, u32)> {
+    let missing = scheduling::counted(task).iter().map(|wanted| (&*wanted.name, missing_units(worker, task, wanted)));
+    missing.into_iter().find(|(_, units)| *units > 0)
+}
+
+/// Whether a worker has the CPU, memory, disk, fixed ports and counted resources free for a task.
+pub fn has_room(worker: &Worker, task: &Task) -> bool {
+    worker::fits(&task::wanted(task), &remaining_for(worker, task))
+        && taken_port(worker, task).is_none()
+        && short_of_counted(worker, task).is_none()
+}
+
+pub(crate) fn minus(from: Resources, what: Resources) -> Resources {
+    Resources {
+        cpu_milli: from.cpu_milli.saturating_sub(what.cpu_milli),
+        memory_bytes: from.memory_bytes.saturating_sub(what.memory_bytes),
+        disk_bytes: from.disk_bytes.saturating_sub(what.disk_bytes),
+    }
+}
+
+pub(crate) fn counted_minus(from: &[Counted], what: &[Counted]) -> Vec<Counted> {
+    let less =
+        |it: &Counted| Counted { name: it.name.clone(), count: it.count.saturating_sub(count_of(what, &it.name)) };
+    from.iter().map(less).filter(|it| it.count > 0).collect()
+}
+
+/// Adds a task's reservation to a worker's row. It gets the free units with the lowest numbers.
+pub fn add(worker: &mut Worker, task: &Task) -> Share {
+    let resources = task::wanted(task);
+    worker.ports.extend(task::fixed_ports(task));
+    let used = worker.used.get_or_insert_default();
+    used.cpu_milli += resources.cpu_milli;
+    used.memory_bytes += resources.memory_bytes;
+    used.disk_bytes += resources.disk_bytes;
+    let mut units = Vec::new();
+    for Counted { name, count } in scheduling::counted(task) {
+        let at = worker.taken.binary_search_by(|it| it.name.cmp(name)).unwrap_or_else(|at| {
+            worker.taken.insert(at, Units { name: name.clone(), numbers: Vec::new() });
+            at
+        });
+        let taken = &mut worker.taken[at].numbers;
+        let numbers: Vec<u32> = (0..).filter(|it| taken.binary_search(it).is_err()).take(*count as usize).collect();
+        taken.extend(&numbers);
+        taken.sort_unstable();
+        units.push(Units { name: name.clone(), numbers });
+    }
+    Share { task: task.id, resources, ports: task::fixed_ports(task).collect(), units }
+}
+
+/// Takes a reservation out of a worker's row. What it has shared with a successor stays held.
+pub fn subtract(worker: &mut Worker, share: &Share) {
+    worker.ports.retain(|port| !share.ports.contains(port));
+    worker.used = Some(minus(worker.used.unwrap_or_default(), share.resources));
+    for Units { name, numbers } in &mut worker.taken {
+        numbers.retain(|number| !units_of(&share.units, name).contains(number));
+    }
+    worker.taken.retain(|units| !units.numbers.is_empty());
+    for hold in worker.holds.iter_mut().filter(|hold| hold.predecessor == share.task) {
+        hold.shared = None;
+        if !hold.counted_shared.is_empty() {
+            hold.counted = std::mem::take(&mut hold.counted_shared);
+        }
+    }
+}
+
+/// Adds a hold for a pending task to a worker's row.
+pub fn add_hold(worker: &mut Worker, task: &Task, cause: Cause) {
+    insert_hold(worker, hold_for(task, cause));
+}
+
+fn hold_for(task: &Task, cause: Cause) -> Hold {
+    Hold {
+        task: task.id,
+        wanted: Some(task::wanted(task)),
+        ports: task::fixed_ports(task).collect(),
+        counted: scheduling::counted(task).to_vec(),
+        cause: cause.into(),
+        priority: scheduling::priority(task),
+        ..Hold::default()
+    }
+}
+
+fn insert_hold(worker: &mut Worker, hold: Hold) {
+    worker.holds.push(hold);
+    worker.holds.sort_by_key(|hold| hold.task);
+}
+
+/// Reserves what a task wants for its attempt `token`, and returns its units.
+pub(crate) fn reserve(apply: &mut Apply<'_>, id: NodeId, task: &Task, token: Token) -> Result<Vec<Units>, Fault> {
+    let missing = || Fault::new(format!("task {} is assigned to worker {id}, which has no row", task.id));
+    let mut row = worker::find(&apply.rows, id)?.ok_or_else(missing)?;
+    let share = add(&mut row, task);
+    if apply.has(format::SCHEDULING) {
+        row.last_token = token.0;
+    }
+    worker::write(apply, &row)?;
+    Ok(share.units)
+}
+
+/// Gives back what a task's last attempt had reserved.
+pub(crate) fn release(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<(), Fault> {
+    let has_it = |row: &Worker| worker::fits(&task::wanted(task), &row.used.unwrap_or_default());
+    let gone = || Fault::new(format!("worker {id} has less reserved than its tasks have"));
+    let mut row = worker::find(&apply.rows, id)?.filter(has_it).ok_or_else(gone)?;
+    subtract(&mut row, &Share::of(task));
+    worker::write(apply, &row)
+}
+
+/// Keeps room on a worker for the instance `new`, which starts when `old` has ended; false if there is none.
+pub(crate) fn hold(apply: &mut Apply<'_>, id: NodeId, new: &Task, old: Option<&Task>) -> Result<bool, Fault> {
+    let now = ClusterTime(apply.head.cluster_time_ms);
+    // A running instance is given up only for a worker that can take its successor now.
+    let is_usable = |row: &Worker| old.is_none() || worker::is_available(row, now);
+    let Some(mut row) = worker::find(&apply.rows, id)?.filter(is_usable) else { return Ok(false) };
+    let neighbour = old.filter(|old| task::current(old).is_some_and(|attempt| attempt.worker == id.0));
+    let mut afterwards = row.clone();
+    neighbour.iter().for_each(|old| subtract(&mut afterwards, &Share::of(old)));
+    if !has_room(&afterwards, new) {
+        return Ok(false);
+    }
+    let mut hold = Hold { predecessor: old.map_or(0, |old| old.id), ..hold_for(new, Cause::Instance) };
+    if let Some(neighbour) = neighbour {
+        hold.shared = Some(task::wanted(neighbour));
+        let beyond = counted_minus(&hold.counted, scheduling::counted(neighbour));
+        hold.counted_shared = std::mem::replace(&mut hold.counted, beyond);
+    }
+    insert_hold(&mut row, hold);
+    worker::write(apply, &row)?;
+    Ok(true)
+}
+
+/// Frees what is held for an instance that was assigned or has ended.
+pub(crate) fn drop_hold(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    remove_hold(apply, NodeId(task.instance.as_ref().map_or(0, |instance| instance.reserved_on)), task)
+}
+
+/// Ends a task's claim, if it has one. The caller writes the task's row.
+pub(crate) fn drop_claim(apply: &mut Apply<'_>, task: &mut Task) -> Result<(), Fault> {
+    remove_hold(apply, NodeId(std::mem::take(&mut task.claimed_on)), task)
+}
+
+fn remove_hold(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<(), Fault> {
+    let found = if id.0 == 0 { None } else { worker::find(&apply.rows, id)? };
+    let Some(mut row) = found else { return Ok(()) };
+    row.holds.retain(|hold| hold.task != task.id);
+    worker::write(apply, &row)
+}

@@ -1,0 +1,212 @@
+//! Applies the leader's decisions about a service, if its instances are still as the leader saw them.
+
+use cairn_model::error::Fault;
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::limits::EXIT_MESSAGE_BYTES_MAX;
+use cairn_model::proto::v1::{self, Instance, Job, JobSpec, ServiceStatus, Task, TaskOptions, TaskPhase, TaskSpec};
+use cairn_model::rules::service::{program_of, volume_names};
+use cairn_model::rules::task::name;
+use cairn_model::table::Read;
+
+use super::{in_place, note, on_put, preparation, reserve, rollout, write};
+use crate::machine::Apply;
+use crate::workflow::object;
+use crate::{job, room, task, volume, worker};
+
+/// The task that an instance of a version would be in a place.
+pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, place: u32) -> Result<Task, Fault> {
+    let step = spec.steps.first().cloned().unwrap_or_default();
+    let service = spec.service.clone().unwrap_or_default();
+    let has_volumes = !volume_names(spec).is_empty();
+    let task = TaskSpec { name: format!("{}/{place}", job.name), ..step.task.unwrap_or_default() };
+    // An instance with a volume is never replaced on another worker, so it needs no lease to be the only one.
+    let options = TaskOptions { lasts: !service.exclusive || has_volumes, ..step.options.unwrap_or_default() };
+    let (volume, home) = match has_volumes {
+        true => volume::of_place(rows, &job.name, place)?.map(|volume| (volume.name, volume.home)).unwrap_or_default(),
+        false => (job.volume.clone(), job.home),
+    };
+    let pinned_to = if service.on_all_workers { place.into() } else { 0 };
+    let (spread, program) = (service.spread, program_of(spec));
+    let instance = Instance { place, version, spread, volume, home, pinned_to, program, ..Instance::default() };
+    let options = (options != TaskOptions::default()).then_some(options);
+    Ok(Task { spec: Some(task), options, job: job.name.clone(), instance: Some(instance), ..Task::default() })
+}
+
+/// A new instance of the newest or the last good version; `None` if there can be none.
+fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Result<Option<Task>, Fault> {
+    instance_of(apply, job, if is_good { job.good_version } else { job.version }, place)
+}
+
+fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Result<Option<Task>, Fault> {
+    let spec = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some());
+    let Some(spec) = spec.filter(|_| !job.stopped && task::may_create(&apply.head)) else { return Ok(None) };
+    if !volume_names(&spec).is_empty() && !volume::ensure(apply, &job.name, place)? {
+        return Ok(None);
+    }
+    prototype(&apply.rows, job, version, &spec, place).map(Some)
+}
+
+/// Applies a decision, and returns whether it was still valid.
+pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Result<bool, Fault> {
+    let found = job::find(&apply.rows, &change.job)?.filter(|job| job.changes == change.seen);
+    let Some(job) = found else {
+        sometimes!("the instances of a job had changed before the leader's decision was applied");
+        return Ok(false);
+    };
+    for id in &change.silence {
+        silence(apply, TaskId(*id))?;
+    }
+    for id in &change.lose {
+        task::lose(apply, TaskId(*id), "its worker was removed, or silent for longer than it runs alone")?;
+    }
+    for id in &change.retire {
+        retire(apply, TaskId(*id))?;
+    }
+    for id in &change.stop {
+        let _ = task::stop(apply, TaskId(*id))?;
+    }
+    for id in &change.restart {
+        restart(apply, TaskId(*id))?;
+    }
+    for id in &change.misplaced {
+        mark_misplaced(apply, TaskId(*id))?;
+    }
+    for replacement in &change.replace {
+        replace(apply, &job, replacement)?;
+    }
+    for (places, is_good) in [(&change.begin, false), (&change.begin_good, true)] {
+        for place in places {
+            if let Some(mut task) = successor(apply, &job, is_good, *place)? {
+                inherit_room(apply, &mut task, *place)?;
+                task::create(apply, task)?;
+            }
+        }
+    }
+    for kept in job.deployments.iter().filter(|it| change.begin_kept.contains(&it.id)) {
+        if let Some(mut task) = instance_of(apply, &job, kept.version, 0)? {
+            sometimes!("an instance of an old version began for its runs");
+            task.instance.iter_mut().for_each(|instance| instance.retired_ms = apply.head.cluster_time_ms.max(1));
+            task::create(apply, task)?;
+        }
+    }
+    change.undeploy.iter().try_for_each(|id| object::jobs::undeploy(apply, *id))?;
+    change.unprepare.iter().try_for_each(|id| preparation::discard(apply, &change.job, TaskId(*id)))?;
+    // Reload the job, because the steps above have changed its row.
+    let Some(mut job) = job::find(&apply.rows, &change.job)? else { return Ok(true) };
+    for wanted in &change.prepare {
+        preparation::begin(apply, &mut job, wanted)?;
+        job::write(apply, &job)?;
+    }
+    if let Some(status) = &change.status {
+        set_status(apply, &mut job, status)?;
+    }
+    if change.is_balanced {
+        job.rebalance_up_to = 0;
+        job::write(apply, &job)?;
+        job::note(apply, &job.name, "rebalanced", "no other instance can move to a better worker".into())?;
+    }
+    if change.republish {
+        sometimes!("the deleted key of an instance was published again");
+        let spec = job::spec(&apply.rows, &job)?;
+        on_put(apply, &mut job, &spec, &spec)?;
+        job::write(apply, &job)?;
+    }
+    if change.begin_hook {
+        rollout::begin_hook(apply, &mut job)?;
+    }
+    if change.is_good && job.good_version != job.version {
+        rollout::mark_good(apply, &mut job)?;
+    }
+    if !change.go_back.is_empty() {
+        rollout::roll_back(apply, job, &change.go_back)?;
+    }
+    Ok(true)
+}
+
+fn silence(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
+    let Some(mut task) = task::find(&apply.rows, id)? else { return Ok(()) };
+    let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+    let Some(instance) = task.instance.as_mut().filter(|instance| !instance.silent) else { return Ok(()) };
+    instance.silent = true;
+    let text = format!("{}: nothing is heard from worker {worker}, where it may still run", name(&task));
+    note(apply, &task, "silent", text)?;
+    write(apply, &task)?;
+    worker::note_silent(apply, NodeId(worker))
+}
+
+fn retire(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
+    let Some(mut task) = task::find(&apply.rows, id)? else { return Ok(()) };
+    let Some(instance) = task.instance.as_mut().filter(|instance| instance.retired_ms == 0) else { return Ok(()) };
+    instance.retired_ms = apply.head.cluster_time_ms.max(1);
+    let when = if instance.program == 0 { "soon" } else { "when no run needs it" };
+    let text = format!("{} has no address any more, and is stopped {when}", name(&task));
+    note(apply, &task, "retired", text)?;
+    write(apply, &task)
+}
+
+fn restart(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
+    let Some(mut task) = task::find(&apply.rows, id)?.filter(|task| task.phase() == TaskPhase::Running) else {
+        return Ok(());
+    };
+    let Some(instance) = task.instance.as_mut() else { return Ok(()) };
+    sometimes!("an unhealthy instance was restarted");
+    instance.restart_wanted = true;
+    let trouble = instance.trouble.clone();
+    note(apply, &task, "restarting", format!("{} stays unhealthy: {trouble}", name(&task)))?;
+    write(apply, &task)
+}
+
+fn mark_misplaced(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
+    let Some(mut task) = task::find(&apply.rows, id)? else { return Ok(()) };
+    sometimes!("a rebalance moved an instance");
+    task.instance.iter_mut().for_each(|instance| instance.is_misplaced = true);
+    note(apply, &task, "moving", format!("{} is replaced on a better worker", name(&task)))?;
+    write(apply, &task)
+}
+
+/// Reserves a worker for an instance's successor, and only then retires the instance.
+fn replace(apply: &mut Apply<'_>, job: &Job, replacement: &v1::Replacement) -> Result<(), Fault> {
+    let Some(old) = task::find(&apply.rows, TaskId(replacement.task))? else { return Ok(()) };
+    let place = old.instance.as_ref().map_or(0, |instance| instance.place);
+    let Some(mut new) = successor(apply, job, replacement.is_good, place)? else { return Ok(()) };
+    new.id = task::next_id(apply).0;
+    // Other tasks may have been assigned since the leader looked.
+    if !room::hold(apply, NodeId(replacement.worker), &new, Some(&old))? {
+        return Ok(());
+    }
+    sometimes!("a successor had a reservation while its predecessor ended");
+    new.instance.iter_mut().for_each(|instance| instance.reserved_on = replacement.worker);
+    reserve::keep(apply, &old, &new, replacement.worker)?;
+    task::create(apply, new)?;
+    retire(apply, TaskId(old.id))
+}
+
+/// Passes the room of a retired instance that was waiting to start on to the one that takes its place.
+fn inherit_room(apply: &mut Apply<'_>, new: &mut Task, place: u32) -> Result<(), Fault> {
+    let has_room = |instance: &Instance| instance.reserved_on > 0 && instance.retired_ms > 0;
+    let there = in_place(&apply.rows, &new.job, place)?;
+    let waiting = there.iter().filter(|old| old.phase() == TaskPhase::Pending);
+    let Some((old, instance)) = waiting.filter_map(|old| Some((old, old.instance.as_ref()?))).find(|it| has_room(it.1))
+    else {
+        return Ok(());
+    };
+    let _ = task::stop(apply, TaskId(old.id))?;
+    new.id = task::next_id(apply).0;
+    // If the instance before that one is still ending, the room is partly its own.
+    let ending = there.iter().find(|other| task::current(other).is_some_and(|it| it.worker == instance.reserved_on));
+    let ending = ending.filter(|other| other.instance.as_ref().is_some_and(|it| it.retired_ms > 0));
+    if room::hold(apply, NodeId(instance.reserved_on), new, ending)? {
+        sometimes!("an instance inherited the room of one that had not started");
+        new.instance.iter_mut().for_each(|new| new.reserved_on = instance.reserved_on);
+    }
+    Ok(())
+}
+
+fn set_status(apply: &mut Apply<'_>, job: &mut Job, status: &ServiceStatus) -> Result<(), Fault> {
+    let status = ServiceStatus { blocked: task::cut(&status.blocked, EXIT_MESSAGE_BYTES_MAX).into(), ..status.clone() };
+    if !status.blocked.is_empty() && job.status.as_ref().is_none_or(|before| before.blocked.is_empty()) {
+        job::note(apply, &job.name, "blocked", status.blocked.clone())?;
+    }
+    job.status = Some(status);
+    job::write(apply, job)
+}

@@ -1,0 +1,329 @@
+//! Services: jobs that run continuously. Each instance is a task that fills a numbered place, and restarts until it is
+//! stopped.
+//!
+//! ```text
+//!   begun ──► placed ──► runs ──(its check)──► healthy, published ──► retired: no address ──► stopped
+//!              ▲           │                       │
+//!              └──(pause)──┴───────(it ends)───────┘
+//! ```
+//!
+//! The leader decides which instances start and stop (`controller/services`). An instance outlives its worker's lease,
+//! because a worker that is cut off from the cluster may still be serving users.
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | the instances of a job, and how they follow their attempts |
+//! | `change` | applying the leader's decisions |
+//! | `rollout` | the state of an update, its hook, and rollback |
+//! | `preparation` | the tasks that fetch a package before an instance is stopped |
+//! | `reserve` | the room that an update keeps for its rollback |
+//! | `reports` | what workers and watchdogs report |
+
+mod change;
+pub mod preparation;
+mod reports;
+mod reserve;
+mod rollout;
+
+use std::collections::BTreeSet;
+
+use cairn_model::error::Fault;
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::limits::{FAILURES_APART, INSTANCES_KEPT};
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{self, Event, Exit, Job, JobSpec, Task, TaskPhase};
+pub(crate) use cairn_model::rules::service::spec::{check_change, volume_names};
+pub use cairn_model::rules::service::spec::{is_alike, is_needed, program_of, restart_after};
+pub use cairn_model::rules::service::{PORT_TAKEN, awaits_promotion, lasts, wanted};
+use cairn_model::rules::task::name;
+use cairn_model::table::{Read, Table};
+
+pub(crate) use self::change::change;
+pub use self::change::prototype;
+pub use self::reports::{is_awaited, silent_from};
+pub(crate) use self::reports::{on_heard, report_away, report_health};
+pub(crate) use self::reserve::release as release_reserves;
+pub use self::rollout::hook;
+pub(crate) use self::rollout::{drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started};
+use crate::event::job_prefix;
+use crate::machine::Apply;
+use crate::table::{key_number, number_key};
+use crate::{calendar, event, format, job, publish, room, table, task, vm};
+
+/// Whether an instance has a volume, with which it stays.
+pub fn has_volume(task: &Task) -> bool {
+    task.options.as_ref().is_some_and(|options| options.guest.is_some() || !options.volumes.is_empty())
+}
+
+/// Whether an instance must never run beside another of its place.
+pub fn is_single(task: &Task) -> bool {
+    !lasts(task) || has_volume(task)
+}
+
+/// The instance that must end before this one may be assigned.
+pub fn predecessor(rows: &impl Read, task: &Task) -> Result<Option<Task>, Fault> {
+    let Some(instance) = &task.instance else { return Ok(None) };
+    let deployments =
+        if instance.reserved_on > 0 { job::find(rows, &task.job)?.map(|job| job.deployments) } else { None };
+    // An instance that stays for its deployment's runs neither waits for another, nor is it waited for.
+    let is_kept =
+        |it: &v1::Instance| it.retired_ms > 0 && deployments.iter().flatten().any(|one| one.program == it.program);
+    let blocks = |other: &Task| {
+        if other.instance.as_ref().is_some_and(|it| is_kept(it) && it.program != instance.program) || is_kept(instance)
+        {
+            return false;
+        }
+        let is_silent = other.instance.as_ref().is_some_and(|other| other.silent);
+        let is_retired = other.instance.as_ref().is_some_and(|other| other.retired_ms > 0);
+        let must_wait = (is_single(task) || instance.reserved_on > 0 && is_retired) && !is_silent;
+        other.id != task.id && task::current(other).is_some() && (must_wait || is_single(other))
+    };
+    Ok(in_place(rows, &task.job, instance.place)?.into_iter().find(blocks))
+}
+
+pub(crate) fn in_place(rows: &impl Read, job: &str, place: u32) -> Result<Vec<Task>, Fault> {
+    within(rows, job, &place_prefix(job, place))
+}
+
+fn place_prefix(job: &str, place: u32) -> Vec<u8> {
+    [&job_prefix(job)[..], &number_key(place.into())].concat()
+}
+
+fn key(job: &str, place: u32, id: u64) -> Vec<u8> {
+    [&place_prefix(job, place)[..], &number_key(id)].concat()
+}
+
+fn within(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Vec<Task>, Fault> {
+    let (mut ids, len) = (Vec::new(), key(job, 0, 0).len());
+    rows.scan(Table::Instances, table::prefix_range(prefix), &mut |key, _| {
+        // A shorter key marks a place as published.
+        if key.len() == len {
+            ids.push(TaskId(key_number(&key[len - 8..])?));
+        }
+        Ok(std::ops::ControlFlow::Continue(()))
+    })?;
+    ids.into_iter().filter_map(|id| task::find(rows, id).transpose()).collect()
+}
+
+/// A job's instances, ordered by place, including the ended ones that are kept.
+///
+/// # Errors
+/// The database failed.
+pub fn instances(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
+    within(rows, job, &job_prefix(job))
+}
+
+/// Like [`instances`], without their commands, variables, templates and packages, which may be large.
+///
+/// # Errors
+/// The database failed.
+pub fn outline(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
+    let mut tasks = instances(rows, job)?;
+    for task in &mut tasks {
+        if let Some(spec) = task.spec.as_mut() {
+            (spec.command, spec.env) = Default::default();
+        }
+        for options in task.options.iter_mut() {
+            (options.templates, options.package) = Default::default();
+        }
+    }
+    Ok(tasks)
+}
+
+/// Whether any instance of a job has not ended.
+pub(crate) fn is_live(rows: &impl Read, job: &str) -> Result<bool, Fault> {
+    Ok(instances(rows, job)?.iter().any(|task| !task::is_ended(task)))
+}
+
+fn note(apply: &mut Apply<'_>, task: &Task, kind: &str, text: String) -> Result<(), Fault> {
+    let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+    let event = Event { kind: kind.into(), job: task.job.clone(), task: task.id, worker, text, ..Event::default() };
+    event::note(apply, event)
+}
+
+/// Writes a task without changing its phase.
+pub(crate) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    task::write(apply, task)?;
+    on_changed(apply, task)
+}
+
+/// With `suspends`, marks a VM to be suspended when it stops, unless it is already stopping.
+pub(crate) fn suspend(apply: &mut Apply<'_>, task: &Task, suspends: bool) -> Result<(), Fault> {
+    let is_guest = task.options.as_ref().is_some_and(|options| options.guest.is_some());
+    if !suspends || !is_guest || task.stop_wanted {
+        return Ok(());
+    }
+    write(apply, &Task { suspend_wanted: true, ..task.clone() })
+}
+
+/// Handles a write of an instance's row: republishes its place, and marks the job as changed for the leader.
+pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let Some(instance) = &task.instance else { return Ok(()) };
+    let row = key(&task.job, instance.place, task.id);
+    // A write would copy the row's page.
+    if apply.rows.get(Table::Instances, &row)?.is_none() {
+        apply.rows.put(Table::Instances, &row, &[])?;
+    }
+    let Some(mut job) = job::find(&apply.rows, &task.job)? else { return Ok(()) };
+    job.changes += 1;
+    if !instance.volume.is_empty() && !apply.has(format::VOLUMES) {
+        job.home = instance.home;
+        job.volume.clone_from(&instance.volume);
+    }
+    let is_pending = |other: &Task| other.phase() == TaskPhase::Pending;
+    if let Some(rollout) = job.rollout.as_mut().filter(|_| task::is_ended(task) && instance.retired_ms > 0)
+        && in_place(&apply.rows, &task.job, instance.place)?.iter().any(is_pending)
+    {
+        // The time that a successor has waited for this end does not count against it.
+        rollout.progress_ms = apply.head.cluster_time_ms;
+    }
+    let spec = job::spec(&apply.rows, &job)?;
+    sync(apply, &mut job, &spec, instance.place)?;
+    job::write(apply, &job)?;
+    if !task::is_ended(task) {
+        return Ok(());
+    }
+    room::drop_hold(apply, task)?;
+    let ended: Vec<Task> = in_place(&apply.rows, &task.job, instance.place)?;
+    let ended: Vec<Task> = ended.into_iter().filter(task::is_ended).collect();
+    for old in &ended[..ended.len().saturating_sub(INSTANCES_KEPT)] {
+        forget(apply, old)?;
+    }
+    job::remove_if_over(apply, &job)
+}
+
+fn sync(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, place: u32) -> Result<(), Fault> {
+    let there = in_place(&apply.rows, &job.name, place)?;
+    let was = published(&apply.rows, &job.name, place)?;
+    let others = job.published - u64::from(was);
+    let is = publish::sync(apply, spec, place, &there, others)?;
+    if was != is {
+        let row = place_prefix(&job.name, place);
+        match is {
+            true => apply.rows.put(Table::Instances, &row, &[])?,
+            false => apply.rows.remove(Table::Instances, &row).map(|_| ())?,
+        }
+    }
+    job.published = others + u64::from(is);
+    Ok(())
+}
+
+/// Whether a place has a published address, which is marked by a key without a task id.
+fn published(rows: &impl Read, job: &str, place: u32) -> Result<bool, Fault> {
+    Ok(rows.get(Table::Instances, &place_prefix(job, place))?.is_some())
+}
+
+fn forget(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let place = task.instance.as_ref().map_or(0, |instance| instance.place);
+    apply.rows.remove(Table::Instances, &key(&task.job, place, task.id))?;
+    task::forget(apply, TaskId(task.id))
+}
+
+/// Deletes all instances of a job. They must have ended.
+pub(crate) fn forget_all(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    for task in instances(&apply.rows, job)? {
+        forget(apply, &task)?;
+    }
+    Ok(())
+}
+
+/// Republishes a job's places after its specification has changed.
+pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spec: &JobSpec) -> Result<(), Fault> {
+    let there = instances(&apply.rows, &job.name)?;
+    let places: BTreeSet<u32> = there.iter().filter_map(|task| Some(task.instance.as_ref()?.place)).collect();
+    for place in places {
+        publish::remove(apply, before, spec, place)?;
+        sync(apply, job, spec, place)?;
+    }
+    job.changes += 1;
+    Ok(())
+}
+
+/// The exit that is recorded for an attempt. Its worker does not know why it was asked to stop.
+pub(crate) fn explain_exit(task: &Task, exit: Exit) -> Exit {
+    match task.instance.as_ref().filter(|instance| instance.restart_wanted && exit.reason() == Reason::Stopped) {
+        Some(instance) => Exit { reason: Reason::Unhealthy.into(), message: instance.trouble.clone(), ..exit },
+        None => exit,
+    }
+}
+
+/// Handles the end of an instance's attempt.
+pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) {
+        vm::on_attempt_ended(apply, task, exit.reason())?;
+    }
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+    let is_replaced = apply.has(format::ROLLOUTS) && is_replaced(&apply.rows, task)?;
+    let Some(instance) = task.instance.as_mut() else { return Ok(()) };
+    if instance.healthy && u128::from(now.saturating_sub(instance.health_at_ms)) >= FAILURES_APART.as_millis() {
+        task.failures = 0;
+    }
+    (instance.healthy, instance.health_at_ms, instance.silent) = (false, now, false);
+    instance.ports.clear();
+    instance.vm = None;
+    instance.templates = None;
+    instance.health_since_ms = 0;
+    instance.restart_wanted = false;
+    let how = match (exit.reason(), exit.code, exit.signal) {
+        (Reason::Exited, Some(code), _) => format!("exit status {code}"),
+        (Reason::Exited, None, Some(signal)) => format!("signal {signal}"),
+        (Reason::Stopped, ..) => "stopped".into(),
+        (Reason::Drained, ..) => "its worker goes down".into(),
+        (Reason::Suspended, ..) => "suspended".into(),
+        (Reason::NotStarted, ..) => "not started".into(),
+        (Reason::TimedOut, ..) => "timed out".into(),
+        (Reason::Unhealthy, ..) => "stayed unhealthy".into(),
+        (Reason::Preempted, ..) => "preempted".into(),
+        _ => "lost".into(),
+    };
+    let said = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
+    let kind = if task.stop_wanted { "stopped" } else { "ended" };
+    let text = format!("{} on worker {worker}: {how}{said}", name(task));
+    // The scheduler would start it again before the controller of services retires it.
+    task.stop_wanted |= is_replaced;
+    note(apply, task, kind, text)
+}
+
+/// Whether an instance whose worker is silent has a successor that is healthy, or has the same version.
+fn is_replaced(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    let Some(instance) = task.instance.as_ref().filter(|it| it.silent && it.retired_ms == 0) else { return Ok(false) };
+    let is_equal = |it: &v1::Instance| it.version == instance.version && it.retired_ms == 0 && !it.silent;
+    let replaces =
+        |other: &Task| publish::is_fit(other) || !other.stop_wanted && other.instance.as_ref().is_some_and(is_equal);
+    Ok(in_place(rows, &task.job, instance.place)?.iter().any(|other| other.id > task.id && replaces(other)))
+}
+
+/// Keeps the room of an instance that is going to start again, so that other tasks do not take it during the backoff.
+pub(crate) fn keep_room(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
+    let is_failure =
+        matches!(exit.reason(), Reason::Exited | Reason::TimedOut | Reason::Unhealthy | Reason::NotStarted);
+    let is_worth = has_volume(task) || is_failure && !exit.message.contains(PORT_TAKEN);
+    let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+    if apply.has(format::ROLLOUTS) && is_worth && room::hold(apply, NodeId(worker), task, None)? {
+        task.instance.iter_mut().for_each(|instance| instance.reserved_on = worker);
+    }
+    Ok(())
+}
+
+/// Handles an instance's assignment to a worker, or its start there.
+pub(crate) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port]) -> Result<(), Fault> {
+    let now = apply.head.cluster_time_ms;
+    let has_begun = task.phase() == TaskPhase::Assigned;
+    let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+    let Some(instance) = task.instance.as_mut() else { return Ok(()) };
+    if instance.placed_ms == 0 {
+        instance.placed_ms = now.max(1);
+    }
+    instance.ports = ports.to_vec();
+    instance.reserved_on = 0;
+    if (has_begun || instance.placement.is_some()) && !instance.volume.is_empty() {
+        instance.home = worker;
+    } else if !instance.volume.is_empty() {
+        vm::on_assigned(apply, instance, NodeId(worker))?;
+    }
+    let kind = if has_begun { "started" } else { "scheduled" };
+    let ports: String = ports.iter().map(|port| format!(", {} is port {}", port.name, port.number)).collect();
+    let text = format!("{} on worker {worker}{ports}", name(task));
+    note(apply, task, kind, text)
+}

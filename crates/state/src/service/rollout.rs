@@ -1,0 +1,202 @@
+//! The state of a service's update: its hook, its promotion, and how it ends.
+//!
+//! ```text
+//!   (put) ──► hook ──► canaries ──(promote)──► all instances ──(stayed healthy)──► good
+//!              └───────────┴────────────────────────┴──(failed, or no progress)──► the last good version, put again
+//! ```
+
+use cairn_model::error::Fault;
+use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::{
+    Exit, Job, JobSpec, JobVersion, Port, Resources, Rollout, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec,
+};
+use cairn_model::rules::service::{hook_command, is_alike};
+use cairn_model::table::{Read, Table};
+use prost::Message as _;
+
+use super::{instances, on_put, reserve};
+use crate::event::job_key;
+use crate::machine::Apply;
+use crate::workflow::object;
+use crate::{format, job, table, task};
+
+/// The most that a hook reserves. It runs beside the old instances, which may leave no room for another of their size.
+const HOOK_RESOURCES: Resources = Resources { cpu_milli: 100, memory_bytes: 64 << 20, disk_bytes: 0 };
+
+/// The latest task that ran a job's `update.before`.
+pub fn hook(rows: &impl Read, job: &Job) -> Result<Option<Task>, Fault> {
+    if job.hook == 0 { Ok(None) } else { task::find(rows, TaskId(job.hook)) }
+}
+
+/// A rollout without gates.
+fn unguarded(apply: &Apply<'_>, spec: &JobSpec) -> Rollout {
+    Rollout {
+        progress_ms: apply.head.cluster_time_ms,
+        count: spec.service.as_ref().map_or(0, |service| service.count),
+        is_promoted: true,
+        hook_succeeded: true,
+        ..Rollout::default()
+    }
+}
+
+/// A specification was put, changed or not: begins a rollout, or continues the one under way.
+pub(crate) fn on_started(
+    apply: &mut Apply<'_>,
+    job: &mut Job,
+    before: Option<&JobSpec>,
+    spec: &JobSpec,
+) -> Result<(), Fault> {
+    if !apply.has(format::ROLLOUTS) {
+        return Ok(());
+    }
+    if spec.service.as_ref().is_none_or(|service| service.count == 0 && !service.on_all_workers) {
+        reserve::release(apply, job)?;
+    }
+    if spec.service.is_none() {
+        job.rollout = None;
+        job.status = None;
+        return Ok(());
+    }
+    let is_cold = instances(&apply.rows, &job.name)?.iter().all(|task| task::is_ended(task) || task.stop_wanted);
+    let is_good = job::version(&apply.rows, &job.name, job.good_version)?.is_some_and(|good| is_alike(&good, spec));
+    let is_continued = before.is_some_and(|before| is_alike(before, spec));
+    let now = apply.head.cluster_time_ms;
+    let rollout = match job.rollout.clone().filter(|_| is_continued) {
+        // Putting a version again retries its hook.
+        Some(rollout) if !rollout.hook_error.is_empty() => {
+            Rollout { progress_ms: now, hook: 0, hook_error: String::new(), is_cold, ..rollout }
+        }
+        Some(rollout) if is_cold => Rollout { progress_ms: now, is_cold, ..rollout },
+        Some(rollout) => rollout,
+        None if is_good => {
+            // Going back ends the update that was paused.
+            job.paused &= is_continued;
+            unguarded(apply, spec)
+        }
+        None => {
+            let hook_succeeded = hook_command(spec).is_empty();
+            Rollout { is_promoted: false, hook_succeeded, is_cold, ..unguarded(apply, spec) }
+        }
+    };
+    let rollout = Rollout { deployment_error: String::new(), is_deployment_refused: false, ..rollout };
+    if job.rollout.as_ref() != Some(&rollout) {
+        job.rollout = Some(rollout);
+        job.changes += 1;
+    }
+    Ok(())
+}
+
+/// Submits the task of `update.before`. It is like an instance, without volumes, fixed ports or a health check.
+pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
+    let earlier = hook(&apply.rows, job)?;
+    let is_possible = earlier.as_ref().is_none_or(task::is_ended) && task::may_create(&apply.head);
+    let spec = job::spec(&apply.rows, job)?;
+    let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.hook == 0 && is_possible) else { return Ok(()) };
+    if let Some(earlier) = earlier {
+        task::forget(apply, TaskId(earlier.id))?;
+    }
+    let step = spec.steps.first().cloned().unwrap_or_default();
+    let (task, options) = (step.task.unwrap_or_default(), step.options.unwrap_or_default());
+    let wanted = task.resources.unwrap_or_default();
+    let resources = Some(Resources {
+        cpu_milli: wanted.cpu_milli.min(HOOK_RESOURCES.cpu_milli),
+        memory_bytes: wanted.memory_bytes.min(HOOK_RESOURCES.memory_bytes),
+        ..HOOK_RESOURCES
+    });
+    let task =
+        TaskSpec { name: format!("{}/before", job.name), command: hook_command(&spec).into(), resources, ..task };
+    let ports = options.ports.iter().map(|port| Port { number: 0, ..port.clone() }).collect();
+    let mut package = options.package.clone();
+    package.iter_mut().for_each(|package| package.mounts.retain(|mount| !options.volumes.contains(&mount.name)));
+    // The instances may have taken all counted resources, and all workers that an anti-affinity allows.
+    let scheduling = options.scheduling.clone();
+    let scheduling =
+        scheduling.map(|it| Scheduling { affinities: Vec::new(), resources: Vec::new(), group: None, ..it });
+    let options = Some(TaskOptions { ports, health: None, volumes: Vec::new(), package, scheduling, ..options });
+    rollout.hook = task::create(apply, Task { spec: Some(task), options, job: job.name.clone(), ..Task::default() })?.0;
+    job.hook = rollout.hook;
+    job.changes += 1;
+    job::write(apply, job)?;
+    job::note(apply, &job.name, "before", format!("{}/before runs for version {}", job.name, job.version))
+}
+
+/// Whether a task is the hook of a version that was replaced or rolled back. Such a task does not start again.
+pub(crate) fn is_obsolete_hook(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    if task.job.is_empty() || task.run > 0 || task.instance.is_some() || task.prepares_on > 0 {
+        return Ok(false);
+    }
+    Ok(job::find(rows, &task.job)?.and_then(|job| job.rollout).is_none_or(|rollout| rollout.hook != task.id))
+}
+
+/// Stops an obsolete hook that is waiting to start. This changes the job's row.
+pub(crate) fn drop_obsolete_hook(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    if let Some(task) = hook(&apply.rows, job)?.filter(|task| task.phase() == TaskPhase::Pending)
+        && is_obsolete_hook(&apply.rows, &task)?
+    {
+        let _ = task::stop(apply, TaskId(task.id))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn on_hook_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let Some(mut job) = job::find(&apply.rows, &task.job)? else { return Ok(()) };
+    let has_succeeded = task.phase() == TaskPhase::Succeeded;
+    let how = match task.attempts.last().and_then(|attempt| attempt.exit.clone()) {
+        _ if has_succeeded => "has succeeded".into(),
+        _ if task.phase() == TaskPhase::Stopped => "was stopped".into(),
+        Some(Exit { code: Some(code), message, .. }) => format!("has failed with exit status {code}: {message}"),
+        exit => format!("has failed: {}", exit.unwrap_or_default().message),
+    };
+    let text = format!("{}/before {}", job.name, how.trim_end_matches(": "));
+    // A newer version has waited for this end, too.
+    job.rollout.iter_mut().for_each(|rollout| rollout.progress_ms = apply.head.cluster_time_ms);
+    if let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.hook == task.id) {
+        rollout.hook_succeeded = has_succeeded;
+        rollout.hook_error = if has_succeeded { String::new() } else { text.clone() };
+    }
+    job.changes += 1;
+    job::write(apply, &job)?;
+    job::note(apply, &job.name, "before", text)?;
+    job::remove_if_over(apply, &job)
+}
+
+/// Makes the newest version the target of rollbacks.
+pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
+    if apply.has(format::ROLLOUTS) {
+        // The version before may have become good in an earlier format.
+        for key in [job.good_version, job.version].map(|version| job_key(&job.name, version)) {
+            if let Some(row) = table::find::<JobVersion>(&apply.rows, Table::JobVersions, &key)? {
+                apply.rows.put(Table::JobVersions, &key, &JobVersion { was_good: true, ..row }.encode_to_vec())?;
+            }
+        }
+        job.rollout.iter_mut().for_each(|rollout| rollout.is_promoted = true);
+    }
+    reserve::release(apply, job)?;
+    job.good_version = job.version;
+    object::jobs::on_good(apply, job)?;
+    job.changes += 1;
+    job::write(apply, job)?;
+    job::note(apply, &job.name, "good", format!("version {} is healthy in all places", job.version))
+}
+
+/// Puts the last good version again, as a new one. A count that was changed during the update stays.
+pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Result<(), Fault> {
+    let from = job::spec(&apply.rows, &job)?;
+    let Some(mut spec) = job::version(&apply.rows, &job.name, job.good_version)? else { return Ok(()) };
+    sometimes!("a job went back to its last good version");
+    if apply.has(format::ROLLOUTS) {
+        let count = from.service.as_ref().map_or(0, |service| service.count);
+        let was_scaled = job.rollout.as_ref().is_some_and(|rollout| rollout.count != count);
+        if let Some(service) = spec.service.as_mut().filter(|service| was_scaled && !service.on_all_workers) {
+            service.count = count;
+        }
+        job.rollout = Some(unguarded(apply, &spec));
+    }
+    job.gone_back_from = job.version;
+    let why = format!("went back from version {} to {}: {why}", job.version, job.good_version);
+    job::add_version(apply, &mut job, &spec, &why)?;
+    on_put(apply, &mut job, &from, &spec)?;
+    job::write(apply, &job)?;
+    job::note(apply, &job.name, "went back", format!("version {} is in force: {why}", job.version))?;
+    drop_obsolete_hook(apply, &job)
+}

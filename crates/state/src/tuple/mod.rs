@@ -1,0 +1,223 @@
+//! The tuple space (Gelernter, "Generative communication in Linda", 1985), with holds for work queues.
+//!
+//! ```text
+//!   write ──► available ──(take, or its expiry)──────────────► removed
+//!               ▲    └──(take with a hold)──► held ──(acknowledge)──┘
+//!               └──(release, or the hold's end)──┘
+//! ```
+//!
+//! Deadlines are in cluster time, and hold from the first entry at or after them. The leader's `ExpireTuples` makes
+//! sure that there is such an entry, and cleans up.
+
+mod rows;
+
+use std::ops::ControlFlow;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::{EXPIRE_TUPLES_MAX, SPACE_BYTES_MAX, SPACE_TUPLES_MAX, SPACES_MAX, TUPLES_BYTES_MAX};
+use cairn_model::proto::v1::change_tuples::Change;
+use cairn_model::proto::v1::find_tuples::Purpose;
+use cairn_model::proto::v1::settle_tuple::Verb;
+use cairn_model::proto::v1::{
+    ChangeTuples, ExpireTuplesReply, FindTuples, FindTuplesReply, Head, ListTupleSpacesReply, SettleTuple, TakeTuple,
+    Tuple, TupleReply, WriteTuple,
+};
+use cairn_model::rules::actor::check_name;
+use cairn_model::rules::auth::Rights;
+use cairn_model::rules::kv::NoAnswer;
+use cairn_model::rules::tuple::{check, invalid, pattern};
+use cairn_model::table::Read;
+use cairn_model::time::ClusterTime;
+
+pub use self::rows::counters;
+use crate::machine::Apply;
+
+/// A subscriber's page ends after this many rows, or bytes of matches.
+const PAGE_ROWS: usize = 4_096;
+const PAGE_BYTES: u64 = 1024 * 1024;
+
+/// The key whose permissions a space has.
+fn path(space: &str) -> Vec<u8> {
+    format!("/cairn/tuples/{space}").into_bytes()
+}
+
+fn is_held(tuple: &Tuple, now: u64) -> bool {
+    now < tuple.held_until_ms && !tuple.is_removed
+}
+
+fn has_expired(tuple: &Tuple, now: u64) -> bool {
+    (1..=now).contains(&tuple.expires_ms)
+}
+
+fn is_available(tuple: &Tuple, now: u64) -> bool {
+    !is_held(tuple, now) && !has_expired(tuple, now)
+}
+
+/// The deadline after a span; none for a span of 0.
+fn after(now: u64, millis: u64) -> u64 {
+    if millis == 0 { 0 } else { now + millis }
+}
+
+pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeTuples, user: &str) -> Result<TupleReply, NoAnswer> {
+    check(request)?;
+    let (space, change) = (&request.space, request.change.as_ref().expect("it was checked"));
+    let rights = apply.auth.rights(user)?;
+    rights.write(&path(space), b"")?;
+    if !matches!(change, Change::Write(_)) {
+        rights.read(&path(space), b"")?;
+    }
+    let tuple = match change {
+        Change::Write(new) => Some(write(apply, space, new)?),
+        Change::Take(wanted) => take(apply, space, wanted)?,
+        Change::Settle(hold) => Some(settle(apply, space, hold)?),
+    };
+    Ok(TupleReply { tuple })
+}
+
+fn write(apply: &mut Apply<'_>, space: &str, new: &WriteTuple) -> Result<Tuple, NoAnswer> {
+    let (row, all) = (rows::space(&apply.head, &apply.rows, space)?, counters(&apply.head));
+    let bytes = pattern::bytes(&new.fields);
+    let bounds = [
+        ("the tuples of one space", row.count + 1, SPACE_TUPLES_MAX),
+        ("the bytes of one tuple space", row.bytes + bytes, SPACE_BYTES_MAX),
+        ("the bytes of all tuples", all.bytes + bytes, TUPLES_BYTES_MAX),
+        ("tuple spaces", all.spaces + u64::from(row.count == 0), SPACES_MAX),
+    ];
+    if let Some((what, _, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
+        return Err(Reject::LimitReached { what: what.into(), limit }.into());
+    }
+    let tuple = Tuple { expires_ms: after(apply.head.cluster_time_ms, new.ttl_ms), ..Tuple::default() };
+    let id = rows::insert(apply, space, Tuple { fields: new.fields.clone(), ..tuple })?;
+    Ok(Tuple { id, ..tuple })
+}
+
+fn take(apply: &mut Apply<'_>, space: &str, wanted: &TakeTuple) -> Result<Option<Tuple>, Fault> {
+    let (now, mut found) = (apply.head.cluster_time_ms, None);
+    rows::each_match(&apply.rows, (space, &wanted.pattern), wanted.from, |tuple| {
+        found = Some(tuple).filter(|tuple| is_available(tuple, now));
+        if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    let Some(before) = found else { return Ok(None) };
+    let tuple =
+        Tuple { deliveries: before.deliveries + 1, held_until_ms: after(now, wanted.hold_ms), ..before.clone() };
+    match wanted.hold_ms {
+        0 => rows::remove(apply, space, &before)?,
+        _ => rows::update(apply, space, &before, &tuple)?,
+    }
+    Ok(Some(tuple))
+}
+
+fn settle(apply: &mut Apply<'_>, space: &str, hold: &SettleTuple) -> Result<Tuple, NoAnswer> {
+    let now = apply.head.cluster_time_ms;
+    let is_current = |tuple: &Tuple| tuple.deliveries == hold.delivery && is_held(tuple, now);
+    let Some(before) = rows::find(&apply.rows, space, hold.id)?.filter(is_current) else {
+        sometimes!("a tuple was settled after its hold");
+        let SettleTuple { id, delivery, .. } = hold;
+        return Err(Reject::Conflict(format!("the hold {id}.{delivery} in the space {space} has ended")).into());
+    };
+    let held_until_ms = if hold.verb() == Verb::Extend { now + hold.hold_ms } else { 0 };
+    let tuple = Tuple { held_until_ms, ..before.clone() };
+    match hold.verb() {
+        Verb::Acknowledge => rows::remove(apply, space, &before)?,
+        Verb::Release | Verb::Extend => rows::update(apply, space, &before, &tuple)?,
+    }
+    Ok(Tuple { fields: Vec::new(), ..tuple })
+}
+
+/// Whether a deadline is at or before `now`.
+pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, Fault> {
+    Ok(counters(head).deadlines > 0 && !rows::due(rows, now.0, 1)?.is_empty())
+}
+
+/// Removes expired tuples, and clears the holds that have ended.
+pub(crate) fn expire(apply: &mut Apply<'_>) -> Result<ExpireTuplesReply, Fault> {
+    let now = apply.head.cluster_time_ms;
+    for (space, id) in rows::due(&apply.rows, now, EXPIRE_TUPLES_MAX)? {
+        let tuple = rows::find(&apply.rows, &space, id)?.ok_or_else(|| Fault::new("a deadline has no tuple"))?;
+        match has_expired(&tuple, now) {
+            true => rows::remove(apply, &space, &tuple)?,
+            false => rows::update(apply, &space, &tuple, &Tuple { held_until_ms: 0, ..tuple.clone() })?,
+        }
+    }
+    Ok(ExpireTuplesReply {})
+}
+
+/// Looks up tuples without changing them; needs read permission, and for `Take` also write permission.
+pub fn find(
+    head: &Head,
+    rows: &impl Read,
+    asked: &FindTuples,
+    rights: Rights<'_>,
+) -> Result<FindTuplesReply, NoAnswer> {
+    check_name("name", &asked.space).and(pattern::check_pattern(&asked.pattern)).map_err(invalid)?;
+    rights.read(&path(&asked.space), b"")?;
+    match asked.purpose() {
+        Purpose::Follow => return follow(head, rows, asked),
+        Purpose::Take => rights.write(&path(&asked.space), b"")?,
+        Purpose::Read | Purpose::Count => {}
+    }
+    let now = head.cluster_time_ms;
+    let mut reply = FindTuplesReply { cursor: counters(head).written + 1, ..Default::default() };
+    rows::each_match(rows, (&asked.space, &asked.pattern), 0, |tuple| {
+        reply.cursor = reply.cursor.min(tuple.id);
+        reply.held += u64::from(is_held(&tuple, now));
+        reply.count += u64::from(is_available(&tuple, now));
+        if reply.count == 0 || asked.purpose() == Purpose::Count {
+            return ControlFlow::Continue(());
+        }
+        reply.tuples.push(tuple);
+        ControlFlow::Break(())
+    })?;
+    Ok(reply)
+}
+
+fn follow(head: &Head, rows: &impl Read, asked: &FindTuples) -> Result<FindTuplesReply, NoAnswer> {
+    let (space, written) = (&asked.space, counters(head).written);
+    let after = asked.after.unwrap_or(written);
+    if after < rows::space(head, rows, space)?.forgotten || after > written {
+        let why = format!("the subscription to {space} cannot resume after tuple {after}: tuples may have been missed");
+        return Err(Reject::Conflict(why).into());
+    }
+    let (mut reply, mut seen, mut bytes) = (FindTuplesReply { cursor: written, ..Default::default() }, 0, 0);
+    rows::each_row(rows, space, after + 1, |tuple| {
+        if seen >= PAGE_ROWS || bytes >= PAGE_BYTES {
+            reply.cursor = tuple.id - 1;
+            return ControlFlow::Break(());
+        }
+        seen += 1;
+        if pattern::matches(&asked.pattern, &tuple.fields) {
+            bytes += pattern::bytes(&tuple.fields);
+            reply.tuples.push(Tuple { id: tuple.id, fields: tuple.fields, ..Tuple::default() });
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(reply)
+}
+
+/// Visits the tuples of a space that are held or available. `held_until_ms` is 0 for the latter.
+pub fn each(
+    head: &Head,
+    rows: &impl Read,
+    space: &str,
+    rights: Rights<'_>,
+    mut visit: impl FnMut(Tuple),
+) -> Result<(), NoAnswer> {
+    check_name("name", space).map_err(invalid)?;
+    rights.read(&path(space), b"")?;
+    let now = head.cluster_time_ms;
+    Ok(rows::each_row(rows, space, 0, |tuple| {
+        if is_held(&tuple, now) {
+            visit(tuple);
+        } else if is_available(&tuple, now) && !tuple.is_removed {
+            visit(Tuple { held_until_ms: 0, ..tuple });
+        }
+        ControlFlow::Continue(())
+    })?)
+}
+
+/// Lists the non-empty tuple spaces that the caller may read.
+pub fn spaces(rows: &impl Read, rights: Rights<'_>) -> Result<ListTupleSpacesReply, Fault> {
+    let mut spaces = rows::spaces(rows)?;
+    spaces.retain(|space| space.count > 0 && rights.read(&path(&space.name), b"").is_ok());
+    Ok(ListTupleSpacesReply { spaces })
+}

@@ -1,0 +1,198 @@
+//! The rows of tuples, their indexes and their counters, which change together.
+//!
+//! | key in `TupleIndexes` | value | for |
+//! |---|---|---|
+//! | `i`, space, 0, arity, depth, hash of the first `depth` fields, id | | matching, oldest first |
+//! | `d`, cluster time, id | space | the next deadline of a tuple: the end of its hold, or else its expiry |
+//! | `r`, number of the removal | key in `Tuples` | removed rows, in the order in which they are deleted |
+//! | `s`, space | [`TupleSpaceRow`] | bounds |
+
+use std::ops::{Bound, ControlFlow};
+
+use cairn_model::error::{Context as _, Fault};
+use cairn_model::limits::{TUPLES_BYTES_KEPT, TUPLES_KEPT};
+use cairn_model::proto::v1::{Head, PatternField, Tuple, TupleCounters, TupleField, TupleSpaceRow};
+use cairn_model::rules::tuple::pattern;
+use cairn_model::table::{KeyRange, Read, Table, prefix_range};
+use prost::Message as _;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::machine::Apply;
+use crate::table::{self, key_number, number_key};
+
+/// The leading fields that are indexed.
+const DEPTH_MAX: usize = 3;
+
+/// The counters that all tuple spaces share; zero if none are stored yet.
+pub fn counters(head: &Head) -> TupleCounters {
+    head.tuples.unwrap_or_default()
+}
+
+fn counters_mut<'a>(apply: &'a mut Apply<'_>) -> &'a mut TupleCounters {
+    apply.head.tuples.get_or_insert_default()
+}
+
+fn row_prefix(space: &str) -> Vec<u8> {
+    [space.as_bytes(), &[0]].concat()
+}
+
+fn with_id(prefix: &[u8], id: u64) -> Vec<u8> {
+    [prefix, &number_key(id)].concat()
+}
+
+/// The keys with a prefix, from an id on.
+fn from_id(prefix: &[u8], id: u64) -> KeyRange {
+    (Bound::Included(with_id(prefix, id)), prefix_range(prefix).1)
+}
+
+fn id_of(key: &[u8]) -> Result<u64, Fault> {
+    key_number(&key[key.len().saturating_sub(8)..])
+}
+
+fn index_prefix<'a>(space: &str, arity: usize, leading: impl Iterator<Item = &'a TupleField>) -> Vec<u8> {
+    let (mut hash, mut depth) = (Xxh3::new(), 0);
+    for field in leading.take(DEPTH_MAX) {
+        hash.update(&field.encode_length_delimited_to_vec());
+        depth += 1;
+    }
+    [b"i", space.as_bytes(), &[0, arity as u8, depth], &number_key(hash.digest())].concat()
+}
+
+fn index_keys(space: &str, tuple: &Tuple) -> Vec<Vec<u8>> {
+    let arity = tuple.fields.len();
+    let key = |depth| with_id(&index_prefix(space, arity, tuple.fields[..depth].iter()), tuple.id);
+    (0..=arity.min(DEPTH_MAX)).map(key).collect()
+}
+
+fn deadline_key(tuple: &Tuple) -> Option<Vec<u8>> {
+    let at = [tuple.held_until_ms, tuple.expires_ms].into_iter().find(|at| *at > 0 && !tuple.is_removed)?;
+    Some(with_id(&with_id(b"d", at), tuple.id))
+}
+
+fn space_key(space: &str) -> Vec<u8> {
+    [b"s", space.as_bytes()].concat()
+}
+
+pub(super) fn find(rows: &impl Read, space: &str, id: u64) -> Result<Option<Tuple>, Fault> {
+    table::find(rows, Table::Tuples, &with_id(&row_prefix(space), id))
+}
+
+/// A space's row; for one without tuples, the row that it would begin with.
+pub(super) fn space(head: &Head, rows: &impl Read, name: &str) -> Result<TupleSpaceRow, Fault> {
+    let empty = || TupleSpaceRow { name: name.into(), forgotten: counters(head).forgotten, ..Default::default() };
+    Ok(table::find(rows, Table::TupleIndexes, &space_key(name))?.unwrap_or_else(empty))
+}
+
+pub(super) fn spaces(rows: &impl Read) -> Result<Vec<TupleSpaceRow>, Fault> {
+    table::collect(rows, Table::TupleIndexes, prefix_range(b"s"))
+}
+
+/// Visits the matches from an id on, oldest first. They may be held or expired.
+pub(super) fn each_match(
+    rows: &impl Read,
+    (space, wanted): (&str, &[PatternField]),
+    from: u64,
+    mut each: impl FnMut(Tuple) -> ControlFlow<()>,
+) -> Result<(), Fault> {
+    let prefix = index_prefix(space, wanted.len(), wanted.iter().map_while(pattern::value));
+    rows.scan(Table::TupleIndexes, from_id(&prefix, from), &mut |key, _| {
+        let tuple = find(rows, space, id_of(key)?)?.ok_or_else(|| Fault::new("an indexed tuple has no row"))?;
+        Ok(if pattern::matches(wanted, &tuple.fields) { each(tuple) } else { ControlFlow::Continue(()) })
+    })
+}
+
+/// Visits all rows of a space from an id on, removed ones included.
+pub(super) fn each_row(
+    rows: &impl Read,
+    space: &str,
+    from: u64,
+    mut each: impl FnMut(Tuple) -> ControlFlow<()>,
+) -> Result<(), Fault> {
+    table::each(rows, Table::Tuples, from_id(&row_prefix(space), from), |tuple| Ok(each(tuple)))
+}
+
+/// The spaces and ids of up to `most` tuples whose deadline is at or before `now`.
+pub(super) fn due(rows: &impl Read, now: u64, most: usize) -> Result<Vec<(String, u64)>, Fault> {
+    let range = (Bound::Included(b"d".to_vec()), Bound::Included(with_id(&with_id(b"d", now), u64::MAX)));
+    let mut due = Vec::new();
+    rows.scan(Table::TupleIndexes, range, &mut |key, space| {
+        due.push((String::from_utf8_lossy(space).into_owned(), id_of(key)?));
+        Ok(if due.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    Ok(due)
+}
+
+fn change_space(apply: &mut Apply<'_>, name: &str, change: impl FnOnce(&mut TupleSpaceRow)) -> Result<(), Fault> {
+    let mut row = space(&apply.head, &apply.rows, name)?;
+    let had_tuples = row.count > 0;
+    change(&mut row);
+    let counters = counters_mut(apply);
+    counters.spaces = counters.spaces + u64::from(row.count > 0) - u64::from(had_tuples);
+    match row.rows {
+        0 => apply.rows.remove(Table::TupleIndexes, &space_key(name)).map(drop),
+        _ => apply.rows.put(Table::TupleIndexes, &space_key(name), &row.encode_to_vec()),
+    }
+}
+
+/// Adds a tuple, and returns its id.
+pub(super) fn insert(apply: &mut Apply<'_>, space: &str, mut tuple: Tuple) -> Result<u64, Fault> {
+    let (bytes, counters) = (pattern::bytes(&tuple.fields), counters_mut(apply));
+    counters.written += 1;
+    counters.bytes += bytes;
+    tuple.id = counters.written;
+    index_keys(space, &tuple).iter().try_for_each(|key| apply.rows.put(Table::TupleIndexes, key, &[]))?;
+    change_space(apply, space, |row| {
+        (row.count, row.bytes, row.rows) = (row.count + 1, row.bytes + bytes, row.rows + 1)
+    })?;
+    update(apply, space, &Tuple::default(), &tuple).map(|()| tuple.id)
+}
+
+/// Stores a tuple whose times have changed.
+pub(super) fn update(apply: &mut Apply<'_>, space: &str, before: &Tuple, tuple: &Tuple) -> Result<(), Fault> {
+    if let Some(key) = deadline_key(before) {
+        apply.rows.remove(Table::TupleIndexes, &key)?;
+        counters_mut(apply).deadlines -= 1;
+    }
+    if let Some(key) = deadline_key(tuple) {
+        apply.rows.put(Table::TupleIndexes, &key, space.as_bytes())?;
+        counters_mut(apply).deadlines += 1;
+    }
+    counters_mut(apply).arrivals += u64::from(tuple.held_until_ms == 0 && !tuple.is_removed);
+    apply.rows.put(Table::Tuples, &with_id(&row_prefix(space), tuple.id), &tuple.encode_to_vec())
+}
+
+/// Takes a tuple out of its space. Its row stays for subscribers, until newer removals displace it.
+pub(super) fn remove(apply: &mut Apply<'_>, space: &str, tuple: &Tuple) -> Result<(), Fault> {
+    index_keys(space, tuple).iter().try_for_each(|key| apply.rows.remove(Table::TupleIndexes, key).map(drop))?;
+    update(apply, space, tuple, &Tuple { is_removed: true, ..tuple.clone() })?;
+    let (bytes, counted) = (pattern::bytes(&tuple.fields), counters_mut(apply));
+    counted.bytes -= bytes;
+    counted.removed += 1;
+    counted.removed_bytes += bytes;
+    let key = with_id(b"r", counted.removed);
+    apply.rows.put(Table::TupleIndexes, &key, &with_id(&row_prefix(space), tuple.id))?;
+    change_space(apply, space, |row| (row.count, row.bytes) = (row.count - 1, row.bytes - bytes))?;
+    loop {
+        let TupleCounters { removed, deleted, removed_bytes, .. } = counters(&apply.head);
+        if removed - deleted <= TUPLES_KEPT && removed_bytes <= TUPLES_BYTES_KEPT {
+            return Ok(());
+        }
+        delete(apply, deleted + 1)?;
+    }
+}
+
+/// Deletes the row of a removal.
+fn delete(apply: &mut Apply<'_>, removal: u64) -> Result<(), Fault> {
+    let missing = || Fault::new(format!("removal {removal} of a tuple has no row"));
+    let key = apply.rows.get(Table::TupleIndexes, &with_id(b"r", removal))?.ok_or_else(missing)?;
+    let tuple: Tuple = table::find(&apply.rows, Table::Tuples, &key)?.ok_or_else(missing)?;
+    let space = std::str::from_utf8(&key[..key.len() - 9]).context(|| "read the name of a tuple space".into())?;
+    apply.rows.remove(Table::TupleIndexes, &with_id(b"r", removal))?;
+    apply.rows.remove(Table::Tuples, &key)?;
+    change_space(apply, space, |row| (row.rows, row.forgotten) = (row.rows - 1, row.forgotten.max(tuple.id)))?;
+    let counters = counters_mut(apply);
+    counters.deleted = removal;
+    counters.removed_bytes -= pattern::bytes(&tuple.fields);
+    counters.forgotten = counters.forgotten.max(tuple.id);
+    Ok(())
+}

@@ -1,0 +1,342 @@
+//! The copies of volumes that workers have.
+//!
+//! A copy is discarded only if a row says that its volume is deleted, if it is left over from a move, or if an operator
+//! says so. Every discard names a generation, and spares a newer copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use cairn_model::error::{Context, Fault, Reject};
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::limits::COPIES_LISTED_MAX;
+use cairn_model::proto::v1::volume_order::Verb;
+use cairn_model::proto::v1::{
+    CopyRole, DecideCopy, DecideCopyReply, Head, Inventory, ListVolumesReply, Manifest, ReportVolumes,
+    ReportVolumesReply, Task, VmReport, Volume, VolumeCopy, VolumeWork, Worker, WorkerCopy, WorkerLease, WorkerStatus,
+};
+use cairn_model::rules::volume::check_name;
+use cairn_model::rules::volume::copies::{check_report, inventory_hash};
+use cairn_model::table::{Read, Table};
+use prost::Message;
+
+use super::{all, find, find_any, is_stranded, orders, places, settle};
+use crate::feed::Change;
+use crate::machine::Apply;
+use crate::table::{key_number, number_key};
+use crate::{format, job, member, namespace, service, table, task, worker};
+
+pub(super) fn understands(rows: &impl Read, worker: u64) -> Result<bool, Fault> {
+    Ok(worker::find(rows, NodeId(worker))?.is_some_and(|worker| worker.understands >= task::VOLUMES))
+}
+
+/// The copies on all workers that are members.
+fn everywhere(rows: &impl Read) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
+    let mut inventories = Vec::new();
+    rows.scan(Table::Inventories, table::ALL, &mut |key, row| {
+        inventories.push((key_number(key)?, Inventory::decode(row).context(|| "decode an inventory".into())?));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut copies = Vec::new();
+    for (worker, inventory) in inventories {
+        if member::is_live(rows, NodeId(worker))? {
+            copies.extend(inventory.copies.into_iter().map(|copy| (worker, copy)));
+        }
+    }
+    Ok(copies)
+}
+
+pub(super) fn of_volume(rows: &impl Read, name: &str) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
+    Ok(everywhere(rows)?.into_iter().filter(|(_, copy)| copy.name == name).collect())
+}
+
+/// The volumes of the visible namespaces, and their copies. A deleted volume is listed while it has a copy.
+pub fn list(rows: &impl Read, is_visible: &dyn Fn(&str) -> bool) -> Result<ListVolumesReply, Fault> {
+    let volumes = all(rows)?;
+    let jobs: BTreeMap<&String, &String> = volumes.iter().map(|volume| (&volume.name, &volume.job)).collect();
+    let is_shown =
+        |name: &String| is_visible(jobs.get(name).map_or(namespace::of_volume(name), |job| namespace::of(job)));
+    let copies = everywhere(rows)?.into_iter().filter(|(_, copy)| is_shown(&copy.name));
+    let copies: Vec<_> = copies.take(COPIES_LISTED_MAX).collect();
+    let names: BTreeSet<&String> = copies.iter().map(|(_, copy)| &copy.name).collect();
+    let is_listed = |volume: &&Volume| is_shown(&volume.name) && (!volume.is_deleted || names.contains(&volume.name));
+    let volumes = volumes.iter().filter(is_listed).cloned().map(outline).collect();
+    Ok(ListVolumesReply {
+        volumes,
+        copies: copies.into_iter().map(|(worker, copy)| WorkerCopy { worker, copy: Some(copy) }).collect(),
+    })
+}
+
+/// A volume without its long parts.
+fn outline(mut volume: Volume) -> Volume {
+    volume.orders.truncate(1);
+    volume.finished.clear();
+    volume.manifest = volume.manifest.map(|Manifest { generation, role, disk_bytes, used_bytes, .. }| Manifest {
+        generation,
+        role,
+        disk_bytes,
+        used_bytes,
+        ..Manifest::default()
+    });
+    volume
+}
+
+fn work_row(rows: &impl Read, worker: u64) -> Result<VolumeWork, Fault> {
+    Ok(table::find(rows, Table::VolumeWork, &number_key(worker))?.unwrap_or_default())
+}
+
+/// What the cluster wants of a worker's volumes; `None` before format 7.
+pub fn work(head: &Head, rows: &impl Read, worker: NodeId) -> Result<Option<VolumeWork>, Fault> {
+    if head.format < format::VOLUMES {
+        return Ok(None);
+    }
+    let mut work = work_row(rows, worker.0)?;
+    for name in std::mem::take(&mut work.ordered) {
+        let Some(volume) = find(rows, &name)? else { continue };
+        // A worker with a credential must not see the cluster's token, and accepts calls from servers alone.
+        let home = member::find(rows, NodeId(volume.home))?.filter(|home| home.credential == 0);
+        work.homes.push(home.unwrap_or_default().address);
+        work.volumes.push(outline(volume));
+    }
+    Ok(Some(work))
+}
+
+fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut VolumeWork)) -> Result<(), Fault> {
+    let before = work_row(&apply.rows, worker)?;
+    let mut work = before.clone();
+    change(&mut work);
+    if work == before {
+        return Ok(());
+    }
+    apply.changes.push(Change::Orders(NodeId(worker)));
+    if work == VolumeWork::default() {
+        apply.rows.remove(Table::VolumeWork, &number_key(worker)).map(drop)
+    } else {
+        apply.rows.put(Table::VolumeWork, &number_key(worker), &work.encode_to_vec())
+    }
+}
+
+/// Updates which workers have an order of a volume to execute.
+pub(super) fn note_ordered(apply: &mut Apply<'_>, before: &Volume, now: &Volume) -> Result<(), Fault> {
+    let concerned = |volume: &Volume| -> BTreeSet<u64> {
+        let order = volume.orders.first().filter(|order| order.token > 0);
+        let target = order.filter(|order| order.verb() == Verb::Move).map(|order| order.to);
+        order.map(|_| volume.home).into_iter().chain(target).collect()
+    };
+    let (were, are) = (concerned(before), concerned(now));
+    for worker in were.difference(&are) {
+        change_work(apply, *worker, |work| work.ordered.retain(|name| *name != now.name))?;
+    }
+    for worker in are.difference(&were) {
+        change_work(apply, *worker, |work| work.ordered.push(now.name.clone()))?;
+    }
+    Ok(())
+}
+
+fn discard(apply: &mut Apply<'_>, worker: u64, copy: VolumeCopy) -> Result<(), Fault> {
+    change_work(apply, worker, |work| {
+        if !work.discard.contains(&copy) {
+            work.discard.push(copy);
+        }
+    })
+}
+
+/// Has workers discard the copies of a deleted volume, and those that a move has left.
+pub(super) fn discard_obsolete(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
+    let is_active = volume.manifest.as_ref().is_some_and(|manifest| manifest.role() == CopyRole::Active);
+    let is_safe = is_active && !is_stranded(&apply.rows, volume)?;
+    for (worker, copy) in of_volume(&apply.rows, &volume.name)? {
+        let is_deleted = volume.is_deleted && Some(copy.generation) <= volume.deletes_up_to;
+        let is_elsewhere = worker != volume.home || copy.role() == CopyRole::Partial;
+        let is_left_over = is_safe && is_elsewhere && copy.is_of_move() && copy.generation < volume.generation;
+        if is_deleted || is_left_over {
+            discard(apply, worker, copy)?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a volume without a home the copy that is certainly its newest, if a worker has reported one.
+pub(super) fn adopt_if_stranded(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), Fault> {
+    if volume.attempt > 0 || volume.deletes_up_to.is_some() || member::is_live(&apply.rows, NodeId(volume.home))? {
+        return Ok(());
+    }
+    let copies = of_volume(&apply.rows, &volume.name)?;
+    let newest = copies.iter().map(|(_, copy)| copy.generation).fold(volume.generation, u64::max);
+    let with = |role: CopyRole| -> Vec<&(u64, VolumeCopy)> {
+        copies.iter().filter(|(_, copy)| copy.generation == newest && copy.role() == role).collect()
+    };
+    match (&with(CopyRole::Active)[..], &with(CopyRole::Outgoing)[..], &with(CopyRole::Incoming)[..]) {
+        // If both ends of a move still have its generation, neither was activated, and they are equal.
+        ([(worker, copy)], [], []) | ([], [_], [(worker, copy)]) => {
+            sometimes!("a stranded volume was adopted");
+            adopt(apply, volume, *worker, copy)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn adopt(apply: &mut Apply<'_>, volume: &mut Volume, worker: u64, copy: &VolumeCopy) -> Result<(), Fault> {
+    volume.home = worker;
+    volume.generation = copy.generation;
+    volume.is_made = true;
+    volume.manifest = None;
+    change_work(apply, worker, |work| work.discard.retain(|other| other != copy))?;
+    if understands(&apply.rows, worker)? {
+        orders::push_activation(volume);
+    }
+    let text = format!("the volume {} of generation {} on worker {worker}", copy.name, copy.generation);
+    job::note(apply, &volume.job, "adopted", text)
+}
+
+/// Whether a copy is as new as the volume, whose home cannot vouch for its own. A worker that was reset and has joined
+/// under a new id is listed twice.
+fn may_be_last(apply: &Apply<'_>, volume: &Volume, copy: &VolumeCopy) -> Result<bool, Fault> {
+    let status = worker::find(&apply.rows, NodeId(volume.home))?.map(|home| home.status());
+    let is_gone = status.is_none_or(|it| it == WorkerStatus::Offline) || is_stranded(&apply.rows, volume)?;
+    Ok(is_gone && copy.role() != CopyRole::Partial && copy.generation >= volume.generation)
+}
+
+/// Applies an operator's decision about a copy.
+pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Result<DecideCopyReply, Reject>, Fault> {
+    let (worker, copy) = (request.worker, request.copy.clone().unwrap_or_default());
+    if let Err(reject) = check_name(&copy.name) {
+        return Ok(Err(reject));
+    }
+    let name = copy.name.clone();
+    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("volume {name}: {why}"))));
+    let copies = of_volume(&apply.rows, &name)?;
+    if !copies.contains(&(worker, copy.clone())) {
+        return conflict(format!("worker {worker} has no such copy; see: cairn volume list"));
+    }
+    match (find(&apply.rows, &name)?, request.adopts) {
+        (Some(volume), _) if !volume.orders.is_empty() => return conflict("an order is being executed".into()),
+        (Some(Volume { home, place: Some(_), .. }), false) if home == worker => {
+            return conflict(format!("this is the current copy; to delete it: cairn volume delete {name}"));
+        }
+        (Some(Volume { home, job, .. }), false) if home == worker => {
+            return conflict(format!("{job} uses this copy; to delete both: cairn vm delete {job}"));
+        }
+        (Some(volume), false) if may_be_last(apply, &volume, &copy)? => {
+            let home = volume.home;
+            return conflict(format!(
+                "this copy may be the only one, because worker {home} is not online; if that is gone, run \
+                 `cairn cluster remove {home}` and adopt a copy first"
+            ));
+        }
+        (_, false) => discard(apply, worker, copy)?,
+        (None, true) if copy.is_directory => match places::for_orphan(&apply.rows, &name)? {
+            Ok(mut volume) => {
+                adopt(apply, &mut volume, worker, &copy)?;
+                settle(apply, volume)?;
+            }
+            Err(why) => return conflict(why),
+        },
+        (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
+        (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
+        (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(format!("{job} is running; stop it first")),
+        (Some(mut volume), true) => {
+            let is_whole = |copy: &VolumeCopy| copy.generation >= volume.generation;
+            if copies.iter().any(|(other, copy)| *other == volume.home && *other != worker && is_whole(copy)) {
+                return conflict(format!(
+                    "worker {0} has the current copy; use `cairn vm move`, or if it is gone: cairn cluster remove {0}",
+                    volume.home
+                ));
+            }
+            adopt(apply, &mut volume, worker, &copy)?;
+            settle(apply, volume)?;
+        }
+    }
+    Ok(Ok(DecideCopyReply {}))
+}
+
+/// Applies a worker's report.
+pub(crate) fn report(
+    apply: &mut Apply<'_>,
+    report: &ReportVolumes,
+) -> Result<Result<ReportVolumesReply, Reject>, Fault> {
+    if let Err(reject) = check_report(report) {
+        return Ok(Err(reject));
+    }
+    let worker = report.worker;
+    if !member::is_live(&apply.rows, NodeId(worker))? {
+        return Ok(Err(Reject::NotFound(format!("member {worker}"))));
+    }
+    if let Some(inventory) = &report.inventory {
+        take_inventory(apply, worker, inventory)?;
+    }
+    for one in &report.volumes {
+        let Some(mut volume) = find(&apply.rows, &one.name)? else { continue };
+        let known = volume.manifest.as_ref().map_or(0, |manifest| manifest.revision);
+        let is_current = |manifest: &&Manifest| (manifest.generation, manifest.revision) >= (volume.generation, known);
+        if let Some(manifest) = one.manifest.as_ref().filter(is_current).filter(|_| worker == volume.home) {
+            volume.generation = manifest.generation;
+            volume.is_made = true;
+            volume.manifest = Some(manifest.clone());
+        }
+        if one.token > 0 {
+            orders::on_report(apply, &mut volume, worker, one)?;
+        }
+        settle(apply, volume)?;
+    }
+    for VmReport { task, token, status } in &report.vms {
+        let is_current = |task: &Task| task::current(task).is_some_and(|one| one.token == *token);
+        let Some(mut task) = task::find(&apply.rows, TaskId(*task))?.filter(is_current) else { continue };
+        if let Some(instance) = task.instance.as_mut().filter(|instance| instance.vm != *status) {
+            instance.vm.clone_from(status);
+            service::write(apply, &task)?;
+        }
+    }
+    Ok(Ok(ReportVolumesReply {}))
+}
+
+fn take_inventory(apply: &mut Apply<'_>, worker: u64, inventory: &Inventory) -> Result<(), Fault> {
+    let before: Inventory = table::find(&apply.rows, Table::Inventories, &number_key(worker))?.unwrap_or_default();
+    if before == *inventory {
+        return Ok(());
+    }
+    apply.rows.put(Table::Inventories, &number_key(worker), &inventory.encode_to_vec())?;
+    change_work(apply, worker, |work| {
+        work.inventory_hash = inventory_hash(inventory);
+        work.discard.retain(|copy| inventory.copies.contains(copy));
+    })?;
+    for copy in inventory.copies.iter().filter(|copy| !before.copies.contains(copy)) {
+        // The copy may come from an earlier restore of the same backup, whose tokens were as high as this cluster's.
+        apply.head.attempts_assigned = apply.head.attempts_assigned.max(copy.generation);
+        let Some(mut volume) = find_any(&apply.rows, &copy.name)? else { continue };
+        volume.is_made |= worker == volume.home && copy.role() != CopyRole::Partial;
+        settle(apply, volume)?;
+    }
+    Ok(())
+}
+
+/// A worker has renewed its lease.
+pub(crate) fn on_heard(apply: &mut Apply<'_>, worker: &Worker, lease: &mut WorkerLease) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) {
+        return Ok(());
+    }
+    for name in work_row(&apply.rows, worker.id)?.ordered {
+        if let Some(volume) = find(&apply.rows, &name)? {
+            orders::check_stalled(apply, volume)?;
+        }
+    }
+    // An older worker knows volumes by their names alone.
+    if worker.understands < task::VOLUMES {
+        let names: BTreeSet<&String> = worker.volumes.iter().filter(|name| check_name(name).is_ok()).collect();
+        let copies = names.into_iter().map(|name| VolumeCopy { name: name.clone(), ..VolumeCopy::default() }).collect();
+        take_inventory(apply, worker.id, &Inventory { copies })?;
+        lease.discard.extend(work_row(&apply.rows, worker.id)?.discard.into_iter().map(|copy| copy.name));
+    }
+    Ok(())
+}
+
+/// Strands the volumes of a member that was removed.
+pub(crate) fn on_member_removed(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) {
+        return Ok(());
+    }
+    for volume in all(&apply.rows)?.into_iter().filter(|volume| volume.home == id.0) {
+        settle(apply, volume)?;
+    }
+    apply.rows.remove(Table::Inventories, &number_key(id.0))?;
+    apply.rows.remove(Table::VolumeWork, &number_key(id.0)).map(drop)
+}

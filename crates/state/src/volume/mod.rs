@@ -1,0 +1,254 @@
+//! Volumes: which worker has each, which generation may boot, and the orders that wait for it.
+//!
+//! ```text
+//!   (put) ──► no home ──(assigned)──► home ──(reported)──► made ──(job removed)──► deleted
+//!                ▲                     │                    │ ▲
+//!                └──(ended, and the ───┘                    └─┘ a move, or the adoption of a stranded copy
+//!                    worker has none)
+//! ```
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | the row, and how it follows its job and its attempts |
+//! | `orders` | the queue of orders, and moves |
+//! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
+//! | `places` | the volumes of services, which outlive their job |
+//! | [`manifest`](cairn_model::rules::volume::manifest) | what a copy says about itself |
+//!
+//! Generations and order tokens come from the counter of fencing tokens, which a restore raises.
+
+mod copies;
+mod orders;
+mod places;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::NodeId;
+use cairn_model::limits::VOLUMES_DELETED_KEPT;
+use cairn_model::proto::v1::volume_order::Verb;
+use cairn_model::proto::v1::{Job, JobSpec, Placement, Shape, Task, Volume};
+pub use cairn_model::rules::volume::orders::check_snapshot_name;
+use cairn_model::table::{Read, Table};
+use prost::Message;
+
+pub(crate) use self::copies::{decide, on_heard, on_member_removed, report};
+pub use self::copies::{list, work};
+pub(crate) use self::orders::order;
+pub use self::places::is_full;
+pub(crate) use self::places::{delete, ensure, of_place};
+use crate::feed::Change;
+use crate::machine::Apply;
+use crate::table::Rows;
+use crate::{format, job, member, service, table, task, vm, worker};
+
+/// A volume, unless it is deleted or the state is older than format 7.
+pub fn find(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
+    Ok(find_any(rows, name)?.filter(|volume| !volume.is_deleted))
+}
+
+fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
+    if name.is_empty() { Ok(None) } else { table::find(rows, Table::Volumes, name.as_bytes()) }
+}
+
+/// All rows, those of deleted volumes included.
+pub(crate) fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
+    table::collect(rows, Table::Volumes, table::ALL)
+}
+
+fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {
+    task.instance
+        .as_ref()
+        .filter(|_| service::has_volume(task))
+        .map_or(Ok(None), |instance| find(rows, &instance.volume))
+}
+
+/// Whether the volume exists, or may, and its home has left the cluster.
+fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
+    Ok((volume.home > 0 || volume.is_made) && !member::is_live(rows, NodeId(volume.home))?)
+}
+
+/// Gives a pending instance the present state of its volume, by which it is placed.
+pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+    let (Some(volume), Some(instance)) = (of_task(rows, task)?, task.instance.as_mut()) else { return Ok(()) };
+    let waits_for = match volume.orders.first() {
+        _ if is_stranded(rows, &volume)? => format!(
+            "its volume {} is on no worker of this cluster; bring that worker back, or see: cairn volume list",
+            volume.name
+        ),
+        Some(order) if order.verb() == Verb::Move => format!("its volume is being moved to worker {}", order.to),
+        Some(order) => format!("worker {} has yet to {}", volume.home, order.describe()),
+        None => String::new(),
+    };
+    instance.home = volume.home;
+    instance.placement = Some(Placement { generation: volume.generation, is_made: volume.is_made, waits_for });
+    Ok(())
+}
+
+/// Why the volume of an [attached](attach) task lets no attempt start.
+pub fn waits_for(task: &Task) -> Option<&str> {
+    Some(&*task.instance.as_ref()?.placement.as_ref()?.waits_for).filter(|cause| !cause.is_empty())
+}
+
+/// Stores a row, and updates the job and the workers' work by it.
+fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
+    let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
+    apply.rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+    apply.changes.push(Change::Volume);
+    let job = job::find(&apply.rows, &volume.job)?.filter(|job| job.volume == volume.name && job.home != volume.home);
+    if let Some(job) = job {
+        job::write(apply, &Job { home: volume.home, ..job })?;
+    }
+    copies::note_ordered(apply, &before, volume)
+}
+
+/// Does everything that a change of a volume has made possible, and stores it.
+fn settle(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
+    if is_stranded(&apply.rows, &volume)? {
+        orders::abandon_all(apply, &mut volume, "its worker has left the cluster")?;
+    }
+    copies::adopt_if_stranded(apply, &mut volume)?;
+    orders::advance(apply, &mut volume)?;
+    write(apply, &volume)?;
+    copies::discard_obsolete(apply, &volume)
+}
+
+fn draw_token(apply: &mut Apply<'_>) -> u64 {
+    apply.head.attempts_assigned += 1;
+    apply.head.attempts_assigned
+}
+
+/// Gives the volumes of earlier formats their rows.
+pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let workers = worker::of_members(&apply.rows)?;
+    for job in job::all(&apply.rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
+        let instances = service::instances(&apply.rows, &job.name)?;
+        let attempt = instances.iter().find_map(task::current);
+        let holders: Vec<u64> =
+            workers.iter().filter(|one| one.volumes.contains(&job.volume)).map(|one| one.id).collect();
+        // Earlier formats start a VM on any worker that has its volume.
+        let home = match (attempt, &holders[..]) {
+            (Some(attempt), _) => attempt.worker,
+            (None, [only]) => *only,
+            (None, _) => job.home,
+        };
+        let volume = Volume {
+            name: job.volume.clone(),
+            job: job.name.clone(),
+            home,
+            is_made: holders.contains(&home) || job.home > 0 && attempt.is_none(),
+            attempt: attempt.map_or(0, |attempt| attempt.token),
+            deletes_up_to: job.removed.then_some(apply.head.attempts_assigned),
+            ..Volume::default()
+        };
+        write(apply, &volume)?;
+    }
+    Ok(())
+}
+
+/// Strands the volumes that had no home yet when a backup was made. Any worker may have created them since.
+pub(crate) fn on_restored(rows: &mut Rows<'_>) -> Result<(), Fault> {
+    for volume in all(rows)?.into_iter().filter(|volume| volume.home == 0 && !volume.is_deleted) {
+        let volume = Volume { is_made: true, ..volume };
+        rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+    }
+    Ok(())
+}
+
+/// Refuses a specification that would lose data of the job's volume.
+pub(crate) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    let Some(guest) = vm::of(spec).filter(|_| apply.has(format::VOLUMES)) else { return Ok(Ok(())) };
+    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("{}: {why}", spec.name))));
+    let own = job.map_or("", |job| &job.volume);
+    let wanted = &guest.volume;
+    if !wanted.is_empty() && wanted != own {
+        if !own.is_empty() {
+            return conflict(format!("its volume is {own}, and cannot become {wanted}"));
+        }
+        if let Some(other) = find(&apply.rows, wanted)? {
+            return conflict(format!("the volume {wanted} belongs to {}", other.job));
+        }
+        if copies::of_volume(&apply.rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
+            return conflict(format!("no worker has a volume {wanted} with a disk; see: cairn volume list"));
+        }
+    }
+    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(&apply.rows, own)? else { return Ok(Ok(())) };
+    // After a rollback the specification in force may name a smaller size than the disk has.
+    let in_force = job.map(|job| job::spec(&apply.rows, job)).transpose()?;
+    let is_resized = in_force.as_ref().and_then(vm::of).is_none_or(|before| before.disk_bytes != guest.disk_bytes);
+    // Sizes are rounded up to whole sectors.
+    if is_resized && guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
+        let [wanted, has] = [guest.disk_bytes, manifest.disk_bytes].map(|bytes| bytes >> 20);
+        return conflict(format!("its disk has {has} MiB, and cannot shrink to {wanted} MiB"));
+    }
+    match manifest.check_saved_memory(&Shape::of(guest)) {
+        Err(why) if attempt == 0 => conflict(why),
+        _ => Ok(Ok(())),
+    }
+}
+
+/// Creates the row of a job's volume, or calls its deletion off.
+pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) || job.volume.is_empty() {
+        return Ok(());
+    }
+    let volume = match find(&apply.rows, &job.volume)? {
+        Some(volume) => Volume { deletes_up_to: None, ..volume },
+        None => {
+            let is_made = vm::of(spec).is_some_and(|guest| !guest.volume.is_empty());
+            Volume { name: job.volume.clone(), job: job.name.clone(), is_made, ..Volume::default() }
+        }
+    };
+    settle(apply, volume)?;
+    if let Some(settled) = job::find(&apply.rows, &job.name)? {
+        *job = settled;
+    }
+    Ok(())
+}
+
+/// Fixes the generations that the removal of a job deletes. If a backup is restored to this point, a copy that was
+/// used afterwards is newer, and stays.
+pub(crate) fn on_removing(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let Some(volume) = find(&apply.rows, &job.volume)? else { return Ok(()) };
+    let deletes_up_to = Some(draw_token(apply));
+    write(apply, &Volume { deletes_up_to, ..volume })
+}
+
+/// Deletes the volume of a removed VM.
+pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    find(&apply.rows, &job.volume)?.map_or(Ok(()), |volume| bury(apply, volume))
+}
+
+/// Replaces a row by one that says "deleted".
+fn bury(apply: &mut Apply<'_>, Volume { name, job, place, deletes_up_to, .. }: Volume) -> Result<(), Fault> {
+    settle(apply, Volume { name, job, place, deletes_up_to, is_deleted: true, ..Volume::default() })?;
+    let mut deleted = all(&apply.rows)?;
+    deleted.retain(|volume| volume.is_deleted);
+    deleted.sort_by_key(|volume| volume.deletes_up_to);
+    for oldest in &deleted[..deleted.len().saturating_sub(VOLUMES_DELETED_KEPT)] {
+        apply.rows.remove(Table::Volumes, oldest.name.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// The task's newest attempt uses the volume. Its worker is the home from now on, because the guest may write before
+/// any report arrives.
+pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let (Some(volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
+    let takes_orders = copies::understands(&apply.rows, attempt.worker)?;
+    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..volume })
+}
+
+/// An attempt has ended without creating its volume, so the next may run on any worker.
+pub(crate) fn on_not_created(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    match of_task(&apply.rows, task)?.filter(|volume| !volume.is_made) {
+        Some(volume) => write(apply, &Volume { home: 0, ..volume }),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let Some(mut volume) = of_task(&apply.rows, task)? else { return Ok(()) };
+    volume.attempt = 0;
+    // A move counts its time without progress from the power-off.
+    volume.orders.iter_mut().for_each(|order| order.progress_ms = apply.head.cluster_time_ms);
+    settle(apply, volume)
+}

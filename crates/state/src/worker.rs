@@ -1,0 +1,289 @@
+//! Workers: their capacity, reservations, status and leases.
+//!
+//! ```text
+//!   (registers) ──► online ◄──────► draining        as an operator wants, or because it is going down
+//!                    │  ▲               │
+//!                    │  └─(registers)─┐ │
+//!                    └─────► offline ◄┴─┘           its lease has ended, or it left with nothing running
+//! ```
+//!
+//! A worker runs tasks under a lease. By the worker's clock, the lease ends [`WORKER_LEASE`] after the last renewal was
+//! *sent*. The cluster counts from that renewal's *timestamp*, which is later, and adds [`WORKER_LEASE_MARGIN`]. A
+//! worker has therefore killed its tasks before they are reassigned.
+//!
+//! A worker that keeps its tasks across a restart gets a longer lease, and extends their deadlines to match. After the
+//! restart it shortens them before it registers, because registering restores the normal lease.
+
+use std::time::Duration;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::NodeId;
+use cairn_model::limits::{KEPT_LEASE, WORKER_AWAY, WORKER_LEASE, WORKER_LEASE_MARGIN};
+use cairn_model::proto::v1::{self, Resources, Task, Worker, WorkerStatus};
+pub use cairn_model::rules::worker::check_features;
+use cairn_model::table::{Read, Table};
+use cairn_model::time::ClusterTime;
+
+use crate::feed::Change;
+use crate::machine::Apply;
+use crate::table::number_key;
+use crate::{event, format, member, room, service, table, task, vm, volume};
+
+/// Whether a worker may go from one status to another. `None` is before it registered.
+pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
+    use WorkerStatus::{Draining, Offline, Online};
+    matches!(
+        (from, to),
+        (None | Some(Offline), Online | Draining) | (Some(Online | Draining), Online | Draining | Offline)
+    )
+}
+
+/// All workers that ever registered, ordered by id.
+///
+/// # Errors
+/// The database failed.
+pub fn all(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
+    let mut workers = Vec::new();
+    table::each(rows, Table::Workers, table::ALL, |worker| {
+        workers.push(worker);
+        Ok(std::ops::ControlFlow::Continue(()))
+    })?;
+    Ok(workers)
+}
+
+/// The workers that are still members. A removed worker may run its tasks until its lease ends, but must get no new
+/// ones.
+///
+/// # Errors
+/// The database failed.
+pub fn of_members(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
+    let mut workers = Vec::new();
+    for worker in all(rows)? {
+        if member::is_live(rows, NodeId(worker.id))? {
+            workers.push(worker);
+        }
+    }
+    Ok(workers)
+}
+
+/// A worker, if it ever registered.
+///
+/// # Errors
+/// The database failed.
+pub fn find(rows: &impl Read, id: NodeId) -> Result<Option<Worker>, Fault> {
+    table::find(rows, Table::Workers, &number_key(id.0))
+}
+
+fn since_renewal(worker: &Worker, now: ClusterTime) -> Duration {
+    now.since(ClusterTime(worker.renewed_ms))
+}
+
+/// Whether a worker's lease has certainly expired, even by the worker's own clock.
+pub fn is_expired(worker: &Worker, now: ClusterTime) -> bool {
+    let lease = WORKER_LEASE.max(Duration::from_millis(worker.lease_ms));
+    // Clock drift is proportional to the elapsed time.
+    let margin = (WORKER_LEASE_MARGIN.as_millis() * lease.as_millis()).div_ceil(WORKER_LEASE.as_millis());
+    let margin = Duration::from_millis(margin as u64);
+    worker.status() != WorkerStatus::Offline && since_renewal(worker, now) >= lease + margin
+}
+
+/// Whether a worker can be assigned tasks: it is online and its lease has not ended.
+pub fn is_available(worker: &Worker, now: ClusterTime) -> bool {
+    worker.status() == WorkerStatus::Online && since_renewal(worker, now) < WORKER_LEASE
+}
+
+/// A worker's unreserved resources.
+pub fn remaining(worker: &Worker) -> Resources {
+    room::remaining_for(worker, &Task::default())
+}
+
+/// The features that a task needs, and a worker lacks.
+pub fn missing_features(worker: &Worker, task: &Task) -> Vec<String> {
+    task::features(task).filter(|name| !worker.features.iter().any(|has| has == name)).map(String::from).collect()
+}
+
+/// Whether `wanted` fits into `remaining` in every dimension.
+pub fn fits(wanted: &Resources, remaining: &Resources) -> bool {
+    wanted.cpu_milli <= remaining.cpu_milli
+        && wanted.memory_bytes <= remaining.memory_bytes
+        && wanted.disk_bytes <= remaining.disk_bytes
+}
+
+pub(crate) fn write(apply: &mut Apply<'_>, worker: &Worker) -> Result<(), Fault> {
+    apply.changes.push(Change::Worker(NodeId(worker.id)));
+    apply.rows.put(Table::Workers, &number_key(worker.id), &prost::Message::encode_to_vec(worker))
+}
+
+fn go(apply: &mut Apply<'_>, worker: &mut Worker, from: Option<WorkerStatus>, to: WorkerStatus) -> Result<(), Fault> {
+    assert!(is_legal(from, to), "worker {} cannot go from {from:?} to {to:?}", worker.id);
+    let live = |status: Option<WorkerStatus>| u64::from(status.is_some_and(|status| status != WorkerStatus::Offline));
+    apply.head.workers_live = apply.head.workers_live + live(Some(to)) - live(from);
+    worker.set_status(to);
+    write(apply, worker)
+}
+
+/// Loads a worker for a request under its lease. Rejects if the worker is offline, or `epoch` is not its current one.
+fn under_lease(apply: &Apply<'_>, id: NodeId, epoch: Option<u64>) -> Result<Result<Worker, Reject>, Fault> {
+    let worker = find(&apply.rows, id)?;
+    let live = |worker: &Worker| worker.status() != WorkerStatus::Offline && epoch.is_none_or(|e| e == worker.epoch);
+    Ok(worker.filter(live).ok_or(Reject::WorkerOffline(id)))
+}
+
+/// Renews a worker's lease. A nonzero `keep_ms` requests a longer lease that spans a restart. Ordinary renewals do not
+/// change such a lease, because they may have been sent earlier and arrive late.
+fn lease(apply: &Apply<'_>, worker: &mut Worker, keep_ms: u64) -> v1::WorkerLease {
+    if worker.lease_ms == 0 || keep_ms > 0 {
+        worker.renewed_ms = apply.head.cluster_time_ms;
+        worker.lease_ms = if apply.has(format::CALENDAR) { keep_ms.min(KEPT_LEASE.as_millis() as u64) } else { 0 };
+    }
+    let lease_ms = worker.lease_ms.max(WORKER_LEASE.as_millis() as u64);
+    v1::WorkerLease { epoch: worker.epoch, lease_ms, discard: worker.discard.clone() }
+}
+
+pub(crate) fn register(
+    apply: &mut Apply<'_>,
+    request: &v1::RegisterWorker,
+) -> Result<Result<v1::WorkerLease, Reject>, Fault> {
+    if let Err(reject) = check_features(&request.features) {
+        return Ok(Err(reject));
+    }
+    if !member::is_live(&apply.rows, NodeId(request.worker))? {
+        return Ok(Err(Reject::NotFound(format!("member {}", request.worker))));
+    }
+    let found = find(&apply.rows, NodeId(request.worker))?;
+    let from = found.as_ref().map(Worker::status);
+    let mut worker = found.unwrap_or_else(|| Worker { id: request.worker, ..Worker::default() });
+    let is_reborn = apply.has(format::BOUNDED) && worker.life != request.life;
+    if is_reborn {
+        worker.lease_ms = 0;
+        worker.watched_ms = 0;
+    }
+    if is_reborn || from.is_none_or(|status| status == WorkerStatus::Offline) {
+        worker.epoch += 1;
+        apply.changes.push(Change::Orders(NodeId(worker.id)));
+    }
+    note(apply, &mut worker, request);
+    worker.away_ms = 0;
+    worker.renewal = 0;
+    let was_silent = std::mem::take(&mut worker.was_silent);
+    let mut lease = lease(apply, &mut worker, 0);
+    let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
+    go(apply, &mut worker, from, to)?;
+    if from == Some(WorkerStatus::Offline) {
+        event::note_node(apply, worker.id, "worker back", format!("worker {} has registered again", worker.id))?;
+    }
+    volume::on_heard(apply, &worker, &mut lease)?;
+    if was_silent {
+        service::on_heard(apply, NodeId(worker.id))?;
+    }
+    Ok(Ok(lease))
+}
+
+pub(crate) fn renew(
+    apply: &mut Apply<'_>,
+    request: &v1::RenewWorker,
+) -> Result<Result<v1::WorkerLease, Reject>, Fault> {
+    match under_lease(apply, NodeId(request.worker), Some(request.epoch))? {
+        // A member that was paused forwards old renewals, perhaps after their worker has died.
+        Ok(worker) if (1..worker.renewal).contains(&request.number) => {
+            Ok(Err(Reject::Conflict(format!("worker {} has sent a later renewal", worker.id))))
+        }
+        Ok(mut worker) => {
+            if apply.has(format::ROLLOUTS) {
+                worker.renewal = worker.renewal.max(request.number);
+            }
+            if let Some(registered) = request.registered.as_ref().filter(|_| apply.has(format::BOUNDED)) {
+                note(apply, &mut worker, registered);
+            }
+            let mut lease = lease(apply, &mut worker, request.keep_ms);
+            let was_silent = std::mem::take(&mut worker.was_silent);
+            write(apply, &worker)?;
+            volume::on_heard(apply, &worker, &mut lease)?;
+            if was_silent {
+                service::on_heard(apply, NodeId(worker.id))?;
+            }
+            Ok(Ok(lease))
+        }
+        Err(reject) => Ok(Err(reject)),
+    }
+}
+
+/// Stores the properties that a worker reports.
+fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
+    worker.capacity = register.capacity;
+    worker.features = register.features.clone();
+    if apply.has(format::BOUNDED) {
+        worker.life = register.life;
+    }
+    if apply.has(format::CALENDAR) {
+        worker.understands = register.understands;
+    }
+    if apply.has(format::SERVICES) {
+        vm::note(worker, register);
+    }
+    if apply.has(format::SCHEDULING) {
+        worker.counted.clone_from(&register.counted);
+    }
+}
+
+pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {
+    let id = NodeId(request.worker);
+    let mut worker = match under_lease(apply, id, None)? {
+        Ok(worker) => worker,
+        Err(reject) => return Ok(Err(reject)),
+    };
+    if apply.has(format::BOUNDED) && !request.wish && ![0, request.life].contains(&worker.life) {
+        sometimes!("what a worker had said in another life came late");
+        return Ok(Err(Reject::Conflict(format!("worker {id} has begun another life since"))));
+    }
+    let (from, to) = (worker.status(), request.status());
+    if !is_legal(Some(from), to) {
+        let why = format!("{}: a worker is online, draining or offline", request.status);
+        return Ok(Err(Reject::Invalid { field: "status".into(), why }));
+    }
+    if to == WorkerStatus::Offline {
+        for task in task::ids_of_worker(&apply.rows, id)? {
+            if !task::find(&apply.rows, task)?.is_some_and(|task| service::lasts(&task)) {
+                return Ok(Err(Reject::Conflict(format!("worker {id} still has tasks; drain it first"))));
+            }
+        }
+        worker.away_ms = request.away_ms.min(WORKER_AWAY.as_millis() as u64);
+        event::note_node(apply, id.0, "worker stopped", format!("worker {id} has shut down"))?;
+    }
+    if request.is_watched && apply.has(format::ROLLOUTS) {
+        worker.watched_ms = apply.head.cluster_time_ms.max(1);
+    }
+    if request.wish {
+        worker.drain_wanted = to == WorkerStatus::Draining;
+    }
+    go(apply, &mut worker, Some(from), to)?;
+    Ok(Ok(()))
+}
+
+pub(crate) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Fault> {
+    let now = ClusterTime(apply.head.cluster_time_ms);
+    let mut expired = 0;
+    for id in workers.iter().copied().map(NodeId) {
+        // The leader's view may have been stale: the lease may have been renewed since.
+        let Some(worker) = find(&apply.rows, id)?.filter(|worker| is_expired(worker, now)) else {
+            sometimes!("a worker renewed its lease before its expiry was applied");
+            continue;
+        };
+        let text = format!("worker {id} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
+        event::note_node(apply, id.0, "worker lost", text)?;
+        task::lose_worker(apply, id)?;
+        let from = worker.status();
+        let mut worker = find(&apply.rows, id)?.unwrap_or(worker);
+        go(apply, &mut worker, Some(from), WorkerStatus::Offline)?;
+        expired += 1;
+    }
+    Ok(expired)
+}
+
+/// Records that instances on this worker were marked as silent.
+pub(crate) fn note_silent(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
+    match find(&apply.rows, id)? {
+        Some(worker) => write(apply, &Worker { was_silent: true, ..worker }),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,79 @@
+//! Cancels a run, its child runs and the tasks that it waits for.
+//!
+//! A cancellation is an entry of the journal. From then on, `effect` refuses what the handler asked for before it was
+//! told, so no child starts behind the cancellation's back.
+
+use cairn_model::error::Fault;
+use cairn_model::ids::TaskId;
+use cairn_model::limits::CANCEL_RUNS_MAX;
+use cairn_model::proto::v1::{ChangeRunReply, RunEntry, RunState, run_entry};
+use cairn_model::rules::workflow::{FORCED, is_ended};
+use cairn_model::table::Table;
+
+use super::change::Answer;
+use super::index::Tag;
+use super::{append, end, find, first_rows, is_durable, key, missing, object, put, take};
+use crate::machine::Apply;
+use crate::task;
+
+/// Appends a cancellation to the journals of a run and its descendants; with `force`, ends them at once.
+pub(super) fn cancel(apply: &mut Apply<'_>, workflow: &str, id: &str, force: bool) -> Answer {
+    let Some(run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
+    let is_repeat = is_durable(apply) && (is_ended(&run) || run.cancelled && !force && !object::is_deployed(&run));
+    let mut keys = vec![key(workflow, id)];
+    for _ in 0..CANCEL_RUNS_MAX {
+        let Some(key) = keys.pop() else { break };
+        keys.extend(cancel_one(apply, &key, force)?);
+    }
+    if is_durable(apply) {
+        postpone(apply, &keys, force)?;
+    }
+    Ok(Ok(ChangeRunReply { number: run.number, started: false, is_repeat }))
+}
+
+pub(crate) fn cancel_for_job(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<(), Fault> {
+    cancel(apply, workflow, id, false).map(drop)
+}
+
+/// Cancels one run, and returns the keys of the children that are to follow.
+fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<u8>>, Fault> {
+    let Some(mut run) = take(apply, key)? else { return Ok(Vec::new()) };
+    let mut children: Vec<_> = run.children.iter().map(|child| super::key(&child.workflow, &child.id)).collect();
+    let mut tasks: Vec<_> = run.pending.iter().map(|pending| pending.task).filter(|task| *task > 0).collect();
+    if !is_ended(&run) && !force && object::cancel(apply, &mut run)? {
+        children.clear();
+    } else if is_ended(&run) || run.cancelled && !force {
+        // What it waits for now may be its compensation.
+        tasks.clear();
+        children.retain(|_| !is_durable(apply));
+    } else if force || run.is_queued && run.fence == 0 {
+        // A run that has never left the queue has nothing to compensate.
+        run.cancelled = true;
+        end(apply, &mut run, RunState::Cancelled, RunEntry { error: FORCED.into(), ..RunEntry::default() })?;
+    } else {
+        run.cancelled = true;
+        append(apply, &mut run, RunEntry { kind: run_entry::Kind::Cancel.into(), ..RunEntry::default() })?;
+    }
+    put(apply, &mut run)?;
+    for id in tasks {
+        // A pending task ends at once, which loads the run again.
+        let _ = task::stop(apply, TaskId(id))?;
+    }
+    Ok(children)
+}
+
+/// Leaves runs to later commands.
+fn postpone(apply: &mut Apply<'_>, keys: &[Vec<u8>], force: bool) -> Result<(), Fault> {
+    keys.iter().try_for_each(|key| apply.rows.put(Table::RunIndexes, &Tag::Cancelling.key(&[key]), &[force.into()]))
+}
+
+/// Cancels up to `most` runs that an earlier command has left, and returns their number.
+pub(super) fn go_on(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    let left = first_rows(&apply.rows, Table::RunIndexes, Tag::Cancelling.range(&[]), most)?;
+    for (place, force) in &left {
+        apply.rows.remove(Table::RunIndexes, place)?;
+        let children = cancel_one(apply, &place[1..], force[..] == [1])?;
+        postpone(apply, &children, force[..] == [1])?;
+    }
+    Ok(left.len())
+}

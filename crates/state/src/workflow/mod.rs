@@ -1,0 +1,304 @@
+//! Runs: durable executions of handlers that users wrote.
+//!
+//! ```text
+//!   start ──► running: queued ──► unassigned ◄──► assigned ──(handler ends)──► succeeded, failed, cancelled ──► deleted
+//!                                      ▲             │                                    │
+//!                                      ├─(retry)── stuck ◄──(replay fails, quarantine)    │
+//!                                      └─────────────────────(reset)──────────────────────┘
+//! ```
+//!
+//! A run's state is its journal: input, results, signals and timers in log order. The workflow host passes the entries
+//! to the handler one by one, so that every replay sees the same order. Each record from a host carries the fencing
+//! token of the assignment and a sequence number: records of an earlier host are ignored, and duplicates are detected.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `mod` | a run's row and journal, and its end |
+//! | `index` | the indexes that follow from a run's row |
+//! | `query` | reads |
+//! | `change`, `signal`, `cancel`, `reset` | user commands |
+//! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
+//! | `retention` | deleting ended runs |
+//! | `host` | workflow hosts, their leases, and the assignment of runs |
+//! | `quarantine` | which run is to blame for lost hosts |
+//! | `turn` | the work that becomes due with time |
+//! | `record` | the records that workflow hosts report for their runs |
+//! | `effect` | the records that change more than the run: keys, tasks and other runs |
+//! | `object` | runs that are calls of handlers: durable objects, and deployments |
+
+mod cancel;
+mod change;
+mod effect;
+mod host;
+mod index;
+pub mod object;
+mod quarantine;
+mod query;
+mod record;
+mod reset;
+mod retention;
+mod settings;
+mod signal;
+mod turn;
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::RUN_ERROR_BYTES_MAX;
+use cairn_model::proto::v1::{self, PendingCall, Run, RunEntry, RunState, run_entry};
+use cairn_model::rules::auth::DASHBOARD_ROLE;
+use cairn_model::rules::auth::Rights;
+use cairn_model::rules::workflow::child_call_name;
+pub use cairn_model::rules::workflow::{
+    PROTOCOL, add_origin, check_change, check_host, check_records, is_ended, parse_state, path, paths, state_name,
+};
+use cairn_model::table::{KeyRange, Read, Table};
+use cairn_model::time::{ClusterTime, WallTime};
+use prost::Message;
+
+pub(crate) use self::cancel::cancel_for_job;
+pub(crate) use self::change::{change, start_for_job};
+pub(crate) use self::effect::on_task_ended;
+pub(crate) use self::host::keep_host;
+pub use self::query::{Counts, Indexed, changed, counts, entries, entry, get, has_host, indexed, list, range_of};
+pub(crate) use self::record::record;
+pub(crate) use self::settings::{configure, migrate};
+pub(crate) use self::turn::turn;
+pub use self::turn::{is_due, next_due};
+use crate::machine::Apply;
+use crate::table::number_key;
+use crate::{calendar, format, job, table, task};
+
+/// The table key of a run. The separator is unambiguous: a workflow's name has no zero byte.
+fn key(workflow: &str, id: &str) -> Vec<u8> {
+    [workflow.as_bytes(), &[0], id.as_bytes()].concat()
+}
+
+fn key_of(run: &Run) -> Vec<u8> {
+    key(&run.workflow, &run.id)
+}
+
+fn entry_key(run: u64, place: u64) -> Vec<u8> {
+    [number_key(run), number_key(place)].concat()
+}
+
+/// The key prefix of a workflow version, in the tables that are keyed by version. A host is listed under each protocol
+/// that it speaks, and a run waits under the one that it needs.
+fn version_key(workflow: &str, protocol: u32, version: u32) -> Vec<u8> {
+    [workflow.as_bytes(), &[protocol.min(PROTOCOL) as u8], &version.to_be_bytes()].concat()
+}
+
+/// The [`version_key`] of the hosts that may have a run.
+fn served_by(run: &Run) -> Vec<u8> {
+    match object::is_deployed(run) {
+        true => version_key(object::DEPLOYED, PROTOCOL, 0),
+        false => version_key(&run.workflow, run.protocol, run.version),
+    }
+}
+
+fn is_durable(apply: &Apply<'_>) -> bool {
+    apply.has(format::DURABLE_RUNS)
+}
+
+fn missing(workflow: &str, id: &str) -> Reject {
+    Reject::NotFound(format!("run {workflow}/{id}"))
+}
+
+/// Truncates a text to `RUN_ERROR_BYTES_MAX`.
+fn short(text: &str) -> String {
+    task::cut(text, RUN_ERROR_BYTES_MAX).into()
+}
+
+/// A key and its value.
+type KeyedRow = (Vec<u8>, Vec<u8>);
+
+/// The first rows of a range.
+fn first_rows(rows: &impl Read, table: Table, range: KeyRange, most: usize) -> Result<Vec<KeyedRow>, Fault> {
+    let mut found = Vec::new();
+    if most == 0 {
+        return Ok(found);
+    }
+    rows.scan(table, range, &mut |key, value| {
+        found.push((key.to_vec(), value.to_vec()));
+        Ok(if found.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    Ok(found)
+}
+
+/// The first key of a range.
+fn first_key(rows: &impl Read, table: Table, range: KeyRange) -> Result<Option<Vec<u8>>, Fault> {
+    Ok(first_rows(rows, table, range, 1)?.pop().map(|(key, _)| key))
+}
+
+/// Looks up a run.
+///
+/// # Errors
+/// The database failed.
+pub fn find(rows: &impl Read, workflow: &str, id: &str) -> Result<Option<Run>, Fault> {
+    table::find(rows, Table::Runs, &key(workflow, id))
+}
+
+/// Whether a run has failed, and operators are told. A call's error is an answer to its caller, as "not found" is.
+fn is_reported_failure(run: &Run) -> bool {
+    run.state() == RunState::Failed && !object::is_call(run)
+}
+
+/// Whether the caller may see a run.
+pub fn may_view(rights: Rights<'_>, workflow: &str, id: &str) -> bool {
+    rights.holds(DASHBOARD_ROLE) || rights.read(&path(workflow, id), b"").is_ok()
+}
+
+/// Loads a run and removes it from its indexes; [`put`] adds it again. Nothing else may load the run meanwhile.
+fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
+    let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, key)? else { return Ok(None) };
+    for (table, place) in index::of(&run, is_durable(apply)) {
+        apply.rows.remove(table, &place)?;
+    }
+    Ok(Some(run))
+}
+
+/// Writes a run that is new, or was [taken](take).
+fn put(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    apply.head.run_changes += 1;
+    run.change = apply.head.run_changes;
+    let key = key_of(run);
+    for (table, place) in index::of(run, is_durable(apply)) {
+        apply.rows.put(table, &place, &key)?;
+    }
+    apply.rows.put(Table::Runs, &key, &run.encode_to_vec())
+}
+
+/// Adds an entry to a run's journal, with the current time.
+fn append(apply: &mut Apply<'_>, run: &mut Run, entry: RunEntry) -> Result<(), Fault> {
+    let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    // The entry makes the handler run. A suspect says by itself when it does.
+    run.idle &= !is_durable(apply) || run.losses > 0;
+    let pending = run.pending.extract_if(.., |pending| pending.call == entry.call).last();
+    let took_ms = entry.took_ms.max(since(apply, pending.map_or(0, |pending| pending.began_ms)));
+    store(apply, run, &RunEntry { at_ms, took_ms: if is_durable(apply) { took_ms } else { 0 }, ..entry })
+}
+
+/// The start of a call that begins now; 0 in the formats that do not store it.
+fn began_ms(apply: &Apply<'_>) -> u64 {
+    calendar::now(&apply.head).filter(|_| is_durable(apply)).unwrap_or_default().0
+}
+
+/// Milliseconds since the start of a call; 0 if that is not known.
+fn since(apply: &Apply<'_>, start_ms: u64) -> u64 {
+    if start_ms == 0 { 0 } else { began_ms(apply).saturating_sub(start_ms) }
+}
+
+fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> Result<(), Fault> {
+    let row = entry.encode_to_vec();
+    apply.rows.put(Table::RunEntries, &entry_key(run.number, run.entries), &row)?;
+    run.entries += 1;
+    run.waits_for.clear();
+    run.bytes += row.len() as u64;
+    apply.head.runs_bytes += row.len() as u64;
+    Ok(())
+}
+
+/// The entries of a run's journal from position `from` on.
+fn tail(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
+    use std::ops::Bound::Included;
+    let range = (Included(entry_key(run.number, from)), Included(entry_key(run.number, u64::MAX)));
+    let mut found = Vec::new();
+    table::each(rows, Table::RunEntries, range, |entry| {
+        found.push(entry);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+/// Stores a pending call, in place of an earlier state of it.
+fn set_pending(run: &mut Run, pending: PendingCall) {
+    match run.pending.binary_search_by_key(&pending.call, |other| other.call) {
+        Ok(at) => run.pending[at] = PendingCall { began_ms: run.pending[at].began_ms, ..pending },
+        Err(at) => run.pending.insert(at, pending),
+    }
+}
+
+fn count_pending(run: &Run, kind: run_entry::Kind) -> usize {
+    run.pending.iter().filter(|pending| pending.kind() == kind).count()
+}
+
+/// Removes a run's journal.
+fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    for place in 0..run.entries {
+        apply.rows.remove(Table::RunEntries, &entry_key(run.number, place))?;
+    }
+    apply.head.runs_bytes -= run.bytes;
+    (run.entries, run.bytes) = (0, 0);
+    Ok(())
+}
+
+/// The current steady calendar time, which timers use.
+fn steady(apply: &Apply<'_>) -> WallTime {
+    calendar::steady_at(&apply.head, ClusterTime(apply.head.cluster_time_ms)).unwrap_or_default()
+}
+
+fn timer_key(due_ms: u64, run: u64, call: u64) -> Vec<u8> {
+    [number_key(due_ms), number_key(run), number_key(call)].concat()
+}
+
+/// Starts the timer of a call.
+fn set_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> Result<(), Fault> {
+    if run.timers.iter().any(|timer| timer.call == call) {
+        return Ok(());
+    }
+    let due_ms = steady(apply).0.saturating_add(span_ms);
+    run.timers.push(v1::RunTimer { call, due_ms, began_ms: began_ms(apply) });
+    apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key_of(run))
+}
+
+/// Removes the pending timers of a run's calls from number `first` on.
+fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> Result<(), Fault> {
+    for timer in run.timers.extract_if(.., |timer| timer.call >= first) {
+        apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
+    }
+    Ok(())
+}
+
+/// Ends a run, and tells the parent or the job that waits for it.
+fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -> Result<(), Fault> {
+    let (value, error) = (entry.value.clone(), entry.error.clone());
+    append(apply, run, RunEntry { kind: run_entry::Kind::End.into(), ..entry.clone() })?;
+    clear_timers(apply, run, 0)?;
+    run.set_state(state);
+    run.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    (run.waits_for, run.trouble, run.blocked) = Default::default();
+    run.children.clear();
+    // A reset must not submit these again.
+    run.pending.retain(|pending| pending.task > 0);
+    settings::on_ended(apply, run)?;
+    object::on_ended(apply, run, &entry)?;
+    // The job may start a run, which may evict ended ones. This one is taken, and must not be among them yet.
+    if let Some(job) = run.job.take() {
+        job::on_workflow_ended(apply, &job, run)?;
+    }
+    retention::keep(apply, run)?;
+    let Some(parent) = run.parent.take() else { return Ok(()) };
+    let name = parent.name.unwrap_or_default();
+    let Some(mut waiting) = take(apply, &key(&name.workflow, &name.id))? else { return Ok(()) };
+    if waiting.number == parent.number && !is_ended(&waiting) {
+        let listed = waiting.children.len();
+        waiting.children.retain(|child| (&child.workflow, &child.id) != (&run.workflow, &run.id));
+        // A parent that was reset has to ask again.
+        let is_awaited = parent.call > 0 && waiting.children.len() < listed || !is_durable(apply);
+        if waiting.generation == parent.generation && is_awaited {
+            let (kind, name) = (run_entry::Kind::Child.into(), child_call_name(&run.workflow, &run.id));
+            let is_cancelled = waiting.protocol > 0 && waiting.cancelled && state == RunState::Cancelled;
+            let entry = RunEntry { kind, call: parent.call, name, value, error, is_cancelled, ..RunEntry::default() };
+            append(apply, &mut waiting, entry)?;
+        }
+    }
+    put(apply, &mut waiting)
+}
+
+/// Derives the key of a run that `run` starts from its own key, its generation and the call, so it differs for each
+/// call.
+fn derived_key(run: &Run, call: u64) -> Bytes {
+    let seed = [&run.key[..], &run.generation.to_be_bytes(), &call.to_be_bytes()].concat();
+    xxhash_rust::xxh3::xxh3_128(&seed).to_be_bytes().to_vec().into()
+}

@@ -1,0 +1,256 @@
+//! The records of attempts at deployments.
+//!
+//! An SDK replays its commands as well as their results, so the journal has both. Each attempt has its own fencing
+//! token: its last record takes a new one, and whatever it sends later changes nothing.
+//!
+//! ```text
+//!   due ──► attempt ──(result)──► ended
+//!    ▲         ├──(suspended)──► idle ──(any new entry)──► due
+//!    │         ├──(failed, or an operation must wait)──► idle ──(its timer, or any new entry)──► due
+//!    └─(retry)─┴──(out of attempts, or an operation is invalid)──► stuck
+//! ```
+
+use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::limits::RUN_TIMERS_MAX;
+use cairn_model::proto::v1::attempt_progress::End;
+use cairn_model::proto::v1::operation::Kind;
+use cairn_model::proto::v1::{AttemptProgress, Operation, Run, RunEntry, RunRecord, RunState, run_entry};
+use cairn_model::rules::auth::Principal;
+use cairn_model::rules::workflow;
+use cairn_model::rules::workflow::is_ended;
+use cairn_model::rules::workflow::object::{
+    BUILT_IN, OWN_TIMER, check_operation, check_outcome, failure, id_of, is_deployed,
+};
+use prost::Message as _;
+
+use super::operate::{Actor, Done};
+use super::{CANCELLED, directory, entry_of, invocation, operate, permission_to_call, share, value};
+use crate::calendar;
+use crate::machine::Apply;
+use crate::workflow::record::{be_stuck, fullness};
+use crate::workflow::{append, derived_key, effect, end, host, key_of, put, set_timer, short, tail, take};
+
+/// The pause before an operation that had to wait is tried again, in milliseconds. It doubles five times.
+const BLOCKED_PAUSE_MS: u64 = 250;
+
+/// Applies a record. The run is current, and is not taken. Returns it as it is afterwards.
+pub(in crate::workflow) fn on_progress(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    record: &RunRecord,
+    progress: &AttemptProgress,
+) -> Result<Run, Fault> {
+    let key = key_of(run);
+    let retake =
+        |apply: &mut Apply<'_>| take(apply, &key)?.ok_or_else(|| Fault::new("a run is gone that was just there"));
+    let mut run = retake(apply)?;
+    run.recorded = record.number;
+    let deployment = directory::deployment(&apply.rows, run.version)?.unwrap_or_default();
+    let role = Some(&*deployment.role).filter(|role| !role.is_empty());
+    let user = role.map(|role| Principal::Deployment { id: deployment.id.into(), role }.name());
+    let (actor, mut refused) = (Actor { user, namespace: Some(deployment.namespace.clone()) }, None);
+    for operation in &progress.operations {
+        let checked = check(&run, record, operation).and(share::check(apply, &run.workflow, false)?);
+        let reaches_runs = checked.is_ok() && operate::reaches_runs(operation);
+        if reaches_runs {
+            put(apply, &mut run)?;
+        }
+        let done = match checked {
+            Ok(()) => operate::perform(apply, &run, operation, (&actor, run.entries))?
+                .or_else(|reject| cancelled_call(&run, operation).ok_or(reject)),
+            Err(reject) => Err(reject),
+        };
+        if reaches_runs {
+            run = retake(apply)?;
+        }
+        match done {
+            _ if is_ended(&run) => return put(apply, &mut run).map(|()| run),
+            Ok(done) => note(apply, &mut run, operation, done)?,
+            Err(reject) => refused = Some((operation, reject)),
+        }
+        if refused.is_some() {
+            break;
+        }
+    }
+    match (refused, &progress.end) {
+        (Some((operation, reject)), _) => refuse(apply, &mut run, operation, &reject)?,
+        (None, Some(ended)) => finish(apply, &mut run, record, ended)?,
+        (None, None) => {}
+    }
+    share::count(apply, &mut run)?;
+    put(apply, &mut run).map(|()| run)
+}
+
+fn check(run: &Run, record: &RunRecord, operation: &Operation) -> Result<(), Reject> {
+    let invalid = |field: &str, why| Err(Reject::Invalid { field: field.into(), why });
+    match &operation.kind {
+        _ if let Some(why) = fullness(run) => invalid("journal", why),
+        Some(Kind::Sleep(_)) if run.timers.len() >= RUN_TIMERS_MAX => {
+            Err(Reject::LimitReached { what: "the sleeps of one run".into(), limit: RUN_TIMERS_MAX as u64 })
+        }
+        // A call that is under way may go on, and so may free space.
+        Some(Kind::Call(_)) if !record.deferred.is_empty() => Err(KvReject::NoSpace.into()),
+        _ => check_operation(operation),
+    }
+}
+
+/// The answer to a call that was cancelled while it could not start. An SDK would wait for its id, to cancel it.
+fn cancelled_call(run: &Run, operation: &Operation) -> Option<Done> {
+    let is_awaited = matches!(&operation.kind, Some(Kind::Call(call)) if !call.is_send);
+    (is_awaited && run.invocation.as_ref()?.is_wait_cancelled).then(|| Done {
+        id: Some(id_of(&derived_key(run, run.entries))),
+        answer: Some(failure(CANCELLED, "canceled")),
+        awaits: None,
+    })
+}
+
+/// Adds an operation and its answers to the journal.
+fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done) -> Result<(), Fault> {
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    let it = invocation(run);
+    let attempts = if matches!(operation.kind, Some(Kind::StepResult(_))) { it.failures + 1 } else { 0 };
+    (it.is_pinned, it.failures, it.progress_ms) = (true, 0, now);
+    it.is_wait_cancelled = false;
+    (run.trouble, run.blocked, run.deferrals) = Default::default();
+    let (mut stored, mut id_answer, mut answer) = (operation.clone(), 0, done.answer);
+    match &mut stored.kind {
+        Some(Kind::Call(call)) => {
+            (call.command, call.refused, id_answer) = (Default::default(), String::new(), call.id_answer);
+            answer = answer.filter(|_| !call.is_send);
+        }
+        Some(Kind::Sleep(sleep)) => set_timer(apply, run, operation.answer, sleep.span_ms)?,
+        _ => {}
+    }
+    if !matches!(stored.kind, Some(Kind::StepResult(_))) {
+        let (kind, value) = (run_entry::Kind::Command.into(), stored.encode_to_vec().into());
+        append(apply, run, RunEntry { kind, value, ..RunEntry::default() })?;
+    }
+    let answers = [done.id.map(|id| (id_answer, value(id))), answer.map(|answer| (operation.answer, answer))];
+    for (call, outcome) in answers.into_iter().flatten() {
+        append(apply, run, RunEntry { attempts, ..entry_of(run_entry::Kind::Answer, call, &outcome) })?;
+    }
+    done.awaits.map_or(Ok(()), |awaited| operate::note_awaited(apply, run, operation.answer, awaited).map(drop))
+}
+
+/// Ends an attempt whose operation was refused. The journal does not have that operation, so the next attempt repeats it.
+fn refuse(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, reject: &Reject) -> Result<(), Fault> {
+    let mut why = format!("{}: {reject}", workflow::operation_text(operation));
+    if let (Reject::Auth(_), Some(deployment)) = (reject, directory::deployment(&apply.rows, run.version)?) {
+        why += &match &*deployment.role {
+            "" => "; its deployment has no role".into(),
+            role => format!("; the role {role} needs {}", permission_for(apply, operation, &deployment.namespace)?),
+        };
+    }
+    // A service may be deployed after its caller.
+    if !effect::is_temporary(reject) && !matches!(reject, Reject::NotFound(_) | Reject::Kv(KvReject::EntryFull)) {
+        be_stuck(run, &why);
+        return Ok(());
+    }
+    let pause_ms = BLOCKED_PAUSE_MS << run.deferrals.min(5);
+    effect::defer(run, &why);
+    rest(apply, run, Some(pause_ms))
+}
+
+/// The permission that an operation needs, in words.
+fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> Result<String, Fault> {
+    let call = if let Some(Kind::Call(call)) = &operation.kind { call.invoke.as_ref() } else { None };
+    Ok(match call.and_then(|it| it.target.as_ref()) {
+        Some(it) if it.service != BUILT_IN => {
+            permission_to_call(it, directory::service(&apply.rows, &it.service)?.as_ref())
+        }
+        Some(it) if ["task", "submit"].contains(&&*it.handler) => format!("deploy in the namespace {namespace}"),
+        Some(_) => "permission for the key in the call's input".into(),
+        None => "write permission for the other run, below /cairn/workflows/".into(),
+    })
+}
+
+fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End) -> Result<(), Fault> {
+    match ended {
+        End::Result(outcome) if let Err(reject) = check_outcome("the result", outcome) => {
+            be_stuck(run, &reject.to_string())
+        }
+        End::Result(outcome) => {
+            let state = match outcome.code {
+                0 => RunState::Succeeded,
+                CANCELLED if run.cancelled => RunState::Cancelled,
+                _ => RunState::Failed,
+            };
+            run.host = 0;
+            end(apply, run, state, entry_of(run_entry::Kind::End, 0, outcome))?;
+        }
+        End::Stuck(why) => be_stuck(run, why),
+        End::Failed(failure) => {
+            invocation(run).failures += u32::from(!failure.is_unsent);
+            run.trouble = short(&failure.why);
+            rest(apply, run, Some(failure.pause_ms))?;
+            note_wait(apply, run, "its next attempt");
+        }
+        End::Suspended(what) => {
+            rest(apply, run, None)?;
+            run.trouble.clear();
+            let is_news = |entry: &RunEntry| entry.kind() != run_entry::Kind::Command;
+            run.idle = record.seen >= run.entries || !tail(&apply.rows, run, record.seen)?.iter().any(is_news);
+            sometimes!(!run.idle, "an answer came while its run was suspending");
+            note_wait(apply, run, if run.idle { what } else { "" });
+        }
+    }
+    Ok(())
+}
+
+fn note_wait(apply: &Apply<'_>, run: &mut Run, what: &str) {
+    (run.waits_for, run.waits_since_ms) = (short(what), calendar::now(&apply.head).unwrap_or_default().0);
+}
+
+/// Ends the attempt. The next is due after a pause, or else when the journal gains an entry.
+fn rest(apply: &mut Apply<'_>, run: &mut Run, pause_ms: Option<u64>) -> Result<(), Fault> {
+    host::fence(apply, run);
+    run.idle = true;
+    crate::workflow::clear_timers(apply, run, OWN_TIMER)?;
+    pause_ms.map_or(Ok(()), |pause_ms| set_timer(apply, run, OWN_TIMER, pause_ms))
+}
+
+/// A stuck run goes on, with all its attempts.
+pub(in crate::workflow) fn on_resumed(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if !is_deployed(run) {
+        return Ok(());
+    }
+    (run.idle, invocation(run).failures) = (false, 0);
+    // Only an operator has a journal replayed on other code.
+    invocation(run).is_pinned &= directory::service_at(&apply.rows, &run.workflow, run.version)?.is_some();
+    follow_service(apply, run)
+}
+
+/// A run's deployment is removed. Unless the run is pinned, the one that gets new calls takes it.
+pub(super) fn on_orphaned(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if run.host > 0 {
+        host::fence(apply, run);
+    }
+    if invocation(run).is_pinned || run.state() == RunState::Stuck {
+        let why = format!("deployment {} was removed; `cairn workflow retry` moves the run to the newest", run.version);
+        be_stuck(run, &why);
+        return Ok(());
+    }
+    (run.idle, run.waits_for) = Default::default();
+    follow_service(apply, run)
+}
+
+/// Makes a run's next attempt due.
+pub(super) fn wake(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if is_deployed(run) && run.idle {
+        (run.idle, run.waits_for) = Default::default();
+        follow_service(apply, run)?;
+    }
+    Ok(())
+}
+
+/// Moves a run to the deployment that gets its service's new calls, unless it is pinned.
+pub(super) fn follow_service(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if invocation(run).is_pinned {
+        return Ok(());
+    }
+    if let Some(current) = directory::service(&apply.rows, &run.workflow)?.filter(|it| it.is_deployed) {
+        directory::pin(apply, run, run.version, current.version)?;
+        run.version = current.version;
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! Jobs that are deployments. Each program that a job has run is one deployment, which its instances serve together.
+//!
+//! ```text
+//!   healthy ──(the leader asks it for its services)──► standby ──(its version is good)──► gets the new calls
+//!        ──(a later version is good)──► its retired instances stay ──(its last run has ended)──► removed
+//! ```
+//!
+//! So a version that is rolled back has had no call. `controller/services` decides what is kept and removed.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::JOB_DEPLOYMENTS_MAX;
+use cairn_model::proto::v1::{Deployment, Job, JobDeployment, JobSpec, PutDeployment, RegisterJob, Task, TaskPhase};
+use cairn_model::rules::service::program_of;
+use cairn_model::rules::task;
+use cairn_model::table::Read;
+
+use super::directory::{deployment, first_run};
+use super::{Refusable, directory};
+use crate::machine::Apply;
+use crate::workflow::short;
+use crate::{job, namespace, publish, service};
+
+/// The program of one of a job's versions; 0 if that is no deployment.
+pub(crate) fn program_at(rows: &impl Read, job: &Job, version: u64) -> Result<u64, Fault> {
+    Ok(job::version(rows, &job.name, version)?.as_ref().map_or(0, program_of))
+}
+
+/// A deployment's job, and what that has of it.
+pub(crate) fn entry(rows: &impl Read, of: &Deployment) -> Result<Option<(Job, JobDeployment)>, Fault> {
+    let job = job::find(rows, &of.job)?.unwrap_or_default();
+    Ok(job.deployments.iter().find(|it| it.id == of.id).copied().map(|entry| (job, entry)))
+}
+
+/// Whether an instance can take calls of this program.
+pub fn serves(task: &Task, program: u64) -> bool {
+    let instance = task.instance.as_ref().filter(|it| it.program == program);
+    let is_healthy = instance.is_some_and(|it| it.healthy && !it.silent);
+    is_healthy && task.phase() == TaskPhase::Running && !task::is_ending(task)
+}
+
+/// Where attempts at a job's deployment go: to retired instances only if it has no others.
+pub fn urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    let Some((job, entry)) = entry(rows, of)? else { return Ok(Vec::new()) };
+    let is_retired = |task: &Task| task.instance.as_ref().is_some_and(|it| it.retired_ms > 0);
+    let serving = service::outline(rows, &job.name)?.into_iter().filter(|task| serves(task, entry.program));
+    let (retired, mut chosen): (Vec<_>, Vec<_>) = serving.partition(is_retired);
+    // During an update, all instances of the old program share its calls.
+    if chosen.is_empty() || program_at(rows, &job, job.version)? != entry.program {
+        chosen.extend(retired);
+    }
+    chosen.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
+}
+
+/// The instances of a deployment's job that are known to run, also those that are unhealthy or stopping.
+pub fn running_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    let mut instances = service::outline(rows, &of.job)?;
+    instances.retain(|task| task.instance.as_ref().is_some_and(|it| !it.silent));
+    instances.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
+}
+
+/// Refuses a version that would end a job's deployments, or keep too many.
+pub(crate) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
+    let (name, program) = (&job.name, program_of(spec));
+    let why = match job.deployments.first() {
+        Some(_) if program == 0 && program_at(rows, job, job.good_version)? != 0 => {
+            format!("job {name} is a deployment, and this version is none; first: cairn job stop --remove {name}")
+        }
+        Some(oldest)
+            if job.deployments.len() >= JOB_DEPLOYMENTS_MAX
+                && job.deployments.iter().all(|it| it.program != program) =>
+        {
+            format!(
+                "job {name} keeps {JOB_DEPLOYMENTS_MAX} versions for their runs, which is the limit; wait for the runs \
+                 of one, or give them up: cairn deployment remove {} --force",
+                oldest.id
+            )
+        }
+        _ => return Ok(Ok(())),
+    };
+    Ok(Err(Reject::Conflict(why)))
+}
+
+/// Applies what an instance has answered, unless its job has gone on to another program.
+pub(super) fn register(apply: &mut Apply<'_>, register: &RegisterJob) -> Result<(), Fault> {
+    let asked = register.asked.unwrap_or_default();
+    let Some(mut job) = job::find(&apply.rows, &register.job)? else { return Ok(()) };
+    let spec = job::spec(&apply.rows, &job)?;
+    let is_stale = job.deployments.iter().any(|it| it.program == asked.program && it.attempt >= asked.attempt);
+    if is_stale || asked.program == 0 || program_of(&spec) != asked.program {
+        return Ok(());
+    }
+    let failure = match &register.found {
+        Some(found) => put(apply, (&mut job, &spec), asked, found)?.err().map(|reject| (reject.to_string(), true)),
+        None => Some((register.error.clone(), register.is_refused)),
+    };
+    let (error, is_refused) = failure.unwrap_or_default();
+    if let Some(rollout) = &mut job.rollout {
+        (rollout.deployment_error, rollout.is_deployment_refused) = (short(&error), is_refused);
+    }
+    job.changes += 1;
+    job::write(apply, &job)
+}
+
+fn put(
+    apply: &mut Apply<'_>,
+    (job, spec): (&mut Job, &JobSpec),
+    asked: JobDeployment,
+    found: &PutDeployment,
+) -> Refusable<()> {
+    let at = job.deployments.iter().position(|it| it.program == asked.program);
+    let old = at.map(|at| deployment(&apply.rows, job.deployments[at].id)).transpose()?.flatten();
+    let new = Deployment {
+        url: String::new(),
+        job: job.name.clone(),
+        port: spec.service.as_ref().map(|service| service.deployment.clone()).unwrap_or_default(),
+        role: spec.steps.iter().flat_map(|step| &step.options).map(|options| options.role.clone()).collect(),
+        namespace: namespace::of(&job.name).into(),
+        is_standby: old.as_ref().is_none_or(|old| old.is_standby),
+        ..found.deployment.clone().unwrap_or_default()
+    };
+    let found = PutDeployment { deployment: Some(new.clone()), ..found.clone() };
+    if let Err(reject) = directory::check_put(&found) {
+        return Ok(Err(reject));
+    }
+    let new = match directory::put(apply, (old, new), &found.services)? {
+        Ok(new) => new,
+        Err(reject) => return Ok(Err(reject)),
+    };
+    match at {
+        Some(at) => job.deployments[at].attempt = asked.attempt,
+        None => {
+            job.deployments.push(JobDeployment { id: new.id, version: job.version, ..asked });
+            let text = format!("version {} is deployment {}, with {}", job.version, new.id, new.services.join(", "));
+            job::note(apply, &job.name, "registered", short(&text))?;
+        }
+    }
+    on_good(apply, job).map(Ok)
+}
+
+/// Sends new calls to the deployment of a job's last good version.
+pub(crate) fn on_good(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let good = program_at(&apply.rows, job, job.good_version)?;
+    job.deployments.iter().filter(|it| it.program == good).try_for_each(|it| directory::activate(apply, it.id))
+}
+
+/// Whether a deployment is of neither the newest nor the last good version.
+fn is_superseded(rows: &impl Read, job: &Job, entry: &JobDeployment) -> Result<bool, Fault> {
+    Ok(![program_at(rows, job, job.version)?, program_at(rows, job, job.good_version)?].contains(&entry.program))
+}
+
+/// Removes a superseded deployment, unless it has a run. The job's row is written.
+pub(crate) fn undeploy(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
+    let Some(found) = deployment(&apply.rows, id)? else { return Ok(()) };
+    if check_removal(&apply.rows, &found)?.is_ok() && first_run(&apply.rows, id)?.is_none() {
+        sometimes!("a job's old deployment was removed after its last run");
+        forget(apply, &found)?;
+        directory::remove(apply, id)?;
+    }
+    Ok(())
+}
+
+/// The leader would register a version that is in force again at once.
+pub(super) fn check_removal(rows: &impl Read, of: &Deployment) -> Refusable<()> {
+    Ok(match entry(rows, of)? {
+        Some((job, entry)) if !is_superseded(rows, &job, &entry)? => Err(Reject::Conflict(format!(
+            "deployment {} is a version of the job {1} that is in force; remove that: cairn job stop --remove {1}",
+            of.id, job.name
+        ))),
+        _ => Ok(()),
+    })
+}
+
+/// Takes a deployment from its job, whose instances of it are then stopped.
+pub(super) fn forget(apply: &mut Apply<'_>, of: &Deployment) -> Result<(), Fault> {
+    let Some((mut job, entry)) = entry(&apply.rows, of)? else { return Ok(()) };
+    job.deployments.retain(|it| it.id != of.id);
+    job.changes += 1;
+    job::write(apply, &job)?;
+    job::note(
+        apply,
+        &job.name,
+        "unregistered",
+        format!("version {} (deployment {}) gets no more calls", entry.version, of.id),
+    )
+}
+
+/// Removes the deployments of a job that is removed. Their runs become stuck.
+pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    job.deployments.iter().try_for_each(|it| directory::remove(apply, it.id))
+}

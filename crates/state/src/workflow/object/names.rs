@@ -1,0 +1,81 @@
+//! Who may take the name of a service. It belongs to a namespace while a deployment has it, and afterwards for as long
+//! as it has state or runs, which the next owner could read.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::SERVICE_NAMES_MAX;
+use cairn_model::proto::v1::durable_service::Kind;
+use cairn_model::proto::v1::{Deployment, DurableService, WorkflowRow};
+use cairn_model::table::{Read, Table, prefix_range};
+
+use super::directory::{deployment, service};
+use super::{Refusable, counters, counters_mut};
+use crate::machine::Apply;
+use crate::table::ALL;
+use crate::workflow::{first_key, host, settings};
+use crate::{namespace, table};
+
+fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Service => "a service",
+        Kind::Object => "an object",
+        Kind::Workflow => "a workflow",
+    }
+}
+
+fn is_in_use(rows: &impl Read, name: &str) -> Result<bool, Fault> {
+    let has_rows = |table| Ok(first_key(rows, table, prefix_range(&[name.as_bytes(), &[0]].concat()))?.is_some());
+    Ok::<_, Fault>(has_rows(Table::DurableServices)? || has_rows(Table::Objects)? || has_rows(Table::Runs)?)
+}
+
+/// A name that belongs to a namespace.
+pub(crate) fn first_of(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault> {
+    for row in table::collect::<WorkflowRow>(rows, Table::Workflows, ALL)? {
+        if row.namespace == namespace && is_in_use(rows, &row.name)? {
+            return Ok(Some(row.name));
+        }
+    }
+    Ok(None)
+}
+
+/// Checks that a deployment may take a service's name.
+pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment) -> Refusable<()> {
+    let (rows, name) = (&apply.rows, &new.name);
+    let (current, row) = (service(rows, name)?, settings::find(rows, name)?);
+    let serving = current.as_ref().filter(|it| it.is_deployed).map(|it| deployment(rows, it.version));
+    let job = serving.transpose()?.flatten().map(|it| it.job).unwrap_or_default();
+    let was_hosted = row.namespace.is_empty() && host::newest(apply, name)?.is_some();
+    let owner = if row.namespace.is_empty() { namespace::DEFAULT } else { &row.namespace };
+    let why = match current {
+        // A job's deployer need not have the permission that a host of this name has needed.
+        _ if host::has_live(rows, name)? || was_hosted && !taker.job.is_empty() => "is served by workflow hosts".into(),
+        _ if owner != taker.namespace && is_in_use(rows, name)? => format!("belongs to the namespace {owner}"),
+        _ if !job.is_empty() && job != taker.job => format!("is served by the job {job}"),
+        Some(old) if old.kind != new.kind => {
+            format!("is {}, and cannot become {}", kind_name(old.kind()), kind_name(new.kind()))
+        }
+        _ if row.namespace.is_empty() && counters(&apply.head).names >= SERVICE_NAMES_MAX => {
+            return Ok(Err(Reject::LimitReached { what: "names of services".into(), limit: SERVICE_NAMES_MAX }));
+        }
+        _ => return Ok(Ok(())),
+    };
+    Ok(Err(Reject::Conflict(format!("{name} {why}"))))
+}
+
+pub(super) fn take(apply: &mut Apply<'_>, name: &str, namespace: &str) -> Result<(), Fault> {
+    let row = settings::find(&apply.rows, name)?;
+    counters_mut(apply).names += u64::from(row.namespace.is_empty());
+    settings::write(apply, &WorkflowRow { namespace: namespace.into(), ..row })
+}
+
+/// Frees a name if nothing has it any more.
+pub(in crate::workflow) fn release(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
+    let row = settings::find(&apply.rows, name)?;
+    if row.namespace.is_empty() || is_in_use(&apply.rows, name)? {
+        return Ok(());
+    }
+    counters_mut(apply).names -= 1;
+    match host::newest(apply, name)? {
+        Some(_) => settings::write(apply, &WorkflowRow { namespace: String::new(), ..row }),
+        None => apply.rows.remove(Table::Workflows, name.as_bytes()).map(drop),
+    }
+}

@@ -1,0 +1,336 @@
+//! What a handler asks of the cluster: its state and promises, calls, signals, and the built-in service.
+//!
+//! An operation may change any run, its own included, so none is taken meanwhile. It changes nothing if it is refused.
+
+use bytes::Bytes;
+use cairn_model::error::AuthReject;
+use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_VALUE_BYTES_MAX};
+use cairn_model::proto::v1::operation::{Attach, Call, Kind};
+use cairn_model::proto::v1::{
+    CallOutcome, ChangeRunReply, DurableService, HandlerAccess, Operation, Run, RunEntry, RunName, RunRecord,
+    SignalInvocation, run_entry,
+};
+use cairn_model::rules::workflow::object::{
+    BUILT_IN, CANCEL_SIGNAL, check_bytes, check_invoke, check_signal, failure, id_of, is_deployed,
+};
+use cairn_model::rules::workflow::{invalid, is_ended, path};
+use cairn_model::table::Table;
+use prost::Message as _;
+
+use super::invoke::{invoke, run_key};
+use super::results::Topic;
+use super::store::{Object, Part};
+use super::{ALREADY_INVOKED, Refusable, code_of, entry_of, results, value};
+use crate::command::is_put_off;
+use crate::machine::Apply;
+use crate::workflow::effect::Outcome;
+use crate::workflow::{append, cancel, derived_key, effect, put, retention, signal, take};
+use crate::{namespace, table};
+
+/// Whose permissions a handler has.
+pub(super) struct Actor {
+    /// The user of its host, or the role of its deployment, as commands name a caller. `None`: it has no role.
+    pub(super) user: Option<String>,
+    /// A deployment's. Its handlers may call each other without a permission.
+    pub(super) namespace: Option<String>,
+}
+
+impl Actor {
+    fn permit(&self, apply: &Apply<'_>, workflow: &str, id: &str) -> Refusable<()> {
+        let service = super::service(&apply.rows, workflow)?;
+        Ok(self.permits(&apply.auth, service.as_ref(), &path(workflow, id)))
+    }
+
+    fn permits(&self, auth: &crate::auth::Auth, service: Option<&DurableService>, path: &[u8]) -> Result<(), Reject> {
+        // That a service does not exist is no secret.
+        if self.namespace.as_ref().is_some_and(|own| service.is_none_or(|it| it.is_deployed && it.namespace == *own)) {
+            return Ok(());
+        }
+        // A host may be of any team, so its objects count as the default namespace's only where all may do everything.
+        if !auth.is_enabled()
+            && self.namespace.as_deref() == Some(namespace::DEFAULT)
+            && service.is_some_and(|it| !it.is_deployed)
+        {
+            return Ok(());
+        }
+        let user = self.user.as_deref().ok_or(AuthReject::Denied)?;
+        Ok(auth.rights(user)?.write(path, b"")?)
+    }
+}
+
+/// What an operation has come to.
+#[derive(Default)]
+pub(super) struct Done {
+    /// The id of the invocation that it has started, or found.
+    pub(super) id: Option<String>,
+    /// Without one, the answer comes later, or there is none.
+    pub(super) answer: Option<CallOutcome>,
+    pub(super) awaits: Option<Awaited>,
+}
+
+pub(in crate::workflow) enum Awaited {
+    /// With its run, if this call has started it.
+    Result(Topic, Option<RunName>),
+    Promise(Topic),
+    Task(TaskId),
+}
+
+impl Done {
+    fn answer(answer: CallOutcome) -> Self {
+        Self { answer: Some(answer), ..Self::default() }
+    }
+
+    fn awaiting(awaited: Awaited) -> Self {
+        Self { awaits: Some(awaited), ..Self::default() }
+    }
+}
+
+/// Whether an operation may load a run.
+pub(super) fn reaches_runs(operation: &Operation) -> bool {
+    matches!(
+        operation.kind,
+        Some(Kind::Call(_) | Kind::Signal(_) | Kind::Attach(_) | Kind::CompletePromise(_) | Kind::AwaitPromise(_))
+    )
+}
+
+/// Carries an operation out. `serial` is a number that no other operation of the run has; `run` is not changed, and is
+/// not taken if the operation [reaches runs](reaches_runs).
+pub(super) fn perform(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    operation: &Operation,
+    (actor, serial): (&Actor, u64),
+) -> Refusable<Done> {
+    let (object, access) = (Object::of(run), run.invocation.as_ref().map(|it| it.access()).unwrap_or_default());
+    let promise = |name: &str| results::hash(&[&run.workflow, &run.invocation.clone().unwrap_or_default().key, name]);
+    let kind = operation.kind.as_ref().ok_or_else(|| Fault::new("the log holds an operation of a newer version"))?;
+    Ok(match kind {
+        Kind::Call(it) => call(apply, run, (it, operation.answer), (actor, serial))?,
+        Kind::Signal(it) => send_signal(apply, it, actor)?.map(|_| Done::default()),
+        Kind::Attach(it) => attach(apply, run, (it, operation.answer), actor)?,
+        Kind::StepResult(outcome) => Ok(Done::answer(outcome.clone())),
+        Kind::Sleep(_) | Kind::Step(_) | Kind::Custom(_) | Kind::SawState(_) | Kind::SawNames(_) => Ok(Done::default()),
+        _ if access == HandlerAccess::Stateless => {
+            invalid("handler", "it has no key, so no state and no promises".into())
+        }
+        Kind::WriteState(_) | Kind::ClearState(_) if access == HandlerAccess::Shared => {
+            invalid("handler", "it is shared, and may not change the state".into())
+        }
+        Kind::ReadState(name) => {
+            Ok(Done::answer(CallOutcome { value: object.read(&apply.rows, name)?, ..CallOutcome::default() }))
+        }
+        Kind::ListState(_) => {
+            let names = serde_json::to_vec(&object.names(&apply.rows, Part::State)?).expect("strings become JSON");
+            check_bytes("the names of the state", names.len(), RUN_VALUE_BYTES_MAX).map(|()| Done::answer(value(names)))
+        }
+        Kind::WriteState(it) => {
+            object.write(apply, Part::State, &it.name, it.value.as_deref())?.map(|()| Done::default())
+        }
+        Kind::ClearState(_) => {
+            object.clear(apply, Part::State)?;
+            // A workflow's promises stay for its life. An object has no other end.
+            if access == HandlerAccess::Exclusive {
+                object.clear(apply, Part::Promise)?;
+            }
+            Ok(Done::default())
+        }
+        Kind::PeekPromise(name) => Ok(Done::answer(object.promise(&apply.rows, name)?.unwrap_or_default())),
+        Kind::AwaitPromise(name) => match object.promise(&apply.rows, name)? {
+            Some(outcome) => Ok(Done::answer(outcome)),
+            None if run.promises.len() >= RUN_CHILDREN_MAX => {
+                invalid("promise", format!("{name:?}; a run waits for at most {RUN_CHILDREN_MAX} promises"))
+            }
+            None => results::wait(apply, &promise(name), run, operation.answer)?
+                .map(|()| Done::awaiting(Awaited::Promise(promise(name)))),
+        },
+        Kind::CompletePromise(it) if object.promise(&apply.rows, &it.name)?.is_some() => {
+            Ok(Done::answer(failure(409, "promise was already completed")))
+        }
+        Kind::CompletePromise(it) => {
+            let outcome =
+                super::outcome_of(&entry_of(run_entry::Kind::Answer, 0, &it.outcome.clone().unwrap_or_default()));
+            if let Err(reject) = object.write(apply, Part::Promise, &it.name, Some(&outcome.encode_to_vec()))? {
+                return Ok(Err(reject));
+            }
+            results::answer_waiters(apply, &promise(&it.name), &outcome, None)?;
+            Ok(Done::answer(CallOutcome::default()))
+        }
+    })
+}
+
+fn call(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    (call, answer): (&Call, u64),
+    (actor, serial): (&Actor, u64),
+) -> Refusable<Done> {
+    let (asked, id) = (call.invoke.clone().unwrap_or_default(), derived_key(run, serial));
+    let service = asked.target.as_ref().map(|target| target.service.clone()).unwrap_or_default();
+    let refuse = |reject: Reject| match reject {
+        // Only a call that is awaited can be told.
+        Reject::Invalid { .. } | Reject::Conflict(_) if !call.is_send => {
+            Ok(Done { id: Some(id_of(&id)), ..Done::answer(failure(code_of(&reject), &reject)) })
+        }
+        reject => Err(reject),
+    };
+    if !call.refused.is_empty() {
+        return Ok(refuse(Reject::Invalid { field: "call".into(), why: call.refused.clone() }));
+    }
+    if service == BUILT_IN && is_deployed(run) {
+        let done = built_in(apply, run, call, (actor, serial))?;
+        return Ok(done.map(|done| Done { id: Some(id_of(&id)), ..done }).or_else(refuse));
+    }
+    if !call.is_send && run.children.len() >= RUN_CHILDREN_MAX {
+        let what = "runs that a run waits for".into();
+        return Ok(Err(Reject::LimitReached { what, limit: RUN_CHILDREN_MAX as u64 }));
+    }
+    if let Err(reject) = check_invoke(&asked) {
+        return Ok(refuse(reject));
+    }
+    let (auth, topic) = (apply.auth.clone(), id[..].try_into().expect("a derived key has 16 bytes"));
+    let invoked = match invoke(apply, &asked, (topic, !call.is_send), |it, path| actor.permits(&auth, it, path))? {
+        Ok(invoked) => invoked,
+        Err(reject) => return Ok(refuse(reject)),
+    };
+    let id = Some(id_of(&invoked.id));
+    if invoked.is_main && !invoked.is_new && !call.is_send {
+        return Ok(Ok(Done { id, ..Done::answer(failure(409, ALREADY_INVOKED)) }));
+    }
+    if call.is_send {
+        return Ok(Ok(Done { id, ..Done::default() }));
+    }
+    let child = invoked.is_new.then_some(RunName { workflow: service, id: invoked.run });
+    Ok(await_result(apply, run, answer, (invoked.id, child))?.map(|done| Done { id, ..done }))
+}
+
+fn await_result(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    answer: u64,
+    (id, child): (Topic, Option<RunName>),
+) -> Refusable<Done> {
+    match results::outcome(&apply.rows, &id)?.and_then(|row| row.outcome) {
+        Some(outcome) => Ok(Ok(Done::answer(outcome))),
+        None => Ok(results::wait(apply, &id, run, answer)?.map(|()| Done::awaiting(Awaited::Result(id, child)))),
+    }
+}
+
+/// Applies the command of a call to the built-in service. The answer is the encoded reply, or a task's result.
+fn built_in(apply: &mut Apply<'_>, run: &Run, call: &Call, (actor, serial): (&Actor, u64)) -> Refusable<Done> {
+    let Some(user) = &actor.user else {
+        return Ok(invalid("call", format!("the service {BUILT_IN} needs a deployment with a role")));
+    };
+    let handler = call.invoke.as_ref().and_then(|it| it.target.as_ref()).map_or("", |target| &target.handler);
+    if handler == "task" && !call.is_send {
+        return Ok(effect::start_task(
+            apply,
+            run,
+            &RunRecord { call: serial, ..RunRecord::default() },
+            &call.command,
+            user,
+        )?
+        .map(|outcome| match outcome {
+            Outcome::Task(id) => Done::awaiting(Awaited::Task(id)),
+            Outcome::Answer(entry) => Done::answer(value(entry.value)),
+            _ => Done::default(),
+        }));
+    }
+    let reply = effect::change(apply, run, serial, &call.command, user)?;
+    Ok(match effect::rejection(&reply) {
+        _ if is_put_off(&reply) => Err(KvReject::EntryFull.into()),
+        Some(reject) if effect::is_temporary(&reject) => Err(reject),
+        Some(reject) => invalid("call", reject.to_string()),
+        None => Ok(Done::answer(value(reply.encode_to_vec()))),
+    })
+}
+
+fn attach(apply: &mut Apply<'_>, run: &Run, (attach, answer): (&Attach, u64), actor: &Actor) -> Refusable<Done> {
+    let id = results::resolve(&apply.rows, &attach.name.clone().unwrap_or_default())?;
+    let Some((id, row)) = id.zip(id.map(|id| results::outcome(&apply.rows, &id)).transpose()?.flatten()) else {
+        return Ok(Ok(Done::answer(failure(404, "invocation not found"))));
+    };
+    match actor.permit(apply, &row.workflow, &row.id)? {
+        Ok(()) if attach.is_peek => Ok(Ok(Done::answer(row.outcome.unwrap_or_default()))),
+        Ok(()) => await_result(apply, run, answer, (id, None)),
+        Err(reject) => Ok(Err(reject)),
+    }
+}
+
+/// Applies a client's signal. One to an invocation that has ended, or that does not exist, is a repeat.
+pub(crate) fn signal_from_outside(
+    apply: &mut Apply<'_>,
+    signal: &SignalInvocation,
+    user: &str,
+) -> Refusable<ChangeRunReply> {
+    let is_delivered = send_signal(apply, signal, &Actor { user: Some(user.into()), namespace: None })?;
+    Ok(is_delivered.map(|is_delivered| ChangeRunReply { is_repeat: !is_delivered, ..ChangeRunReply::default() }))
+}
+
+/// False if no run is there to get it.
+fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) -> Refusable<bool> {
+    if let Err(reject) = check_signal(signal) {
+        return Ok(Err(reject));
+    }
+    let Some(key) = run_key(apply, &results::parse_id(&signal.id).unwrap_or_default())? else { return Ok(Ok(false)) };
+    let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, &key)? else { return Ok(Ok(false)) };
+    match actor.permit(apply, &run.workflow, &run.id)? {
+        Ok(()) if is_ended(&run) => return Ok(Ok(false)),
+        Ok(()) if signal.number == CANCEL_SIGNAL => {
+            return Ok(cancel::cancel(apply, &run.workflow, &run.id, false)?.map(|_| true));
+        }
+        Ok(()) => {}
+        Err(reject) => return Ok(Err(reject)),
+    }
+    let entry = entry_of(run_entry::Kind::Signal, 0, &signal.outcome.clone().unwrap_or_default());
+    if let Err(reject) = retention::make_room(apply)?.and_then(|()| signal::check_room(&run, entry.value.len())) {
+        return Ok(Err(reject));
+    }
+    let Some(mut run) = take(apply, &key)? else { return Ok(Ok(false)) };
+    append(apply, &mut run, RunEntry { name: signal.name.clone(), signal: signal.number, ..entry })?;
+    put(apply, &mut run).map(|()| Ok(true))
+}
+
+/// Notes in a run, which is taken, what its call waits for. Returns the topic.
+pub(in crate::workflow) fn note_awaited(
+    apply: &mut Apply<'_>,
+    run: &mut Run,
+    call: u64,
+    awaited: Awaited,
+) -> Result<Bytes, Fault> {
+    let topic = match awaited {
+        Awaited::Result(topic, child) => {
+            run.children.extend(child);
+            topic
+        }
+        Awaited::Promise(topic) => {
+            if !run.promises.iter().any(|other| *other == topic[..]) {
+                run.promises.push(Bytes::copy_from_slice(&topic));
+            }
+            topic
+        }
+        Awaited::Task(id) => return effect::await_task(apply, run, (call, ""), id).map(|()| Bytes::new()),
+    };
+    Ok(Bytes::copy_from_slice(&topic))
+}
+
+/// Carries out the operation of a Rust host's record. Each gets one answer, and a send's is the invocation id as JSON.
+pub(in crate::workflow) fn operate_for_host(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    (record, operation): (&RunRecord, &Operation),
+    user: &str,
+) -> Refusable<Outcome> {
+    let (actor, call) = (Actor { user: Some(user.into()), namespace: None }, record.call);
+    let operation = Operation { answer: call, ..operation.clone() };
+    // A reset repeats calls under their numbers.
+    let done = perform(apply, run, &operation, (&actor, u64::from(run.resets) << 32 | call))?;
+    Ok(done.map(|Done { id, answer, awaits }| match awaits {
+        Some(awaited) => Outcome::Awaiting(awaited),
+        None => {
+            let answer = answer.or_else(|| id.map(|id| value(format!("{id:?}")))).unwrap_or_default();
+            Outcome::Answer(RunEntry { name: record.name.clone(), ..entry_of(run_entry::Kind::Answer, call, &answer) })
+        }
+    }))
+}

@@ -1,0 +1,209 @@
+//! Invocation ids, the results that are kept under idempotency keys, and the runs that wait for a result or a promise.
+
+use std::ops::Bound;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::{RESULTS_BYTES_MAX, WAITERS_MAX};
+use cairn_model::proto::v1::run_entry::Kind;
+use cairn_model::proto::v1::{
+    CallOutcome, GetInvocationReply, HandlerName, InvocationName, InvocationRow, Run, RunEntry, RunState,
+};
+use cairn_model::rules::workflow::is_ended;
+pub(crate) use cairn_model::rules::workflow::object::parse_id;
+use cairn_model::rules::workflow::object::{ID_BYTES, id_of, is_deployed};
+use cairn_model::table::{KeyRange, Read, Table, prefix_range};
+use cairn_model::time::WallTime;
+use prost::Message as _;
+use ring::digest::{SHA256, digest};
+
+use super::{Refusable, counters, counters_mut, entry_of, outcome_of};
+use crate::machine::Apply;
+use crate::table::{key_number, number_key};
+use crate::workflow::{append, entry_key, find, first_key, first_rows, key_of, put, take};
+use crate::{calendar, table};
+
+/// What a result takes beside its row: two keys with their values.
+const INDEX_BYTES: u64 = 100;
+
+/// What runs wait for: an invocation's id, or the hash of a promise's name.
+pub(super) type Topic = [u8; ID_BYTES];
+
+/// Callers choose these texts, so the hash must resist collisions.
+pub(super) fn hash(parts: &[&str]) -> Topic {
+    digest(&SHA256, parts.join("\0").as_bytes()).as_ref()[..ID_BYTES].try_into().expect("SHA-256 is longer")
+}
+
+fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    [&[tag], &parts.concat()[..]].concat()
+}
+
+fn idempotent(service: &str, key: &str, handler: &str, idempotency_key: &str) -> Topic {
+    hash(&[service, key, handler, idempotency_key])
+}
+
+pub(super) fn row(rows: &impl Read, id: &[u8]) -> Result<Option<InvocationRow>, Fault> {
+    table::find(rows, Table::Invocations, &tagged(b'i', &[id]))
+}
+
+/// The id of the invocation that a name stands for. One that is written out need not exist.
+pub(super) fn resolve(rows: &impl Read, name: &InvocationName) -> Result<Option<Topic>, Fault> {
+    let HandlerName { service, key, handler } = name.target.clone().unwrap_or_default();
+    let id = match (&*name.id, &*name.idempotency_key) {
+        ("", "") => find(rows, &service, &key)?.filter(|run| run.invocation.is_some()).map(|run| run.key.to_vec()),
+        ("", once) => rows.get(Table::Invocations, &tagged(b'k', &[&idempotent(&service, &key, &handler, once)]))?,
+        (text, _) => return Ok(parse_id(text)),
+    };
+    Ok(id.and_then(|id| id.try_into().ok()))
+}
+
+/// An invocation's row, with its outcome if it has ended.
+pub(super) fn outcome(rows: &impl Read, id: &[u8]) -> Result<Option<InvocationRow>, Fault> {
+    let Some(mut found) = row(rows, id)? else { return Ok(None) };
+    if found.outcome.is_none()
+        && let Some(run) = find(rows, &found.workflow, &found.id)?.filter(is_ended)
+    {
+        let end: Option<RunEntry> = table::find(rows, Table::RunEntries, &entry_key(run.number, run.entries - 1))?;
+        found.outcome = end.map(|end| ending(&run, &end));
+    }
+    Ok(Some(found))
+}
+
+/// What the callers of an ended run get.
+pub(super) fn ending(run: &Run, end: &RunEntry) -> CallOutcome {
+    let outcome = outcome_of(end);
+    if run.state() == RunState::Cancelled { CallOutcome { code: super::CANCELLED, ..outcome } } else { outcome }
+}
+
+/// Looks up an invocation's id and outcome; the reply is empty if the invocation is unknown.
+pub fn find_invocation(rows: &impl Read, name: &InvocationName) -> Result<GetInvocationReply, Fault> {
+    let Some(id) = resolve(rows, name)? else { return Ok(GetInvocationReply::default()) };
+    let found = outcome(rows, &id)?;
+    Ok(GetInvocationReply { id: if found.is_some() { id_of(&id) } else { String::new() }, found })
+}
+
+/// Refuses a new idempotency key while the results are at their bound. None is dropped early: its call would repeat.
+pub(super) fn check_room(apply: &Apply<'_>) -> Result<(), Reject> {
+    match counters(&apply.head).results_bytes >= RESULTS_BYTES_MAX {
+        true => Err(Reject::LimitReached {
+            what: "the bytes of the results under idempotency keys".into(),
+            limit: RESULTS_BYTES_MAX,
+        }),
+        false => Ok(()),
+    }
+}
+
+fn row_of(run: &Run) -> (InvocationRow, Option<Topic>) {
+    let it = run.invocation.clone().unwrap_or_default();
+    let once =
+        (!it.idempotency_key.is_empty()).then(|| idempotent(&run.workflow, &it.key, &it.handler, &it.idempotency_key));
+    (InvocationRow { workflow: run.workflow.clone(), id: run.id.clone(), handler: it.handler, outcome: None }, once)
+}
+
+/// Makes a new run known by its invocation id and its idempotency key.
+pub(super) fn register(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
+    let (row, once) = row_of(run);
+    apply.rows.put(Table::Invocations, &tagged(b'i', &[&run.key]), &row.encode_to_vec())?;
+    once.iter().try_for_each(|once| apply.rows.put(Table::Invocations, &tagged(b'k', &[once]), &run.key))
+}
+
+/// Keeps the result of a run that has an idempotency key.
+pub(super) fn keep(apply: &mut Apply<'_>, run: &Run, outcome: &CallOutcome) -> Result<(), Fault> {
+    let (row, Some(once)) = row_of(run) else { return Ok(()) };
+    let row = InvocationRow { outcome: Some(outcome.clone()), ..row }.encode_to_vec();
+    let kept_ms = run.invocation.as_ref().map_or(0, |it| it.idempotency_ms);
+    let until = calendar::now(&apply.head).unwrap_or_default().0 + kept_ms;
+    counters_mut(apply).results_bytes += row.len() as u64 + INDEX_BYTES;
+    apply.rows.put(Table::Invocations, &tagged(b'i', &[&run.key]), &row)?;
+    apply.rows.put(Table::Invocations, &tagged(b'e', &[&number_key(until), &once]), &run.key)
+}
+
+/// Forgets the invocation id of a run that is deleted, unless its result is kept.
+pub(super) fn unregister(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
+    if row(&apply.rows, &run.key)?.is_some_and(|row| row.outcome.is_none()) {
+        apply.rows.remove(Table::Invocations, &tagged(b'i', &[&run.key]))?;
+    }
+    Ok(())
+}
+
+fn old(now: WallTime) -> KeyRange {
+    (Bound::Included(vec![b'e']), Bound::Excluded(tagged(b'e', &[&number_key(now.0 + 1)])))
+}
+
+pub(in crate::workflow) fn has_old_results(rows: &impl Read, now: WallTime) -> Result<bool, Fault> {
+    Ok(first_key(rows, Table::Invocations, old(now))?.is_some())
+}
+
+/// Forgets up to `most` idempotency keys whose time has come, and returns their number.
+pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    let due = first_rows(&apply.rows, Table::Invocations, old(calendar::now(&apply.head).unwrap_or_default()), most)?;
+    for (place, id) in &due {
+        sometimes!("an idempotency key was forgotten");
+        let kept = row(&apply.rows, id)?.ok_or_else(|| Fault::new("an idempotency key has no result"))?;
+        counters_mut(apply).results_bytes -= kept.encoded_len() as u64 + INDEX_BYTES;
+        apply.rows.remove(Table::Invocations, place)?;
+        apply.rows.remove(Table::Invocations, &tagged(b'k', &[&place[9..]]))?;
+        if find(&apply.rows, &kept.workflow, &kept.id)?.is_some() {
+            let row = InvocationRow { outcome: None, ..kept }.encode_to_vec();
+            apply.rows.put(Table::Invocations, &tagged(b'i', &[id]), &row)?;
+        } else {
+            apply.rows.remove(Table::Invocations, &tagged(b'i', &[id]))?;
+        }
+    }
+    Ok(due.len())
+}
+
+/// Has a run's call answered with the outcome of a topic.
+pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Refusable<()> {
+    let waiting = first_rows(&apply.rows, Table::Invocations, prefix_range(&tagged(b'w', &[topic])), WAITERS_MAX)?;
+    let mut live = 0;
+    for (place, key) in &waiting {
+        match waiter(&apply.rows, place, key)? {
+            Some(_) => live += 1,
+            None => drop(apply.rows.remove(Table::Invocations, place)?),
+        }
+    }
+    if live >= WAITERS_MAX {
+        let what = "the calls that wait for one result or promise".into();
+        return Ok(Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }));
+    }
+    let key = tagged(b'w', &[topic, &number_key(run.number), &number_key(call)]);
+    apply.rows.put(Table::Invocations, &key, &key_of(run)).map(Ok)
+}
+
+/// The call of a waiter's row, unless its run has ended, or has restarted or been reset since.
+fn waiter(rows: &impl Read, place: &[u8], key: &[u8]) -> Result<Option<u64>, Fault> {
+    let (topic, numbers) = place[1..].split_at(ID_BYTES);
+    let (number, call) = (key_number(&numbers[..8])?, key_number(&numbers[8..])?);
+    let awaits = |run: &Run| is_deployed(run) || run.pending.iter().any(|it| it.call == call && it.topic == topic);
+    let run: Option<Run> = table::find(rows, Table::Runs, key)?;
+    Ok(run.filter(|run| run.number == number && !is_ended(run) && awaits(run)).map(|_| call))
+}
+
+/// Answers the calls that wait for a topic. `ended` is the run whose result that is; it is taken, and no other is.
+pub(super) fn answer_waiters(
+    apply: &mut Apply<'_>,
+    topic: &[u8],
+    outcome: &CallOutcome,
+    ended: Option<&Run>,
+) -> Result<(), Fault> {
+    let waiting = first_rows(&apply.rows, Table::Invocations, prefix_range(&tagged(b'w', &[topic])), usize::MAX)?;
+    for (place, key) in waiting {
+        apply.rows.remove(Table::Invocations, &place)?;
+        let is_own = ended.is_some_and(|ended| key_of(ended) == key);
+        let Some(call) = waiter(&apply.rows, &place, &key)?.filter(|_| !is_own) else { continue };
+        let Some(mut run) = take(apply, &key)? else { continue };
+        run.children.retain(|child| ended.is_none_or(|it| (&it.workflow, &it.id) != (&child.workflow, &child.id)));
+        let name = run.pending.iter().find(|it| it.call == call).map(|it| it.name.clone()).unwrap_or_default();
+        let is_cancelled = run.cancelled && ended.is_some_and(|ended| ended.state() == RunState::Cancelled);
+        append(apply, &mut run, RunEntry { name, is_cancelled, ..entry_of(Kind::Answer, call, outcome) })?;
+        put(apply, &mut run)?;
+    }
+    Ok(())
+}
+
+/// Removes the rows of waiters whose promise will not be completed.
+pub(super) fn stop_waiting(apply: &mut Apply<'_>, topic: &[u8], run: &Run) -> Result<(), Fault> {
+    let own = prefix_range(&tagged(b'w', &[topic, &number_key(run.number)]));
+    let rows = first_rows(&apply.rows, Table::Invocations, own, usize::MAX)?;
+    rows.iter().try_for_each(|(place, _)| apply.rows.remove(Table::Invocations, place).map(drop))
+}

@@ -1,0 +1,108 @@
+//! Decides which run is to blame when workflow hosts are lost, and quarantines only that one.
+//!
+//! | losses | the run is | its next host |
+//! |---|---|---|
+//! | 0 | trusted | executes it at once; it counts as executing until the host reports it idle |
+//! | 1 | a suspect | commits that it executes before it does, together with other suspects |
+//! | 2 or more | on trial | does the same, for one such run at a time (`workflow::suspects`) |
+//!
+//! A run gets a strike if it was on trial and the only suspect that executed on a lost host, and two if no other run
+//! executed there at all. Two strikes quarantine it. Losses and strikes are erased once its steps have returned.
+
+use cairn_model::error::Fault;
+use cairn_model::limits::{RUN_LOSSES_CEILING, RUN_LOSSES_MAX, TURN_RUNS_MAX};
+use cairn_model::proto::v1::{Run, RunHost, RunState};
+pub(crate) use cairn_model::rules::workflow::is_on_trial;
+use cairn_model::table::{Table, prefix_range};
+
+use super::index::Tag;
+use super::{first_rows, host, object, put, take};
+use crate::machine::Apply;
+use crate::table::{self, number_key};
+
+const STRIKES_MAX: u32 = 2;
+
+/// Weighs the evidence of a host that was just lost, before its runs are reassigned.
+pub(super) fn judge(apply: &mut Apply<'_>, host: &RunHost) -> Result<(), Fault> {
+    let id = number_key(host.id);
+    let on_trial = first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[&id, &[1]]), TURN_RUNS_MAX)?;
+    let Some((_, last)) = on_trial.last() else { return Ok(()) };
+    let is_sole_suspect = first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[&id]), 2)?.len() == 1;
+    let strikes = match is_sole_suspect {
+        true if was_alone(apply, host, last)? => STRIKES_MAX,
+        true => 1,
+        false => 0,
+    };
+    let Some(mut run) = take(apply, last)? else { return Ok(()) };
+    run.is_prime_suspect = true;
+    run.strikes += strikes;
+    put(apply, &mut run)
+}
+
+/// Whether no other run executed on the host. False if the host has too many runs to check.
+fn was_alone(apply: &Apply<'_>, host: &RunHost, suspect: &[u8]) -> Result<bool, Fault> {
+    let hosted = first_rows(&apply.rows, Table::RunsHosted, prefix_range(&number_key(host.id)), TURN_RUNS_MAX)?;
+    for (_, key) in hosted.iter().filter(|(_, key)| key != suspect) {
+        let other = table::find::<Run>(&apply.rows, Table::Runs, key)?;
+        if other.is_some_and(|other| other.state() == RunState::Running && !other.idle) {
+            return Ok(false);
+        }
+    }
+    Ok(hosted.len() < TURN_RUNS_MAX)
+}
+
+/// Counts the departure of a run's host. Returns whether that has quarantined the run.
+pub(super) fn count_loss(run: &mut Run, host: &RunHost, is_lost: bool) -> bool {
+    // A deployment's code does not run in the member.
+    if !is_lost || run.idle || host.member > 0 {
+        // A host of protocol 0 does not report when a suspect is cleared.
+        run.losses = if host.protocol == 0 { 0 } else { run.losses };
+        return false;
+    }
+    run.losses += 1;
+    let is_guilty = match host.protocol {
+        0 => run.losses >= RUN_LOSSES_MAX,
+        _ => run.strikes >= STRIKES_MAX || run.losses >= RUN_LOSSES_CEILING,
+    };
+    if is_guilty {
+        run.set_state(RunState::Stuck);
+        let losses = if host.protocol == 0 { RUN_LOSSES_MAX } else { run.losses };
+        run.trouble = format!("{losses} hosts were lost while they ran it, the last {}", host.label);
+        run.lost_host = if host.protocol == 0 { 0 } else { host.id };
+    }
+    is_guilty
+}
+
+pub(super) fn clear(run: &mut Run) {
+    (run.losses, run.strikes, run.is_prime_suspect, run.lost_host) = Default::default();
+}
+
+/// Resumes the runs that the loss of the host `survived` has quarantined: that host was only cut off.
+pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, survived: u64) -> Result<(), Fault> {
+    let mut workflows: Vec<&str> = host.serves.iter().map(|served| &*served.workflow).collect();
+    workflows.dedup();
+    let mut left = TURN_RUNS_MAX;
+    for workflow in workflows {
+        for (_, key) in
+            first_rows(&apply.rows, Table::RunIndexes, Tag::Stuck.range(&[workflow.as_bytes(), &[0]]), left)?
+        {
+            left -= 1;
+            if table::find::<Run>(&apply.rows, Table::Runs, &key)?.is_some_and(|run| run.lost_host == survived)
+                && let Some(mut run) = take(apply, &key)?
+            {
+                resume(apply, &mut run)?;
+                put(apply, &mut run)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes a stuck run go on, without suspicion.
+pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    run.set_state(RunState::Running);
+    run.trouble.clear();
+    clear(run);
+    object::on_resumed(apply, run)?;
+    host::place(apply, run)
+}

@@ -1,0 +1,250 @@
+//! Applies the records that workflow hosts report for their runs.
+
+use bytes::Bytes;
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::{RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX};
+use cairn_model::proto::v1::run_entry::Kind;
+use cairn_model::proto::v1::run_record::Kind as Said;
+use cairn_model::proto::v1::{
+    self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState,
+};
+use cairn_model::rules::workflow::is_ended;
+use cairn_model::table::Table;
+
+use super::effect::Outcome;
+use super::{
+    append, clear, clear_timers, count_pending, effect, end, entry_key, host, is_durable, key, object, put, quarantine,
+    set_pending, set_timer, short, tail, take, timer_key,
+};
+use crate::machine::Apply;
+use crate::{calendar, table};
+
+pub(crate) fn record(
+    apply: &mut Apply<'_>,
+    request: &RecordRuns,
+    user: &str,
+) -> Result<Result<RecordRunsReply, Reject>, Fault> {
+    let Some(host) = host::find(&apply.rows, request.host)?.filter(|host| !host.gone && host.user == user) else {
+        return Ok(Err(Reject::NotFound(format!("host {:016x}", request.host))));
+    };
+    let mut names = request.records.iter().filter_map(|record| record.run.as_ref()).filter(|_| is_durable(apply));
+    if let Err(reject) = names.try_for_each(|name| host::check_permission(apply, user, &name.workflow)) {
+        host::leave(apply, host, false)?;
+        return Ok(Err(reject));
+    }
+    let mut reply = RecordRunsReply::default();
+    for record in request.records.iter().take(RUN_RECORDS_MAX) {
+        let name = record.run.clone().unwrap_or_default();
+        let key = key(&name.workflow, &name.id);
+        let found: Option<Run> = table::find(&apply.rows, Table::Runs, &key)?;
+        let is_current = |run: &Run| run.host == request.host && run.fence == record.fence && !is_ended(run);
+        match found.filter(is_current) {
+            None => reply.fenced.push(record.fence),
+            Some(run) if record.number <= run.recorded => {
+                sometimes!("a host said again what was recorded");
+            }
+            Some(run) if object::is_deployed(&run) => {
+                if let (Some(Said::Progress(progress)), RunState::Running) = (&record.kind, run.state()) {
+                    let is_over = !is_current(&object::on_progress(apply, &run, record, progress)?);
+                    reply.fenced.extend(is_over.then_some(record.fence));
+                }
+            }
+            Some(run) => {
+                // The effect comes before the run is taken: it may modify any run, including this one.
+                let outcome = effect::perform(apply, &run, record, &host)?;
+                if matches!(outcome, Outcome::EntryFull) {
+                    break;
+                }
+                let mut run = take(apply, &key)?.ok_or_else(|| Fault::new("a run is gone that was just there"))?;
+                run.recorded = record.number;
+                // The run's own change may have ended it.
+                if !is_ended(&run) {
+                    apply_record(apply, &mut run, record, &host, outcome)?;
+                }
+                put(apply, &mut run)?;
+            }
+        }
+        reply.taken += 1;
+    }
+    Ok(Ok(reply))
+}
+
+/// The entry that answers a record's call.
+pub(super) fn entry(record: &RunRecord, kind: Kind, value: &[u8], error: &str) -> RunEntry {
+    let (call, name, value) = (record.call, record.name.clone(), Bytes::copy_from_slice(value));
+    RunEntry { kind: kind.into(), call, name, value, error: short(error), ..RunEntry::default() }
+}
+
+/// Applies a record, and the outcome of its effect, to its run.
+fn apply_record(
+    apply: &mut Apply<'_>,
+    run: &mut Run,
+    record: &RunRecord,
+    host: &RunHost,
+    outcome: Outcome,
+) -> Result<(), Fault> {
+    let is_status = matches!(record.kind, Some(Said::Waits(_) | Said::StepFailed(_) | Said::Release(_)));
+    if !is_status {
+        (run.waits_for, run.idle) = Default::default();
+        run.invocation.iter_mut().for_each(|it| it.is_pinned = true);
+    }
+    if if host.protocol > 0 { record.is_cleared } else { !is_status } {
+        quarantine::clear(run);
+    }
+    let unknown = || Fault::new("the log holds a record that this version does not know; upgrade this member");
+    match record.kind.as_ref().ok_or_else(unknown)? {
+        Said::Step(step) => {
+            run.trouble.clear();
+            append(
+                apply,
+                run,
+                RunEntry {
+                    attempts: step.attempts,
+                    took_ms: step.took_ms,
+                    ..entry(record, Kind::Step, &step.value, &step.error)
+                },
+            )?;
+        }
+        Said::StepFailed(failed) => note_failure(apply, run, record, failed),
+        Said::Change(_) | Said::Child(_) | Said::Task(_) | Said::Operation(_) => {
+            effect::conclude(apply, run, record, outcome)?
+        }
+        Said::Progress(_) => be_stuck(run, "its host has sent an invoker's record"),
+        // The result is already in the journal; the workflow host had not seen it yet.
+        Said::Sleep(_) if effect::is_answered(apply, run, record)? => {}
+        Said::Sleep(sleep) => start_timer(apply, run, record.call, sleep.span_ms, host)?,
+        Said::Woken(_) => {
+            if let Some(at) = run.timers.iter().position(|timer| timer.call == record.call) {
+                let timer = run.timers.remove(at);
+                apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
+            }
+            run.pending.retain(|pending| pending.call != record.call || pending.kind() != Kind::Step);
+        }
+        Said::SetAside(it) => {
+            sometimes!("a signal was set aside");
+            run.signals_set_aside += 1;
+            append(apply, run, entry(record, Kind::SetAside, it.place.to_string().as_bytes(), &it.why))?;
+        }
+        Said::End(it) if it.restart => restart(apply, run, it)?,
+        Said::End(it) => {
+            let state = match (it.cancelled, it.error.is_empty()) {
+                (true, _) => RunState::Cancelled,
+                (false, true) => RunState::Succeeded,
+                (false, false) => RunState::Failed,
+            };
+            run.host = 0;
+            let code = if run.invocation.is_some() && !it.error.is_empty() { it.code } else { 0 };
+            end(apply, run, state, RunEntry { code, ..entry(record, Kind::End, &it.value, &it.error) })?;
+        }
+        Said::Stuck(why) => be_stuck(run, why),
+        Said::Waits(waits) => note_status(apply, run, record, waits, host),
+        Said::Release(_) => {
+            sometimes!("a stopping host released a run");
+            host::drain(apply, host.id)?;
+            host::place(apply, run)?;
+        }
+    }
+    if let Some(why) = fullness(run).filter(|_| run.state() == RunState::Running) {
+        be_stuck(run, &format!("its journal has {why}: have its code use run.restart(input)"));
+    }
+    Ok(())
+}
+
+/// The size and the bound of a journal that is full.
+pub(super) fn fullness(run: &Run) -> Option<String> {
+    (run.entries >= RUN_ENTRIES_MAX || run.bytes >= RUN_BYTES_MAX).then(|| {
+        format!("{} entries and {} bytes, at most {RUN_ENTRIES_MAX} and {RUN_BYTES_MAX}", run.entries, run.bytes)
+    })
+}
+
+pub(super) fn be_stuck(run: &mut Run, why: &str) {
+    run.set_state(RunState::Stuck);
+    (run.trouble, run.host) = (short(why), 0);
+}
+
+/// Stores a step's failed attempt, so that the next host goes on counting.
+fn note_failure(apply: &Apply<'_>, run: &mut Run, record: &RunRecord, failed: &v1::StepFailed) {
+    run.trouble = short(&failed.error);
+    let is_known = run.pending.iter().any(|pending| pending.call == record.call);
+    if is_known || count_pending(run, Kind::Step) < RUN_CHILDREN_MAX {
+        let (call, kind, name) = (record.call, Kind::Step.into(), record.name.clone());
+        set_pending(
+            run,
+            PendingCall {
+                call,
+                kind,
+                name,
+                attempts: failed.attempts,
+                retry_at_ms: failed.retry_at_ms,
+                began_ms: super::began_ms(apply).saturating_sub(failed.took_ms),
+                ..PendingCall::default()
+            },
+        );
+    }
+}
+
+fn note_status(apply: &Apply<'_>, run: &mut Run, record: &RunRecord, waits: &v1::Waits, host: &RunHost) {
+    if run.waits_for != waits.what {
+        run.waits_since_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    }
+    if host.protocol > 0 {
+        run.settled = run.settled.max(record.seen);
+        if run.losses > 0 && run.idle && !waits.idle {
+            (run.marked, run.is_prime_suspect) = (apply.head.run_changes, false);
+        }
+    }
+    // A new host does not know the errors of its predecessor's attempts.
+    if !waits.trouble.is_empty() || count_pending(run, Kind::Step) == 0 {
+        run.trouble = short(&waits.trouble);
+    }
+    if !waits.has_requests {
+        run.blocked.clear();
+    }
+    (run.waits_for, run.idle) = (short(&waits.what), waits.idle);
+}
+
+/// Starts the call's timer, unless it is already running.
+fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64, host: &RunHost) -> Result<(), Fault> {
+    if run.timers.iter().any(|timer| timer.call == call) {
+        return Ok(());
+    }
+    if run.timers.len() >= RUN_TIMERS_MAX {
+        let why = format!("it has {} sleeps that are not over; at most {RUN_TIMERS_MAX}", run.timers.len());
+        if host.protocol > 0 {
+            effect::defer(run, &why)
+        } else {
+            be_stuck(run, &why)
+        }
+        return Ok(());
+    }
+    set_timer(apply, run, call, span_ms)
+}
+
+/// Restarts a run with a new journal, which keeps unconsumed signals and a cancellation that the handler has not had.
+fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fault> {
+    let mut unused = Vec::new();
+    for place in &end.unused {
+        let entry: Option<RunEntry> = table::find(&apply.rows, Table::RunEntries, &entry_key(run.number, *place))?;
+        unused.extend(entry.filter(|it| it.kind() == Kind::Signal || it.kind() == Kind::Cancel && is_durable(apply)));
+    }
+    let unseen = tail(&apply.rows, run, end.seen)?;
+    unused.extend(unseen.into_iter().filter(|entry| matches!(entry.kind(), Kind::Signal | Kind::Cancel)));
+    clear(apply, run)?;
+    clear_timers(apply, run, 0)?;
+    run.generation += 1;
+    if is_durable(apply) {
+        // The children stay listed, so that a cancellation reaches them.
+        run.cancelled = unused.iter().any(|entry| entry.kind() == Kind::Cancel);
+        (run.fence, run.protocol, run.settled, run.signals_set_aside, run.pending, run.trouble) = Default::default();
+        quarantine::clear(run);
+        run.version = host::newest(apply, &run.workflow)?.filter(|_| end.upgrade).unwrap_or(run.version);
+    } else {
+        run.children.clear();
+    }
+    let kind = Kind::Start.into();
+    append(apply, run, RunEntry { kind, value: Bytes::copy_from_slice(&end.value), ..RunEntry::default() })?;
+    for entry in unused {
+        append(apply, run, entry)?;
+    }
+    host::place(apply, run)
+}

@@ -1,0 +1,151 @@
+//! Keeps ended runs for their workflow's retention, and deletes them then, or earlier when space is short.
+//!
+//! Calls and workflows are kept and counted apart, so that neither displaces the other.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::{
+    CALL_KEPT, RUN_KEPT, RUN_KEPT_MIN, RUNS_BYTES_MAX, RUNS_ENDED_KEPT, TURN_ENTRIES_MAX, TURN_RUNS_MAX,
+};
+use cairn_model::proto::v1::{ChangeRunReply, Head, Run};
+use cairn_model::rules::workflow::is_ended;
+use cairn_model::table::{Read, Table};
+use cairn_model::time::WallTime;
+
+use super::{clear, first_key, first_rows, is_durable, key, key_of, missing, object, put, settings, signal, take};
+use crate::machine::Apply;
+use crate::table::{ALL, key_number, number_key};
+use crate::{calendar, format};
+
+const KEPT_MS: u64 = RUN_KEPT.as_millis() as u64;
+
+/// In the order in which they give way when journals take too many bytes.
+const ENDS: [Table; 2] = [Table::CallEnds, Table::RunEnds];
+
+fn ends_of(run: &Run) -> Table {
+    if object::is_call(run) { Table::CallEnds } else { Table::RunEnds }
+}
+
+/// A run's key in its table of ends. Its time is a day before the deletion, which by default is the end.
+fn end_key(run: &Run) -> Vec<u8> {
+    let time = if run.forget_at_ms == 0 { run.ended_at_ms } else { run.forget_at_ms.saturating_sub(KEPT_MS) };
+    [number_key(time), number_key(run.number)].concat()
+}
+
+fn is_old(end_key: &[u8], now: WallTime) -> Result<bool, Fault> {
+    Ok(now.0.saturating_sub(key_number(&end_key[..8])?) >= KEPT_MS)
+}
+
+/// Whether ended runs are to be deleted before their time.
+fn is_crowded(head: &Head, ends: Table) -> bool {
+    let needs_bytes = head.format >= format::DURABLE_RUNS && head.runs_bytes > RUNS_BYTES_MAX / 10 * 9;
+    let calls = object::counters(head).calls_ended;
+    let count = if ends == Table::CallEnds { calls } else { head.runs_ended - calls };
+    count > RUNS_ENDED_KEPT || needs_bytes && count > 0 && (ends == Table::CallEnds || calls == 0)
+}
+
+pub(super) fn is_due(head: &Head, rows: &impl Read, now: WallTime) -> Result<bool, Fault> {
+    for ends in ENDS {
+        if is_crowded(head, ends) || first_key(rows, ends, ALL)?.map_or(Ok(false), |key| is_old(&key, now))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Counts a run as ended, and schedules its deletion.
+pub(super) fn keep(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    apply.head.runs_live -= 1;
+    apply.head.runs_ended += 1;
+    if object::is_call(run) {
+        object::counters_mut(apply).calls_ended += 1;
+    }
+    schedule(apply, run)
+}
+
+fn schedule(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    // Its callers must have the time to fetch its result.
+    let own = run.invocation.as_ref().and_then(|it| it.retention_ms).map(|ms| ms.max(RUN_KEPT_MIN.as_millis() as u64));
+    let retention_ms = match settings::find(&apply.rows, &run.workflow)?.retention_ms {
+        0 => own.unwrap_or(if object::is_call(run) { CALL_KEPT.as_millis() as u64 } else { 0 }),
+        configured => configured,
+    };
+    run.forget_at_ms = if retention_ms == 0 { 0 } else { run.ended_at_ms + retention_ms };
+    apply.rows.put(ends_of(run), &end_key(run), &key_of(run))
+}
+
+/// Counts an ended run as live again.
+pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    apply.rows.remove(Table::RunEnds, &end_key(run))?;
+    (run.ended_at_ms, run.forget_at_ms) = (0, 0);
+    apply.head.runs_ended -= 1;
+    apply.head.runs_live += 1;
+    Ok(())
+}
+
+/// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`.
+pub(super) fn make_room(apply: &mut Apply<'_>) -> Result<Result<(), Reject>, Fault> {
+    if is_durable(apply) && apply.head.runs_bytes >= RUNS_BYTES_MAX {
+        forget(apply, TURN_RUNS_MAX)?;
+    }
+    let full = || Reject::LimitReached { what: "the journals of all runs, in bytes,".into(), limit: RUNS_BYTES_MAX };
+    Ok(if apply.head.runs_bytes >= RUNS_BYTES_MAX { Err(full()) } else { Ok(()) })
+}
+
+/// Handles up to `most` ended runs whose time has come, and returns their number.
+pub(super) fn forget(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    ENDS.into_iter().try_fold(0, |handled, ends| Ok(handled + forget_of(apply, ends, most - handled)?))
+}
+
+fn forget_of(apply: &mut Apply<'_>, ends: Table, most: usize) -> Result<usize, Fault> {
+    let now = calendar::now(&apply.head).unwrap_or_default();
+    let (mut handled, mut rows) = (0, 0);
+    while handled < most
+        && let Some((place, key)) = first_rows(&apply.rows, ends, ALL, 1)?.pop()
+    {
+        let is_crowded = is_crowded(&apply.head, ends);
+        if !is_old(&place, now)? && !is_crowded || rows >= TURN_ENTRIES_MAX {
+            break;
+        }
+        let mut run = take(apply, &key)?.ok_or_else(|| Fault::new("an ended run is indexed, and has no row"))?;
+        handled += 1;
+        if is_durable(apply) && !is_crowded {
+            // The retention may have been raised since the end.
+            apply.rows.remove(ends, &place)?;
+            schedule(apply, &mut run)?;
+            if !is_old(&end_key(&run), now)? {
+                put(apply, &mut run)?;
+                continue;
+            }
+        }
+        rows += run.entries + run.signal_keys.min(TURN_ENTRIES_MAX);
+        remove(apply, &mut run)?;
+    }
+    Ok(handled)
+}
+
+/// Deletes a run that has ended, so that its id is free.
+pub(super) fn delete(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<Result<ChangeRunReply, Reject>, Fault> {
+    match super::find(&apply.rows, workflow, id)? {
+        None => return Ok(Err(missing(workflow, id))),
+        Some(run) if !is_ended(&run) => {
+            return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has not ended; cancel it first"))));
+        }
+        Some(_) => {}
+    }
+    let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
+    remove(apply, &mut run)?;
+    Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }))
+}
+
+fn remove(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    clear(apply, run)?;
+    signal::forget_keys(apply, run)?;
+    object::on_removed(apply, run)?;
+    if object::is_call(run) {
+        object::counters_mut(apply).calls_ended -= 1;
+    }
+    apply.rows.remove(ends_of(run), &end_key(run))?;
+    apply.rows.remove(Table::Runs, &key_of(run))?;
+    apply.head.runs_ended -= 1;
+    if object::is_deployed(run) { object::release_name(apply, &run.workflow) } else { Ok(()) }
+}

@@ -1,0 +1,152 @@
+//! Each workflow's row: its retention, its counters, and its limit of concurrent runs. Runs beyond the limit queue, and
+//! are admitted in the order of their starts.
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow};
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::FAILURE_EVENTS_MAX;
+use cairn_model::proto::v1::{ConfigureWorkflow, Event, Run, RunState, WorkflowRow};
+use cairn_model::rules::workflow::is_ended;
+use cairn_model::table::{Read, Table};
+use prost::Message;
+
+use super::index::Tag;
+use super::{first_key, first_rows, host, index, is_durable, is_reported_failure, key_of, object, put, take};
+use crate::machine::Apply;
+use crate::table::ALL;
+use crate::{event, table};
+
+pub(super) fn find(rows: &impl Read, workflow: &str) -> Result<WorkflowRow, Fault> {
+    let found = table::find(rows, Table::Workflows, workflow.as_bytes())?;
+    Ok(found.unwrap_or_else(|| WorkflowRow { name: workflow.into(), ..WorkflowRow::default() }))
+}
+
+pub(super) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
+    apply.rows.put(Table::Workflows, row.name.as_bytes(), &row.encode_to_vec())
+}
+
+/// Gives a workflow its row, so that its metrics exist before its first run.
+pub(super) fn ensure(apply: &mut Apply<'_>, workflow: &str) -> Result<(), Fault> {
+    let row = find(&apply.rows, workflow)?;
+    if is_durable(apply) { write(apply, &row) } else { Ok(()) }
+}
+
+pub(crate) fn configure(
+    apply: &mut Apply<'_>,
+    configure: &ConfigureWorkflow,
+    user: &str,
+) -> Result<Result<WorkflowRow, Reject>, Fault> {
+    let workflow = &configure.workflow;
+    if let Err(reject) = host::check_permission(apply, user, workflow) {
+        return Ok(Err(reject));
+    }
+    if host::newest(apply, workflow)?.is_none() && object::service(&apply.rows, workflow)?.is_none() {
+        return Ok(Err(never_served(workflow)));
+    }
+    let mut row = find(&apply.rows, workflow)?;
+    row.max_runs = configure.max_runs.unwrap_or(row.max_runs);
+    row.retention_ms = configure.retention_ms.unwrap_or(row.retention_ms);
+    write(apply, &row)?;
+    Ok(Ok(row))
+}
+
+pub(super) fn never_served(workflow: &str) -> Reject {
+    Reject::NotFound(format!("workflow {workflow} (no host has ever served it)"))
+}
+
+/// How many more runs may be admitted.
+fn room(row: &WorkflowRow) -> u64 {
+    if row.max_runs == 0 { u64::MAX } else { row.max_runs.saturating_sub(row.admitted) }
+}
+
+/// Assigns a run that begins, or queues it.
+pub(super) fn admit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if is_durable(apply) {
+        let mut row = find(&apply.rows, &run.workflow)?;
+        run.is_queued = room(&row) == 0 || row.queued > 0;
+        *(if run.is_queued { &mut row.queued } else { &mut row.admitted }) += 1;
+        write(apply, &row)?;
+    }
+    run.host = 0;
+    if run.is_queued { Ok(()) } else { host::place(apply, run) }
+}
+
+pub(super) fn on_ended(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if !is_durable(apply) {
+        return Ok(());
+    }
+    let mut row = find(&apply.rows, &run.workflow)?;
+    let is_counted = u64::from(object::is_admitted(run));
+    *(if std::mem::take(&mut run.is_queued) { &mut row.queued } else { &mut row.admitted }) -= is_counted;
+    row.failed += u64::from(run.state() == RunState::Failed);
+    if is_reported_failure(run) {
+        note_failure(apply, &mut row, run)?;
+    }
+    write(apply, &row)
+}
+
+/// The event has no error text: that may hold users' data, and bug reports include events.
+fn note_failure(apply: &mut Apply<'_>, row: &mut WorkflowRow, run: &Run) -> Result<(), Fault> {
+    let minute = run.ended_at_ms / 60_000;
+    row.failures_in_minute = if row.failure_minute == minute { row.failures_in_minute + 1 } else { 1 };
+    row.failure_minute = minute;
+    let rest = match row.failures_in_minute {
+        ..FAILURE_EVENTS_MAX => "",
+        FAILURE_EVENTS_MAX => "; further failures in this minute get no event",
+        _ => return Ok(()),
+    };
+    let text = format!("run {}/{} has failed{rest}", run.workflow, run.id);
+    let (workflow, run) = (run.workflow.clone(), run.id.clone());
+    event::note(apply, Event { kind: "run failed".into(), workflow, run, text, ..Event::default() })
+}
+
+/// The workflows that have both queued runs and room.
+pub(super) fn admissible(rows: &impl Read) -> Result<Vec<WorkflowRow>, Fault> {
+    let (mut start, end) = Tag::Queued.range(&[]);
+    let mut found = Vec::new();
+    while let Some(key) = first_key(rows, Table::RunIndexes, (start, end.clone()))? {
+        let name = &key[1..key.len() - 9];
+        found.extend(Some(find(rows, &String::from_utf8_lossy(name))?).filter(|row| room(row) > 0));
+        start = Bound::Included(Tag::Queued.key(&[name, &[1]]));
+    }
+    Ok(found)
+}
+
+/// Admits up to `most` queued runs, and returns their number.
+pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    let mut admitted = 0;
+    for mut row in admissible(&apply.rows)? {
+        let count = room(&row).min((most - admitted) as u64) as usize;
+        let newest = host::newest(apply, &row.name)?;
+        let queue = Tag::Queued.range(&[row.name.as_bytes(), &[0]]);
+        for (_, key) in first_rows(&apply.rows, Table::RunIndexes, queue, count)? {
+            let Some(mut run) = take(apply, &key)? else { continue };
+            sometimes!("a queued run was admitted");
+            run.is_queued = false;
+            // The version that was the newest at its start may be retired by now.
+            run.version = newest.filter(|_| run.fence == 0 && !object::is_deployed(&run)).unwrap_or(run.version);
+            host::place(apply, &mut run)?;
+            put(apply, &mut run)?;
+            row.queued -= 1;
+            row.admitted += 1;
+            admitted += 1;
+        }
+        write(apply, &row)?;
+    }
+    Ok(admitted)
+}
+
+/// Builds the counters and indexes of format 7 for the runs of earlier formats.
+pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let (mut live, mut keys) = (BTreeMap::<String, u64>::new(), Vec::new());
+    table::each(&apply.rows, Table::Runs, ALL, |run: Run| {
+        let added = index::of(&run, true).into_iter().filter(|(table, _)| *table == Table::RunIndexes);
+        keys.extend(added.map(|(_, place)| (place, key_of(&run))));
+        *live.entry(run.workflow.clone()).or_default() += u64::from(!is_ended(&run));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    keys.iter().try_for_each(|(place, key)| apply.rows.put(Table::RunIndexes, place, key))?;
+    live.into_iter()
+        .try_for_each(|(name, admitted)| write(apply, &WorkflowRow { name, admitted, ..WorkflowRow::default() }))
+}

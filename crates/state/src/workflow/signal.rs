@@ -1,0 +1,110 @@
+//! Signals, and their idempotency keys.
+
+use bytes::Bytes;
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::{RUN_BYTES_MAX, RUN_ENTRIES_MAX, RUN_SIGNAL_KEYS_MAX};
+use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
+use cairn_model::rules::workflow::is_ended;
+use cairn_model::table::{Read, Table};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::change::{Answer, start};
+use super::index::Tag;
+use super::{append, find, first_rows, is_durable, key_of, missing, put, retention, take};
+use crate::machine::Apply;
+use crate::table::number_key;
+
+/// How the refusal of a nearly full journal ends.
+pub(super) const NO_MORE_SIGNALS: &str = "it takes no more signals";
+
+/// Appends a signal to the journal of the run that `new` names, or that it becomes.
+pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {
+    let (workflow, id, key) = (new.workflow.clone(), new.id.clone(), key_of(&new));
+    let hashes = Hashes::of(signal).filter(|_| is_durable(apply));
+    if let Some(hashes) = &hashes
+        && let Some(run) = find(&apply.rows, &workflow, &id)?
+        && let Some(earlier) = apply.rows.get(Table::RunIndexes, &row_of(&run, &hashes.key))?
+    {
+        sometimes!("a signal came again with its idempotency key");
+        let reused = format!("run {workflow}/{id} has another signal with the key {:?}", signal.idempotency_key);
+        let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
+        return Ok(if earlier[..] == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
+    }
+    if let Err(reject) = retention::make_room(apply)? {
+        return Ok(Err(reject));
+    }
+    let mut started = false;
+    if let Some(input) = &signal.start
+        && find(&apply.rows, &workflow, &id)?.is_none()
+    {
+        match start(apply, new, input)? {
+            Ok(_) => started = true,
+            Err(reject) => return Ok(Err(reject)),
+        }
+    }
+    let Some(run) = find(&apply.rows, &workflow, &id)? else { return Ok(Err(missing(&workflow, &id))) };
+    if is_ended(&run) {
+        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has ended"))));
+    }
+    if let Err(reject) = check_room(&run, signal.value.len()) {
+        return Ok(Err(reject));
+    }
+    let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
+    let (kind, name) = (run_entry::Kind::Signal.into(), signal.name.clone());
+    let value = Bytes::copy_from_slice(&signal.value);
+    append(apply, &mut run, RunEntry { kind, name, value, ..RunEntry::default() })?;
+    if let Some(hashes) = &hashes {
+        remember(apply, &mut run, hashes)?;
+    }
+    put(apply, &mut run)?;
+    Ok(Ok(ChangeRunReply { number: run.number, started, is_repeat: false }))
+}
+
+/// The last tenth of a journal is reserved for the run's own records.
+pub(super) fn check_room(run: &Run, bytes: usize) -> Result<(), Reject> {
+    if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes + bytes as u64 > RUN_BYTES_MAX / 10 * 9 {
+        let what = format!("the journal of {}/{} is nearly full: {} entries", run.workflow, run.id, run.entries);
+        return Err(Reject::Conflict(format!("{what}, {} bytes; {NO_MORE_SIGNALS}", run.bytes)));
+    }
+    Ok(())
+}
+
+/// What is remembered of a signal with an idempotency key.
+struct Hashes {
+    key: [u8; 16],
+    signal: [u8; 16],
+}
+
+impl Hashes {
+    fn of(signal: &SignalRun) -> Option<Self> {
+        (!signal.idempotency_key.is_empty()).then(|| Self {
+            key: xxh3_128(signal.idempotency_key.as_bytes()).to_be_bytes(),
+            signal: xxh3_128(&[signal.name.as_bytes(), &[0], &signal.value].concat()).to_be_bytes(),
+        })
+    }
+}
+
+fn row_of(run: &Run, hash: &[u8]) -> Vec<u8> {
+    Tag::SignalKey.key(&[&number_key(run.number), hash])
+}
+
+/// Stores an idempotency key, in place of the oldest if the run has `RUN_SIGNAL_KEYS_MAX`.
+fn remember(apply: &mut Apply<'_>, run: &mut Run, hashes: &Hashes) -> Result<(), Fault> {
+    let slot = Tag::SignalOrder.key(&[&number_key(run.number), &number_key(run.signal_keys % RUN_SIGNAL_KEYS_MAX)]);
+    if let Some(oldest) = apply.rows.get(Table::RunIndexes, &slot)? {
+        apply.rows.remove(Table::RunIndexes, &row_of(run, &oldest))?;
+    }
+    run.signal_keys += 1;
+    apply.rows.put(Table::RunIndexes, &slot, &hashes.key)?;
+    apply.rows.put(Table::RunIndexes, &row_of(run, &hashes.key), &hashes.signal)
+}
+
+pub(super) fn forget_keys(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
+    let slots = Tag::SignalOrder.range(&[&number_key(run.number)]);
+    let count = run.signal_keys.min(RUN_SIGNAL_KEYS_MAX) as usize;
+    for (slot, hash) in first_rows(&apply.rows, Table::RunIndexes, slots, count)? {
+        apply.rows.remove(Table::RunIndexes, &slot)?;
+        apply.rows.remove(Table::RunIndexes, &row_of(run, &hash))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! The system's clocks.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use cairn_model::io::Clock;
+use cairn_model::time::{Monotonic, WallTime};
+use futures_util::future::BoxFuture;
+use nix::time::{ClockId, clock_gettime};
+
+/// The longest sleep before the clock is read again, because timers do not advance while the machine is suspended.
+const UNWATCHED_MAX: Duration = Duration::from_secs(2);
+
+/// Reads `CLOCK_BOOTTIME` for deadlines, because it advances during suspend, and sleeps on tokio's timers.
+pub struct SystemClock;
+
+impl Clock for SystemClock {
+    fn now(&self) -> Monotonic {
+        let now = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("every Linux since 2.6.39 has CLOCK_BOOTTIME");
+        Monotonic::from_nanos(u64::try_from(Duration::from(now).as_nanos()).expect("uptime fits 584 years"))
+    }
+
+    fn wall(&self) -> WallTime {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn sleep_until(&self, at: Monotonic) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let left = at.since(Self.now());
+                tokio::time::sleep(left.min(UNWATCHED_MAX)).await;
+                if left <= UNWATCHED_MAX {
+                    return;
+                }
+            }
+        })
+    }
+}
+
+/// The wall-clock time, in milliseconds since the Unix epoch.
+pub fn wall_ms() -> u64 {
+    SystemClock.wall().0
+}

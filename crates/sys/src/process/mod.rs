@@ -1,0 +1,74 @@
+//! This process: its runtime, limits, signals, threads and children.
+
+pub mod child;
+pub mod notify;
+pub mod signals;
+pub(crate) mod spawn;
+
+use std::path::PathBuf;
+
+/// Builds the process's current-thread Tokio runtime. One blocking thread, for DNS lookups, is started up front and
+/// kept: if tasks later exhaust the thread limit, failing to spawn it would end the process.
+///
+/// # Errors
+/// An I/O error.
+pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    let forever = std::time::Duration::from_secs(u32::MAX.into());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_keep_alive(forever).build()?;
+    drop(runtime.spawn_blocking(|| ()));
+    Ok(runtime)
+}
+
+/// The number of cores that this process may use.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Raises the soft limit on file descriptors to the hard limit.
+pub fn raise_file_limit() {
+    use nix::sys::resource::{Resource, getrlimit, setrlimit};
+    let raised =
+        getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "failed to raise the open file limit");
+    }
+}
+
+/// Makes a panic on any thread abort the process, so that no code continues with half-updated state.
+pub fn end_on_panic() {
+    let say = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        say(panic);
+        std::process::abort();
+    }));
+}
+
+/// This machine's hostname, for display.
+pub fn host_name() -> String {
+    let found = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let found = found.trim();
+    if found.is_empty() { "an unnamed machine".into() } else { found.into() }
+}
+
+/// The path of this process's executable, valid even if the file was replaced or deleted.
+pub fn own_binary() -> PathBuf {
+    let here = std::env::current_exe().ok().filter(|path| path.exists());
+    here.unwrap_or_else(|| "/proc/self/exe".into())
+}
+
+/// Ends the process at once.
+pub fn exit(code: i32) -> ! {
+    std::process::exit(code)
+}
+
+/// If this process runs as root, gives that up for the user and group that own a file.
+pub fn become_owner_of(path: &std::path::Path) -> std::io::Result<()> {
+    use std::os::unix::fs::MetadataExt;
+
+    use nix::unistd::{Uid, setgid, setgroups, setuid};
+    let file = std::fs::metadata(path)?;
+    if Uid::effective().is_root() && file.uid() != 0 {
+        setgroups(&[]).and_then(|()| setgid(file.gid().into())).and_then(|()| setuid(file.uid().into()))?;
+    }
+    Ok(())
+}

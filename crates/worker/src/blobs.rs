@@ -1,0 +1,121 @@
+//! Async access to a node's blobs.
+
+use std::io as std_io;
+
+use bytes::Bytes;
+use cairn_model::io::{Blobs, Io};
+use cairn_model::proto::v1::{File, FilePiece};
+use cairn_model::transfer::hex;
+use futures_util::{Stream, StreamExt};
+use ring::digest::{Context, SHA256};
+use tonic::Status;
+
+use crate::offload::Offload;
+
+/// The prefix of errors that come from this node's own disk.
+pub(crate) const CANNOT_STORE: &str = "cannot store the blob";
+
+/// A handle to this node's blobs. Cheap to clone.
+#[derive(Clone)]
+pub struct BlobStore(Offload<dyn Blobs>);
+
+/// Removes a partial blob whose transfer is cancelled. The node's next start removes any that this misses.
+struct Partial<'a>(&'a BlobStore, Option<u64>);
+
+impl Drop for Partial<'_> {
+    fn drop(&mut self) {
+        if let Self(store, Some(part)) = *self {
+            store.0.try_tell(move |files| drop(files.keep(part, None)));
+        }
+    }
+}
+
+impl BlobStore {
+    /// Starts the blob thread. Returns `None` if the node has no blob storage.
+    pub fn open(io: &Io) -> Option<Self> {
+        Some(Self(Offload::start(&*io.spawn, "files", io.launcher.as_ref()?.files()?)))
+    }
+
+    /// Runs `ask` on the blob thread.
+    ///
+    /// # Errors
+    /// The error from `ask`, or the thread has stopped.
+    pub async fn ask<T: Send + 'static>(
+        &self,
+        ask: impl FnOnce(&dyn Blobs) -> std_io::Result<T> + Send + 'static,
+    ) -> std_io::Result<T> {
+        self.0.ask(move |files| ask(files)).await
+    }
+
+    /// Stores a streamed blob, described by `wanted` or else by the first piece. Discards it if its length or SHA-256
+    /// does not match.
+    ///
+    /// # Errors
+    /// The stream failed, the data does not match, or it cannot be stored.
+    pub async fn take(
+        &self,
+        mut pieces: impl Stream<Item = Result<FilePiece, Status>> + Unpin,
+        wanted: Option<&File>,
+    ) -> Result<(), Status> {
+        let failed = |error: std_io::Error| Status::unavailable(format!("{CANNOT_STORE}: {error}"));
+        let (file, mut data) = match wanted {
+            Some(file) => (file.clone(), Bytes::new()),
+            None => match pieces.next().await {
+                Some(Ok(FilePiece { file: Some(file), data })) => (file, data),
+                Some(Err(status)) => return Err(status),
+                Some(Ok(_)) | None => return Err(Status::invalid_argument("the first piece names no file")),
+            },
+        };
+        let File { hash, bytes, name } = file;
+        let part = self.ask(move |files| files.begin(bytes)).await.map_err(failed)?;
+        let mut partial = Partial(self, Some(part));
+        let taken = async {
+            let (mut offset, mut digest) = (0_u64, Context::new(&SHA256));
+            loop {
+                let (at, len) = (offset, data.len() as u64);
+                if at + len > bytes {
+                    return Err(Status::invalid_argument(format!("{name} is longer than {bytes} bytes")));
+                }
+                digest.update(&data);
+                self.ask(move |files| files.write(part, at, &data)).await.map_err(failed)?;
+                offset += len;
+                match pieces.next().await {
+                    Some(piece) => data = piece?.data,
+                    None => break,
+                }
+            }
+            match hex(digest.finish().as_ref()) {
+                found if found == hash && offset == bytes => Ok(found),
+                _ => Err(Status::data_loss(format!("{name} has another SHA-256, after {offset} of {bytes} bytes"))),
+            }
+        };
+        let taken = taken.await;
+        let hash = taken.as_ref().ok().cloned();
+        let kept = self.ask(move |files| files.keep(part, hash.as_deref())).await.map_err(failed);
+        if kept.is_ok() {
+            partial.1 = None;
+        }
+        taken.and(kept)
+    }
+}
+
+/// Streams a blob in pieces. One that turns out to be damaged is discarded.
+pub fn pieces(store: BlobStore, hash: String) -> impl Stream<Item = Result<FilePiece, Status>> + Send {
+    futures_util::stream::try_unfold((0_u64, Context::new(&SHA256)), move |(offset, mut digest)| {
+        let (store, hash) = (store.clone(), hash.clone());
+        async move {
+            let read = store.ask(move |files| {
+                let data = files.read(&hash, offset, cairn_model::limits::FILE_PIECE_BYTES)?;
+                digest.update(&data);
+                if data.is_empty() && hex(digest.clone().finish().as_ref()) != hash {
+                    tracing::warn!(hash, "a damaged blob is discarded");
+                    files.discard(&hash);
+                }
+                Ok((data, digest))
+            });
+            let (data, digest) = read.await.map_err(|error| Status::unavailable(error.to_string()))?;
+            let next = offset + data.len() as u64;
+            Ok((!data.is_empty()).then_some((FilePiece { file: None, data }, (next, digest))))
+        }
+    })
+}

@@ -1,0 +1,149 @@
+//! Keeps a worker's part of the private networks in step with its VMs and their peers.
+//!
+//! The worker's rounds say which guests it has, and never wait for this loop. A VM starts only when a reconciliation
+//! has covered its attempt. Nothing is touched before the first round, because VMs outlive their node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use cairn_model::ids::{NetworkId, Token};
+use cairn_model::io::{Found, LocalGuest, Overlay, Topology};
+use cairn_model::proto::v1::{NetworkPeer, NetworkPeers, Task};
+use cairn_model::rules::{network, task, vm};
+use tokio::sync::Notify;
+
+use crate::Shared;
+use crate::offload::Offload;
+
+/// How often the peers are read.
+const PEERS_PERIOD: Duration = Duration::from_millis(250);
+/// How often an unchanged topology is reconciled: a reload of the machine's firewall deletes all rules.
+const REPAIR_PERIOD: Duration = Duration::from_secs(5);
+/// A reconciliation can fail because a tap vanishes under it. Only this many failures in a row are reported.
+const FAILURES_REPORTED: u32 = 3;
+
+/// What the rounds and the loop exchange.
+#[derive(Default)]
+pub(crate) struct Networks {
+    inner: Mutex<Inner>,
+    changed: Notify,
+    /// Notified after each reconciliation.
+    pub(crate) settled: Notify,
+}
+
+#[derive(Default)]
+struct Inner {
+    guests: Option<BTreeMap<Token, LocalGuest>>,
+    results: BTreeMap<Token, Result<(), String>>,
+    /// For each network that lacks a tunnel, one such peer and the cause.
+    unreached: BTreeMap<NetworkId, String>,
+}
+
+fn guest_of(task: &Task) -> Option<(Token, LocalGuest)> {
+    let interface = network::interface(task)?.clone();
+    let guest = vm::of_task(task)?;
+    let ports = task.instance.iter().flat_map(|instance| &instance.ports);
+    let forwards = ports.filter_map(|port| Some((port.number as u16, guest.port(&port.name)?))).collect();
+    Some((Token(task::current(task)?.token), LocalGuest::new(interface, forwards)))
+}
+
+impl Networks {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("no code panics while it holds the guests")
+    }
+
+    /// Notes the tasks that the worker has.
+    pub(crate) fn follow(&self, tasks: &[Task]) {
+        let guests = Some(tasks.iter().filter_map(guest_of).collect());
+        let mut inner = self.lock();
+        if inner.guests != guests {
+            inner.guests = guests;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Why a task's attempt cannot start; empty while its network is being set up.
+    pub(crate) fn obstacle(&self, task: &Task) -> Option<String> {
+        let token = network::interface(task).and(task::current(task))?.token;
+        self.lock().results.get(&Token(token)).cloned().map_or(Some(String::new()), Result::err)
+    }
+
+    /// Why a task's guest does not reach all others in its network; empty if it does.
+    pub(crate) fn unreached(&self, task: &Task) -> String {
+        network::interface(task).and_then(|it| self.lock().unreached.get(&it.id()).cloned()).unwrap_or_default()
+    }
+
+    /// Makes a running attempt unhealthy while its network cannot be repaired.
+    pub(crate) fn observe(&self, found: Found) -> Found {
+        match self.lock().results.get(&found.token) {
+            Some(Err(why)) => Found { health: found.health.map(|_| (false, why.clone())), ..found },
+            Some(Ok(())) | None => found,
+        }
+    }
+}
+
+/// Runs for as long as the worker lives.
+pub(crate) async fn keep(shared: Arc<Shared>, overlay: Offload<dyn Overlay>) {
+    let Shared { io, networks, desired, config, .. } = &*shared;
+    let mut applied = None;
+    let mut repair_at = io.clock.now();
+    let mut failures = 0;
+    let mut is_idle = true;
+    loop {
+        match is_idle {
+            true => networks.changed.notified().await,
+            false => drop(io.clock.timeout(PEERS_PERIOD, networks.changed.notified()).await),
+        }
+        let guests = networks.lock().guests.clone().unwrap_or_default();
+        let others = match if guests.is_empty() { Ok(NetworkPeers::default()) } else { desired.peers() } {
+            Ok(others) => others,
+            Err(fault) => return io.spawn.fail_stop(fault),
+        };
+        let wanted = Some((guests.clone(), others.clone()));
+        if wanted == applied && io.clock.now() < repair_at {
+            continue;
+        }
+        let topology = Topology::new(config.host.clone(), guests.values().cloned().collect(), others.clone());
+        let outcome = overlay.ask(move |overlay| overlay.reconcile(&topology)).await;
+        failures = if outcome.as_ref().is_ok_and(|it| it.failed.is_empty()) { 0 } else { failures + 1 };
+        is_idle = guests.is_empty() && failures == 0;
+        applied = wanted;
+        let retries = (1..FAILURES_REPORTED).contains(&failures);
+        repair_at = io.clock.now() + if retries { Duration::ZERO } else { REPAIR_PERIOD };
+        if retries {
+            continue;
+        }
+        if failures == FAILURES_REPORTED {
+            sometimes!("a worker could not set up a network");
+            tracing::warn!(?outcome, "cannot set up the private networks");
+        }
+        let result = |LocalGuest { interface, .. }: &LocalGuest| {
+            let cause = outcome
+                .as_ref()
+                .map_or_else(|error| Some(error.to_string()), |it| it.failed.get(&interface.id()).cloned());
+            cause.map_or(Ok(()), |cause| Err(format!("cannot set up the network {}: {cause}", interface.network)))
+        };
+        let unreached = others.peers.iter().filter_map(|NetworkPeer { network_id, node, .. }| {
+            let cause = outcome.as_ref().ok()?.unreached.get(node)?;
+            Some((
+                NetworkId((*network_id).into()),
+                format!("it does not reach the guests on the worker {node}: {cause}"),
+            ))
+        });
+        networks.lock().unreached = unreached.collect();
+        networks.lock().results = guests.iter().map(|(token, guest)| (*token, result(guest))).collect();
+        networks.settled.notify_one();
+    }
+}
+
+/// Removes everything of a stopping worker that leaves no guest behind.
+pub(crate) async fn clean_up(shared: &Shared, is_removed: bool) {
+    let has_no_guests = |tasks: &[Task]| tasks.iter().all(|task| network::interface(task).is_none());
+    let is_empty = is_removed || matches!(shared.desired.look(), Ok(Some(look)) if has_no_guests(&look.tasks));
+    if let Some(overlay) = shared.overlay.as_ref().filter(|_| is_empty)
+        && let Err(error) = overlay.ask(|overlay| overlay.reconcile(&Topology::default())).await
+    {
+        tracing::warn!(%error, "the devices of private networks stay until the next start");
+    }
+}

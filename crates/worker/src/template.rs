@@ -1,0 +1,216 @@
+//! Renders a task's templates with MiniJinja, and follows their inputs while its attempt runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use cairn_model::io::{LaunchRequest, Launcher, Rendered};
+use cairn_model::limits::{RENDERED_BYTES_MAX, TROUBLE_BYTES_MAX};
+use cairn_model::proto::v1::template::OnChange;
+use cairn_model::proto::v1::{Template, TemplateStatus};
+use cairn_model::rules::{namespace, publish, task};
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::Rest;
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value, context};
+use prost::Message as _;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use crate::mask::Masks;
+
+/// Instructions that one template may execute. Rendering shares a thread with the extension of deadlines.
+const FUEL: u64 = 500_000;
+
+type Keys = Arc<BTreeMap<String, String>>;
+
+/// Renders all templates of an attempt whose variables are `env`.
+pub(crate) fn render(request: &LaunchRequest, env: &[(String, String)]) -> Result<Rendered, String> {
+    let inputs = request.inputs.clone().unwrap_or_default();
+    if !inputs.error.is_empty() {
+        return Err(format!("cannot read what the templates need: {}", inputs.error));
+    }
+    let keys: Keys = Arc::new(inputs.keys.into_iter().map(|key| (key.name, key.value)).collect());
+    // `update.before` shares its templates with instances, and lacks their volumes. Only instances have a health check.
+    let is_strict = request.launch.health.is_some() || !request.launch.name.ends_with("/before");
+    let (mut rendered, mut signalled, mut fixed) = (Rendered::default(), Xxh3::new(), Xxh3::new());
+    for template in &request.options.templates {
+        let text = render_one(template, &keys, (namespace::of(&request.launch.name), env), is_strict);
+        let text = text.map_err(|why| Masks::of_inputs(request.inputs.as_ref()).apply(&why))?;
+        let hash = xxh3_64(text.as_bytes()).to_be_bytes();
+        match template.on_change() {
+            OnChange::Restart => fixed.update(&hash),
+            OnChange::Signal => signalled.update(&hash),
+            OnChange::Nothing => {}
+        }
+        let files =
+            if template.on_change() == OnChange::Restart { &mut rendered.fixed } else { &mut rendered.replaceable };
+        files.push((template.name.clone(), text));
+    }
+    rendered.signalled_hash = signalled.digest();
+    rendered.fixed_hash = fixed.digest();
+    Ok(rendered)
+}
+
+fn engine() -> Environment<'static> {
+    let mut engine = Environment::new();
+    engine.set_fuel(Some(FUEL));
+    // The name of the file must not change what a value becomes.
+    engine.set_auto_escape_callback(|_| AutoEscape::None);
+    engine.set_syntax(SyntaxConfig::builder().keep_trailing_newline(true).build().expect("the default delimiters"));
+    engine
+}
+
+/// Checks the syntax of a template. Returns the names that it uses, and that it does not seem to define.
+pub fn check_syntax(name: &str, text: &str) -> Result<BTreeSet<String>, String> {
+    let engine = engine();
+    let template = engine.template_from_named_str(name, text).map_err(|error| error.to_string())?;
+    let is_known = |name: &str| ["env", "key", "service"].contains(&name) || engine.globals().any(|(it, _)| it == name);
+    Ok(template.undeclared_variables(false).into_iter().filter(|name| !is_known(name)).collect())
+}
+
+fn render_one(
+    template: &Template,
+    keys: &Keys,
+    (within, env): (&str, &[(String, String)]),
+    is_strict: bool,
+) -> Result<String, String> {
+    let mut engine = engine();
+    engine.set_undefined_behavior(if is_strict { UndefinedBehavior::SemiStrict } else { UndefinedBehavior::Lenient });
+    let failed = |why: String| Error::new(ErrorKind::InvalidOperation, why);
+    let unlisted = move |call: String| failed(format!("{call}: write the name as a quoted text, not as an expression"));
+    let (values, listed) = (keys.clone(), [&template.keys[..], &template.optional_keys].concat());
+    // An optional argument would take the default `none` for a missing one.
+    engine.add_function("key", move |name: String, default: Rest<Value>| match values.get(&name) {
+        _ if !listed.contains(&name) => Err(unlisted(format!("key({name:?})"))),
+        Some(value) => Ok(Value::from(value.as_str())),
+        None => default.first().cloned().ok_or_else(|| failed(format!("the key {name} does not exist"))),
+    });
+    let (values, listed, within) = (keys.clone(), template.services.clone(), within.to_owned());
+    engine.add_function("service", move |name: String| match listed.contains(&name) {
+        true => Ok(instances(&values, &namespace::qualify(&within, &name))),
+        false => Err(unlisted(format!("service({name:?})"))),
+    });
+    let env = Value::from_pairs(env.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    let mut output = Bounded(Vec::new());
+    let compiled = engine.template_from_named_str(&template.name, &template.text);
+    match compiled.and_then(|compiled| compiled.render_captured_to(context! { env }, &mut output).map(drop)) {
+        Ok(()) => Ok(String::from_utf8_lossy(&output.0).into_owned()),
+        Err(error) if error.kind() == ErrorKind::WriteFailure => {
+            Err(format!("template {}: the result has more than {RENDERED_BYTES_MAX} bytes", template.name))
+        }
+        Err(error) => Err(format!("template: {error}")),
+    }
+}
+
+/// The published instances of a service, in the order of their places.
+fn instances(keys: &Keys, service: &str) -> Value {
+    #[derive(serde::Deserialize)]
+    struct Published {
+        host: String,
+        port: u16,
+        worker: u64,
+        #[serde(default)]
+        ports: BTreeMap<String, u16>,
+    }
+    let prefix = publish::prefix(service);
+    let parse = |(key, value): (&String, &String)| {
+        Some((key.strip_prefix(&prefix)?.parse::<u32>().ok()?, serde_json::from_str::<Published>(value).ok()?))
+    };
+    let published: BTreeMap<_, _> = keys.iter().filter_map(parse).collect();
+    let describe = |(index, Published { host, port, worker, ports })| {
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        context! { index, host, port, address, worker, ports => Value::from_pairs(ports) }
+    };
+    Value::from(published.into_iter().map(describe).collect::<Vec<Value>>())
+}
+
+struct Bounded(Vec<u8>);
+
+impl io::Write for Bounded {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > RENDERED_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Keeps the files of one running attempt up to date.
+#[derive(Default)]
+pub(crate) struct Follower {
+    /// A hash of the inputs that were last dealt with.
+    inputs: Option<u64>,
+    /// `None` until the templates were rendered in this life of the node.
+    pub(crate) status: Option<TemplateStatus>,
+}
+
+impl Follower {
+    /// Renders the templates again if their inputs have changed. The old files stay if that fails.
+    pub(crate) fn refresh(&mut self, launcher: &dyn Launcher, request: &LaunchRequest) {
+        let inputs = request.inputs.as_ref().map(|inputs| xxh3_64(&inputs.encode_to_vec()));
+        if inputs.is_none() || inputs == self.inputs {
+            return;
+        }
+        let token = request.launch.token;
+        let refreshed = launcher.first_rendering(token).and_then(|first| match render(request, &first.env) {
+            Ok(files) => launcher.replace_files(token, &files).map(|()| Ok(files.fixed_hash != first.fixed_hash)),
+            Err(why) => Ok(Err(why)),
+        });
+        // An I/O error is retried in the next round.
+        self.inputs = inputs.filter(|_| refreshed.is_ok());
+        self.status = Some(match refreshed.unwrap_or_else(|error| Err(format!("cannot write the files: {error}"))) {
+            Ok(is_outdated) => TemplateStatus { is_outdated, error: String::new() },
+            Err(why) => TemplateStatus { is_outdated: false, error: task::cut(&why, TROUBLE_BYTES_MAX).into() },
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rendered(text: &str) -> Result<String, String> {
+        let template = Template {
+            name: "page.html".into(),
+            text: text.into(),
+            keys: vec!["/a".into(), "/gone".into()],
+            optional_keys: vec!["/b".into()],
+            services: vec!["web".into()],
+            ..Template::default()
+        };
+        let keys = [
+            ("/a", "<{{ 1 }}>"),
+            ("/services/web/10", r#"{"host":"::1","port":81,"worker":2}"#),
+            ("/services/web/2", r#"{"host":"h","port":80,"worker":1,"ports":{"admin":90}}"#),
+        ];
+        let keys = Arc::new(keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
+        render_one(&template, &keys, (namespace::DEFAULT, &[("PORT_HTTP".into(), "8".into())]), true)
+    }
+
+    #[test]
+    fn keys_services_and_variables_arrive_as_text() {
+        assert_eq!(rendered("{{ key('/a') }} {{ key('/b', 5) }} {{ env.PORT_HTTP }}\n").unwrap(), "<{{ 1 }}> 5 8\n");
+        let listed = rendered("{% for it in service('web') %}{{ it.index }}={{ it.address }} {% endfor %}");
+        assert_eq!(listed.unwrap(), "2=h:80 10=[::1]:81 ");
+        assert_eq!(rendered("{% if key('/b', none) is none %}unset{% endif %}").unwrap(), "unset");
+        assert_eq!(rendered("{{ service('web')[0].ports.admin }}").unwrap(), "90");
+    }
+
+    #[test]
+    fn mistakes_and_excess_are_errors() {
+        for (text, why) in [
+            ("{{ key('/gone') }}", "the key /gone does not exist"),
+            ("{{ key('/' ~ 'c') }}", "quoted text"),
+            ("\n{{ env.PORT_HTTPS }}", "page.html:2"),
+            ("{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}", "fuel"),
+            ("{% for a in range(2000) %}{{ 'x' * 1000 }}{% endfor %}", "more than 1048576 bytes"),
+        ] {
+            let error = rendered(text).unwrap_err();
+            assert!(error.contains(why), "{text}: {error}");
+        }
+    }
+}

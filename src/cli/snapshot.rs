@@ -1,0 +1,311 @@
+//! `cairn snapshot`.
+
+use std::io::{Cursor, Read, Seek};
+use std::path::{Path, PathBuf};
+
+use age::x25519::{Identity, Recipient};
+use cairn_cli::units::{bytes_text, whole};
+use cairn_cli::{Connection, Failure, Output, output, tell};
+use cairn_drivers::storage::encrypted::{self, Encrypting, open_plain};
+use cairn_drivers::storage::user_files::{NewFile, open_seekable};
+use cairn_model::error::{Context, Fault, ImportError};
+use cairn_model::ids::{Address, ClusterId};
+use cairn_model::limits::{KEYS_QUOTA, REVISIONS_SKIPPED_MAX};
+use cairn_model::proto::v1::ExecutorRow;
+use cairn_state::backup::Reader;
+use cairn_state::etcd::{self, Contents, bolt};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::os;
+
+/// Bytes between two progress reports.
+const PROGRESS_BYTES: u64 = 64 << 20;
+
+/// The gzip magic number. No backup starts with it: read as a length, it exceeds that of the first frame.
+const GZIP: &[u8] = b"\x1f\x8b";
+
+/// The commands for backups.
+#[derive(Subcommand)]
+pub enum Snapshot {
+    /// Save the cluster's state to a file and verify it
+    #[command(
+        after_help = "Examples:\n  cairn snapshot save monday.backup\n  cairn snapshot save monday.backup --serializable \
+        --endpoints 10.0.0.2:7400"
+    )]
+    Save {
+        /// Backup file to create; it must not exist
+        file: PathBuf,
+        /// Save the replica of the member that answers, without a majority; the latest changes may be missing
+        #[arg(long)]
+        serializable: bool,
+        /// Encrypt the file to this public key of age (age1…); repeatable, and each private key can decrypt it
+        #[arg(long, value_name = "PUBLIC KEY")]
+        encrypt_to: Vec<String>,
+    },
+    /// Verify a backup or a snapshot of etcd, and print its revision and size
+    #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
+    Status {
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Create the first member of a new cluster from a backup, or from a snapshot of etcd 3.4 to 3.6
+    #[command(
+        after_help = "Example:\n  cairn snapshot restore monday.backup --data-dir n1 --advertise 127.0.0.1:7500\n  \
+        cairn start --data-dir n1 --listen 127.0.0.1:7500"
+    )]
+    Restore {
+        #[command(flatten)]
+        source: Source,
+        /// Data directory for that member; start the node with it afterwards
+        #[arg(long)]
+        data_dir: PathBuf,
+        /// Address at which the node will be reached
+        #[arg(long, default_value = "127.0.0.1:7400")]
+        advertise: Address,
+        /// Revisions to skip, more than were written since the backup; needs --mark-compacted
+        ///
+        /// Watches of the old cluster then fail as compacted, and their clients read the keys again. Without this
+        /// option, clients that have seen later revisions than the backup's miss changes.
+        #[arg(long, value_name = "COUNT", requires = "mark_compacted", value_parser = whole::<u64>("number of revisions", 1..=REVISIONS_SKIPPED_MAX))]
+        bump_revision: Option<u64>,
+        /// Mark the skipped revisions and all before them as compacted
+        #[arg(long, requires = "bump_revision")]
+        mark_compacted: bool,
+    },
+}
+
+/// The file that a command reads.
+#[derive(Args)]
+pub struct Source {
+    /// Backup file, or snapshot of etcd
+    file: PathBuf,
+    /// File with the private key of an encrypted backup, as age-keygen writes it
+    #[arg(long, value_name = "FILE", help_heading = "Options")]
+    identity: Option<PathBuf>,
+    /// Accept a database of etcd that has no checksum: the file member/snap/db of a stopped member
+    #[arg(long, help_heading = "Options")]
+    skip_hash_check: bool,
+}
+
+/// A file that was read to its end.
+enum Verified<R> {
+    Backup(Checked),
+    Etcd(etcd::Snapshot<R>),
+}
+
+impl Source {
+    fn identities(&self) -> Result<Vec<Identity>, Fault> {
+        let Some(path) = &self.identity else { return Ok(Vec::new()) };
+        encrypted::identities(path).context(|| format!("read the identity {}", path.display()))
+    }
+
+    fn open(&self, identities: &[Identity]) -> Result<Box<dyn Read>, Fault> {
+        open_plain(&self.file, identities).context(|| format!("read the backup {}", self.file.display()))
+    }
+
+    fn verify(&self, identities: &[Identity]) -> Result<Verified<impl Read + Seek + use<>>, Fault> {
+        let (path, what) = (&self.file, || format!("read {}", self.file.display()));
+        let start_of = |from: &mut dyn Read| {
+            let mut start = Vec::new();
+            from.take(bolt::SIGNATURE_BYTES as u64).read_to_end(&mut start).map(|_| start).context(what)
+        };
+        let mut plain = self.open(identities)?;
+        let start = start_of(&mut plain)?;
+        if start.starts_with(GZIP) {
+            return Err(Fault::new(format!("{}: it is compressed; unpack it first", path.display())));
+        }
+        if !bolt::is_bolt(&start) {
+            return check(path, Cursor::new(start).chain(plain)).map(Verified::Backup);
+        }
+        let mut file = open_seekable(path).context(what)?;
+        if file.rewind().is_err() || start_of(&mut file)? != start {
+            let path = path.display();
+            return Err(Fault::new(format!(
+                "{path}: a snapshot of etcd must be a plain file, and not encrypted or a pipe"
+            )));
+        }
+        etcd::Snapshot::open(file, !self.skip_hash_check).map(Verified::Etcd).map_err(|error| unusable(path, error))
+    }
+}
+
+/// The contents of a verified backup.
+struct Checked {
+    cluster: ClusterId,
+    revision: u64,
+    index: u64,
+    rows: u64,
+    bytes: u64,
+    version: String,
+    executors: Vec<ExecutorRow>,
+}
+
+impl Checked {
+    /// The executors that a node needs for this backup, in words.
+    fn needs(&self) -> Option<String> {
+        let each = self.executors.iter().map(|it| format!("executor {} in version {}", it.name, it.version));
+        each.reduce(|all, next| format!("{all}, {next}"))
+    }
+}
+
+fn unusable(file: &Path, error: ImportError) -> Fault {
+    match error {
+        ImportError::Invalid(why) => Fault::new(format!("{}: {why}", file.display())),
+        ImportError::Fault(fault) => fault,
+    }
+}
+
+fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
+    let unusable = |error| unusable(file, error);
+    let mut reader = Reader::open(from).map_err(unusable)?;
+    while reader.chunk().map_err(unusable)?.is_some() {}
+    let (rows, bytes) = reader.read();
+    let head = reader.head();
+    Ok(Checked {
+        cluster: ClusterId(head.cluster_id),
+        revision: head.revision,
+        index: head.applied_index,
+        rows,
+        bytes,
+        version: head.version.clone(),
+        executors: reader.executors().into(),
+    })
+}
+
+fn print(file: &Path, checked: &Checked, output: Output) {
+    let Checked { cluster, revision, index, rows, bytes, version, executors } = checked;
+    let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
+    let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
+    let (file, cluster) = (file.display().to_string(), cluster.hex());
+    let document = json!({
+        "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
+        "version": version, "executors": executors,
+    });
+    let numbers = [revision, index, rows, bytes].map(u64::to_string);
+    let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();
+    let words = format_args!(
+        "{file}: whole, {bytes} bytes\n\
+         cluster {cluster}, revision {revision}, entry {index}, {rows} rows, written by version {version}{needs}"
+    );
+    output::told(output, &document, &row, words);
+}
+
+fn print_etcd(file: &Path, contents: Contents, output: Output) {
+    let Contents { revision, compacted, keys_bytes, leases, users, roles, is_auth_enabled, .. } = contents;
+    let file = file.display().to_string();
+    let document = json!({
+        "file": file, "format": "etcd", "revision": revision, "compacted": compacted, "keys_bytes": keys_bytes,
+        "leases": leases, "users": users, "roles": roles, "auth_enabled": is_auth_enabled,
+    });
+    let numbers = [revision, compacted, keys_bytes, leases, users, roles].map(|number| number.to_string());
+    let row: Vec<_> = [file.clone()].into_iter().chain(numbers).collect();
+    let words = format_args!(
+        "{file}: a whole snapshot of etcd\n\
+         revisions {} to {revision}, {keys_bytes} bytes of keys, {leases} leases, {users} users, {roles} roles; authentication is {}",
+        compacted.max(1),
+        if is_auth_enabled { "enabled" } else { "disabled" }
+    );
+    output::told(output, &document, &row, words);
+}
+
+/// Downloads a backup. The file gets its name only once it is verified.
+async fn save(
+    connection: &Connection,
+    path: &Path,
+    serializable: bool,
+    recipients: &[Recipient],
+) -> Result<Checked, Failure> {
+    let what = || format!("write {}", path.display());
+    let mut file = NewFile::create(path).context(what)?;
+    let checked = if recipients.is_empty() {
+        download(connection, serializable, |piece| file.write(piece).context(what)).await?;
+        check(path, file.sync().context(what)?)
+    } else {
+        let name = path.to_owned();
+        let mut encrypting = Encrypting::new(file, recipients, move |plain| check(&name, plain)).context(what)?;
+        download(connection, serializable, |piece| encrypting.write(piece).context(what)).await?;
+        let checked;
+        (file, checked) = encrypting.close().context(what)?;
+        checked
+    }?;
+    file.finish().context(what)?;
+    Ok(checked)
+}
+
+async fn download(
+    connection: &Connection,
+    serializable: bool,
+    mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
+) -> Result<(), Failure> {
+    let mut backup = connection.client()?.backup(serializable).await?;
+    let (mut bytes, mut told) = (0, 0);
+    while let Some((piece, after)) = backup.next().await? {
+        write(&piece)?;
+        bytes += piece.len() as u64;
+        if bytes - told >= PROGRESS_BYTES {
+            told = bytes;
+            tell!("{} of {}", bytes_text(bytes), bytes_text(bytes + after));
+        }
+    }
+    Ok(())
+}
+
+impl Snapshot {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        match self {
+            Self::Save { file, serializable, encrypt_to } => {
+                let parse = |key: &String| encrypted::recipient(key).map_err(|why| format!("--encrypt-to: {why}"));
+                let recipients: Vec<_> =
+                    encrypt_to.iter().map(parse).collect::<Result<_, _>>().map_err(Failure::usage)?;
+                print(file, &save(connection, file, *serializable, &recipients).await?, connection.output);
+            }
+            Self::Status { source } => match source.verify(&source.identities()?)? {
+                Verified::Backup(checked) => print(&source.file, &checked, connection.output),
+                Verified::Etcd(snapshot) => print_etcd(&source.file, snapshot.contents(), connection.output),
+            },
+            Self::Restore { source, data_dir, advertise, bump_revision, mark_compacted: _ } => {
+                let (identities, skipped) = (source.identities()?, bump_revision.unwrap_or(0));
+                // Nothing is written before the whole file is verified.
+                let (identity, revision, needs) = match source.verify(&identities)? {
+                    Verified::Backup(checked) => {
+                        let from = source.open(&identities)?;
+                        let (identity, head) = cairn_node::restore(&os::io(data_dir, None)?, from, advertise, skipped)?;
+                        (identity, head.revision, checked.needs())
+                    }
+                    Verified::Etcd(snapshot) => {
+                        let Contents { revision, keys_bytes, .. } = snapshot.contents();
+                        if keys_bytes > KEYS_QUOTA / 10 * 9 {
+                            let [has, quota] = [keys_bytes, KEYS_QUOTA].map(bytes_text);
+                            tell!(
+                                "warning: the keys take {has}; start all members with a --keys-quota above the default of {quota}"
+                            );
+                        }
+                        (
+                            cairn_node::restore_etcd(&os::io(data_dir, None)?, snapshot, advertise, skipped)?,
+                            revision + skipped,
+                            None,
+                        )
+                    }
+                };
+                let (cluster, id) = (identity.cluster.hex(), identity.id);
+                let dir = data_dir.display();
+                let document = json!({ "cluster": cluster, "id": id.0, "revision": revision });
+                let more = match advertise.is_loopback() {
+                    true => "",
+                    false => " (and with what lets it be reached from other machines; see cairn credentials)",
+                };
+                let start = match needs {
+                    Some(needs) => format!("a program that registers {needs}"),
+                    None => format!("cairn start --data-dir {dir} --listen {advertise}{more}"),
+                };
+                let words = format_args!(
+                    "{dir} holds member {id} of the new cluster {cluster}, at revision {revision}\n\
+                     start it with: {start}"
+                );
+                let row = [cluster.clone(), id.to_string(), revision.to_string()];
+                output::told(connection.output, &document, &row, words);
+            }
+        }
+        Ok(())
+    }
+}

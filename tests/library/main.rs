@@ -1,0 +1,12 @@
+//! The whole product through the library, in memory and on simulated machines.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests use the operating system
+
+#[cfg(feature = "sim")]
+mod actors;
+#[cfg(feature = "sim")]
+mod cluster;
+#[cfg(feature = "sim")]
+mod seeds;
+mod tidy;
+mod workflows;

@@ -1,0 +1,234 @@
+//! The rules of the code that neither Cargo nor clippy checks.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// What a crate must not depend on, directly or through other crates of the workspace. ARCHITECTURE.md says why.
+const FORBIDDEN: &[(&str, &[&str])] = &[
+    ("sdk", &["cairn-state", "cairn-raft", "cairn-worker", "cairn-metrics", "raft", "redb", "clap"]),
+    ("state", &["cairn-raft", "cairn-sys"]),
+    ("raft", &["cairn-state", "cairn-sys"]),
+    ("control", &["cairn-raft", "cairn-worker", "cairn-sys"]),
+    ("worker", &["cairn-state", "cairn-raft", "cairn-sys"]),
+    ("server", &["cairn-sys"]),
+    ("drivers", &["cairn-state", "cairn-raft", "cairn-sdk"]),
+    ("cli", &["cairn-state", "cairn-raft"]),
+    ("node", &["cairn-drivers"]),
+];
+/// The lower layers of modules within a crate, lowest first. The crate's other modules are above them.
+const LAYERS: &[(&str, &[&[&str]])] = &[
+    ("model", &[&["ids", "time", "limits", "error", "entry", "mark", "natural"], &["io", "proto", "spans"]]),
+    ("worker", &[&["supervisor"]]),
+    ("sdk", &[&["client"]]),
+    ("node", &[&["remote"], &["api"]]),
+];
+/// A longer file has more than one job.
+const LINES_MAX: usize = 1_000;
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn manifest(folder: &str) -> toml::Table {
+    std::fs::read_to_string(root().join(folder).join("Cargo.toml")).unwrap().parse().unwrap()
+}
+
+/// The required dependencies of a crate in `crates/`, and those of the workspace's crates among them.
+fn dependencies(name: &str) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for (dependency, entry) in manifest(&format!("crates/{name}"))["dependencies"].as_table().unwrap() {
+        if entry.get("optional").is_none() {
+            all.insert(dependency.clone());
+            all.extend(dependency.strip_prefix("cairn-").into_iter().flat_map(dependencies));
+        }
+        // The feature `node` of cairn-model.
+        all.extend((dependency == "cairn-model" && entry.get("features").is_some()).then(|| "redb".into()));
+    }
+    all
+}
+
+fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            rust_files(&path, found);
+        } else if path.extension().is_some_and(|ext| ext == "rs") {
+            found.push(path);
+        }
+    }
+}
+
+/// The lines of a file that are code.
+fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    text.lines().enumerate().map(|(i, line)| (i + 1, line.trim())).filter(|(_, line)| !line.starts_with("//"))
+}
+
+/// The modules that a line reaches by `crate::`.
+fn reached(line: &str) -> impl Iterator<Item = &str> {
+    line.match_indices("crate::").filter_map(|(at, word)| {
+        let before = line[..at].chars().next_back();
+        let rest = &line[at + word.len()..];
+        let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
+        (!before.is_some_and(|c| c.is_alphanumeric() || c == '_')).then_some(&rest[..end])
+    })
+}
+
+/// The lines in which a module uses a higher layer.
+fn climbs(layers: &[&[&str]], module: &str, text: &str) -> Vec<usize> {
+    let layer = |module: &str| layers.iter().position(|layer| layer.contains(&module)).unwrap_or(layers.len());
+    let is_above = |other| layer(other) > layer(module);
+    code(text).filter(|(_, line)| reached(line).any(is_above)).map(|(number, _)| number).collect()
+}
+
+fn sources() -> Vec<(PathBuf, String)> {
+    let root = root();
+    let mut files = Vec::new();
+    for folder in ["crates", "src", "sim", "tests"] {
+        rust_files(&root.join(folder), &mut files);
+    }
+    files.sort();
+    files
+        .into_iter()
+        .map(|path| (path.strip_prefix(root).unwrap().to_owned(), std::fs::read_to_string(&path).unwrap()))
+        .collect()
+}
+
+#[test]
+fn no_crate_depends_on_what_it_must_not() {
+    assert!(dependencies("node").contains("redb"), "indirect dependencies count");
+    for (name, forbidden) in FORBIDDEN {
+        let found: Vec<_> = dependencies(name).into_iter().filter(|it| forbidden.contains(&&**it)).collect();
+        assert!(found.is_empty(), "cairn-{name} depends on {found:?}");
+    }
+}
+
+#[test]
+fn every_crate_is_tested_from_the_root_on_the_shared_build() {
+    let workspace = &manifest(".")["workspace"];
+    let shared = dependencies("dev");
+    let config = std::fs::read_to_string(root().join(".cargo/config.toml")).unwrap();
+    for (name, entry) in workspace["dependencies"].as_table().unwrap().iter().filter(|(name, _)| *name != "cairn-dev") {
+        let Some(path) = entry.get("path") else {
+            assert!(shared.contains(name), "add {name} to crates/dev/Cargo.toml");
+            continue;
+        };
+        assert!(workspace["default-members"].as_array().unwrap().contains(path), "add {path} to default-members");
+        let own = manifest(path.as_str().unwrap());
+        assert!(own["dev-dependencies"].get("cairn-dev").is_some(), "{name} needs the dev-dependency cairn-dev");
+        assert!(config.contains(&format!("\n{name} = {{ opt-level")), "give {name} an opt-level in .cargo/config.toml");
+    }
+}
+
+#[test]
+fn no_module_uses_a_higher_layer() {
+    for (path, text) in sources() {
+        for (name, layers) in LAYERS {
+            let Ok(inner) = path.strip_prefix(format!("crates/{name}/src")) else { continue };
+            let module = inner.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
+            let lines = climbs(layers, module, &text);
+            assert!(lines.is_empty(), "{}: lines {lines:?} use a higher layer", path.display());
+        }
+    }
+}
+
+#[test]
+fn a_climb_is_seen() {
+    let layers: &[&[&str]] = &[&["ids"], &["io"]];
+    assert_eq!(climbs(layers, "io", "use crate::ids::Term;\nuse crate::rules::task;"), [2]);
+    assert_eq!(climbs(layers, "ids", "fn f() { crate::io::own() }"), [1], "a path without `use`");
+    assert!(climbs(layers, "ids", "// use crate::io;").is_empty());
+}
+
+#[test]
+fn every_select_is_biased() {
+    for (path, text) in sources() {
+        for (at, _) in text.match_indices(concat!("tokio::", "select! {")) {
+            // In an example of the documentation, too.
+            let first = text[at..].lines().nth(1).map(|line| line.trim().trim_start_matches("//!").trim());
+            assert_eq!(first, Some("biased;"), "{}: a select without `biased;` is random", path.display());
+        }
+    }
+}
+
+#[test]
+fn files_are_of_a_size_one_can_read() {
+    for (path, text) in sources() {
+        let lines = text.lines().count();
+        assert!(lines <= LINES_MAX, "{} has {lines} lines, at most {LINES_MAX}", path.display());
+    }
+    let main = sources().into_iter().find(|(path, _)| path == Path::new("src/main.rs")).unwrap().1;
+    assert!(main.lines().count() < 40, "main.rs starts the command line and nothing else");
+}
+
+/// The product keeps running when its standard error is closed.
+#[test]
+fn nothing_ends_for_want_of_a_reader() {
+    let is_product = |path: &Path| !path.iter().any(|part| part == "tests" || part == "sim");
+    for (path, text) in sources().into_iter().filter(|(path, _)| is_product(path)) {
+        let found = code(&text).find(|(_, line)| line.contains(concat!("epr", "int")));
+        assert!(found.is_none(), "{}: {found:?} panics; see crates/sys/src/terminal/stderr.rs", path.display());
+    }
+}
+
+#[test]
+fn nothing_is_switched_off_or_asleep() {
+    let banned =
+        [concat!("#[ign", "ore"), concat!("thread::", "sleep"), concat!("to", "do!("), concat!("unimple", "mented!(")];
+    for (path, text) in sources() {
+        for (number, line) in code(&text) {
+            for word in banned {
+                // What the kernel does to processes can only be polled for.
+                if (path.starts_with("crates/sys") || path.starts_with("crates/drivers")) && word.ends_with("sleep") {
+                    continue;
+                }
+                assert!(!line.contains(word), "{}:{number}: {word}", path.display());
+            }
+        }
+    }
+}
+
+/// A free `async fn` that is public and not generic is compiled into its crate's unit tests with all that it calls, even
+/// if no test uses it.
+#[test]
+fn free_asynchronous_functions_are_public_only_for_other_crates() {
+    let sources = sources();
+    let library = |path: &Path| match path.iter().any(|part| part == "tests" || part == "bin") {
+        true => None,
+        false => Some(path.iter().take(if path.starts_with("crates") { 2 } else { 1 }).collect::<PathBuf>()),
+    };
+    for (path, text) in sources.iter().filter(|(path, _)| library(path).is_some()) {
+        let free =
+            text.lines().filter_map(|line| line.strip_prefix("pub async fn ")).filter(|line| !line.contains("impl "));
+        for name in free.map(|line| &line[..line.find(['(', '<']).unwrap()]) {
+            let generic = text.contains(&format!("pub async fn {name}<"));
+            let call = format!("{name}(");
+            let called = sources.iter().any(|(other, text)| library(other) != library(path) && text.contains(&call));
+            assert!(generic || called, "{}: {name} is for the crate alone: `pub(crate)`", path.display());
+        }
+    }
+}
+
+/// The names in the file's `sometimes!`.
+fn marks(text: &str) -> Vec<String> {
+    let uses = text.match_indices("sometimes!(").map(|(at, word)| &text[at + word.len()..]);
+    let name = |rest: &str| {
+        let inside = &rest[..rest.find(");").unwrap()];
+        inside.split('"').nth_back(1).unwrap().to_owned()
+    };
+    uses.map(name).collect()
+}
+
+#[test]
+fn every_mark_is_listed_and_stands_in_one_place() {
+    let mut found: Vec<String> = sources()
+        .iter()
+        .filter(|(path, _)| !path.ends_with("mark.rs") && !path.starts_with("tests"))
+        .flat_map(|(_, text)| marks(text))
+        .collect();
+    found.sort();
+    let list = sources().into_iter().find(|(path, _)| path == Path::new("sim/record/mark.rs")).unwrap().1;
+    let list = &list[list.find("= &[").unwrap()..list.find("];").unwrap()];
+    let listed: Vec<String> = list.split('"').skip(1).step_by(2).map(str::to_owned).collect();
+    assert_eq!(found, listed, "sim/record/mark.rs lists the marks of the sources, sorted, each once");
+    assert!(listed.len() >= 40);
+}
