@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::error::Repeats;
 use cairn_model::ids::{ClusterId, NodeId};
 use cairn_model::io::{Channel, ChannelError, Clock, Io, RngStream};
@@ -102,15 +103,16 @@ impl Tracer {
 
     /// Sends spans for as long as it is polled.
     pub async fn run(self: Arc<Self>) {
-        let (mut pause, mut backoff) = (EXPORT_PERIOD, EXPORT_PERIOD);
+        let mut backoff = Backoff::new(EXPORT_PERIOD, BACKOFF_MAX);
+        let mut pause = EXPORT_PERIOD;
         loop {
             self.clock.sleep(pause).await;
-            (pause, backoff) = match self.flush().await {
-                Ok(()) => (EXPORT_PERIOD, EXPORT_PERIOD),
-                Err(least) => {
-                    let jittered = backoff / 512 * (256 + u32::from(self.draw() as u8));
-                    (jittered.max(least.min(THROTTLE_MAX)), (backoff * 2).min(BACKOFF_MAX))
+            pause = match self.flush().await {
+                Ok(()) => {
+                    backoff.reset();
+                    EXPORT_PERIOD
                 }
+                Err(least) => backoff.fail_with_jitter(&mut self.rng()).max(least.min(THROTTLE_MAX)),
             };
         }
     }
@@ -162,8 +164,12 @@ impl Tracer {
 
     fn draw(&self) -> u128 {
         let mut bits = [0; 16];
-        self.ids.lock().expect("no code panics while it holds the stream").fill(&mut bits);
+        self.rng().fill(&mut bits);
         u128::from_le_bytes(bits)
+    }
+
+    fn rng(&self) -> MutexGuard<'_, RngStream> {
+        self.ids.lock().expect("no code panics while it holds the stream")
     }
 
     fn waiting(&self) -> MutexGuard<'_, VecDeque<Span>> {

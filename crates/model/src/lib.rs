@@ -9,6 +9,7 @@
 #[macro_use]
 pub mod mark;
 
+pub mod backoff;
 pub mod batcher;
 pub mod consensus;
 pub mod entry;

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::backoff::Backoff;
 use cairn_model::error::Fault;
 use cairn_model::ids::{Address, Index, NodeId, TaskId, Token};
 use cairn_model::io::{Channel, Io, bearer, presenting};
@@ -189,7 +190,8 @@ impl Remote {
         let mut jitter = self.io.rng.stream("watch");
         // A random start spreads workers over the servers.
         let mut turn = jitter.range(0, u64::from(u16::MAX)) as usize;
-        let (mut pause, mut failures) = (RECONNECT_PAUSE_MIN, 0u32);
+        let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, WATCH_PERIOD);
+        let mut failures = 0u32;
         loop {
             let server = {
                 let known = self.lock();
@@ -215,7 +217,8 @@ impl Remote {
                 return;
             }
             if served {
-                (pause, failures) = (RECONNECT_PAUSE_MIN, 0);
+                backoff.reset();
+                failures = 0;
             }
             if is_news || failures.is_multiple_of(WARN_EVERY) {
                 let why = if is_refused && self.has_credential() { REVOKED } else { status.message() };
@@ -223,9 +226,7 @@ impl Remote {
             }
             failures = failures.wrapping_add(1);
             turn += 1;
-            let millis = pause.as_millis() as u64;
-            self.io.clock.sleep(Duration::from_millis(millis / 2 + jitter.range(0, millis))).await;
-            pause = (pause * 2).min(WATCH_PERIOD);
+            self.io.clock.sleep(backoff.fail_with_jitter(&mut jitter)).await;
         }
     }
 

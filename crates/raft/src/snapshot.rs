@@ -18,13 +18,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_model::backoff::Backoff;
 use cairn_model::entry::Step;
 use cairn_model::error::{Context, Fault, ImportError};
 use cairn_model::ids::{Address, Incarnation, Index, NodeId, Term};
 use cairn_model::io::{Backend, Disk, Io, Spawn, Worker};
 use cairn_model::limits::{
-    MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MIN, SNAPSHOT_ATTEMPTS_MAX, SNAPSHOT_BEGINNINGS_MAX,
-    SNAPSHOT_CHUNK_BYTES, SNAPSHOT_PATIENCE,
+    MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MAX, RECONNECT_PAUSE_MIN, SNAPSHOT_ATTEMPTS_MAX,
+    SNAPSHOT_BEGINNINGS_MAX, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_PATIENCE,
 };
 use cairn_model::proto::v1::peer_client::PeerClient;
 use cairn_model::proto::v1::{RaftSnapshot, SnapshotBody, SnapshotChunk, SnapshotRequest};
@@ -456,7 +457,7 @@ pub(crate) async fn fetch(
                 if failures == SNAPSHOT_ATTEMPTS_MAX {
                     return false;
                 }
-                io.clock.sleep(RECONNECT_PAUSE_MIN * 2u32.pow(failures)).await;
+                io.clock.sleep(Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX).nth(failures)).await;
             }
         }
     }

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
-use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::error::Repeats;
 pub use cairn_model::headers::{CLUSTER, TO};
 use cairn_model::ids::{Address, ClusterId, Incarnation, NodeId};
@@ -209,7 +209,7 @@ async fn run_link(
     news: mpsc::Sender<News>,
 ) {
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
-    let mut pause = RECONNECT_PAUSE_MIN;
+    let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
     let failures = Repeats::new();
     for address in addresses.iter().cycle() {
         let opened = io.clock.now();
@@ -239,11 +239,9 @@ async fn run_link(
         // If the queue is full, this report is redundant.
         let _ = news.try_send(News::Unreachable(hello.to));
         if io.clock.now().since(opened) > RECONNECT_PAUSE_MAX {
-            pause = RECONNECT_PAUSE_MIN;
+            backoff.reset();
         }
-        let millis = pause.as_millis() as u64;
-        io.clock.sleep(Duration::from_millis(millis / 2 + jitter.range(0, millis))).await;
-        pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
+        io.clock.sleep(backoff.fail_with_jitter(&mut jitter)).await;
         while queue.try_recv().is_ok() {}
     }
 }

@@ -17,6 +17,7 @@
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{NodeId, TaskId, Token};
 use cairn_model::limits::{
@@ -573,7 +574,7 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
 
 /// The exponential backoff after `times` failures or losses.
 fn pause_after(times: u32) -> Duration {
-    RETRY_PAUSE_MIN.saturating_mul(1 << (times - 1).min(16)).min(RETRY_PAUSE_MAX)
+    Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX).nth(times - 1)
 }
 
 /// An instance's phase after an attempt. It restarts after any exit, unless a stop was requested.

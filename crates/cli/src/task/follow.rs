@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::Write;
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::OUTPUT_BYTES_KEPT;
 use cairn_model::proto::v1::get_task::By;
@@ -159,7 +160,8 @@ async fn follow_from(
 ) -> Result<Task, Failure> {
     let mut printed = BTreeSet::new();
     let (mut told, mut waited) = (String::new(), 0);
-    let (mut pause, mut alone) = (POLL_MIN, false);
+    let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
+    let mut alone = false;
     loop {
         let reply = match client.get_task(By::Id(id.0)).await {
             // The task does not depend on this connection, so keep retrying.
@@ -200,7 +202,7 @@ async fn follow_from(
                 // The output is complete, or no longer available.
                 Ok(true) | Err(ClientError::Invalid(_)) => {
                     printed.insert(token);
-                    pause = POLL_MIN;
+                    backoff.reset();
                     continue;
                 }
                 // The stream broke: resume at the offset, or with the next attempt.
@@ -220,8 +222,7 @@ async fn follow_from(
         if is_ended(&task) && task.attempts.last().is_none_or(|attempt| printed.contains(&attempt.token)) {
             return Ok(task);
         }
-        client.pause(pause).await;
-        pause = (pause * 2).min(POLL_MAX);
+        client.pause(backoff.fail()).await;
     }
 }
 

@@ -121,7 +121,8 @@ impl ActorsService {
         let parsed = ActorAddress::parse(&address, None).map_err(Status::invalid_argument)?;
         let outsider =
             Outsider::new(&parsed, json, asks).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (clock, mut last, mut pause) = (&self.server.io.clock, None, Duration::ZERO);
+        let (clock, mut last) = (&self.server.io.clock, None);
+        let mut backoff = Outsider::BACKOFF;
         let _counted = self.under_way.enter();
         let deliver = async {
             loop {
@@ -137,8 +138,7 @@ impl ActorsService {
                     Attempt::Again(error) => last = Some(error),
                     Attempt::Ended(outcome) => return Ok::<_, Status>(outcome),
                 }
-                pause = Outsider::pause_after(pause);
-                clock.sleep(pause).await;
+                clock.sleep(backoff.fail()).await;
             }
         };
         let outcome = clock.deadline(deadline, deliver).await;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{Command, Run, RunEntry, RunRecord, Waits};
 use cairn_model::rules::format;
@@ -37,7 +38,7 @@ pub struct Execution {
     /// The last call that this round has repeated; 0 between rounds.
     repeated: u64,
     repeat: Option<BoxFuture<'static, ()>>,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl Execution {
@@ -50,7 +51,7 @@ impl Execution {
             deferrals: run.deferrals,
             repeated: 0,
             repeat: None,
-            pause: REPEAT_MIN,
+            backoff: Backoff::new(REPEAT_MIN, REPEAT_MAX),
             run,
         }
     }
@@ -74,9 +75,10 @@ impl Execution {
     }
 
     pub fn update(&mut self, run: Run) {
-        if run.entries > self.run.entries && self.pause > REPEAT_MIN {
+        if run.entries > self.run.entries && self.backoff.failures() > 0 {
             // A child has ended, or a cancellation has come.
-            (self.pause, self.repeat) = (REPEAT_MIN, None);
+            self.backoff.reset();
+            self.repeat = None;
         }
         self.run = run;
     }
@@ -117,10 +119,11 @@ impl Execution {
     fn repeat_deferred(&mut self, cx: &mut Context<'_>) {
         while self.repeated > 0 || self.run.deferrals > self.deferrals {
             let clock = &self.turns.shared.clock;
-            if self.repeat.get_or_insert_with(|| clock.sleep(self.pause)).as_mut().poll(cx).is_pending() {
+            if self.repeat.get_or_insert_with(|| clock.sleep(self.backoff.peek())).as_mut().poll(cx).is_pending() {
                 return;
             }
-            (self.repeat, self.pause) = (None, (self.pause * 2).min(REPEAT_MAX));
+            self.repeat = None;
+            self.backoff.fail();
             if self.repeated == 0 {
                 self.deferrals = self.run.deferrals;
             }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::backoff::Backoff;
 use cairn_model::limits::{RETRY_PAUSE_MAX, RETRY_PAUSE_MIN};
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{StepDone, StepFailed};
@@ -73,7 +74,7 @@ pub struct StepCall<'a, T, E, F, Fut> {
     tries_here: u32,
     most: Option<u32>,
     timeout: Option<Duration>,
-    backoff: (Duration, Duration),
+    backoff: Backoff,
     is_retryable: fn(&E) -> bool,
     doing: Doing<Fut>,
     of: PhantomData<fn() -> (&'a T, &'a E)>,
@@ -98,7 +99,7 @@ impl<T, E, F, Fut> StepCall<'_, T, E, F, Fut> {
             tries_here: 0,
             most: None,
             timeout: None,
-            backoff: (RETRY_PAUSE_MIN, RETRY_PAUSE_MAX),
+            backoff: Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX),
             is_retryable: |_| true,
             doing: Doing::Nothing,
             of: PhantomData,
@@ -125,12 +126,12 @@ impl<T, E, F, Fut> StepCall<'_, T, E, F, Fut> {
     /// The shortest pause is 10 ms.
     pub fn backoff(self, first: Duration, most: Duration) -> Self {
         let first = first.clamp(Duration::from_millis(10), SPAN_MAX);
-        Self { backoff: (first, most.clamp(first, SPAN_MAX)), ..self }
+        Self { backoff: Backoff::new(first, most.clamp(first, SPAN_MAX)), ..self }
     }
 
     /// The pause after the attempts so far.
     fn pause(&self) -> Duration {
-        self.backoff.0.saturating_mul(2u32.saturating_pow(self.tries.saturating_sub(1))).min(self.backoff.1)
+        self.backoff.nth(self.tries.saturating_sub(1))
     }
 
     fn set(&mut self, doing: Doing<Fut>) {

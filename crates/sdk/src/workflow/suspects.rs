@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::io::Clock;
 use cairn_model::limits::RUN_LOSSES_MAX;
 use cairn_model::proto::v1::Run;
@@ -63,7 +64,7 @@ impl Suspects {
                 sometimes!("a run went on alone after hosts were lost with it");
                 let (over, mut is_over) = oneshot::channel();
                 drop(next.send(Turn { _over: Some(over) }));
-                let until = clock.now() + PROBATION * (1 << (losses + 1 - RUN_LOSSES_MAX).min(9));
+                let until = clock.now() + Backoff::new(PROBATION, PROBATION * 512).nth(losses + 1 - RUN_LOSSES_MAX);
                 while clock.now() < until && clock.deadline(until.min(release_at), &mut is_over).await.is_err() {
                     if clock.now() >= release_at {
                         self.release_others();

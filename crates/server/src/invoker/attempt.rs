@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use cairn_model::backoff::Backoff;
 use cairn_model::error::Fault;
 use cairn_model::limits::{OPERATIONS_MAX, RUN_ERROR_BYTES_MAX, RUN_KEPT_MAX, TICK};
 use cairn_model::proto::restate as wire;
@@ -214,8 +215,9 @@ fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: bool, why: 
         };
     }
     let factor = handler.retry_factor.unwrap_or(2_000) as f64 / 1_000.0;
-    let pause = handler.retry_first_ms.unwrap_or(RETRY_FIRST_MS) as f64 * factor.powi(before.min(1_000) as i32);
-    let pause_ms = (pause as u64).min(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
+    let first = Duration::from_millis(handler.retry_first_ms.unwrap_or(RETRY_FIRST_MS));
+    let cap = Duration::from_millis(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
+    let pause_ms = Backoff::new(first, cap).nth_by(factor, before).as_millis() as u64;
     End::Failed(Failure { why, pause_ms, is_unsent: false })
 }
 

@@ -1,9 +1,9 @@
 //! How a member delivers one message from outside: on a stream of its own.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::backoff::Backoff;
 use cairn_model::io::{Channel, ChannelError};
 use cairn_model::proto::v1::actor_node_client::ActorNodeClient;
 use cairn_model::proto::v1::caller_frame::letter::Mode;
@@ -48,10 +48,8 @@ impl Outsider {
         Ok(Self { address: address.to_string(), json: json.into(), mode, is_sent: false.into() })
     }
 
-    /// The pause before the next attempt.
-    pub fn pause_after(before: Duration) -> Duration {
-        (before * 2).clamp(resolve::PAUSE_MIN, resolve::PAUSE_MAX)
-    }
+    /// The pauses between attempts.
+    pub const BACKOFF: Backoff = resolve::BACKOFF;
 
     /// The error when the time is up; `last` is that of the last attempt.
     pub fn too_late(&self, last: Option<Error>) -> Error {

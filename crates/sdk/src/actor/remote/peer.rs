@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::io::{Channel, ChannelError, TaskHandle};
 use cairn_model::limits::RECONNECT_PAUSE_MIN;
 use cairn_model::proto::v1::actor_node_client::ActorNodeClient;
@@ -190,13 +191,13 @@ impl Peer {
         let (core, NodeEntry { name, record, .. }) = (&self.core, &self.node);
         let address = record.address.parse().ok().filter(|_| **name != *core.name);
         let channel = address.map(|address| core.io.network.connect_pinned(&address, &record.certificate));
-        let mut pause = RECONNECT_PAUSE_MIN;
+        let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
         loop {
             let outbound = Arc::new(Outbound::default());
             let opened = core.io.clock.timeout(CONNECT_TIMEOUT, self.open(&registration, &channel, &known, &outbound));
             let status = match opened.await.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))) {
                 Ok(answers) => {
-                    pause = RECONNECT_PAUSE_MIN;
+                    backoff.reset();
                     self.read(&outbound, answers).await
                 }
                 Err(status) => status,
@@ -210,8 +211,7 @@ impl Peer {
             self.fail(Error::new(kind, &why));
             outbound.break_off(&why);
             loop {
-                core.io.clock.sleep(pause).await;
-                pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
+                core.io.clock.sleep(backoff.fail()).await;
                 // Only to see whether the permission still stands. The first ticket is kept, because a later incarnation at
                 // the same address must refuse this peer.
                 match core.io.clock.timeout(TICKET_TIMEOUT, ticket(core, &registration, name)).await {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::proto::v1::LocateActor;
 use cairn_model::rules::actor::ActorAddress;
 
@@ -12,18 +13,19 @@ use crate::actor::cluster::directory::nowhere;
 use crate::actor::watch::Subject;
 use crate::actor::{Error, ErrorKind, Exit};
 
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(5);
-pub(super) const PAUSE_MAX: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), PAUSE_MAX);
 /// After this, the last known node is tried.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Looks for a route until there is one, or no message waits. Only `Unavailable` is worth another attempt.
 pub(super) async fn run(outbox: Arc<Outbox>) {
-    let (clock, mut pause) = (&outbox.core.io.clock, Duration::ZERO);
+    let clock = &outbox.core.io.clock;
+    let mut backoff = BACKOFF;
     let _counted = outbox.core.cluster.as_ref().map(|cluster| cluster.searches.enter());
     while let Some(known) = outbox.next_search(clock.now() + outbox.core.timeout) {
         let open = async {
-            let node = locate(&outbox, known, pause.is_zero()).await?;
+            let node = locate(&outbox, known, backoff.failures() == 0).await?;
             let peer =
                 Peers::get(&outbox.core, &node).await.map_err(|error| match (&outbox.address, error.kind()) {
                     (ActorAddress::Global(_) | ActorAddress::Virtual { .. }, ErrorKind::NotFound) => {
@@ -34,11 +36,10 @@ pub(super) async fn run(outbox: Arc<Outbox>) {
             outbox.open(peer.stream().await?, node).await
         };
         match open.await {
-            Ok(()) => pause = Duration::ZERO,
+            Ok(()) => backoff.reset(),
             Err(error) if error.kind() == ErrorKind::Unavailable => {
                 outbox.note(error, clock.now());
-                pause = (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-                clock.sleep(pause).await;
+                clock.sleep(backoff.fail()).await;
             }
             // Letters that came after the attempt began get one of their own.
             Err(error) => outbox.fail(&error, |letter| letter.deadline.is_some()),

@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_model::backoff::Backoff;
 use cairn_model::limits::REQUEST_TIMEOUT_MAX;
 use tokio::sync::oneshot;
 
@@ -73,14 +74,15 @@ pub struct Supervisor {
     strategy: Strategy,
     restarts_max: usize,
     period: Duration,
-    backoff: (Duration, Duration),
+    backoff: Backoff,
     children: Vec<Arc<Child>>,
 }
 
 impl Supervisor {
     /// A supervisor without children. Its name is that of an actor.
     pub fn new(name: &str, strategy: Strategy) -> Self {
-        let (period, backoff) = (Duration::from_secs(5), Default::default());
+        let period = Duration::from_secs(5);
+        let backoff = Backoff::new(Duration::ZERO, Duration::ZERO);
         Self { name: name.into(), strategy, restarts_max: 3, period, backoff, children: Vec::new() }
     }
 
@@ -93,7 +95,7 @@ impl Supervisor {
     /// Delays a child's restart by `first`, doubled for each of its restarts within the period of the intensity, up to
     /// `most`. By default there is no delay.
     pub fn backoff(self, first: Duration, most: Duration) -> Self {
-        Self { backoff: (first, most.max(first)), ..self }
+        Self { backoff: Backoff::new(first, most.max(first)), ..self }
     }
 
     /// Adds a child after the others.

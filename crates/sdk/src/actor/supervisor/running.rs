@@ -154,7 +154,7 @@ impl Supervising {
 
     /// Returns the backoff, or fails at one restart too many.
     fn count_restart(&mut self, place: u64, why: &str, context: &Context<Self>) -> Result<Duration, ActorError> {
-        let Supervisor { restarts_max, period, backoff: (first, most), .. } = *self.spec;
+        let Supervisor { restarts_max, period, backoff, .. } = *self.spec;
         let now = context.cell.control.core.io.clock.now();
         while self.restarts.pop_front_if(|(at, _)| now.since(*at) >= period).is_some() {}
         if self.restarts.len() >= restarts_max {
@@ -162,9 +162,9 @@ impl Supervising {
                 "more than {restarts_max} restarts within {period:?}; last, {why}"
             )));
         }
-        let earlier = self.restarts.iter().filter(|(_, other)| *other == place).take(30).count();
+        let earlier = self.restarts.iter().filter(|(_, other)| *other == place).count();
         self.restarts.push_back((now, place));
-        Ok(first.saturating_mul(1 << earlier).min(most))
+        Ok(backoff.nth(earlier as u32))
     }
 
     /// Starts the children of a round in order, and returns the first that fails. `hint` is one of them, or 0.

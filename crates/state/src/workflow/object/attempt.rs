@@ -10,6 +10,9 @@
 //!    └─(retry)─┴──(out of attempts, or an operation is invalid)──► stuck
 //! ```
 
+use std::time::Duration;
+
+use cairn_model::backoff::Backoff;
 use cairn_model::error::{Fault, KvReject, Reject};
 use cairn_model::limits::RUN_TIMERS_MAX;
 use cairn_model::proto::v1::attempt_progress::End;
@@ -30,8 +33,8 @@ use crate::machine::Apply;
 use crate::workflow::record::{be_stuck, fullness};
 use crate::workflow::{append, derived_key, effect, end, host, key_of, put, set_timer, short, tail, take};
 
-/// The pause before an operation that had to wait is tried again, in milliseconds. It doubles five times.
-const BLOCKED_PAUSE_MS: u64 = 250;
+/// The pauses before an operation that had to wait is tried again.
+const BLOCKED: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 /// Applies a record. The run is current, and is not taken. Returns it as it is afterwards.
 pub(in crate::workflow) fn on_progress(
@@ -146,7 +149,7 @@ fn refuse(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, reject: &
         be_stuck(run, &why);
         return Ok(());
     }
-    let pause_ms = BLOCKED_PAUSE_MS << run.deferrals.min(5);
+    let pause_ms = BLOCKED.nth(run.deferrals.try_into().unwrap_or(u32::MAX)).as_millis() as u64;
     effect::defer(run, &why);
     rest(apply, run, Some(pause_ms))
 }
