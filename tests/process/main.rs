@@ -575,14 +575,25 @@ fn a_cluster_with_certificates_and_a_token_answers_nobody_else() {
     let refused = |code: i32, words: &[&str], more: &[&str]| {
         fails(code, words, &[&["kv", "--command-timeout", "2", "get", "a"], more].concat());
     };
-    refused(1, &["--token-file"], &[&here[..], &tls].concat());
+    refused(1, &["--token-file", "you can log in instead"], &[&here[..], &tls].concat());
     let wrong = path("wrong");
     fs::write(&wrong, "0123456789abcdef\n").unwrap();
     refused(1, &["not one of this cluster's"], &[&here[..], &tls, &["--token-file", &wrong]].concat());
     refused(3, &["--tls-ca"], &[&here[..], &admitted].concat());
     assert!(run(&["credentials", "--dir", &path("other"), "localhost"]).status.success());
     let strange = path("other/ca.pem");
-    refused(3, &["invalid peer certificate"], &[&here[..], &admitted, &["--tls-ca", &strange]].concat());
+    refused(
+        3,
+        &["invalid peer certificate", "not from the authority in --tls-ca"],
+        &[&here[..], &admitted, &["--tls-ca", &strange]].concat(),
+    );
+    let plain = Running::member(dir.path(), "plain", "127.0.0.1:0", &["--bootstrap"]);
+    refused(3, &["does not use TLS"], &[&["--endpoints", plain.address.as_str()], &tls[..]].concat());
+    fails(
+        3,
+        &["does not use TLS"],
+        &[&["kv", "watch", "a", "--command-timeout", "1", "--endpoints", &plain.address], &tls[..]].concat(),
+    );
     let unnamed = format!("127.0.0.2:{port}");
     refused(3, &["not valid for name"], &[&["--endpoints", unnamed.as_str()], &tls[..], &admitted].concat());
 

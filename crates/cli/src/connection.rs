@@ -1,13 +1,13 @@
 //! The options that say how to reach a cluster and what to print.
 
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use cairn_model::ids::Address;
 use cairn_model::io::{Io, JOIN_TOKEN_PREFIX};
 use cairn_sdk::client::Client;
 use cairn_sdk::connection;
-use clap::{Args, Parser};
-use tower::ServiceExt as _;
+use clap::Args;
 
 use crate::access::Access;
 use crate::{Failure, Output};
@@ -75,7 +75,20 @@ impl Connection {
     /// Builds a client on the given `Io`; `login` is a user's name and password.
     pub fn connect(&self, io: Io, login: Option<&(String, String)>) -> Client {
         let namespace = self.namespace.as_deref().unwrap_or_default();
-        connection::client(io, &self.endpoints, self.command_timeout, namespace, login)
-            .with_notice(|why| tell!("no member answers yet; still trying: {why}"))
+        let client = connection::client(io, &self.endpoints, self.command_timeout, namespace, login)
+            .with_notice(|why| tell!("no member answers yet; still trying: {why}"));
+        *latest_client() = Some(client.clone());
+        client
     }
+}
+
+/// The client of this process's command, which knows why its calls have failed.
+fn latest_client() -> MutexGuard<'static, Option<Client>> {
+    static CLIENT: Mutex<Option<Client>> = Mutex::new(None);
+    CLIENT.lock().expect("no code panics while it holds the client")
+}
+
+/// What the user can do if the command could not reach the cluster.
+pub(crate) fn advice() -> Option<&'static str> {
+    latest_client().as_ref()?.advice()
 }

@@ -1,9 +1,10 @@
 //! Why a command failed, what it prints then, and its exit status.
 
 use cairn_model::error::{AuthReject, Fault, Reject};
-use cairn_model::io::TOKEN_NEEDED;
+use cairn_model::error_text::Cause;
 use cairn_sdk::client::ClientError;
-use cairn_sdk::connection::hint;
+
+use crate::connection;
 
 /// Why a command failed.
 pub enum Failure {
@@ -57,8 +58,8 @@ impl Failure {
             }
             Self::Client(error @ ClientError::Unavailable(_)) => {
                 tell!("error: {error}");
-                if let Some(hint) = hint(&error.to_string()) {
-                    tell!("{hint}");
+                if let Some(advice) = connection::advice() {
+                    tell!("{advice}");
                 }
                 return client_status(error);
             }
@@ -67,7 +68,7 @@ impl Failure {
                 match error {
                     ClientError::Rejected(Reject::Auth(AuthReject::UserMissing)) => tell!("Log in: --user NAME"),
                     ClientError::Rejected(Reject::Auth(AuthReject::Denied)) => tell!("{needs}"),
-                    ClientError::Invalid(why) if why.contains(TOKEN_NEEDED) => {
+                    error if error.cause() == Some(Cause::TokenNeeded) => {
                         tell!("If the cluster has users, you can log in instead: --user NAME");
                     }
                     _ => {}

@@ -14,6 +14,7 @@ pub mod batcher;
 pub mod consensus;
 pub mod entry;
 pub mod error;
+pub mod error_text;
 pub mod executor;
 pub mod features;
 pub mod headers;

@@ -121,36 +121,8 @@ fn traced(channel: Channel) -> Channel {
     }))
 }
 
-/// Suggests a remedy when no member could be reached. It matches the transport error's text, because there is no error
-/// code.
-pub fn hint(text: &str) -> Option<&'static str> {
-    const OTHER_AUTHORITY: &str = "The endpoint's certificate is not from the authority in --tls-ca";
-    let hints = [
-        (
-            "log in: request timed out",
-            "A login needs a majority of the voters. With --token-file instead of --user, `cairn cluster status` shows which are missing",
-        ),
-        ("tcp connect error", "Is a node running there? Start one with: cairn dev"),
-        ("InvalidContentType", "The endpoint does not use TLS: leave out --tls-ca"),
-        ("BadSignature", OTHER_AUTHORITY),
-        ("UnknownIssuer", OTHER_AUTHORITY),
-        ("transport error", "The endpoint accepts connections. If it uses TLS, give --tls-ca"),
-    ];
-    // This text comes from a reachable member, which reports that another one is down.
-    let answers = text.contains("which cannot be reached");
-    if ["no leader is known", "no majority"].iter().any(|sign| text.contains(sign)) {
-        return Some("See which members are missing, and what to do: cairn cluster status");
-    }
-    hints.into_iter().find(|(sign, _)| !answers && text.contains(sign)).map(|(_, hint)| hint)
-}
-
-/// Adds a hint to the error of a program's first call. The hint names environment variables instead of options.
-pub(crate) fn with_hint(error: &str) -> String {
-    let hint = hint(error).map(|hint| format!(". {hint}")).unwrap_or_default();
-    with_variables(&format!("{error}{hint}"))
-}
-
-fn with_variables(text: &str) -> String {
+/// Replaces the options in a message by the variables that a program has in their place.
+pub(crate) fn with_variables(text: &str) -> String {
     text.replace("--tls-ca", "CAIRN_TLS_CA").replace("--token-file", "CAIRN_TOKEN_FILE")
 }
 

@@ -2,6 +2,7 @@
 
 use cairn_control::controller::Renewals;
 use cairn_model::error::Fault;
+use cairn_model::error_text::NO_MAJORITY;
 use cairn_model::headers;
 use cairn_model::ids::{Index, LeaseId};
 use cairn_model::proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
@@ -33,7 +34,8 @@ impl Server {
             return Ok(None);
         }
         // Another leader may have revoked the lease.
-        let unconfirmed = |status: Status| not_done(status.code(), "not done: no majority confirmed the leader".into());
+        let unconfirmed =
+            |status: Status| not_done(status.code(), format!("not done: {NO_MAJORITY} confirmed the leader"));
         self.read_barrier(deadline).await.map_err(unconfirmed)?;
         let renew = || {
             let (head, rows) = &*self.reader.shared_view()?;

@@ -57,6 +57,8 @@ use std::time::Duration;
 use cairn_control::controller::Renewals;
 use cairn_metrics::Metrics;
 use cairn_model::consensus::Role;
+use cairn_model::error_text::NO_LEADER;
+pub use cairn_model::error_text::SHORT_OF_SPACE;
 use cairn_model::headers::parse_timeout;
 pub use cairn_model::headers::{CONFIRMED, OWN, REQUIRES_LEADER, VIEW};
 use cairn_model::ids::{Address, NodeId};
@@ -81,9 +83,6 @@ use self::forward::{Forwarder, not_done};
 pub use self::read::{Answered, ReadOptions, internal};
 use self::startup::Startup;
 use crate::pool::Pool;
-
-/// The prefix of the error message when the leader is low on disk space.
-pub const SHORT_OF_SPACE: &str = "not done: too little space is left";
 
 /// The bounds that a member was started with.
 #[derive(Clone, Copy, Debug)]
@@ -218,7 +217,7 @@ impl Server {
         let nobody = |_| {
             let voters = self.raft.status().voters.len().max(1);
             let text = format!(
-                "not done: no leader is known; is a majority of the members up? {} of {voters} voters are needed",
+                "not done: {NO_LEADER}; is a majority of the members up? {} of {voters} voters are needed",
                 voters / 2 + 1
             );
             not_done(Code::Unavailable, text)

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use cairn_model::error::{Fault, Reject};
+use cairn_model::error_text::NO_MAJORITY;
 use cairn_model::ids::Index;
 use cairn_model::io::Wanted;
 use cairn_model::proto::v1;
@@ -55,10 +56,10 @@ impl Server {
                 Ok(index)
             }
             Ok(Err(error)) => Err(Status::new(code_of(error), error.to_string())),
-            Err(_) => Err(Status::unavailable(
-                "no majority of the members confirmed the read in time; for this member's own view ask for a \
-                 serializable read",
-            )),
+            Err(_) => Err(Status::unavailable(format!(
+                "{NO_MAJORITY} of the members confirmed the read in time; for this member's own view ask for a \
+                 serializable read"
+            ))),
         }
     }
 

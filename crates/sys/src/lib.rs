@@ -21,6 +21,7 @@ use cairn_model::error::{Context, Fault};
 use cairn_model::io::{Io, Rng};
 
 pub use self::clock::{SystemClock, wall_ms};
+pub use self::net::failure::ConnectionFailure;
 pub use self::net::tls::{Flaw, Tls};
 pub use self::net::{Sockets, route_to};
 pub use self::process::signals::{block_stop_signals, interrupted, reload_signal, stop_signal};

@@ -12,8 +12,18 @@ use tonic::Status;
 
 use crate::offload::Offload;
 
-/// The prefix of errors that come from this node's own disk.
-pub(crate) const CANNOT_STORE: &str = "cannot store the blob";
+/// The source of a status when the local store has failed, so that another server would not help.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot store the blob: {0}")]
+pub(crate) struct CannotStore(std_io::Error);
+
+impl From<CannotStore> for Status {
+    fn from(error: CannotStore) -> Self {
+        let mut status = Self::unavailable(error.to_string());
+        status.set_source(std::sync::Arc::new(error));
+        status
+    }
+}
 
 /// A handle to this node's blobs. Cheap to clone.
 #[derive(Clone)]
@@ -57,7 +67,7 @@ impl BlobStore {
         mut pieces: impl Stream<Item = Result<FilePiece, Status>> + Unpin,
         wanted: Option<&File>,
     ) -> Result<(), Status> {
-        let failed = |error: std_io::Error| Status::unavailable(format!("{CANNOT_STORE}: {error}"));
+        let failed = |error| Status::from(CannotStore(error));
         let (file, mut data) = match wanted {
             Some(file) => (file.clone(), Bytes::new()),
             None => match pieces.next().await {

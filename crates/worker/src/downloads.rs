@@ -1,6 +1,7 @@
 //! Downloads of the blobs that a worker's attempts lack. Clients upload blobs to the servers, outside the log.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use tonic::{Code, Status};
 
 use crate::Desired;
-use crate::blobs::{BlobStore, CANNOT_STORE};
+use crate::blobs::{BlobStore, CannotStore};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -108,7 +109,7 @@ pub async fn fetch(
     let (mut causes, mut may_pass) = (String::new(), false);
     for address in desired.servers() {
         let Err(status) = fetch_from(io, &address, store, file, received_bytes).await else { return Ok(()) };
-        if status.message().starts_with(CANNOT_STORE) {
+        if status.source().is_some_and(|source| source.is::<CannotStore>()) {
             return Err(Unfetched { text: format!("{}: {}", file.name, status.message()), may_pass: false });
         }
         may_pass |= !matches!(status.code(), Code::NotFound | Code::DataLoss | Code::Unimplemented);

@@ -11,6 +11,7 @@ pub(crate) mod why;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_model::error_text::Cause;
 use cairn_model::features::LIMITS;
 use cairn_model::ids::TaskId;
 pub(crate) use cairn_model::problems::exit_text;
@@ -19,7 +20,7 @@ use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec};
 use cairn_model::rules::namespace;
 use cairn_model::rules::scheduling;
-use cairn_model::rules::task::{OUT_OF_MEMORY, current, is_ended};
+use cairn_model::rules::task::{current, is_ended};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -303,7 +304,7 @@ pub(crate) fn status_of(task: &Task) -> i32 {
                 NOT_STARTED
             }
             _ => {
-                if exit.message.starts_with(OUT_OF_MEMORY) {
+                if Cause::of_exit(&exit) == Some(Cause::OutOfMemory) {
                     tell!("error: task {}: {}", name(task), exit.message);
                 }
                 exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1)

@@ -19,6 +19,7 @@ use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
 use cairn_model::error::AuthReject;
+use cairn_model::error_text::NO_MAJORITY;
 use cairn_model::headers::CLUSTER;
 use cairn_model::headers::REQUIRES_LEADER;
 use cairn_model::io::FORWARDED;
@@ -321,8 +322,10 @@ async fn await_caught_up(server: &Server, parts: &Parts) -> Result<(), Status> {
         Ok(()) => Ok(()),
         Err(_) if is_etcds(path) => Err(too_late()),
         Err(_) => {
-            let text = "not done: this member has just started, and no majority of the members has confirmed that it is up to date";
-            Err(not_done(Code::Unavailable, text.into()))
+            let text = format!(
+                "not done: this member has just started, and {NO_MAJORITY} of the members has confirmed that it is up to date"
+            );
+            Err(not_done(Code::Unavailable, text))
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::client::ClientError;
 pub struct Error {
     kind: ErrorKind,
     text: String,
+    lacks_permission: bool,
 }
 
 /// The class of an [`Error`]. Up to `Unavailable`, the call had no effect.
@@ -45,7 +46,7 @@ pub enum ErrorKind {
 impl Error {
     #[doc(hidden)]
     pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
-        Self { kind, text: cut(text.into(), 2 * ACTOR_REASON_BYTES_MAX) }
+        Self { kind, text: cut(text.into(), 2 * ACTOR_REASON_BYTES_MAX), lacks_permission: false }
     }
 
     #[doc(hidden)]
@@ -64,7 +65,7 @@ impl Error {
 
     /// Whether a permission is missing, as opposed to the token being invalid.
     pub(super) fn lacks_permission(&self) -> bool {
-        self.kind == ErrorKind::Denied && self.text == AuthReject::Denied.to_string()
+        self.lacks_permission
     }
 
     /// Marks the error as "not delivered": no handler has seen the message.
@@ -105,7 +106,8 @@ impl From<ClientError> for Error {
             }
             ClientError::Unknown(_) => ErrorKind::Unknown,
         };
-        Self::new(kind, error.to_string())
+        let lacks_permission = error == ClientError::Rejected(AuthReject::Denied.into());
+        Self { lacks_permission, ..Self::new(kind, error.to_string()) }
     }
 }
 

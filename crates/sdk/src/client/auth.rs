@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use cairn_model::error::{AuthReject, Reject};
 use cairn_model::ids::Revision;
 use cairn_model::io::{Channel, USER_TOKEN};
 use cairn_model::proto::authpb::Permission;
@@ -19,6 +18,7 @@ use http::HeaderValue;
 use tonic::{Code, Request, Status};
 use tower::ServiceExt;
 
+use super::outage::Outage;
 use super::{Client, ClientError, Failure, failure, unexpected};
 
 /// A user's credentials and cached auth token.
@@ -78,6 +78,11 @@ impl Client {
         request.set_timeout(until.since(clock.now()));
         let mut client = AuthClient::new(channel.clone());
         let answer = clock.deadline(until, client.authenticate(request)).await;
+        if let Ok(Err(status)) = &answer
+            && status.code() != Code::FailedPrecondition
+        {
+            self.note_outage(Outage::of_login(status));
+        }
         match answer.unwrap_or_else(|_| Err(Status::unavailable("no answer in time"))) {
             Ok(answer) => {
                 let token = HeaderValue::from_str(&answer.into_inner().token);
@@ -158,7 +163,7 @@ impl Client {
             let request = AuthUserGetRequest { name: user.into() };
             Box::pin(async move { AuthClient::new(channel).user_get(request).await })
         });
-        Ok(answer.await.map_err(|error| not_there(error, AuthReject::UserNotFound))?.roles)
+        Ok(answer.await.map_err(ClientError::of_read)?.roles)
     }
 
     /// The names of all roles.
@@ -181,15 +186,7 @@ impl Client {
             let request = AuthRoleGetRequest { role: role.into() };
             Box::pin(async move { AuthClient::new(channel).role_get(request).await })
         });
-        Ok(answer.await.map_err(|error| not_there(error, AuthReject::RoleNotFound))?.perm)
-    }
-}
-
-/// Maps etcd's "name not found" error to `reject`.
-fn not_there(error: ClientError, reject: AuthReject) -> ClientError {
-    match error.of_read() {
-        ClientError::Invalid(text) if text.ends_with("name not found") => ClientError::Rejected(Reject::Auth(reject)),
-        other => other,
+        Ok(answer.await.map_err(ClientError::of_read)?.perm)
     }
 }
 

@@ -7,6 +7,7 @@ use cairn_model::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequ
 use cairn_model::proto::v1;
 use tonic::{Request, Status};
 
+use super::outage::Outage;
 use super::{Client, ClientError, Failure, failure};
 
 impl Client {
@@ -36,9 +37,12 @@ impl Client {
     pub async fn defragment(&self, member: &v1::Member) -> Result<(u64, u64), ClientError> {
         let address: Address = member.address.parse().map_err(|error| ClientError::Invalid(format!("{error}")))?;
         let mut maintenance = MaintenanceClient::new(self.signed(self.io.network.connect(&address)));
-        let refused = |status: Status| match failure(status) {
-            Failure::Final(error) => error,
-            Failure::NotDone(why) | Failure::Unknown(why) => ClientError::Unavailable(why),
+        let refused = |status: Status| {
+            self.note_outage(Outage::of(&status));
+            match failure(status) {
+                Failure::Final(error) => error,
+                Failure::NotDone(why) | Failure::Unknown(why) => ClientError::Unavailable(why),
+            }
         };
         let before = maintenance.status(StatusRequest {}).await.map_err(refused)?.into_inner();
         if before.header.is_none_or(|header| header.member_id != member.id) {

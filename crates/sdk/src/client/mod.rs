@@ -18,6 +18,7 @@ mod lock;
 mod maintenance;
 mod networks;
 mod objects;
+mod outage;
 mod overview;
 mod tasks;
 mod tuples;
@@ -33,11 +34,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::error::{AuthReject, KvReject, Reject};
+use cairn_model::error_text::{self, Cause};
 use cairn_model::headers;
 use cairn_model::headers::{LEADER_HINT, is_not_done};
 use cairn_model::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
 use cairn_model::io::ChannelError;
-use cairn_model::io::{CREDENTIAL_INVALID, Channel, Io, TOKEN_NEEDED, TOKEN_WRONG, presenting};
+use cairn_model::io::{Channel, Io, presenting};
 use cairn_model::limits::ANSWER_BYTES_MAX;
 use cairn_model::problems::members;
 use cairn_model::proto::health::HealthCheckRequest;
@@ -58,6 +60,7 @@ pub use self::kv::{is_at, is_created_at, revision, with_prefix};
 pub use self::leases::HeldLease;
 pub use self::lock::{Entered, Line, Turn};
 pub use self::objects::{HandlerCall, HandlerFailure};
+use self::outage::Outage;
 pub use self::tasks::EndedTask;
 pub use self::tuples::{Receipt, Subscription, Tuple, TupleSpace};
 pub use self::watch::{Changes, KeyWatch};
@@ -99,10 +102,16 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Whether the cluster wants a token, or does not accept the one that was sent. Released programs get `Invalid` for
-    /// both, so only the text tells them from other errors.
-    pub(crate) fn is_token_refused(&self) -> bool {
-        matches!(self, Self::Invalid(why) if [CREDENTIAL_INVALID, TOKEN_NEEDED, TOKEN_WRONG].contains(&&**why))
+    /// The cause of an `Invalid`, which holds a member's message. The released enum cannot get further variants.
+    #[doc(hidden)]
+    pub fn cause(&self) -> Option<Cause> {
+        if let Self::Invalid(message) = self { Cause::of_message(message) } else { None }
+    }
+
+    /// Whether the cluster wants a token, or does not accept the one that was sent.
+    #[doc(hidden)]
+    pub fn is_token_refused(&self) -> bool {
+        matches!(self.cause(), Some(Cause::TokenNeeded | Cause::TokenRefused))
     }
 
     /// Maps `Unknown` to `Unavailable`, for calls without side effects.
@@ -156,6 +165,8 @@ pub struct State {
     preferred: usize,
     /// Whether the notice callback has run for the current outage.
     is_silent: bool,
+    /// The most telling failure since the last answer.
+    outage: Option<Outage>,
     /// A format that the cluster is known to have reached.
     format: u32,
 }
@@ -188,13 +199,12 @@ fn store(channel: Channel) -> StoreClient<Channel> {
 }
 
 fn failure(status: Status) -> Failure {
+    if let Some(reject) = error_text::auth_reject(&status) {
+        return Failure::Final(ClientError::Rejected(reject.into()));
+    }
     // The etcd-compatible services use etcd's error messages.
     let text = status.message().trim_start_matches("etcdserver: ").trim_start_matches("not done: ").to_owned();
     match status.code() {
-        Code::PermissionDenied => Failure::Final(ClientError::Rejected(AuthReject::Denied.into())),
-        Code::InvalidArgument if text == "user name is empty" => {
-            Failure::Final(ClientError::Rejected(AuthReject::UserMissing.into()))
-        }
         Code::InvalidArgument
         | Code::Unimplemented
         | Code::OutOfRange
@@ -627,7 +637,9 @@ impl Client {
                 Err(failure) => failure,
                 Ok(Ok(Ok(response))) => {
                     sometimes!(*unsure, "a command was answered after an attempt of unknown outcome");
-                    self.lock().is_silent = false;
+                    let mut state = self.lock();
+                    state.is_silent = false;
+                    state.outage = None;
                     return Ok(response.into_inner());
                 }
                 Ok(Ok(Err(status))) if self.is_outdated(&status, token.as_ref()) => {
@@ -636,6 +648,7 @@ impl Client {
                 Ok(Ok(Err(status))) => {
                     let value = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
                     hint = value.map(str::to_owned);
+                    self.note_outage(Outage::of(&status));
                     failure(status)
                 }
                 Ok(Err(_)) => Failure::Unknown("no answer in time".into()),
@@ -643,7 +656,10 @@ impl Client {
             match outcome {
                 // This attempt had no effect, but an earlier one may have taken effect, or may still do so.
                 Failure::Final(error) if *unsure => return Err(ClientError::Unknown(error.to_string())),
-                Failure::Final(error) => return Err(error),
+                Failure::Final(error) => {
+                    self.lock().outage = None;
+                    return Err(error);
+                }
                 Failure::NotDone(why) => drop(said.insert(turn, format!("{address}: {why}"))),
                 Failure::Unknown(why) => {
                     *unsure = true;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cairn_model::error::{AuthReject, KvReject, Reject};
+use cairn_model::error_text;
 use cairn_model::headers::REQUIRES_LEADER;
 use cairn_model::limits::{ANSWER_BYTES_MAX, RECONNECT_PAUSE_MIN};
 use cairn_model::proto::etcdserverpb::watch_client::WatchClient;
@@ -15,6 +16,7 @@ use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
+use super::outage::Outage;
 use super::{Client, ClientError, Failure};
 
 /// How long a stream may be idle before the client probes it with a progress request.
@@ -102,6 +104,7 @@ impl KeyWatch {
             match told {
                 Ok(told) => {
                     self.alone_since = None;
+                    self.client.lock().outage = None;
                     if let Some(changes) = self.take(told)? {
                         return Ok(changes);
                     }
@@ -151,7 +154,10 @@ impl KeyWatch {
                 Code::Unauthenticated if !self.client.is_outdated(&status, token.as_ref()) => {
                     Failure::Final(ClientError::Invalid(status.message().into()))
                 }
-                _ => Failure::NotDone(status.message().into()),
+                _ => {
+                    self.client.note_outage(Outage::of(&status));
+                    Failure::NotDone(status.message().into())
+                }
             }),
             Err(_) => Err(Failure::NotDone(format!("no answer within {PATIENCE:?}"))),
         }
@@ -161,18 +167,17 @@ impl KeyWatch {
     fn take(&mut self, told: Told) -> Result<Option<Changes>, ClientError> {
         let revision = super::revision(told.header.as_ref()).0;
         if told.canceled {
-            // The reason is a formatted gRPC status: its code, then its message.
-            let (code, text) = told.cancel_reason.split_once(" desc = ").unwrap_or(("", &told.cancel_reason));
-            let is_outdated = code.ends_with("Unauthenticated") && self.is_outdated(&Status::unauthenticated(text));
+            let status = error_text::cancel_status(&told.cancel_reason);
+            let is_outdated = self.is_outdated(&status);
             self.stream = None;
             if is_outdated {
                 return Ok(None);
             }
             return Err(match told.compact_revision {
-                0 if told.cancel_reason.ends_with("permission denied") => {
+                0 if error_text::auth_reject(&status) == Some(AuthReject::Denied) => {
                     ClientError::Rejected(AuthReject::Denied.into())
                 }
-                0 => ClientError::Invalid(text.to_owned()),
+                0 => ClientError::Invalid(status.message().into()),
                 oldest => ClientError::Rejected(Reject::Kv(KvReject::Compacted {
                     asked: self.create.start_revision.cast_unsigned(),
                     compacted: oldest.cast_unsigned(),

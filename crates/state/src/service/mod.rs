@@ -28,6 +28,7 @@ mod rollout;
 use std::collections::BTreeSet;
 
 use cairn_model::error::Fault;
+use cairn_model::error_text::Cause;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{FAILURES_APART, INSTANCES_KEPT};
 use cairn_model::proto::v1::exit::Reason;
@@ -298,7 +299,7 @@ fn is_replaced(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
 pub(crate) fn keep_room(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
     let is_failure =
         matches!(exit.reason(), Reason::Exited | Reason::TimedOut | Reason::Unhealthy | Reason::NotStarted);
-    let is_worth = has_volume(task) || is_failure && !exit.message.contains(PORT_TAKEN);
+    let is_worth = has_volume(task) || is_failure && Cause::of_exit(exit) != Some(Cause::PortTaken);
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     if apply.has(format::ROLLOUTS) && is_worth && room::hold(apply, NodeId(worker), task, None)? {
         task.instance.iter_mut().for_each(|instance| instance.reserved_on = worker);

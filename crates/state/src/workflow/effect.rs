@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use cairn_model::error::{AuthReject, Context, Fault, KvReject, Reject};
+use cairn_model::error_text::Cause;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::RUN_CHILDREN_MAX;
 use cairn_model::proto::etcdserverpb::request_op::Request;
@@ -29,7 +30,6 @@ use super::change::start;
 use super::index::Tag;
 use super::record::entry;
 use super::reset::reset;
-use super::signal::NO_MORE_SIGNALS;
 use super::{
     append, count_pending, derived_key, find, first_rows, is_durable, key, key_of, object, put, set_pending, short,
     tail, take,
@@ -193,8 +193,7 @@ pub(super) fn is_temporary(reject: &Reject) -> bool {
     match reject {
         Reject::LimitReached { .. } | Reject::Kv(KvReject::NoSpace | KvReject::Corrupt) => true,
         Reject::Auth(AuthReject::Denied) => true,
-        Reject::Conflict(why) => why.ends_with(NO_MORE_SIGNALS),
-        _ => false,
+        _ => Cause::of_reject(reject) == Some(Cause::JournalFull),
     }
 }
 

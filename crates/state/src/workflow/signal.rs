@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
+use cairn_model::error_text::NO_MORE_SIGNALS;
 use cairn_model::limits::{RUN_BYTES_MAX, RUN_ENTRIES_MAX, RUN_SIGNAL_KEYS_MAX};
 use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
 use cairn_model::rules::workflow::is_ended;
@@ -13,9 +14,6 @@ use super::index::Tag;
 use super::{append, find, first_rows, is_durable, key_of, missing, put, retention, take};
 use crate::machine::Apply;
 use crate::table::number_key;
-
-/// How the refusal of a nearly full journal ends.
-pub(super) const NO_MORE_SIGNALS: &str = "it takes no more signals";
 
 /// Appends a signal to the journal of the run that `new` names, or that it becomes.
 pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {

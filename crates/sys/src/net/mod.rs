@@ -1,5 +1,6 @@
 //! The TCP network: listeners, and channels over tonic's transport.
 
+pub(crate) mod failure;
 mod listener;
 pub(crate) mod tls;
 mod web;
@@ -170,7 +171,8 @@ fn classify(error: tonic::transport::Error, has_answered: bool) -> ChannelError 
         cause = error_below.source();
     }
     // A plaintext HTTP/2 client parses a TLS alert as an invalid frame. The server has not read the request.
-    if !has_answered && root(&error).to_string().contains("frame with invalid size") {
+    let reason = root(&error).downcast_ref().and_then(h2::Error::reason);
+    if !has_answered && reason == Some(h2::Reason::FRAME_SIZE_ERROR) {
         return ChannelError::Connect(
             "the server at this address does not speak plain HTTP/2; if it is TLS, give --tls-ca".into(),
         );

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_model::error::Fault;
+use cairn_model::error_text::Cause;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{INSTANCES_MAX, MIN_HEALTHY, OUTAGE_PATIENCE, OUTAGE_RECONNECT};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Exit, Head, Instance, Job, JobSpec, Task, Update, Worker};
-use cairn_model::rules::service::{PORT_TAKEN, is_alike};
+use cairn_model::rules::service::is_alike;
 use cairn_model::time::ClusterTime;
 use cairn_state::service::silent_from;
 use cairn_state::table::View;
@@ -134,7 +135,7 @@ impl Seen {
 
 /// Whether an attempt found a fixed port taken by a program that the cluster does not know.
 pub(super) fn is_port_refusal(exit: &Exit) -> bool {
-    exit.reason() == Reason::NotStarted && exit.message.contains(PORT_TAKEN)
+    exit.reason() == Reason::NotStarted && Cause::of_exit(exit) == Some(Cause::PortTaken)
 }
 
 /// Which version a new instance has.

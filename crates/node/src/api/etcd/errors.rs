@@ -1,14 +1,14 @@
 //! Errors with etcd's status codes and messages. Its clients match on both.
 
-use cairn_model::error::{AuthReject, KvReject, Reject};
-use cairn_server::SHORT_OF_SPACE;
+use cairn_model::error::{KvReject, Reject};
+use cairn_model::error_text::{Cause, TIMED_OUT, auth_status};
 use tonic::{Code, Status};
 
 /// Converts a reject into etcd's error.
 pub fn rejected(reject: &Reject) -> Status {
     let reject = match reject {
         Reject::Kv(reject) => reject,
-        Reject::Auth(reject) => return unauthorized(*reject),
+        Reject::Auth(reject) => return auth_status(*reject),
         other => return Status::invalid_argument(format!("etcdserver: {other}")),
     };
     let (code, text) = match reject {
@@ -36,30 +36,6 @@ pub fn rejected(reject: &Reject) -> Status {
     Status::new(code, text)
 }
 
-fn unauthorized(reject: AuthReject) -> Status {
-    let (code, text) = match reject {
-        AuthReject::UserMissing => (Code::InvalidArgument, "etcdserver: user name is empty"),
-        AuthReject::TokenInvalid => (Code::Unauthenticated, "etcdserver: invalid auth token"),
-        AuthReject::Denied => (Code::PermissionDenied, "etcdserver: permission denied"),
-        AuthReject::PasswordMissing => (Code::InvalidArgument, "etcdserver: password is empty"),
-        AuthReject::RoleMissing => (Code::InvalidArgument, "etcdserver: role name is empty"),
-        AuthReject::PermissionMissing => (Code::InvalidArgument, "etcdserver: permission not given"),
-        AuthReject::RootUserMissing => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
-        AuthReject::RootRoleMissing => (Code::FailedPrecondition, "etcdserver: root user does not have root role"),
-        AuthReject::RootPasswordMissing => (Code::FailedPrecondition, "etcdserver: root user has no password"),
-        AuthReject::RootNeeded => (Code::InvalidArgument, "etcdserver: invalid auth management"),
-        AuthReject::UserExists => (Code::FailedPrecondition, "etcdserver: user name already exists"),
-        AuthReject::UserNotFound => (Code::FailedPrecondition, "etcdserver: user name not found"),
-        AuthReject::RoleExists => (Code::FailedPrecondition, "etcdserver: role name already exists"),
-        AuthReject::RoleNotFound => (Code::FailedPrecondition, "etcdserver: role name not found"),
-        AuthReject::RoleNotGranted => (Code::FailedPrecondition, "etcdserver: role is not granted to the user"),
-        AuthReject::PermissionNotGranted => {
-            (Code::FailedPrecondition, "etcdserver: permission is not granted to the role")
-        }
-    };
-    Status::new(code, text)
-}
-
 /// The error for a request that requires a leader while there is none.
 pub fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
@@ -67,7 +43,7 @@ pub fn no_leader() -> Status {
 
 /// The error for a request that timed out.
 pub fn too_late() -> Status {
-    Status::unavailable("etcdserver: request timed out")
+    Status::unavailable(TIMED_OUT)
 }
 
 /// The error for a waiting call when the member stops.
@@ -82,7 +58,7 @@ pub fn failed(status: Status) -> Status {
         Code::Unavailable => no_leader(),
         // The outcome is unknown.
         Code::Aborted | Code::DeadlineExceeded => too_late(),
-        Code::ResourceExhausted if status.message().starts_with(SHORT_OF_SPACE) => {
+        Code::ResourceExhausted if Cause::of_message(status.message()) == Some(Cause::ShortOfSpace) => {
             rejected(&Reject::Kv(KvReject::NoSpace))
         }
         Code::ResourceExhausted => Status::resource_exhausted("etcdserver: too many requests"),

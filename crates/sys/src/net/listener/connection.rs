@@ -24,6 +24,7 @@ use super::authority::Repaired;
 use super::gather::Gathered;
 use super::open::{Call, Entry, Order};
 use super::placement::{LongCall, Placement};
+use crate::ConnectionFailure;
 use crate::SystemClock;
 use crate::net::tls::{Shown, client_name};
 use crate::net::{KEEPALIVE, WINDOW_BYTES};
@@ -100,7 +101,7 @@ fn probes_only(handler: Handler) -> Handler {
 fn note_handshake(from: &str, error: &io::Error) {
     static FAILURES: Repeats = Repeats::new();
     if error.kind() == io::ErrorKind::InvalidData && FAILURES.is_news(&error.to_string(), SystemClock.now()) {
-        let cause = match error.to_string().contains("InvalidContentType") {
+        let cause = match ConnectionFailure::of(error) == Some(ConnectionFailure::NotTls) {
             true => "the caller does not use TLS",
             false => "an alert means that the caller refuses this node's certificate",
         };
