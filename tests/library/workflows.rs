@@ -244,6 +244,37 @@ fn a_deploy_that_cannot_decode_a_recorded_value_leaves_the_run_stuck_until_the_r
 }
 
 #[test]
+fn a_run_whose_input_never_decoded_fails_and_its_parent_goes_on() {
+    let parent = |run: Run, (): ()| async move {
+        Ok(
+            matches!(run.run::<()>("typed", "1", &"text").await, Err(Stop::Failed(why)) if why.contains("does not decode")),
+        )
+    };
+    for seed in 0..10 {
+        let mut cluster =
+            TestCluster::new(seed).workflow("typed", 1, |run: Run, _: u8| run.sleep(DAY)).workflow("parent", 1, parent);
+        cluster.start("parent", "1", ());
+        assert_eq!(cluster.result("parent", "1"), Ok(true), "seed {seed}");
+    }
+}
+
+#[test]
+fn an_input_that_earlier_code_accepted_does_not_fail_a_run_that_only_waits() {
+    let old = |run: Run, _: u8| run.signal::<()>("go");
+    let mut cluster = TestCluster::new(1).calm().workflow("typed", 1, old);
+    cluster.start("typed", "1", 1);
+    cluster.run_for(SECOND);
+    let mut cluster = cluster.workflow("typed", 1, |run: Run, _: String| run.signal::<()>("go"));
+    for _ in 0..2 {
+        assert!(cluster.result::<()>("typed", "1").unwrap_err().contains("its input does not decode"));
+        cluster.retry("typed", "1");
+    }
+    let mut cluster = cluster.workflow("typed", 1, old);
+    cluster.signal("typed", "1", "go", ());
+    assert_eq!(cluster.result("typed", "1"), Ok(()));
+}
+
+#[test]
 fn a_signal_that_does_not_decode_is_set_aside_for_all_later_code() {
     async fn takes<T: serde::de::DeserializeOwned + ToString + 'static>(run: Run, (): ()) -> Result<String, Stop> {
         let first = run.signal::<T>("go").await?.to_string();

@@ -18,6 +18,7 @@ use super::*;
 /// Pays, which fails for good the first time if the input says so, and then waits for its approval.
 async fn order(run: Run, declines: bool) -> Result<String, Stop> {
     static DECLINED: AtomicU32 = AtomicU32::new(0);
+    assert_ne!(run.id(), "bad", "this run gets stuck");
     run.run::<()>("note", &format!("of {}", run.id()), &()).await?;
     let pay = |_| async { if declines && DECLINED.fetch_add(1, SeqCst) == 0 { Err("declined") } else { Ok(()) } };
     run.step("pay", pay).retry_if(|_| false).await?;
@@ -143,7 +144,13 @@ fn every_verb_has_a_route() {
         [&whole.span_id, &whole.span_id, &vec![0x11; 16]]
     );
 
-    assert_eq!(post("bad", "", "[]").0, 201);
+    assert_eq!(post("mistyped", "", "[]").0, 201);
+    assert_eq!(get("runs/orders/mistyped/result").0, 422);
+    assert_eq!(post("mistyped/reset?to=1", "", "").0, 200);
+    assert_eq!(get("runs/orders/mistyped/result").0, 422);
+    assert_eq!(get("runs/orders/mistyped").1["state"], "failed");
+
+    assert_eq!(post("bad", "", "false").0, 201);
     assert_eq!(get("runs/orders/bad/result").0, 409);
     assert_eq!(ids(&get("runs?state=stuck").1["runs"]), ["bad"]);
     assert!(http_get(&member.address, "/metrics", "").contains(r#"cairn_workflow_runs_stuck{workflow="orders"} 1"#));

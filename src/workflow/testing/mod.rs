@@ -423,6 +423,7 @@ impl TestCluster {
 
     /// Advances time to the next timer, or to `until` if that is earlier. Returns false if it cannot advance.
     fn pass_time(&mut self, until: Option<Monotonic>) -> bool {
+        self.report_new_runs();
         let due = workflow::next_due(&self.view().1).expect(READABLE);
         let woken = due.map(|due| Monotonic::default() + Duration::from_millis(due.0.saturating_sub(BEGINS_MS)));
         let mut time = self.time.lock();
@@ -432,6 +433,16 @@ impl TestCluster {
         let Some(next) = next.filter(|_| until.is_none_or(|until| now < until)) else { return false };
         time.0 = next.max(now + Duration::from_millis(1));
         true
+    }
+
+    /// Reports what new runs wait for, as a real host does when they are quiet. That records their input as accepted.
+    fn report_new_runs(&mut self) {
+        let mut records = Vec::new();
+        for execution in self.active.values_mut().filter(|it| it.run().settled == 0) {
+            execution.say(Said::Waits(execution.status()));
+            records.extend(execution.take_records());
+        }
+        self.record(&records);
     }
 
     /// Delivers changed runs and their new entries to the workflow host.

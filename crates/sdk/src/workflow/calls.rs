@@ -18,6 +18,7 @@ use bytes::Bytes;
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{self, PendingCall, RunEntry, Waits, Woken};
+use cairn_model::rules::workflow::pending_calls;
 
 use super::records::{Record, named, word};
 use super::signals::{Accepts, Signals};
@@ -132,6 +133,8 @@ pub(super) struct Calls {
     pub(super) drawn_in_steps: u64,
     /// The HTTP status of the handler's failure; 0 for the default.
     pub(super) failure_code: u32,
+    /// Whether earlier code has decoded or written the input. If this code cannot decode it, a deploy is at fault.
+    pub(super) was_input_accepted: bool,
     /// Why the run is stuck, if it is.
     pub(super) stuck: Option<String>,
     /// Under protocol 0: the handler's last error for a value that does not decode, and why that would make it stuck.
@@ -141,7 +144,18 @@ pub(super) struct Calls {
 impl Calls {
     pub(super) fn new(run: &v1::Run) -> Self {
         let signals = Signals::new(run.settled);
-        Self { is_protocol_0: run.protocol == 0, signals, now_ms: run.started_at_ms, ..Self::default() }
+        let was_input_accepted = run.settled > 0
+            || run.generation > 0
+            || !run.waits_for.is_empty()
+            || run.invocation.is_some()
+            || pending_calls(run).next().is_some();
+        Self {
+            is_protocol_0: run.protocol == 0,
+            was_input_accepted,
+            signals,
+            now_ms: run.started_at_ms,
+            ..Self::default()
+        }
     }
 
     /// Registers a call and returns its number.

@@ -225,13 +225,17 @@ where
     Arc::new(move |run, input| {
         let handler = handler.clone();
         Box::pin(async move {
-            // Neither failure is the handler's decision, so neither ends the run.
+            // A fault of the code must not end the run, because a deploy can repair it. A caller's bad input does.
             let shared = run.0.clone();
             let stuck = |why: String| {
                 shared.be_stuck(why.clone());
                 Stop::Failed(why)
             };
-            let input = run::decode(&input).map_err(|why| stuck(format!("its input does not decode: {why}")))?;
+            let input = run::decode(&input).map_err(|why| {
+                let why = format!("its input does not decode: {why}");
+                let blames_code = matches!(shared.place, Place::Replay) || shared.calls().was_input_accepted;
+                if blames_code { stuck(why) } else { Stop::Failed(why) }
+            })?;
             let result = handler(run, input).await?;
             run::encode(&result).map_err(|why| stuck(format!("its result cannot be recorded: {why}")))
         })

@@ -81,6 +81,7 @@ impl Turns {
             if entry.kind() == Kind::SetAside {
                 self.shared.calls().signals.foresee(&entry);
             }
+            self.shared.calls().was_input_accepted |= entry.call > 0;
             self.pending.retain(|pending| pending.call != entry.call);
             self.entries.push_back(entry);
         }
