@@ -1,7 +1,7 @@
 //! Regression scenarios: saved runs that once found a bug of the product, each with the planted bug that brings it back.
 //!
-//! Any change of what a run draws from its seed makes it another run, which may pass with the bug, too. So each scenario must fail with
-//! its bug switched on, and gets another seed when it does not.
+//! A change of the product or of a load makes a seed another run, which may pass with the bug. So the plan is the test, and
+//! the stored seed only saves the search for one that shows the bug.
 
 use std::path::{Path, PathBuf};
 

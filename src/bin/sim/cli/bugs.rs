@@ -58,7 +58,7 @@ pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
 ///
 /// # Errors
 /// A scenario could not be read, run or written.
-pub fn scenarios(folder: &Path, effort: Effort, mode: Mode) -> Result<i32, String> {
+pub fn scenarios(folder: &Path, effort: Effort, stores_seeds: bool, mode: Mode) -> Result<i32, String> {
     let (sound, known) = (child::Pool::new(Mode { mutant: None, ..mode }), mutant::all());
     let mut code = 0;
     for (path, scenario) in scenario::all(folder)? {
@@ -72,29 +72,23 @@ pub fn scenarios(folder: &Path, effort: Effort, mode: Mode) -> Result<i32, Strin
         let run = |pool: &child::Pool, seed| {
             pool.run(child::Job::of(&Case { seed, plan: case.plan.clone() })).map(|done| done.symptom)
         };
-        let shows = |oracle: &String| by == oracle;
-        let noticed = run(&broken, case.seed)?;
-        if noticed.as_ref().is_some_and(shows) {
-            println!("{name}: {bug} is noticed ({})", noticed.unwrap_or_default());
-            continue;
-        }
-        // Look for another seed under which the same plan detects the bug, and passes without it.
-        let notices = |seed, _| {
-            let noticed = run(&broken, seed)?.filter(shows);
-            Ok(if noticed.is_some() && run(&sound, seed)?.is_none() { noticed } else { None })
+        let notices = |seed, _| match run(&broken, seed)?.filter(|oracle| oracle == by) {
+            Some(_) if let Some(symptom) = run(&sound, seed)? => {
+                Err(format!("{name}: seed {seed} fails without a planted bug: {symptom}"))
+            }
+            noticed => Ok(noticed),
         };
-        match mutant::try_mutant(false, effort, &notices)?.kills.first() {
-            Some((runs, oracle)) => {
-                let seed = effort.from + runs - 1;
-                let case = Case { seed, ..case.clone() };
-                write_json(&path, &Scenario { case, ..scenario.clone() })?;
-                println!("{name}: {bug} is noticed under seed {seed} ({oracle})");
+        if notices(case.seed, None)?.is_some() {
+            println!("{name}: {bug} is noticed ({by})");
+        } else if let Some((runs, _)) = mutant::try_mutant(false, effort, &notices)?.kills.first() {
+            let seed = effort.from + runs - 1;
+            if stores_seeds {
+                write_json(&path, &Scenario { case: Case { seed, ..case.clone() }, ..scenario.clone() })?;
             }
-            None => {
-                let noticed = noticed.as_deref().unwrap_or("nothing");
-                println!("{name}: {bug} is NOT noticed by {by}, but by {noticed}: its run is another now, see --renew");
-                code = 1;
-            }
+            println!("{name}: {bug} is noticed under seed {seed} ({by})");
+        } else {
+            println!("{name}: {bug} is NOT noticed by {by}, under its own seed or {} others", effort.seeds);
+            code = 1;
         }
     }
     Ok(code)

@@ -22,6 +22,8 @@ use clap::{Parser, Subcommand};
 
 /// How long a sweep spends shrinking its first failure.
 const SHRINKING: Duration = Duration::from_secs(60);
+/// The seeds that a scenario tries if its stored seed misses the bug.
+const SCENARIO_SEEDS: u64 = 1_000;
 
 /// Run the real node on simulated hosts, under faults. Every run is determined by its seed
 #[derive(Parser)]
@@ -151,10 +153,10 @@ enum Command {
         /// The directory of the scenarios
         #[arg(long, default_value = "sim/bugs/scenarios")]
         folder: PathBuf,
-        /// If a scenario misses its bug, try its plan with up to this many seeds and save one that detects it
+        /// If a stored seed misses its bug, try this many others and store one that detects it; 0 tries 1,000 and stores none
         #[arg(long, value_name = "SEEDS", default_value_t = 0)]
         renew: u64,
-        /// The first seed for --renew
+        /// The first of those seeds
         #[arg(long, default_value_t = 0)]
         from: u64,
         /// Number of parallel runs
@@ -280,8 +282,9 @@ fn perform(command: Command, mode: Mode) -> i32 {
         Command::Meta { from, count } => meta(from, count, mode),
         Command::Real(options) => crate::real::run(options).unwrap_or_else(|why| usage(&why)),
         Command::Scenarios { folder, renew, from, jobs } => {
-            let effort = Effort { from, seeds: renew, kills: 1, ablation: false, jobs };
-            bugs::scenarios(&folder, effort, mode).unwrap_or_else(|why| usage(&why))
+            let effort =
+                Effort { from, seeds: if renew > 0 { renew } else { SCENARIO_SEEDS }, kills: 1, ablation: false, jobs };
+            bugs::scenarios(&folder, effort, renew > 0, mode).unwrap_or_else(|why| usage(&why))
         }
         Command::CheckMutants => copy::check().map_or_else(|why| usage(&why), |()| 0),
         Command::Mutants { names, from, seeds, kills, ablation, jobs } => {
