@@ -1,4 +1,4 @@
-//! A rolling upgrade from the last release, whose `cairn` and `orders` are in the directory `CAIRN_RELEASED`.
+//! A rolling upgrade from a release, whose `cairn` and `orders` are in the directory `CAIRN_RELEASED`.
 //! `.ci/long` builds them.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
@@ -19,7 +19,6 @@ use running::{Running, text, until, voters};
 use serde_json::Value;
 use small::{boot, free_port, small_guest};
 
-const RELEASED_VERSION: &str = "0.2.0";
 /// Three members, and a worker-only node.
 const ROLES: [&str; 4] = ["both", "both", "both", "worker"];
 
@@ -99,7 +98,8 @@ fn a_service_a_vm_and_a_run_live_through_a_rolling_upgrade() {
                 assert_eq!(&ports.map(boot), ids, "a request failed, or an instance was restarted");
             }
         });
-        let mut versions = [RELEASED_VERSION; ROLES.len()];
+        let version = done(old, &["--version"]);
+        let mut versions = [version.trim().trim_start_matches("cairn "); ROLES.len()];
         for (index, node) in nodes.iter_mut().enumerate() {
             node.signal("-TERM");
             assert!(node.child.wait().unwrap().success());
