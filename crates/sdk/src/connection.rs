@@ -121,8 +121,14 @@ fn traced(channel: Channel) -> Channel {
     }))
 }
 
+/// The error of a program's first call, with what its user can do.
+pub(crate) fn with_advice(error: &dyn std::fmt::Display, client: &Client) -> String {
+    let advice = client.advice().map(|advice| format!(". {advice}")).unwrap_or_default();
+    with_variables(&format!("{error}{advice}"))
+}
+
 /// Replaces the options in a message by the variables that a program has in their place.
-pub(crate) fn with_variables(text: &str) -> String {
+fn with_variables(text: &str) -> String {
     text.replace("--tls-ca", "CAIRN_TLS_CA").replace("--token-file", "CAIRN_TOKEN_FILE")
 }
 

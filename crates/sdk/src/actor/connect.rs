@@ -3,8 +3,8 @@
 use cairn_model::error::Fault;
 use cairn_model::ids::Address;
 
-use crate::actor::{Error, ErrorKind, System, SystemBuilder};
-use crate::connection::{Overrides, of_environment, stop_signal, warn, with_variables};
+use crate::actor::{Error, System, SystemBuilder};
+use crate::connection::{Overrides, of_environment, stop_signal, warn, with_advice};
 
 fn invalid(fault: Fault) -> Error {
     Error::invalid(fault.to_string())
@@ -58,11 +58,8 @@ impl SystemBuilder {
             }
             Some(_) => {}
         }
-        self.of_program().start(io, client.clone()).await.map_err(|error| {
-            let advice = client.advice().filter(|_| error.kind() == ErrorKind::Unavailable);
-            let advice = advice.map(|advice| format!(". {advice}")).unwrap_or_default();
-            Error::new(error.kind(), with_variables(&format!("{error}{advice}")))
-        })
+        let started = self.of_program().start(io, client.clone()).await;
+        started.map_err(|error| Error::new(error.kind(), with_advice(&error, &client)))
     }
 
     #[doc(hidden)]

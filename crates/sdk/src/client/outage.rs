@@ -37,13 +37,13 @@ impl Client {
     /// What the user can do about the failures since the last answer, in the terms of the command line.
     #[doc(hidden)]
     pub fn advice(&self) -> Option<&'static str> {
-        use ConnectionFailure::{Broken, NoListener, NotTls, OtherAuthority};
+        use ConnectionFailure::{Broken, NoListener, NotPlain, NotTls, OtherAuthority};
         Some(match self.lock().outage? {
             Outage::NoQuorum => "See which members are missing, and what to do: cairn cluster status",
             Outage::LoginTimedOut => {
                 "A login needs a majority of the voters. With --token-file instead of --user, `cairn cluster status` shows which are missing"
             }
-            Outage::Explained => return None,
+            Outage::Explained | Outage::Connection(NotPlain) => return None,
             Outage::Connection(NoListener) => "Is a node running there? Start one with: cairn dev",
             Outage::Connection(NotTls) => "The endpoint does not use TLS: leave out --tls-ca",
             Outage::Connection(OtherAuthority) => "The endpoint's certificate is not from the authority in --tls-ca",

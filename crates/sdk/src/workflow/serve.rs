@@ -31,6 +31,7 @@ use super::gate::{Gate, Limits};
 use super::suspects::Suspects;
 use super::turns::Handler;
 use crate::client::{Client, ClientError};
+use crate::connection::with_advice;
 
 /// How long a stopping host may spend flushing its records.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -198,6 +199,7 @@ async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, 
             Err(error) if is_final(&error) => return Err(error),
             Err(error) => {
                 if repeats.is_news("register", io.clock.now()) {
+                    let error = with_advice(&error, &options.client);
                     log.warn(&format!("this workflow host cannot register yet, and keeps trying: {error}"));
                 }
                 io.clock.sleep(TICK).await;

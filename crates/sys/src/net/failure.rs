@@ -6,6 +6,11 @@ use std::io;
 use cairn_model::io::ChannelError;
 use tokio_rustls::rustls::{self, CertificateError, InvalidMessage};
 
+/// A client without TLS has received something other than HTTP/2.
+#[derive(Debug, thiserror::Error)]
+#[error("the server at this address does not speak plain HTTP/2; if it is TLS, give --tls-ca")]
+pub(super) struct NotPlain;
+
 /// Why a connection failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionFailure {
@@ -15,6 +20,8 @@ pub enum ConnectionFailure {
     NotTls,
     /// The peer's certificate is from an authority that is not trusted.
     OtherAuthority,
+    /// The peer does not speak plain HTTP/2. The error says what to do.
+    NotPlain,
     /// The peer accepted the connection, which then broke.
     Broken,
 }
@@ -35,6 +42,7 @@ impl ConnectionFailure {
             (Some(ChannelError::Broken(_)), _) => Some(Self::Broken),
             (_, Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))) => Some(Self::NotTls),
             (_, Some(rustls::Error::InvalidCertificate(BadSignature | UnknownIssuer))) => Some(Self::OtherAuthority),
+            _ if error.is::<NotPlain>() => Some(Self::NotPlain),
             _ => Self::of(error.source()?),
         }
     }

@@ -173,9 +173,7 @@ fn classify(error: tonic::transport::Error, has_answered: bool) -> ChannelError 
     // A plaintext HTTP/2 client parses a TLS alert as an invalid frame. The server has not read the request.
     let reason = root(&error).downcast_ref().and_then(h2::Error::reason);
     if !has_answered && reason == Some(h2::Reason::FRAME_SIZE_ERROR) {
-        return ChannelError::Connect(
-            "the server at this address does not speak plain HTTP/2; if it is TLS, give --tls-ca".into(),
-        );
+        return ChannelError::Connect(failure::NotPlain.into());
     }
     ChannelError::Broken(error.into())
 }
