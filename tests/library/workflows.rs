@@ -247,7 +247,7 @@ fn a_deploy_that_cannot_decode_a_recorded_value_leaves_the_run_stuck_until_the_r
 fn a_run_whose_input_never_decoded_fails_and_its_parent_goes_on() {
     let parent = |run: Run, (): ()| async move {
         Ok(
-            matches!(run.run::<()>("typed", "1", &"text").await, Err(Stop::Failed(why)) if why.contains("does not decode")),
+            matches!(run.run::<()>("typed", "1", &"text").await, Err(Stop::Failed(why)) if why.contains("of typed/1 does not decode")),
         )
     };
     for seed in 0..10 {

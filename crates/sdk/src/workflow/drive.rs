@@ -217,13 +217,16 @@ impl Driver<'_> {
     }
 
     fn log(&self, record: &RunRecord) {
-        let (Run { workflow, id, .. }, name) = (self.execution.run(), &record.name);
+        let (Run { workflow, id, invocation, .. }, name) = (self.execution.run(), &record.name);
         let what = match &record.kind {
             Some(Said::StepFailed(it)) => format!("attempt {} of step {name:?} failed: {:?}", it.attempts, it.error),
             Some(Said::Step(it)) if !it.error.is_empty() => {
                 format!("step {name:?} failed for good at attempt {}: {:?}", it.attempts, it.error)
             }
             Some(Said::SetAside(it)) => format!("a signal {name:?} is set aside: {:?}", it.why),
+            Some(Said::End(it)) if !it.error.is_empty() && !it.cancelled && invocation.is_none() => {
+                format!("it has failed: {:?}; `cairn workflow reset` starts it again", it.error)
+            }
             Some(Said::Stuck(why)) => format!("it is stuck: {why:?}"),
             _ => return,
         };

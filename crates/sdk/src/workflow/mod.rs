@@ -232,9 +232,13 @@ where
                 Stop::Failed(why)
             };
             let input = run::decode(&input).map_err(|why| {
-                let why = format!("its input does not decode: {why}");
-                let blames_code = matches!(shared.place, Place::Replay) || shared.calls().was_input_accepted;
-                if blames_code { stuck(why) } else { Stop::Failed(why) }
+                match matches!(shared.place, Place::Replay) || shared.calls().was_input_accepted {
+                    true => stuck(format!("its input does not decode: {why}")),
+                    // A parent may pass this error on as its own.
+                    false => {
+                        Stop::Failed(format!("the input of {}/{} does not decode: {why}", run.workflow(), run.id()))
+                    }
+                }
             })?;
             let result = handler(run, input).await?;
             run::encode(&result).map_err(|why| stuck(format!("its result cannot be recorded: {why}")))
