@@ -32,7 +32,7 @@ class Program:
         self.paths = sorted(self.exported(crate["root"], "cairn"), key=lambda it: (it[0].count("::"), it[0]))
         self.names = {id: path for path, id in reversed(self.paths) if id in self.items}
         self.syntax = Syntax(self.names, crate["paths"])
-        self.lines = ["#![allow(warnings)]", *(f"use {path} as _;" for path, _ in self.paths)]
+        self.lines = ["#![allow(warnings, let_underscore_lock)]", *(f"use {path} as _;" for path, _ in self.paths)]
         self.skipped: list[str] = []
 
     def exported(self, module: int, prefix: str) -> Iterator[tuple[str, int]]:
