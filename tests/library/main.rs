@@ -10,3 +10,6 @@ mod cluster;
 mod seeds;
 mod tidy;
 mod workflows;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

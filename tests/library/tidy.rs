@@ -106,7 +106,7 @@ fn no_crate_depends_on_what_it_must_not() {
 fn every_crate_is_tested_from_the_root_on_the_shared_build() {
     let workspace = &manifest(".")["workspace"];
     let shared = dependencies("dev");
-    let config = std::fs::read_to_string(root().join(".cargo/config.toml")).unwrap();
+
     for (name, entry) in workspace["dependencies"].as_table().unwrap().iter().filter(|(name, _)| *name != "cairn-dev") {
         let Some(path) = entry.get("path") else {
             assert!(shared.contains(name), "add {name} to crates/dev/Cargo.toml");
@@ -115,8 +115,15 @@ fn every_crate_is_tested_from_the_root_on_the_shared_build() {
         assert!(workspace["default-members"].as_array().unwrap().contains(path), "add {path} to default-members");
         let own = manifest(path.as_str().unwrap());
         assert!(own["dev-dependencies"].get("cairn-dev").is_some(), "{name} needs the dev-dependency cairn-dev");
-        assert!(config.contains(&format!("\n{name} = {{ opt-level")), "give {name} an opt-level in .cargo/config.toml");
     }
+}
+
+#[test]
+fn the_simulator_depends_on_no_unoptimised_crate() {
+    let config: toml::Table = std::fs::read_to_string(root().join(".cargo/config.toml")).unwrap().parse().unwrap();
+    let mut packages = config["profile"]["dev"]["package"].as_table().unwrap().iter();
+    let below = dependencies("node");
+    assert_eq!(packages.find(|(name, it)| it["opt-level"].as_integer() == Some(0) && below.contains(*name)), None);
 }
 
 #[test]
