@@ -16,6 +16,7 @@ use cairn_model::time::Monotonic;
 use cairn_raft::handle::ProposeError;
 use cairn_state::command::Checked;
 use cairn_state::{auth, calendar, command, format, member};
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -53,20 +54,27 @@ impl Server {
     }
 
     /// Like `execute`, but borrows the command so that the caller can retry.
-    pub async fn execute_borrowed(&self, command: &Checked, deadline: Monotonic) -> Result<v1::Reply, Status> {
-        let physical = match command.kind() {
-            Kind::Compact(compact) if compact.physical => u64::try_from(compact.revision).ok(),
-            _ => None,
-        };
-        let began = self.io.clock.now();
-        let (reply, _) = self.propose(command, deadline, Source::Client).await?;
-        let count = if let Kind::Batch(batch) = command.kind() { batch.commands.len() as u32 } else { 1 };
-        self.metrics.history.writes.observe(self.io.clock.now().since(began), count);
-        let reply = v1::Reply::decode(reply).map_err(|error| Status::internal(format!("decode a reply: {error}")))?;
-        if let (Some(revision), Some(reply::Kind::Compact(_))) = (physical, &reply.kind) {
-            Box::pin(self.swept(revision, deadline)).await?;
-        }
-        Ok(reply)
+    pub fn execute_borrowed<'a>(
+        &'a self,
+        command: &'a Checked,
+        deadline: Monotonic,
+    ) -> BoxFuture<'a, Result<v1::Reply, Status>> {
+        Box::pin(async move {
+            let physical = match command.kind() {
+                Kind::Compact(compact) if compact.physical => u64::try_from(compact.revision).ok(),
+                _ => None,
+            };
+            let began = self.io.clock.now();
+            let (reply, _) = self.propose(command, deadline, Source::Client).await?;
+            let count = if let Kind::Batch(batch) = command.kind() { batch.commands.len() as u32 } else { 1 };
+            self.metrics.history.writes.observe(self.io.clock.now().since(began), count);
+            let reply =
+                v1::Reply::decode(reply).map_err(|error| Status::internal(format!("decode a reply: {error}")))?;
+            if let (Some(revision), Some(reply::Kind::Compact(_))) = (physical, &reply.kind) {
+                Box::pin(self.swept(revision, deadline)).await?;
+            }
+            Ok(reply)
+        })
     }
 
     /// Carries out a command that a follower forwarded, `alone` or with others in one call. Returns the encoded reply.

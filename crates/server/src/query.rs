@@ -21,6 +21,7 @@ use cairn_state::kv::Store;
 use cairn_state::namespace::permit::Deployer;
 use cairn_state::table::View;
 use cairn_state::{calendar, command, job, lease, namespace, network, task, worker, workflow};
+use futures_util::future::BoxFuture;
 use tonic::Status;
 
 use crate::budget::Room;
@@ -73,70 +74,72 @@ impl Server {
     }
 
     /// Like `query`, but leaves a large answer's memory reservation in `room`.
-    pub async fn query_within(
-        &self,
-        room: &mut Room,
+    pub fn query_within<'a>(
+        &'a self,
+        room: &'a mut Room,
         query: v1::QueryRequest,
-        caller: &Caller,
+        caller: &'a Caller,
         deadline: Monotonic,
-    ) -> Result<v1::QueryReply, Status> {
-        use v1::query_reply::Kind as Answer;
-        use v1::query_request::Kind;
-        fn told<T>((applied_index, answer): Answered<T>, kind: fn(T) -> Answer) -> v1::QueryReply {
-            let rejected = |reject: Reject| Answer::Rejection(command::rejection(&reject));
-            v1::QueryReply { applied_index, kind: Some(answer.map_or_else(rejected, kind)) }
-        }
-        let kind = query.kind.ok_or_else(|| Status::invalid_argument("kind: missing, or from a newer version"))?;
-        let options = ReadOptions { serializable: query.serializable, deadline };
-        Ok(match kind {
-            Kind::Range(range) => told(self.read_within(room, options, caller, range).await?, Answer::Range),
-            Kind::Txn(txn) => told(self.read_within(room, options, caller, txn).await?, Answer::Txn),
-            Kind::LeaseTimeToLive(asked) => {
-                told(self.time_to_live(options, caller, asked).await?, Answer::LeaseTimeToLive)
+    ) -> BoxFuture<'a, Result<v1::QueryReply, Status>> {
+        Box::pin(async move {
+            use v1::query_reply::Kind as Answer;
+            use v1::query_request::Kind;
+            fn told<T>((applied_index, answer): Answered<T>, kind: fn(T) -> Answer) -> v1::QueryReply {
+                let rejected = |reject: Reject| Answer::Rejection(command::rejection(&reject));
+                v1::QueryReply { applied_index, kind: Some(answer.map_or_else(rejected, kind)) }
             }
-            Kind::LeaseLeases(leases) => told(self.read(options, caller, leases).await?, Answer::LeaseLeases),
-            Kind::GetTask(get) => told(self.read(options, caller, get).await?, Answer::GetTask),
-            Kind::ListTasks(list) => {
-                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListTasks)
-            }
-            Kind::ListWorkers(list) => told(self.read(options, caller, list).await?, Answer::ListWorkers),
-            Kind::GetJob(get) => told(self.read(options, caller, get).await?, Answer::GetJob),
-            Kind::PlanJob(plan) => told(self.read(options, caller, plan).await?, Answer::PlanJob),
-            Kind::ListJobs(list) => {
-                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListJobs)
-            }
-            Kind::ListEvents(list) => {
-                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListEvents)
-            }
-            Kind::ListNetworks(list) => {
-                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListNetworks)
-            }
-            Kind::ListVolumes(list) => {
-                told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListVolumes)
-            }
-            Kind::GetRun(get) => told(self.await_run(options, caller, get).await?, Answer::GetRun),
-            Kind::ListRuns(list) => told(self.read(options, caller, list).await?, Answer::ListRuns),
-            Kind::ListNamespaces(list) => told(self.read(options, caller, list).await?, Answer::ListNamespaces),
-            Kind::ListTokens(_) => {
-                told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
-            }
-            Kind::ListAudit(list) => told(self.read(options, caller, list).await?, Answer::ListAudit),
-            Kind::LocateActor(locate) => told(self.read(options, caller, locate).await?, Answer::LocateActor),
-            Kind::GetActorTicket(get) => told(self.read(options, caller, get).await?, Answer::GetActorTicket),
-            Kind::FindTuples(find) => {
-                told(Box::pin(self.find_tuples(options, caller, find)).await?, Answer::FindTuples)
-            }
-            Kind::ListTupleSpaces(list) => told(self.read(options, caller, list).await?, Answer::ListTupleSpaces),
-            Kind::ListDeployments(list) => told(self.read(options, caller, list).await?, Answer::ListDeployments),
-            Kind::GetInvocation(get) => {
-                told(Box::pin(self.await_invocation(options, caller, get)).await?, Answer::GetInvocation)
-            }
-            Kind::GetObject(get) => told(self.read(options, caller, get).await?, Answer::GetObject),
-            Kind::AskExecutor(request) => {
-                told(Box::pin(self.ask_executor(options, caller, request)).await?, Answer::AskExecutor)
-            }
-            Kind::Browse(browse) => told(self.read(options, caller, browse).await?, Answer::Browse),
-            Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
+            let kind = query.kind.ok_or_else(|| Status::invalid_argument("kind: missing, or from a newer version"))?;
+            let options = ReadOptions { serializable: query.serializable, deadline };
+            Ok(match kind {
+                Kind::Range(range) => told(self.read_within(room, options, caller, range).await?, Answer::Range),
+                Kind::Txn(txn) => told(self.read_within(room, options, caller, txn).await?, Answer::Txn),
+                Kind::LeaseTimeToLive(asked) => {
+                    told(self.time_to_live(options, caller, asked).await?, Answer::LeaseTimeToLive)
+                }
+                Kind::LeaseLeases(leases) => told(self.read(options, caller, leases).await?, Answer::LeaseLeases),
+                Kind::GetTask(get) => told(self.read(options, caller, get).await?, Answer::GetTask),
+                Kind::ListTasks(list) => {
+                    told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListTasks)
+                }
+                Kind::ListWorkers(list) => told(self.read(options, caller, list).await?, Answer::ListWorkers),
+                Kind::GetJob(get) => told(self.read(options, caller, get).await?, Answer::GetJob),
+                Kind::PlanJob(plan) => told(self.read(options, caller, plan).await?, Answer::PlanJob),
+                Kind::ListJobs(list) => {
+                    told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListJobs)
+                }
+                Kind::ListEvents(list) => {
+                    told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListEvents)
+                }
+                Kind::ListNetworks(list) => {
+                    told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListNetworks)
+                }
+                Kind::ListVolumes(list) => {
+                    told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListVolumes)
+                }
+                Kind::GetRun(get) => told(self.await_run(options, caller, get).await?, Answer::GetRun),
+                Kind::ListRuns(list) => told(self.read(options, caller, list).await?, Answer::ListRuns),
+                Kind::ListNamespaces(list) => told(self.read(options, caller, list).await?, Answer::ListNamespaces),
+                Kind::ListTokens(_) => {
+                    told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
+                }
+                Kind::ListAudit(list) => told(self.read(options, caller, list).await?, Answer::ListAudit),
+                Kind::LocateActor(locate) => told(self.read(options, caller, locate).await?, Answer::LocateActor),
+                Kind::GetActorTicket(get) => told(self.read(options, caller, get).await?, Answer::GetActorTicket),
+                Kind::FindTuples(find) => {
+                    told(Box::pin(self.find_tuples(options, caller, find)).await?, Answer::FindTuples)
+                }
+                Kind::ListTupleSpaces(list) => told(self.read(options, caller, list).await?, Answer::ListTupleSpaces),
+                Kind::ListDeployments(list) => told(self.read(options, caller, list).await?, Answer::ListDeployments),
+                Kind::GetInvocation(get) => {
+                    told(Box::pin(self.await_invocation(options, caller, get)).await?, Answer::GetInvocation)
+                }
+                Kind::GetObject(get) => told(self.read(options, caller, get).await?, Answer::GetObject),
+                Kind::AskExecutor(request) => {
+                    told(Box::pin(self.ask_executor(options, caller, request)).await?, Answer::AskExecutor)
+                }
+                Kind::Browse(browse) => told(self.read(options, caller, browse).await?, Answer::Browse),
+                Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
+            })
         })
     }
 }

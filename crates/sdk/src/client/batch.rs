@@ -36,24 +36,29 @@ pub(super) fn may_share(kind: &Kind) -> bool {
 
 impl Client {
     /// Executes a command exactly once, batched with other queued commands.
-    pub(super) async fn execute_batched(&self, kind: Kind) -> Answer {
-        let deadline = self.io.clock.now() + self.timeout;
-        let batcher = if traits(&kind).growth == Growth::Keys { &self.batches.growing } else { &self.batches.other };
-        let command = command::plain("", kind);
-        let mut passed = self.pass(batcher, Command::encoded_len, command.clone(), deadline).await;
-        // The command was not applied, because the others in its entry read too much. A retry is safe.
-        if let Ok(Err(ClientError::Rejected(Reject::Kv(KvReject::EntryFull)))) = passed {
-            passed = self.pass(&self.batches.alone, |_| BATCH_BYTES_MAX, command, deadline).await;
-        }
-        match passed {
-            Ok(answer) => answer,
-            Err(Unanswered::Full) => Err(ClientError::Unavailable("too many queued commands; try again later".into())),
-            Err(Unanswered::Late | Unanswered::Moved) => {
-                Err(ClientError::Unavailable("timed out in the queue behind earlier commands".into()))
+    pub(super) fn execute_batched(&self, kind: Kind) -> BoxFuture<'_, Answer> {
+        Box::pin(async move {
+            let deadline = self.io.clock.now() + self.timeout;
+            let batcher =
+                if traits(&kind).growth == Growth::Keys { &self.batches.growing } else { &self.batches.other };
+            let command = command::plain("", kind);
+            let mut passed = self.pass(batcher, Command::encoded_len, command.clone(), deadline).await;
+            // The command was not applied, because the others in its entry read too much. A retry is safe.
+            if let Ok(Err(ClientError::Rejected(Reject::Kv(KvReject::EntryFull)))) = passed {
+                passed = self.pass(&self.batches.alone, |_| BATCH_BYTES_MAX, command, deadline).await;
             }
-            Err(Unanswered::Ended) => Err(ClientError::Unavailable("the client's runtime has shut down".into())),
-            Err(Unanswered::Lost) => Err(ClientError::Unknown("no answer in time".into())),
-        }
+            match passed {
+                Ok(answer) => answer,
+                Err(Unanswered::Full) => {
+                    Err(ClientError::Unavailable("too many queued commands; try again later".into()))
+                }
+                Err(Unanswered::Late | Unanswered::Moved) => {
+                    Err(ClientError::Unavailable("timed out in the queue behind earlier commands".into()))
+                }
+                Err(Unanswered::Ended) => Err(ClientError::Unavailable("the client's runtime has shut down".into())),
+                Err(Unanswered::Lost) => Err(ClientError::Unknown("no answer in time".into())),
+            }
+        })
     }
 
     async fn pass(

@@ -463,24 +463,26 @@ impl Client {
     }
 
     /// Executes a command exactly once, without batching.
-    async fn execute_alone(&self, mut kind: Kind) -> Result<reply::Kind, ClientError> {
-        self.qualify_command(&mut kind);
-        let deadline = self.io.clock.now() + self.timeout;
-        loop {
-            let (session, seq) = self.begin().await?;
-            let _ended = EndOnDrop { client: self, session, seq };
-            match self.execute_once(session, seq, &kind).await {
-                // An older request still holds the window. This one was not applied, and fits once that one ends.
-                Err(ClientError::Rejected(Reject::WindowFull { .. })) if self.io.clock.now() < deadline => {
-                    self.io.clock.sleep(RETRY_PAUSE).await;
+    fn execute_alone(&self, mut kind: Kind) -> BoxFuture<'_, Result<reply::Kind, ClientError>> {
+        Box::pin(async move {
+            self.qualify_command(&mut kind);
+            let deadline = self.io.clock.now() + self.timeout;
+            loop {
+                let (session, seq) = self.begin().await?;
+                let _ended = EndOnDrop { client: self, session, seq };
+                match self.execute_once(session, seq, &kind).await {
+                    // An older request still holds the window. This one was not applied, and fits once that one ends.
+                    Err(ClientError::Rejected(Reject::WindowFull { .. })) if self.io.clock.now() < deadline => {
+                        self.io.clock.sleep(RETRY_PAUSE).await;
+                    }
+                    // The session expired before the first attempt, so a retry in a new session is safe.
+                    Err(ClientError::Rejected(Reject::SessionExpired(expired))) if expired == session => {
+                        self.forget(session)
+                    }
+                    result => return result,
                 }
-                // The session expired before the first attempt, so a retry in a new session is safe.
-                Err(ClientError::Rejected(Reject::SessionExpired(expired))) if expired == session => {
-                    self.forget(session)
-                }
-                result => return result,
             }
-        }
+        })
     }
 
     async fn execute_once(&self, session: SessionId, seq: Seq, kind: &Kind) -> Result<reply::Kind, ClientError> {
@@ -568,16 +570,18 @@ impl Client {
     }
 
     /// Executes a command without a session, so it may take effect more than once.
-    async fn execute_plain(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
-        let command = command::plain("", kind);
-        let reply = self
-            .attempts(|channel, deadline| {
-                let mut request = Request::new(command.clone());
-                request.set_timeout(deadline.since(self.io.clock.now()));
-                Box::pin(async move { store(channel).execute(request).await })
-            })
-            .await?;
-        answer(reply)
+    fn execute_plain(&self, kind: Kind) -> BoxFuture<'_, Result<reply::Kind, ClientError>> {
+        Box::pin(async move {
+            let command = command::plain("", kind);
+            let reply = self
+                .attempts(|channel, deadline| {
+                    let mut request = Request::new(command.clone());
+                    request.set_timeout(deadline.since(self.io.clock.now()));
+                    Box::pin(async move { store(channel).execute(request).await })
+                })
+                .await?;
+            answer(reply)
+        })
     }
 
     async fn query(&self, kind: query_request::Kind) -> Result<query_reply::Kind, ClientError> {
@@ -585,25 +589,27 @@ impl Client {
     }
 
     /// Queries the state machine. With `serializable`, any member answers from its local, possibly stale state.
-    async fn query_any(
+    fn query_any(
         &self,
         mut kind: query_request::Kind,
         serializable: bool,
-    ) -> Result<query_reply::Kind, ClientError> {
-        self.qualify_query(&mut kind);
-        let query = v1::QueryRequest { serializable, namespace: self.namespace.to_string(), kind: Some(kind) };
-        let reply = self
-            .attempts(|channel, deadline| {
-                let mut request = Request::new(query.clone());
-                request.set_timeout(deadline.since(self.io.clock.now()));
-                Box::pin(async move { store(channel).query(request).await })
-            })
-            .await
-            .map_err(ClientError::of_read)?;
-        match reply.kind {
-            Some(query_reply::Kind::Rejection(rejection)) => Err(rejected(&rejection)),
-            kind => kind.ok_or_else(|| ClientError::Unavailable("an answer from a newer version".into())),
-        }
+    ) -> BoxFuture<'_, Result<query_reply::Kind, ClientError>> {
+        Box::pin(async move {
+            self.qualify_query(&mut kind);
+            let query = v1::QueryRequest { serializable, namespace: self.namespace.to_string(), kind: Some(kind) };
+            let reply = self
+                .attempts(|channel, deadline| {
+                    let mut request = Request::new(query.clone());
+                    request.set_timeout(deadline.since(self.io.clock.now()));
+                    Box::pin(async move { store(channel).query(request).await })
+                })
+                .await
+                .map_err(ClientError::of_read)?;
+            match reply.kind {
+                Some(query_reply::Kind::Rejection(rejection)) => Err(rejected(&rejection)),
+                kind => kind.ok_or_else(|| ClientError::Unavailable("an answer from a newer version".into())),
+            }
+        })
     }
 
     async fn attempts<T>(&self, attempt: impl Fn(Channel, Monotonic) -> Attempt<T> + Send) -> Result<T, ClientError> {
