@@ -134,6 +134,7 @@ tests:
       - { series: 'cairn_problem{job="runs_blocked",instance="n1",kind="runs_blocked",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="job_stalled",instance="n1",kind="job_stalled",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_retrying",instance="n1",kind="runs_retrying",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="damaged",instance="n1",kind="damaged",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_failed",instance="n1",kind="runs_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="application_failed",instance="n1",kind="application_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="actor_node_unreachable",instance="n1",kind="actor_node_unreachable",name="x"}', values: 1x30 }
@@ -148,6 +149,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: alarm }
             exp_annotations: { summary: "An alarm is raised, and puts are refused." }
+      - alertname: CairnStateDamaged
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: damaged }
+            exp_annotations: { summary: "A job, task, run or object is damaged." }
       - alertname: CairnStatesDiffer
         eval_time: 20m
         exp_alerts:

@@ -17,6 +17,10 @@ groups:
         expr: max by (job) (max_over_time(cairn_problem{kind="states_differ"}[15m]))
         labels: { severity: critical }
         annotations: { summary: "The members' states differ." }
+      - alert: CairnStateDamaged
+        expr: max by (job) (cairn_problem{kind="damaged"})
+        labels: { severity: warning }
+        annotations: { summary: "A job, task, run or object is damaged." }
       - alert: CairnDiskShort
         expr: max by (job, name) (cairn_problem{kind="disk_short"})
         for: 1m

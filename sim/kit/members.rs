@@ -135,3 +135,71 @@ impl Simulation {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cairn_state::executor::{Abort, CommandExecutor, Rows};
+
+    use super::*;
+    use crate::host::world::{self, Seed};
+
+    /// Stores a number that each member has for itself.
+    struct Local(u64);
+
+    impl CommandExecutor for Local {
+        const NAME: &'static str = "local";
+        const VERSION: u32 = 1;
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+        type Error = ();
+
+        fn apply(&self, rows: &mut Rows<'_>, (): ()) -> Result<(), Abort<()>> {
+            Ok(rows.put("number", &self.0)?)
+        }
+
+        fn query(&self, _: &Rows<'_>, (): ()) -> Result<(), Abort<()>> {
+            Ok(())
+        }
+    }
+
+    /// Writes steadily for ten seconds. Returns why members have stopped, and the kinds of the problems meanwhile.
+    fn diverge(numbers: [u64; 3]) -> (Vec<String>, Vec<String>) {
+        let test = move |world| async move {
+            let sim = Simulation::new(world, Arc::new(|node| node));
+            numbers
+                .into_iter()
+                .enumerate()
+                .for_each(|(member, number)| sim.configure_member(member, move |node| node.executor(Local(number))));
+            sim.form().await;
+            let _writer = sim.run(|client| async move {
+                for _ in 0..10_000 {
+                    let _ = client.executor::<Local>().propose(()).await;
+                    client.pause(Duration::from_millis(5)).await;
+                }
+            });
+            sim.sleep(Duration::from_secs(10)).await;
+            let overview = sim.run(|client| async move {
+                client.put("key", "value", None).await.unwrap();
+                client.overview(false).await.unwrap()
+            });
+            let problems = overview.await.problems.into_iter().map(|it| it.kind).collect();
+            (sim.0.world.fail_stops().into_iter().map(|stop| stop.why).collect(), problems)
+        };
+        world::run(Seed(1), Default::default(), test).unwrap()
+    }
+
+    #[test]
+    fn a_leader_or_a_follower_that_differs_from_the_majority_stops() {
+        for numbers in [[2, 1, 1], [1, 1, 2]] {
+            let (stops, _) = diverge(numbers);
+            assert!(matches!(&stops[..], [why] if why.contains("2 of 3 voters")), "{stops:?}");
+        }
+    }
+
+    #[test]
+    fn without_a_majority_no_member_stops_and_the_problem_is_listed() {
+        assert_eq!(diverge([1, 2, 3]), (vec![], vec!["states_differ".into()]));
+    }
+}

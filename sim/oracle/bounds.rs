@@ -48,6 +48,9 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
         return Ok(Some(format!("the log holds {entries} entries, at most {most} are kept")));
     }
     let (head, rows) = state.reader().view()?;
+    if let Some(finding) = cairn_state::check::run(&head, &rows)?.findings.into_iter().next() {
+        return Ok(Some(finding));
+    }
     let count = |table| {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         rows.scan(table, ALL, &mut |key, _| {
@@ -107,7 +110,7 @@ fn counters(
     let Head {
         revision, sessions_opened, sessions_live, members_added, tasks_submitted, tasks_live, tasks_pending, tasks_ended, tasks_forgotten,
         attempts_assigned, workers_live, leases_live, alarms_no_space, alarms_corrupt, auth_revision, jobs, events, inputs_bytes,
-        runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records,
+        runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records, damaged,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, noted_term: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
         patient_until_ms: _, grace_floor_ms: _, credential_key: _, needs_credential_key: _, tuples, objects, ref executors,
@@ -164,6 +167,7 @@ fn counters(
         ("leases_live", leases_live, count(Table::Leases)?),
         ("leases_live, by their ends", leases_live, count(Table::LeaseEnds)?),
         ("alarms", alarms_no_space + alarms_corrupt, count(Table::Alarms)?),
+        ("damaged", damaged, 0),
         ("jobs", jobs, count(Table::Jobs)?),
         ("inputs_bytes", inputs_bytes, bytes(Table::Inputs)?),
         ("runs_live", runs_live, count(Table::Runs)? - ended),

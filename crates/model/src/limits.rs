@@ -860,6 +860,32 @@ pub const EXECUTOR_WORK_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// What each access to an executor's row counts towards those bounds, beside its key and value.
 pub const EXECUTOR_ACCESS_BYTES: u64 = 64;
 
+/// Subjects that are marked as damaged at one time. Further ones are only logged.
+pub const DAMAGED_MAX: u64 = 1_000;
+/// Findings that one check of the state lists. It counts the others.
+pub const FINDINGS_MAX: usize = 1_000;
+/// Bytes of corrected rows that one pass of a repair holds.
+pub const REPAIR_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The last entries whose digests a member keeps, to compare them with those of other members.
+pub const DIGESTS_KEPT: usize = 65_536;
+/// How often a member compares its digest with those of the voters.
+pub const DIGEST_PERIOD: Duration = Duration::from_secs(2);
+/// Bytes of the text of a refusal, which may quote its command.
+pub const REFUSAL_BYTES_MAX: usize = 4 * 1024;
+/// Bytes of the text of a refusal that is cached for a session whose cache is full.
+pub const REFUSAL_BYTES_MIN: usize = 128;
+/// Memory that the lists and nested messages of one request may take when it is decoded.
+pub const DECODED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Bytes of a task's secrets, both as they are read and after they are filled into its variables.
+pub const SECRETS_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Memory of the process that renders an attempt's templates.
+pub const RENDER_MEMORY_BYTES: u64 = 256 * 1024 * 1024;
+/// CPU time of that process.
+pub const RENDER_CPU_TIME: Duration = Duration::from_secs(1);
+/// Elapsed time of that process. The worker extends no deadline meanwhile.
+pub const RENDER_TIME: Duration = Duration::from_secs(3);
+const _: () = assert!(2 * RENDER_TIME.as_millis() + WORKER_RENEWAL.as_millis() < WORKER_LEASE.as_millis());
+
 /// Raft's tick.
 pub const TICK: Duration = Duration::from_millis(100);
 /// Default election timeout; each node draws its own between one and two of it.

@@ -111,10 +111,12 @@ pub enum Table {
     Networks,
     /// Executor, a zero byte and key to the value that the executor stored.
     ExecutorRows,
+    /// Subject to [`crate::proto::v1::Damage`].
+    Damage,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 52] = [
+pub const TABLES: [Table; 53] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -167,6 +169,7 @@ pub const TABLES: [Table; 52] = [
     Table::Packaged,
     Table::Networks,
     Table::ExecutorRows,
+    Table::Damage,
 ];
 
 impl Table {
@@ -225,6 +228,7 @@ impl Table {
             Self::Packaged => "packaged",
             Self::Networks => "networks",
             Self::ExecutorRows => "executor rows",
+            Self::Damage => "damage",
         }
     }
 

@@ -219,7 +219,7 @@ pub(crate) async fn check_alone(io: &Io, identity: Identity, at: Whereabouts) ->
 pub(crate) async fn heard(io: &Io, id: NodeId, others: &BTreeSet<Address>) -> BTreeMap<Address, HeardReply> {
     let ask = |other: &Address| {
         let mut client = ClusterClient::new(io.network.connect(other));
-        async move { io.clock.timeout(OTHERS_TIMEOUT, client.heard(HeardRequest { id: id.0 })).await }
+        async move { io.clock.timeout(OTHERS_TIMEOUT, client.heard(HeardRequest { id: id.0, digest_index: 0 })).await }
     };
     let answers = join_all(others.iter().map(ask)).await;
     let answered = |(other, answer): (&Address, _)| match answer {

@@ -68,7 +68,7 @@ async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
     let clock = &server.io.clock;
     let mut client = ClusterClient::new(server.channel(&server.address_of(to).ok()??));
     let began = clock.now();
-    let call = client.heard(HeardRequest { id: server.identity.id.0 });
+    let call = client.heard(HeardRequest { id: server.identity.id.0, digest_index: 0 });
     let reply = clock.timeout(SAMPLE_PERIOD / 4, call).await.ok()?.ok()?.into_inner();
     ((reply.cluster_id, reply.id) == (server.identity.cluster.0, to.0)).then(|| clock.now().since(began).as_secs_f64())
 }

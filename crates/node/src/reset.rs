@@ -58,6 +58,8 @@ pub async fn reset(io: &Io) -> Result<(), Fault> {
     let names = io.disk.list().context(what)?;
     // The log goes last: a directory with a state must never have an empty log.
     let states = names.iter().filter(|name| name.starts_with("state-") && name.ends_with(".redb"));
+    let states = states.chain(names.iter().filter(|name| *name == crate::divergence::MARK));
+    io.disk.set_note([0; 16]);
     for name in states.map(String::as_str).chain([LOG_FILE]) {
         io.disk.rename(name, &format!("{RETIRED}{name}")).and_then(|()| io.disk.sync_dir()).context(what)?;
     }

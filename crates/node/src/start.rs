@@ -27,6 +27,7 @@ use crate::{
     Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, state_machine,
     wait_confirmed, worker_only,
 };
+use crate::{divergence, salvage};
 
 impl NodeBuilder {
     /// Starts the node. It is listening when this returns; [`Node::wait_ready`] waits until it can serve.
@@ -63,6 +64,8 @@ impl NodeBuilder {
         let io = self.io;
         let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
         let ingress = ingress.transpose().context(|| "start the ingress".into())?;
+        divergence::check_mark(&*io.disk)?;
+        salvage::warn_of_interruption(&*io.disk);
         space::make_room(&*io.disk, self.free_space_floor);
         let mut log = Log::open(&*io.disk)?;
         let uuid = log.uuid(|| draw_uuid(&io))?;
@@ -149,6 +152,7 @@ impl NodeBuilder {
             io.spawn.spawn("sweeps", Box::pin(controllers::sweep(server.clone()))),
             io.spawn.spawn("runs", Box::pin(controllers::turn_runs(server.clone()))),
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
+            io.spawn.spawn("digests", Box::pin(divergence::watch(server.clone()))),
             io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
             io.spawn.spawn("readiness", Box::pin(ready(server.clone(), health.clone()))),
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),

@@ -62,7 +62,7 @@ impl Server {
             return Some(self.reader.executors().versions());
         }
         let mut client = ClusterClient::new(self.channel(&member.address.parse().ok()?));
-        let asked = client.heard(HeardRequest { id: self.identity.id.0 });
+        let asked = client.heard(HeardRequest { id: self.identity.id.0, digest_index: 0 });
         let reply = self.io.clock.timeout(REQUEST_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
         (reply.cluster_id == self.identity.cluster.0 && reply.id == member.id).then_some(reply.executors)
     }

@@ -49,7 +49,7 @@ pub mod read;
 mod records;
 mod startup;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -136,6 +136,8 @@ pub struct Server {
     pub budget: Budget,
     /// The lease renewals that this member has acknowledged as leader without a write to the log.
     pub renewals: Renewals,
+    /// The voters whose state differed from this one at the last comparison.
+    pub differs_from: Mutex<BTreeSet<NodeId>>,
     /// Notified when this member has added a deployment.
     pub deployed: tokio::sync::Notify,
     logins: prepare::Logins,
@@ -186,6 +188,7 @@ impl Server {
             readers,
             budget: Budget::new(bounds.answer_budget),
             renewals: Renewals::default(),
+            differs_from: Mutex::default(),
             deployed: Default::default(),
             logins: Mutex::default(),
             executor_survey: Mutex::default(),

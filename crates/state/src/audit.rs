@@ -94,6 +94,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             }
             None => return Ok(None),
         },
+        Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {
             let action = if *adopts { "volume adopt" } else { "volume discard" };

@@ -3,11 +3,13 @@
 use bytes::Bytes;
 use cairn_model::error::{AuthReject, Context, Fault, KvReject, Reject};
 use cairn_model::ids::{Seq, SessionId, TaskId};
+use cairn_model::limits::REFUSAL_BYTES_MAX;
 use cairn_model::proto::v1::{self, command, rejection, reply};
 pub use cairn_model::rules::command::{check, check_kind, plain, reject};
 use cairn_model::rules::kv::NoAnswer;
 use prost::Message;
 
+use crate::damage;
 use crate::machine::Apply;
 use crate::{
     access, actor, alarm, assign, audit, auth, calendar, credential, event, executor, format, job, kv, lease, network,
@@ -78,7 +80,10 @@ pub(crate) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, F
         return Ok(refusal(&AuthReject::TokenInvalid.into()).encode_to_vec().into());
     }
     let run_audited = |apply: &mut Apply<'_>| {
-        let reply = run(apply, &command.user, kind)?;
+        let mut reply = run(apply, &command.user, kind)?;
+        if apply.has(format::CONTAINMENT) {
+            shorten_refusal(&mut reply, REFUSAL_BYTES_MAX);
+        }
         audit::on_command(apply, &command, &reply).map(|()| reply)
     };
     let Some(header) = &command.session else {
@@ -133,6 +138,9 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
     if let Some(reject) = alarm::refusal(&apply.head, kind) {
         sometimes!("an alarm kept something from being done");
         return Ok(refusal(&reject.into()));
+    }
+    if let Some(reject) = damage::refusal(apply, kind)? {
+        return Ok(refusal(&reject));
     }
     let answer = match kind {
         command::Kind::Put(put) => kv::put(apply, put)?.map(reply::Kind::Put),
@@ -197,6 +205,7 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ChangeTuples(change) => {
             NoAnswer::in_apply(tuple::change(apply, change, user))?.map(reply::Kind::ChangeTuples)
         }
+        command::Kind::Repair(it) => damage::repair(apply, it)?.map(reply::Kind::Repair),
         command::Kind::NoteLeader(it) => Ok(reply::Kind::NoteLeader(event::note_leader(apply, it)?)),
         command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),
         command::Kind::EnableExecutor(enable) => executor::enable(apply, enable)?.map(reply::Kind::EnableExecutor),
@@ -266,6 +275,19 @@ pub fn rejection(reject: &Reject) -> v1::Rejection {
         Reject::Invalid { field, why } => Kind::Invalid(rejection::Invalid { field: field.clone(), why: why.clone() }),
     };
     v1::Rejection { kind: Some(kind) }
+}
+
+/// Cuts the text of a refusal to `bytes`.
+pub(crate) fn shorten_refusal(reply: &mut v1::Reply, bytes: usize) {
+    use rejection::{Invalid, Kind, Limit};
+    let Some(reply::Kind::Rejection(v1::Rejection { kind: Some(kind) })) = &mut reply.kind else { return };
+    if let Kind::NotFound(text)
+    | Kind::Conflict(text)
+    | Kind::Invalid(Invalid { why: text, .. })
+    | Kind::Limit(Limit { what: text, .. }) = kind
+    {
+        text.truncate(task::cut(text, bytes).len());
+    }
 }
 
 /// Wraps a reject in a reply.

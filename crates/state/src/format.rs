@@ -14,6 +14,7 @@
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
+//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -26,8 +27,8 @@ use cairn_model::error::Fault;
 pub use cairn_model::limits::FORMAT_FIRST as FIRST;
 use cairn_model::proto::v1;
 pub use cairn_model::rules::format::{
-    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, DURABLE_RUNS, EXECUTORS, NEWEST, ROLLOUTS, SCHEDULING, SERVICES,
-    SWEPT_BY_BYTES, TRACED, VOLUMES,
+    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, NEWEST, ROLLOUTS, SCHEDULING,
+    SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
 };
 pub(crate) use cairn_model::rules::format::{ACTORS, BOUNDED, LEASE_RESERVES, UNIQUE_DISKS, check};
 
@@ -43,6 +44,7 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         let had_volumes = apply.has(VOLUMES);
         let had_durable_runs = apply.has(DURABLE_RUNS);
         let had_access = apply.has(ACCESS);
+        let had_containment = apply.has(CONTAINMENT);
         if !apply.has(LEASE_RESERVES) && raise.to >= LEASE_RESERVES {
             // Holders may have been told a time to live that includes this term's grace.
             apply.head.grace_floor_ms = apply.head.term_began_ms;
@@ -56,6 +58,9 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         }
         if !had_durable_runs && apply.has(DURABLE_RUNS) {
             workflow::migrate(apply)?;
+        }
+        if !had_containment && apply.has(CONTAINMENT) {
+            workflow::object::migrate_results(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })

@@ -29,11 +29,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::auth::Auth;
 use crate::budget::Budget;
+use crate::damage::{self, Found};
 use crate::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
+use crate::digests::Digests;
 use crate::executor::Registry;
 use crate::feed::{Change, Feed};
 use crate::kv::KeyIndex;
+use crate::progress::Position;
 use crate::shared_view::SharedView;
+use crate::table::Table;
 use crate::table::{Rows, View, full_digest};
 use crate::{command, event, executor, format, member};
 
@@ -135,6 +139,9 @@ pub(crate) struct Apply<'txn> {
     pub(crate) changes: Vec<Change>,
     /// See [`event::trim`].
     pub(crate) jobs_with_new_events: BTreeSet<String>,
+    pub(crate) found: Found,
+    /// Whether the batch has met a broken invariant that was not marked before.
+    pub(crate) has_met_damage: bool,
 }
 
 impl Apply<'_> {
@@ -167,6 +174,9 @@ pub struct State {
     /// The read budget of one entry, in bytes.
     entry_reads: u64,
     executors: Arc<Registry>,
+    digests: Arc<Digests>,
+    /// What the last process was applying when it ended.
+    interrupted: Option<Position>,
 }
 
 /// A database with its in-memory key index and permissions.
@@ -252,7 +262,11 @@ impl State {
         feed.reset(durable, &store.members()?);
         let current = Arc::new(Mutex::new(store.clone()));
         let (since_durable, notes, entry_reads) = (0, Notes::default(), READ_BYTES_MAX);
+        let digests = Arc::<Digests>::default();
+        digests.extend([(durable, head_digest(&head))]);
         Ok(Self {
+            interrupted: Position::noted(&*disk),
+            digests,
             disk,
             name,
             shared: SharedView::default(),
@@ -328,6 +342,7 @@ impl State {
         let installed = Store::new(db, &head)?;
         self.feed.reset(index, &installed.members()?);
         self.go_over_to(installed);
+        self.digests.extend([(index, head_digest(&head))]);
         self.feed.wake();
         *self.notes.lock() = Noted::Off;
         (self.head, self.durable, self.since_durable) = (head, index, 0);
@@ -429,6 +444,7 @@ impl State {
             current: self.current.clone(),
             feed: self.feed.clone(),
             executors: self.executors.clone(),
+            digests: self.digests.clone(),
         }
     }
 
@@ -455,6 +471,24 @@ impl State {
         &mut self.head
     }
 
+    /// Lets a test break an invariant as a bug would, with a digest that follows.
+    ///
+    /// # Errors
+    /// The database failed.
+    #[doc(hidden)]
+    pub fn lose_row(&mut self, table: Table, key: &[u8]) -> Result<(), Fault> {
+        let what = || "lose a row".to_owned();
+        let _changing = self.shared.changing();
+        let txn = self.store.db.begin_write().context(what)?;
+        self.head.rows_digest = {
+            let mut rows = Rows::new(&txn, self.head.rows_digest);
+            rows.remove(table, key)?;
+            rows.digest()
+        };
+        txn.open_table(HEAD).context(what)?.insert((), &*self.head.encode_to_vec()).context(what)?;
+        txn.commit().context(what)
+    }
+
     fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
         let Some(last) = entries.last() else { return Ok(Vec::new()) };
         let what = || format!("apply entries up to {}", last.index);
@@ -462,14 +496,26 @@ impl State {
         let notes = self.notes.clone();
         let mut noted = notes.lock();
         let mut txn = self.store.db.begin_write().context(what)?;
-        let (head, auth, changed, changes, outcomes) = {
+        let (head, auth, changed, changes, outcomes, has_met_damage) = {
             let rows = Rows::new(&txn, self.head.rows_digest).noting(matches!(*noted, Noted::On(_)));
             let (index, auth) = (self.store.index.clone(), self.store.auth.clone());
             let (head, newest) = (self.head.clone(), self.newest);
             let budget = Budget::of(self.entry_reads);
             let (changes, jobs_with_new_events) = Default::default();
             let executors = &*self.executors;
-            let mut apply = Apply { rows, head, index, auth, newest, executors, budget, changes, jobs_with_new_events };
+            let mut apply = Apply {
+                rows,
+                head,
+                index,
+                auth,
+                newest,
+                executors,
+                budget,
+                changes,
+                jobs_with_new_events,
+                found: Found::default(),
+                has_met_damage: false,
+            };
             let mut outcomes = Vec::with_capacity(entries.len());
             let mut answered = 0;
             for entry in entries {
@@ -482,7 +528,7 @@ impl State {
                     apply.head.term_began_ms = apply.head.cluster_time_ms;
                 }
                 apply.budget = Budget::of(self.entry_reads);
-                let replies = apply_one(&mut apply, &entry.body, &mut bytes)?;
+                let replies = self.apply_entry(&mut apply, entry, &mut bytes)?;
                 event::trim(&mut apply)?;
                 apply.head.applied_index = entry.index.0;
                 apply.head.applied_term = entry.term.0;
@@ -492,8 +538,9 @@ impl State {
             }
             let mut table = txn.open_table(HEAD).context(what)?;
             table.insert((), &*apply.head.encode_to_vec()).context(what)?;
-            (apply.head, apply.auth, apply.rows.changed(), apply.changes, outcomes)
+            (apply.head, apply.auth, apply.rows.changed(), apply.changes, outcomes, apply.has_met_damage)
         };
+        self.disk.set_note([0; 16]);
         let since = head.applied_index - self.durable.0;
         // A start with the wrong executors is refused only by what the durable state says.
         let has_enabled =
@@ -513,12 +560,45 @@ impl State {
         }
         drop(changing);
         self.feed.wake();
+        self.digests.extend(entries.iter().zip(&outcomes).map(|(entry, outcome)| (entry.index, outcome.digest)));
+        if has_met_damage {
+            self.digests.suspicion.notify_one();
+        }
         self.head = head;
         self.since_durable += bytes;
         if checkpoint {
             self.note_durable();
         }
         Ok(outcomes)
+    }
+
+    fn apply_entry(&self, apply: &mut Apply<'_>, entry: &Entry, bytes: &mut u64) -> Result<Vec<Bytes>, Fault> {
+        Position { index: entry.index, command: None }.note(&*self.disk);
+        match &entry.body {
+            Body::Empty => Ok(Vec::new()),
+            Body::Commands { stamp, commands } => {
+                apply.head.cluster_time_ms = apply.head.cluster_time_ms.max(stamp.0);
+                *bytes += commands.iter().map(|command| command.len() as u64).sum::<u64>();
+                let execute = |(at, command)| {
+                    let position = Position::of(entry.index, at);
+                    // A note costs a system call, so only a suspected entry gets one for each command.
+                    if self.interrupted.is_some_and(|it| it.index == entry.index) {
+                        position.note(&*self.disk);
+                    }
+                    apply.found = Found::new(&apply.head);
+                    let reply =
+                        command::execute(apply, command).context(|| format!("apply command {position} of the log"))?;
+                    damage::record(apply).map(|()| reply)
+                };
+                commands.iter().enumerate().map(execute).collect()
+            }
+            Body::Members { conf_state, change } => {
+                let change = v1::MemberChange::decode(&**change).context(|| "decode a change of members".into())?;
+                member::change(apply, &change)?;
+                apply.head.conf_state = conf_state.clone();
+                Ok(Vec::new())
+            }
+        }
     }
 
     /// Makes everything applied so far survive a crash.
@@ -542,23 +622,6 @@ impl State {
     }
 }
 
-fn apply_one(apply: &mut Apply<'_>, body: &Body, bytes: &mut u64) -> Result<Vec<Bytes>, Fault> {
-    match body {
-        Body::Empty => Ok(Vec::new()),
-        Body::Commands { stamp, commands } => {
-            apply.head.cluster_time_ms = apply.head.cluster_time_ms.max(stamp.0);
-            *bytes += commands.iter().map(|command| command.len() as u64).sum::<u64>();
-            commands.iter().map(|command| command::execute(apply, command)).collect()
-        }
-        Body::Members { conf_state, change } => {
-            let change = v1::MemberChange::decode(&**change).context(|| "decode a change of members".into())?;
-            member::change(apply, &change)?;
-            apply.head.conf_state = conf_state.clone();
-            Ok(Vec::new())
-        }
-    }
-}
-
 /// The digest of the state with this head. It excludes the signing keys, which backups omit.
 pub fn head_digest(head: &v1::Head) -> u64 {
     match head.auth_key.is_empty() && head.credential_key.is_empty() {
@@ -579,9 +642,15 @@ pub struct StateReader {
     current: Current,
     feed: Arc<Feed>,
     executors: Arc<Registry>,
+    digests: Arc<Digests>,
 }
 
 impl StateReader {
+    /// The digests of the last applied entries.
+    pub fn digests(&self) -> &Digests {
+        &self.digests
+    }
+
     /// The command executors that are registered on this member, enabled or not.
     pub fn executors(&self) -> &Arc<Registry> {
         &self.executors

@@ -184,8 +184,11 @@ pub(crate) fn reserve(apply: &mut Apply<'_>, id: NodeId, task: &Task, token: Tok
 /// Gives back what a task's last attempt had reserved.
 pub(crate) fn release(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<(), Fault> {
     let has_it = |row: &Worker| worker::fits(&task::wanted(task), &row.used.unwrap_or_default());
-    let gone = || Fault::new(format!("worker {id} has less reserved than its tasks have"));
-    let mut row = worker::find(&apply.rows, id)?.filter(has_it).ok_or_else(gone)?;
+    let found = worker::find(&apply.rows, id)?;
+    if !found.as_ref().is_some_and(has_it) {
+        apply.found.report(task, format!("worker {id} has less reserved than task {} has", task.id));
+    }
+    let Some(mut row) = found else { return Ok(()) };
     subtract(&mut row, &Share::of(task));
     worker::write(apply, &row)
 }

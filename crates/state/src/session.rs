@@ -15,6 +15,7 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use cairn_model::error::{Context, Fault, KvReject, Reject};
 use cairn_model::ids::{Seq, SessionId};
+use cairn_model::limits::REFUSAL_BYTES_MIN;
 use cairn_model::limits::{
     EXPIRE_SESSIONS_MAX, SESSION_ANSWER_BYTES_MAX, SESSION_ANSWERS_BYTES_MAX, SESSION_TTL, SESSION_WINDOW_MAX,
     SESSIONS_MAX,
@@ -104,7 +105,7 @@ pub(crate) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
 }
 
 /// Caches the reply to a request that [`begin`] found fresh. If the reply does not fit, only a marker that the request
-/// was applied is cached. A reject is always cached: it is short, and says that the request was not applied.
+/// was applied is cached. A reject is always cached: shortened if need be, it says that the request was not applied.
 pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &v1::Reply) -> Result<Bytes, Fault> {
     let (session, seq) = (SessionId(header.session), Seq(header.seq));
     let answer = Bytes::from(reply.encode_to_vec());
@@ -119,6 +120,11 @@ pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &
             sometimes!("an answer was too long to be kept");
             let not_kept = command::refusal(&Reject::AnswerNotKept(answer.len() as u64)).encode_to_vec();
             kept = if not_kept.len() < kept.len() { not_kept.into() } else { kept };
+        }
+        if !fits && is_refused && apply.has(format::CONTAINMENT) {
+            let mut short = reply.clone();
+            command::shorten_refusal(&mut short, REFUSAL_BYTES_MIN);
+            kept = short.encode_to_vec().into();
         }
         row.kept_bytes += kept.len() as u64;
         apply.rows.put(Table::Sessions, &key(session), &row.encode_to_vec())?;

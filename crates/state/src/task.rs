@@ -229,7 +229,7 @@ pub fn ids_of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<TaskId>, Fa
     Ok(ids)
 }
 
-fn assigned_key(worker: NodeId, task: TaskId) -> Vec<u8> {
+pub(crate) fn assigned_key(worker: NodeId, task: TaskId) -> Vec<u8> {
     [number_key(worker.0), number_key(task.0)].concat()
 }
 
@@ -247,7 +247,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
     task.set_phase(to);
     if from == Some(TaskPhase::Pending) {
         apply.rows.remove(Table::Pending, &id)?;
-        apply.head.tasks_pending -= 1;
+        apply.found.subtract(&mut apply.head.tasks_pending, 1, &*task);
         room::drop_claim(apply, task)?;
     }
     if from.is_none() || is_ended(task) {
@@ -265,11 +265,11 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
     if is_ended(task) {
         task.ended_ms = apply.head.cluster_time_ms;
         task.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-        apply.head.tasks_live -= 1;
+        apply.found.subtract(&mut apply.head.tasks_live, 1, &*task);
         if task.options.as_ref().is_some_and(|options| options.has_input)
             && let Some(input) = apply.rows.get(Table::Inputs, &id)?
         {
-            apply.head.inputs_bytes -= input.len() as u64;
+            apply.found.subtract(&mut apply.head.inputs_bytes, input.len() as u64, &*task);
             apply.rows.remove(Table::Inputs, &id)?;
         }
     }
@@ -295,7 +295,8 @@ fn forget_ended(apply: &mut Apply<'_>) -> Result<(), Fault> {
     while apply.head.tasks_ended - apply.head.tasks_forgotten > TASKS_ENDED_KEPT {
         apply.head.tasks_forgotten += 1;
         let number = number_key(apply.head.tasks_forgotten);
-        let id = apply.rows.get(Table::Ended, &number)?.ok_or_else(|| Fault::new("an ended task is missing"))?;
+        // A repair may have left a gap.
+        let Some(id) = apply.rows.get(Table::Ended, &number)? else { continue };
         apply.rows.remove(Table::Ended, &number)?;
         forget(apply, TaskId(key_number(&id)?))?;
     }
@@ -548,7 +549,11 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
         _ => service::explain_exit(task, exit),
     };
     let (from, now) = (task.phase(), apply.head.cluster_time_ms);
-    let attempt = task.attempts.last_mut().ok_or_else(|| Fault::new("a task without an attempt has ended one"))?;
+    let Some(attempt) = task.attempts.last_mut().filter(|_| matches!(from, TaskPhase::Assigned | TaskPhase::Running))
+    else {
+        apply.found.report(&*task, format!("task {} is listed for a worker, and has no attempt", task.id));
+        return Ok(());
+    };
     let id = NodeId(attempt.worker);
     attempt.ended_ms = now;
     attempt.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;

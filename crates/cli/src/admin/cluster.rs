@@ -1,7 +1,9 @@
 //! `cairn cluster`.
 
 use cairn_model::ids::{Address, NodeId};
+use cairn_model::proto::v1::{self, command::Kind, reply};
 use cairn_model::proto::v1::{Member, StatusReply};
+use cairn_model::rules::damage::Subject;
 use cairn_model::rules::member::is_server;
 use cairn_sdk::client::Client;
 use clap::Subcommand;
@@ -58,6 +60,15 @@ pub enum Cluster {
         #[arg(value_parser = units::member)]
         ids: Vec<NodeId>,
     },
+    /// Rebuild the indexes and counters of jobs, tasks, runs and objects, and list what stays damaged
+    ///
+    /// Every member reads all of them, and writes wait meanwhile. Exits with 1 if something stays damaged.
+    #[command(after_help = "Examples:\n  cairn cluster repair\n  cairn cluster repair --delete run/orders/17")]
+    Repair {
+        /// Delete a damaged job/NAME (a VM with its disk), task/ID, run/WORKFLOW/ID or object/SERVICE/KEY
+        #[arg(long, value_name = "SUBJECT")]
+        delete: Option<Subject>,
+    },
 }
 
 impl Cluster {
@@ -110,6 +121,7 @@ impl Cluster {
                 let document = json!({ "leader": leader.0 });
                 output::told(output, &document, &[leader.to_string()], format_args!("member {leader} leads"));
             }
+            (Self::Repair { delete }, output) => return repair(&client, delete.as_ref(), output).await,
             (Self::Defragment { ids }, output) => defragment(&client, ids, output).await?,
         }
         Ok(0)
@@ -146,4 +158,35 @@ async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(
         output::json(&done.into());
     }
     Ok(())
+}
+
+async fn repair(client: &Client, delete: Option<&Subject>, output: Output) -> Result<i32, Failure> {
+    let request = v1::Repair { delete: delete.map(Subject::to_string).unwrap_or_default() };
+    let reply::Kind::Repair(v1::RepairReply { corrected, damaged }) = client.execute(Kind::Repair(request)).await?
+    else {
+        return Err(Failure::Refused("the member's answer is not that of a repair".into()));
+    };
+    match output {
+        Output::Json => {
+            let damaged: Vec<_> = damaged.iter().map(|it| json!({ "subject": it.subject, "why": it.why })).collect();
+            output::json(
+                &json!({ "corrected": corrected, "deleted": delete.map(Subject::to_string), "damaged": damaged }),
+            );
+        }
+        Output::Simple => damaged.iter().for_each(|it| output::simple(&[&it.subject, &it.why])),
+        Output::Table => {
+            delete.iter().for_each(|subject| say!("{subject} is deleted"));
+            say!("rows and counters corrected: {corrected}");
+            damaged.iter().for_each(|it| say!("{} is damaged: {}", it.subject, it.why));
+            say!(
+                "{}",
+                if damaged.is_empty() {
+                    "nothing is damaged"
+                } else {
+                    "to delete one: cairn cluster repair --delete SUBJECT"
+                }
+            );
+        }
+    }
+    Ok((!damaged.is_empty()).into())
 }

@@ -10,6 +10,7 @@ use cairn_model::rules::auth::ROOT;
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::table::Read;
 use cairn_model::time::{ClusterTime, WallTime};
+use cairn_state::damage;
 use cairn_state::{calendar, command, job};
 
 /// A cache of all jobs' parsed schedules, and the `calendar_back_ms` for which it is valid. An entry is refreshed when
@@ -54,6 +55,9 @@ impl Schedules {
                 continue;
             };
             let Some(schedule) = &known.schedule else { continue };
+            if damage::of_job(head, rows, &job)?.is_some() {
+                continue;
+            }
             let is_new =
                 |moment: &WallTime| moment.0 > job.last_ms && job::past::covering(&job.past, moment.0).is_none();
             let moment = schedule.latest(now).filter(is_new);

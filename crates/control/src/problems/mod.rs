@@ -3,6 +3,7 @@
 //! The rules are pure functions of the state and of what nodes have answered. `api::survey` gathers those.
 
 pub mod applications;
+mod damage;
 mod jobs;
 mod runs;
 mod workers;
@@ -35,6 +36,7 @@ impl Findings {
     /// Examines the state. It reads all live tasks: run it on the pool.
     pub fn of_state(head: &Head, rows: &View, now: ClusterTime) -> Result<Self, Fault> {
         let mut findings = Self::default();
+        damage::examine(head, rows, &mut findings)?;
         workers::examine(head, rows, &mut findings)?;
         jobs::examine(head, rows, now, &mut findings)?;
         runs::examine(head, rows, now, &mut findings)?;

@@ -2,9 +2,11 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
@@ -14,6 +16,8 @@ use redb::backends::FileBackend;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
+/// The file of [`Disk::set_note`].
+const NOTE: &str = "applying";
 /// The path of etcd's database, relative to its data directory and to the `member` subdirectory.
 const ETCD_DATABASES: [&str; 2] = ["member/snap/db", "snap/db"];
 /// Owner-only permissions for a new data directory and its files, which hold every key and the secret that signs users'
@@ -26,6 +30,7 @@ pub struct DataDir {
     dir: PathBuf,
     /// Shared with every open file, so that the directory stays locked until the last one is closed.
     lock: Arc<File>,
+    note: OnceLock<io::Result<File>>,
 }
 
 impl DataDir {
@@ -45,13 +50,35 @@ impl DataDir {
         make_durably(dir).context(|| say("make"))?;
         let lock = writable().open(dir.join(LOCK)).context(|| say("write to"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { dir: dir.to_owned(), lock: Arc::new(lock) }),
+            Ok(()) => Ok(Self { dir: dir.to_owned(), lock: Arc::new(lock), note: OnceLock::new() }),
             Err(fs::TryLockError::WouldBlock) => Err(Fault::new(format!(
                 "the data directory {} is in use by another node; stop that one, or choose another with --data-dir",
                 dir.display()
             ))),
             Err(fs::TryLockError::Error(error)) => Err(Fault::because(say("lock"), error)),
         }
+    }
+
+    /// Copies the log and the state of a stopped member here. It only reads `from`.
+    ///
+    /// # Errors
+    /// A node uses `from`, it has no log, or a copy failed.
+    #[doc(hidden)]
+    pub fn copy_member(&self, from: &Path) -> io::Result<()> {
+        let lock = File::open(from.join(LOCK));
+        if lock.as_ref().is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock))) {
+            return Err(io::Error::other("a node is using it; stop that node, or run `cairn snapshot save`"));
+        }
+        fs::metadata(from.join(LOG_FILE)).map_err(at(&from.join(LOG_FILE)))?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name().into_string().unwrap_or_default();
+            if [LOG_FILE, NOTE].contains(&&*name) || name.starts_with("state-") {
+                let (source, copy) = (from.join(&name), self.path(&name));
+                io::copy(&mut File::open(&source).map_err(at(&source))?, &mut writable().open(&copy)?)
+                    .map_err(at(&copy))?;
+            }
+        }
+        Ok(())
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -104,7 +131,7 @@ impl Disk for DataDir {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir).map_err(at(&self.dir))? {
             if let Ok(name) = entry?.file_name().into_string()
-                && name != LOCK
+                && ![LOCK, NOTE].contains(&&*name)
             {
                 names.push(name);
             }
@@ -148,6 +175,16 @@ impl Disk for DataDir {
         let stat = nix::sys::statvfs::statvfs(&self.dir).map_err(io::Error::from).map_err(at(&self.dir))?;
         #[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
         Ok(stat.blocks_available() as u64 * stat.fragment_size() as u64)
+    }
+
+    fn set_note(&self, note: [u8; 16]) {
+        if let Ok(file) = self.note.get_or_init(|| writable().open(self.path(NOTE))) {
+            let _ = file.write_all_at(&note, 0);
+        }
+    }
+
+    fn note(&self) -> [u8; 16] {
+        fs::read(self.path(NOTE)).ok().and_then(|note| note.try_into().ok()).unwrap_or_default()
     }
 
     fn describe(&self) -> String {

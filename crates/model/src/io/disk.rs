@@ -60,4 +60,13 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Names the directory for messages.
     fn describe(&self) -> String;
+
+    /// Overwrites a note that survives the end of this process, though perhaps not a power cut. A member names the
+    /// entry that it applies in it, so this must be fast. A failure is ignored.
+    fn set_note(&self, _note: [u8; 16]) {}
+
+    /// The last note, or zeros if there is none.
+    fn note(&self) -> [u8; 16] {
+        [0; 16]
+    }
 }

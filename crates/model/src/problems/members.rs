@@ -95,7 +95,11 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
     }
     let own = answers.iter().filter_map(|(id, answer)| answer.ok().filter(|own| is_from(*id, status, own)));
     let servers: Vec<&StatusReply> = own.filter(|own| own.applied_index > 0).collect();
-    problems.extend(divergence(&servers).map(|text| Problem::new(Kind::StatesDiffer, Subject::Member, "", text)));
+    problems.extend(
+        divergence(&servers)
+            .or_else(|| reported_divergence(&servers))
+            .map(|text| Problem::new(Kind::StatesDiffer, Subject::Member, "", text)),
+    );
     let waiting = waiting_executors(status, &servers).into_iter();
     problems.extend(waiting.map(|text| Problem::new(Kind::ExecutorWaits, Subject::Member, "", text)));
     if status.alarms_no_space > 0 {
@@ -163,4 +167,13 @@ fn waiting_executors(status: &StatusReply, servers: &[&StatusReply]) -> BTreeSet
             ))
         })
         .collect()
+}
+
+/// A difference that a member has found itself. Under writes, statuses rarely have the same index.
+fn reported_divergence(servers: &[&StatusReply]) -> Option<String> {
+    let (id, other) = servers.iter().find_map(|own| Some((own.id, own.differs_from.first()?)))?;
+    Some(format!(
+        "The states of member {id} and member {other} differ. A member that differs from a majority stops by itself. If \
+         none does, fix the cause, save a backup of the member whose answers are right, and restore that."
+    ))
 }

@@ -34,6 +34,7 @@ named! {
         NoLeader = "no_leader",
         Alarm = "alarm",
         StatesDiffer = "states_differ",
+        Damaged = "damaged",
         DiskShort = "disk_short",
         QuotaNear = "quota_near",
         ExecutorWaits = "executor_waits",

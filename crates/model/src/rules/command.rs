@@ -11,6 +11,7 @@ use crate::executor;
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, Token};
 use crate::limits::{COMMAND_BYTES_MAX, TXN_OPERATIONS_CEILING};
 use crate::proto::v1::{self, command, rejection};
+use crate::rules::damage;
 
 /// Creates a command from `user` without a session. The cluster's own commands use [`auth::ROOT`].
 pub fn plain(user: &str, kind: command::Kind) -> v1::Command {
@@ -88,6 +89,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
+        command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ChangeNetwork(change) => network::check(change),
         command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) | command::Kind::ControlJob(_) => Ok(()),
     }

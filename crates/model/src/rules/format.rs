@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 pub use crate::limits::FORMAT_FIRST as FIRST;
 
 /// The newest format that this version supports.
-pub const NEWEST: u32 = 7;
+pub const NEWEST: u32 = 8;
 /// The first format with random session ids, and with bounds on cached replies and on an entry's reads.
 pub const BOUNDED: u32 = 3;
 /// The first format with calendar time.
@@ -36,6 +36,8 @@ pub const EXECUTORS: u32 = 7;
 pub const LEASE_RESERVES: u32 = 7;
 /// The first format with events of leaders, workers and failed runs.
 pub const CLUSTER_EVENTS: u32 = 7;
+/// The first format in which a broken invariant marks its subject as damaged, and cached refusals are bounded.
+pub const CONTAINMENT: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

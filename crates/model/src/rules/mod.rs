@@ -9,6 +9,7 @@ pub mod alarm;
 pub mod auth;
 pub mod command;
 pub mod credential;
+pub mod damage;
 pub mod format;
 pub mod job;
 pub mod kind;

@@ -93,6 +93,14 @@ impl ClusterService {
             alarms_no_space: head.alarms_no_space,
             alarms_corrupt: head.alarms_corrupt,
             certificate_seconds: self.0.io.certificate_seconds(),
+            differs_from: self
+                .0
+                .differs_from
+                .lock()
+                .expect("no code panics while it holds the members")
+                .iter()
+                .map(|id| id.0)
+                .collect(),
             executors: head.executors,
             registered_executors: self.0.reader.executors().versions(),
         })
@@ -398,14 +406,28 @@ impl v1::cluster_server::Cluster for ClusterService {
     }
 
     async fn heard(&self, request: Request<HeardRequest>) -> Result<Response<HeardReply>, Status> {
-        let id = NodeId(request.into_inner().id);
+        let asked = *request.get_ref();
+        // Workers may call this too, and changes of the digest leak information about rows.
+        let digest =
+            self.0.reader.digests().up_to(Index(asked.digest_index)).filter(|_| Caller::of(&request).is_member);
+        let (Index(digest_index), digest) = digest.unwrap_or_default();
+        let id = NodeId(asked.id);
         let (heard, known) = (self.0.raft.heard(id), self.0.address_of(id)?);
         let frames = heard.as_ref().map_or(0, |heard| heard.frames);
         let text = |address: Option<Address>| address.map_or_else(String::new, |address| address.to_string());
         let (address, known) = (text(heard.map(|heard| heard.address)), text(known));
         let Identity { cluster, id, .. } = self.0.identity;
         let executors = self.0.reader.executors().versions();
-        Ok(Response::new(HeardReply { cluster_id: cluster.0, frames, address, id: id.0, known, executors }))
+        Ok(Response::new(HeardReply {
+            cluster_id: cluster.0,
+            frames,
+            address,
+            id: id.0,
+            known,
+            executors,
+            digest_index,
+            digest,
+        }))
     }
 
     async fn time(&self, request: Request<TimeRequest>) -> Result<Response<TimeReply>, Status> {

@@ -11,6 +11,7 @@
 //! A run carries its scheduled time, and apply accepts it only if that is later than the previous one, so each time
 //! gets at most one run. A step starts in the entry in which its last dependency ends.
 
+pub(crate) mod check;
 mod control;
 pub mod past;
 mod runs;
@@ -29,6 +30,7 @@ use prost::Message as _;
 pub(crate) use self::control::control;
 use self::runs::{as_now, live, run_of};
 pub(crate) use self::runs::{go_back, live as live_runs, on_task_ended, on_workflow_ended, start_run};
+use crate::damage::Subject;
 use crate::event::{job_key, job_prefix, numbers_of_job};
 use crate::feed::Change;
 use crate::machine::Apply;
@@ -43,13 +45,13 @@ pub fn find(rows: &impl Read, name: &str) -> Result<Option<Job>, Fault> {
     table::find(rows, Table::Jobs, name.as_bytes())
 }
 
-/// A job's current specification.
+/// A job's current specification. A [damaged](crate::damage::of_job) job gets a substitute, so that it fails no listing
+/// and no command on another job.
 ///
 /// # Errors
 /// The database failed.
 pub fn spec(rows: &impl Read, job: &Job) -> Result<JobSpec, Fault> {
-    let missing = || Fault::new(format!("job {} has no version {}", job.name, job.version));
-    version(rows, &job.name, job.version)?.ok_or_else(missing)
+    version(rows, &job.name, job.version)?.map_or_else(|| check::substitute_spec(rows, &job.name), Ok)
 }
 
 /// The specification of one version of a job; `None` if that version is not stored.
@@ -337,7 +339,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         apply.rows.remove(Table::JobVersions, &job_key(&job.name, version))?;
     }
     apply.rows.remove(Table::Jobs, job.name.as_bytes())?;
-    apply.head.jobs -= 1;
+    apply.found.subtract(&mut apply.head.jobs, 1, Subject::Job(job.name.clone()));
     note(apply, &job.name, "removed", "the job and its runs are forgotten".into())
 }
 

@@ -11,6 +11,7 @@ use cairn_model::time::ClusterTime;
 use prost::Message as _;
 
 use super::{all, all_of, find, note, past, remove_if_over, spec, version, write};
+use crate::damage::Subject;
 use crate::event::{job_key, numbers_of_job};
 use crate::machine::Apply;
 use crate::{calendar, format, service, table, task, workflow};
@@ -82,7 +83,7 @@ pub(super) fn forget_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Resu
 }
 
 /// Whether a step counts as failed; `None` if it has not ended.
-fn outcome(step: &RunStep) -> Option<bool> {
+pub(super) fn outcome(step: &RunStep) -> Option<bool> {
     match step.phase() {
         TaskPhase::Succeeded => Some(false),
         TaskPhase::Failed | TaskPhase::Lost | TaskPhase::Stopped => Some(true),
@@ -268,7 +269,10 @@ fn on_step_ended(
     phase: TaskPhase,
     is_it: impl Fn(&RunStep) -> bool,
 ) -> Result<(), Fault> {
-    let Some(mut run) = run_of(&apply.rows, name, number)? else { return Ok(()) };
+    let Some(mut run) = run_of(&apply.rows, name, number)? else {
+        apply.found.report(Subject::Job(name.into()), format!("run {number} has a step, and no row"));
+        return Ok(());
+    };
     let Some(at) = run.steps.iter().position(is_it) else { return Ok(()) };
     run.steps[at].set_phase(phase);
     // A user may have stopped just this task; that stops the run too.
@@ -276,9 +280,12 @@ fn on_step_ended(
     if run.stop_wanted {
         run.steps.iter_mut().filter(|step| !has_begun(step)).for_each(|step| step.skipped = true);
     }
-    let spec = version(&apply.rows, name, run.version)?
-        .ok_or_else(|| Fault::new(format!("run {} of job {name} is of a version that is gone", run.run)))?;
-    go_on(apply, name, &spec, &mut run)?;
+    match version(&apply.rows, name, run.version)?
+        .filter(|spec| spec.steps.len() == run.steps.len() || !apply.has(format::CONTAINMENT))
+    {
+        Some(spec) => go_on(apply, name, &spec, &mut run)?,
+        None => apply.found.report(Subject::Job(name.into()), format!("run {number} has lost its version")),
+    }
     write_run(apply, name, &run)?;
     let Some(job) = find(&apply.rows, name)? else { return Ok(()) };
     remove_if_over(apply, &job)

@@ -46,6 +46,7 @@ pub(crate) use self::reports::{on_heard, report_away, report_health};
 pub(crate) use self::reserve::release as release_reserves;
 pub use self::rollout::hook;
 pub(crate) use self::rollout::{drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started};
+use crate::damage::Subject;
 use crate::event::job_prefix;
 use crate::machine::Apply;
 use crate::table::{key_number, number_key};
@@ -90,7 +91,7 @@ fn place_prefix(job: &str, place: u32) -> Vec<u8> {
     [&job_prefix(job)[..], &number_key(place.into())].concat()
 }
 
-fn key(job: &str, place: u32, id: u64) -> Vec<u8> {
+pub(crate) fn key(job: &str, place: u32, id: u64) -> Vec<u8> {
     [&place_prefix(job, place)[..], &number_key(id)].concat()
 }
 
@@ -165,7 +166,10 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     if apply.rows.get(Table::Instances, &row)?.is_none() {
         apply.rows.put(Table::Instances, &row, &[])?;
     }
-    let Some(mut job) = job::find(&apply.rows, &task.job)? else { return Ok(()) };
+    let Some(mut job) = job::find(&apply.rows, &task.job)? else {
+        apply.found.report(task, "it has an instance, and no row");
+        return Ok(());
+    };
     job.changes += 1;
     if !instance.volume.is_empty() && !apply.has(format::VOLUMES) {
         job.home = instance.home;
@@ -196,7 +200,8 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
 fn sync(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, place: u32) -> Result<(), Fault> {
     let there = in_place(&apply.rows, &job.name, place)?;
     let was = published(&apply.rows, &job.name, place)?;
-    let others = job.published - u64::from(was);
+    let mut others = job.published;
+    apply.found.subtract(&mut others, was.into(), Subject::Job(job.name.clone()));
     let is = publish::sync(apply, spec, place, &there, others)?;
     if was != is {
         let row = place_prefix(&job.name, place);

@@ -29,6 +29,7 @@ use cairn_model::rules::tuple::{check, invalid, pattern};
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
+pub(crate) use self::rows::check as check_rows;
 pub use self::rows::counters;
 use crate::machine::Apply;
 

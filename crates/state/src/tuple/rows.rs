@@ -7,6 +7,7 @@
 //! | `r`, number of the removal | key in `Tuples` | removed rows, in the order in which they are deleted |
 //! | `s`, space | [`TupleSpaceRow`] | bounds |
 
+use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use cairn_model::error::{Context as _, Fault};
@@ -17,6 +18,7 @@ use cairn_model::table::{KeyRange, Read, Table, prefix_range};
 use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::check::{Check, name_in};
 use crate::machine::Apply;
 use crate::table::{self, key_number, number_key};
 
@@ -195,4 +197,53 @@ fn delete(apply: &mut Apply<'_>, removal: u64) -> Result<(), Fault> {
     counters.removed_bytes -= pattern::bytes(&tuple.fields);
     counters.forgotten = counters.forgotten.max(tuple.id);
     Ok(())
+}
+
+/// Checks the indexes and the counters against the tuples.
+pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
+    let found = counters(&check.head);
+    let mut right = TupleCounters::default();
+    let mut spaces = BTreeMap::<String, TupleSpaceRow>::new();
+    let rows = check.each(Table::Tuples, |check, key, tuple: Tuple| {
+        let name = name_in(key);
+        let bytes = pattern::bytes(&tuple.fields);
+        let space = spaces.entry(name.clone()).or_default();
+        space.rows += 1;
+        if tuple.is_removed {
+            right.removed += 1;
+            right.removed_bytes += bytes;
+            return Ok(());
+        }
+        space.count += 1;
+        space.bytes += bytes;
+        right.bytes += bytes;
+        if let Some(key) = deadline_key(&tuple) {
+            right.deadlines += 1;
+            check.expect(Table::TupleIndexes, &key, name.as_bytes())?;
+        }
+        index_keys(&name, &tuple).iter().try_for_each(|key| check.expect(Table::TupleIndexes, key, &[]))
+    })?;
+    for (name, row) in spaces {
+        right.spaces += u64::from(row.count > 0);
+        let forgotten = space(&check.head, &check.rows, &name)?.forgotten;
+        check.expect(
+            Table::TupleIndexes,
+            &space_key(&name),
+            &TupleSpaceRow { name, forgotten, ..row }.encode_to_vec(),
+        )?;
+    }
+    let removals = check.scan(Table::TupleIndexes, from_id(b"r", found.deleted + 1), |check, key, row| {
+        if table::find::<Tuple>(&check.rows, Table::Tuples, row)?.is_some_and(|tuple| tuple.is_removed) {
+            check.allow(Table::TupleIndexes, key);
+        }
+        Ok(())
+    })?;
+    check.equal("tuples.written", found.written, found.deleted + rows);
+    check.equal("tuples.removed", found.removed, found.deleted + right.removed);
+    check.equal("tuples.removed", found.removed, found.deleted + removals);
+    check.equal("tuples.removed_bytes", found.removed_bytes, right.removed_bytes);
+    check.equal("tuples.bytes", found.bytes, right.bytes);
+    check.equal("tuples.spaces", found.spaces, right.spaces);
+    check.equal("tuples.deadlines", found.deadlines, right.deadlines);
+    check.no_others(Table::TupleIndexes, table::ALL)
 }

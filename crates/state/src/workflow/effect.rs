@@ -5,7 +5,7 @@
 //! run shows why it is blocked, and its host asks again. A host of protocol 0 would not, so its handler gets the error.
 
 use bytes::Bytes;
-use cairn_model::error::{AuthReject, Context, Fault, KvReject, Reject};
+use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
 use cairn_model::error_text::Cause;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::RUN_CHILDREN_MAX;
@@ -202,6 +202,12 @@ pub(super) fn is_answered(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> R
     Ok(record.seen < run.entries && tail(&apply.rows, run, record.seen)?.iter().any(|entry| entry.call == record.call))
 }
 
+/// The key of the run that a call starts. A reset repeats calls under their numbers, so the key must differ after one.
+fn key_of_started(apply: &Apply<'_>, run: &Run, call: u64) -> Bytes {
+    let resets = if apply.has(crate::format::CONTAINMENT) { u64::from(run.resets) } else { 0 };
+    derived_key(run, resets << 32 | call)
+}
+
 /// The context of a run's span, for the runs that it starts.
 fn trace_of(apply: &Apply<'_>, run: &Run) -> String {
     if is_durable(apply) && !run.trace.is_empty() { spans::Context::of_run(run).to_string() } else { String::new() }
@@ -215,10 +221,14 @@ pub(super) fn change(
     command: &Bytes,
     user: &str,
 ) -> Result<v1::Reply, Fault> {
-    let command = v1::Command::decode(command.clone()).context(|| "decode a change that a run makes".into())?;
+    let command = v1::Command::decode(command.clone()).unwrap_or_default();
     let kind = match command.kind {
         Some(Command::ChangeRun(change)) if !matches!(change.change, Some(Change::Reset(_) | Change::Delete(_))) => {
-            Command::ChangeRun(v1::ChangeRun { key: derived_key(run, call), trace: trace_of(apply, run), ..change })
+            Command::ChangeRun(v1::ChangeRun {
+                key: key_of_started(apply, run, call),
+                trace: trace_of(apply, run),
+                ..change
+            })
         }
         Some(
             kind @ (Command::Put(_)
@@ -283,7 +293,7 @@ fn start_child(
     let new = Run {
         workflow: name.workflow.clone(),
         id: name.id.clone(),
-        key: derived_key(run, record.call),
+        key: key_of_started(apply, run, record.call),
         parent: Some(parent),
         starter: is_durable(apply).then_some(starter),
         trace: trace_of(apply, run),

@@ -11,13 +11,15 @@ use cairn_model::rules::workflow::PROTOCOL;
 use cairn_model::table::{Read, Table, prefix_range};
 use prost::Message;
 
-use super::{first_key, first_rows, is_durable, object, put, quarantine, served_by, settings, take, version_key};
+use super::{
+    first_key, first_rows, is_durable, object, put, quarantine, served_by, settings, take_listed, version_key,
+};
 use crate::machine::Apply;
 use crate::table::{ALL, key_number, number_key};
 use crate::{calendar, table};
 
 /// The key in `Served` of a host under a [`version_key`]. Host 0 stands for the version's own row.
-fn served_key(version: &[u8], host: u64) -> Vec<u8> {
+pub(super) fn served_key(version: &[u8], host: u64) -> Vec<u8> {
     [version, &number_key(host)].concat()
 }
 
@@ -230,8 +232,8 @@ pub(super) fn leave(apply: &mut Apply<'_>, host: RunHost, is_lost: bool) -> Resu
 pub(super) fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, is_lost: bool) -> Result<usize, Fault> {
     let keys = first_rows(&apply.rows, Table::RunsHosted, prefix_range(&number_key(host.id)), TURN_RUNS_MAX)?;
     let moved = keys.len();
-    for (_, key) in keys {
-        let Some(mut run) = take(apply, &key)? else { continue };
+    for row in keys {
+        let Some(mut run) = take_listed(apply, Table::RunsHosted, &row)? else { continue };
         run.host = 0;
         if run.state() == RunState::Running && !quarantine::count_loss(&mut run, host, is_lost) {
             place(apply, &mut run)?;

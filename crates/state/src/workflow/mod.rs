@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `mod` | a run's row and journal, and its end |
 //! | `index` | the indexes that follow from a run's row |
+//! | `check` | the invariants of these rows |
 //! | `query` | reads |
 //! | `change`, `signal`, `cancel`, `reset` | user commands |
 //! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
@@ -28,6 +29,7 @@
 
 mod cancel;
 mod change;
+pub(crate) mod check;
 mod effect;
 mod host;
 mod index;
@@ -66,6 +68,7 @@ pub(crate) use self::record::record;
 pub(crate) use self::settings::{configure, migrate};
 pub(crate) use self::turn::turn;
 pub use self::turn::{is_due, next_due};
+use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::table::number_key;
 use crate::{calendar, format, job, table, task};
@@ -158,6 +161,30 @@ fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
     Ok(Some(run))
 }
 
+/// [Takes](take) the run that a row of an index names. A row that does not follow from its run is reported and dropped,
+/// so that a sweep gets past it.
+fn take_listed(apply: &mut Apply<'_>, table: Table, (place, key): &KeyedRow) -> Result<Option<Run>, Fault> {
+    let Some(mut run) = take(apply, key)? else { return drop_listing(apply, table, place, key).map(|()| None) };
+    if !apply.has(format::CONTAINMENT) || check::index_keys(&run, true).contains(&(table, place.clone())) {
+        return Ok(Some(run));
+    }
+    put(apply, &mut run)?;
+    drop_listing(apply, table, place, key).map(|()| None)
+}
+
+fn drop_listing(apply: &mut Apply<'_>, table: Table, place: &[u8], key: &[u8]) -> Result<(), Fault> {
+    let name = String::from_utf8_lossy(key);
+    let (workflow, id) = name.split_once('\0').unwrap_or_default();
+    apply
+        .found
+        .report(Subject::Run(workflow.into(), id.into()), format!("the table {:?} lists it wrongly", table.name()));
+    // Released members stop at such a row of these tables, and keep one of the others.
+    if apply.has(format::CONTAINMENT) || matches!(table, Table::RunEnds | Table::CallEnds | Table::Objects) {
+        apply.rows.remove(table, place)?;
+    }
+    Ok(())
+}
+
 /// Writes a run that is new, or was [taken](take).
 fn put(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.head.run_changes += 1;
@@ -228,7 +255,7 @@ fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     for place in 0..run.entries {
         apply.rows.remove(Table::RunEntries, &entry_key(run.number, place))?;
     }
-    apply.head.runs_bytes -= run.bytes;
+    apply.found.subtract(&mut apply.head.runs_bytes, run.bytes, &*run);
     (run.entries, run.bytes) = (0, 0);
     Ok(())
 }

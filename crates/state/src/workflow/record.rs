@@ -1,5 +1,7 @@
 //! Applies the records that workflow hosts report for their runs.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX};
@@ -16,6 +18,9 @@ use super::{
     append, clear, clear_timers, count_pending, effect, end, entry_key, host, is_durable, key, object, put, quarantine,
     set_pending, set_timer, short, tail, take, timer_key,
 };
+use crate::damage;
+use crate::damage::Subject;
+use crate::format;
 use crate::machine::Apply;
 use crate::{calendar, table};
 
@@ -40,12 +45,20 @@ pub(crate) fn record(
         let is_current = |run: &Run| run.host == request.host && run.fence == record.fence && !is_ended(run);
         match found.filter(is_current) {
             None => reply.fenced.push(record.fence),
+            Some(run) if let Some(why) = damage::find(&apply.head, &apply.rows, &Subject::from(&run))? => {
+                let mut run = take(apply, &key)?.unwrap_or(run);
+                let why = format!("{}; then retry the run", damage::reject(&Subject::from(&run), &why));
+                be_stuck(&mut run, &why);
+                put(apply, &mut run)?;
+                reply.fenced.push(record.fence);
+            }
             Some(run) if record.number <= run.recorded => {
                 sometimes!("a host said again what was recorded");
             }
             Some(run) if object::is_deployed(&run) => {
                 if let (Some(Said::Progress(progress)), RunState::Running) = (&record.kind, run.state()) {
-                    let is_over = !is_current(&object::on_progress(apply, &run, record, progress)?);
+                    let is_over =
+                        !object::on_progress(apply, &run, record, progress)?.is_some_and(|it| is_current(&it));
                     reply.fenced.extend(is_over.then_some(record.fence));
                 }
             }
@@ -55,13 +68,14 @@ pub(crate) fn record(
                 if matches!(outcome, Outcome::EntryFull) {
                     break;
                 }
-                let mut run = take(apply, &key)?.ok_or_else(|| Fault::new("a run is gone that was just there"))?;
-                run.recorded = record.number;
-                // The run's own change may have ended it.
-                if !is_ended(&run) {
-                    apply_record(apply, &mut run, record, &host, outcome)?;
+                // The run's own change may have ended it, and then evicted it.
+                if let Some(mut run) = take(apply, &key)? {
+                    run.recorded = record.number;
+                    if !is_ended(&run) {
+                        apply_record(apply, &mut run, record, &host, outcome)?;
+                    }
+                    put(apply, &mut run)?;
                 }
-                put(apply, &mut run)?;
             }
         }
         reply.taken += 1;
@@ -223,7 +237,9 @@ fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64, ho
 /// Restarts a run with a new journal, which keeps unconsumed signals and a cancellation that the handler has not had.
 fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fault> {
     let mut unused = Vec::new();
-    for place in &end.unused {
+    let mut listed = BTreeSet::new();
+    let is_unbounded = !apply.has(format::CONTAINMENT);
+    for place in end.unused.iter().filter(|place| is_unbounded || **place < end.seen && listed.insert(**place)) {
         let entry: Option<RunEntry> = table::find(&apply.rows, Table::RunEntries, &entry_key(run.number, *place))?;
         unused.extend(entry.filter(|it| it.kind() == Kind::Signal || it.kind() == Kind::Cancel && is_durable(apply)));
     }

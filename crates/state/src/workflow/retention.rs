@@ -11,6 +11,7 @@ use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::{Read, Table};
 use cairn_model::time::WallTime;
 
+use super::take_listed;
 use super::{clear, first_key, first_rows, is_durable, key, key_of, missing, object, put, settings, signal, take};
 use crate::machine::Apply;
 use crate::table::{ALL, key_number, number_key};
@@ -21,12 +22,12 @@ const KEPT_MS: u64 = RUN_KEPT.as_millis() as u64;
 /// In the order in which they give way when journals take too many bytes.
 const ENDS: [Table; 2] = [Table::CallEnds, Table::RunEnds];
 
-fn ends_of(run: &Run) -> Table {
+pub(super) fn ends_of(run: &Run) -> Table {
     if object::is_call(run) { Table::CallEnds } else { Table::RunEnds }
 }
 
 /// A run's key in its table of ends. Its time is a day before the deletion, which by default is the end.
-fn end_key(run: &Run) -> Vec<u8> {
+pub(super) fn end_key(run: &Run) -> Vec<u8> {
     let time = if run.forget_at_ms == 0 { run.ended_at_ms } else { run.forget_at_ms.saturating_sub(KEPT_MS) };
     [number_key(time), number_key(run.number)].concat()
 }
@@ -39,13 +40,20 @@ fn is_old(end_key: &[u8], now: WallTime) -> Result<bool, Fault> {
 fn is_crowded(head: &Head, ends: Table) -> bool {
     let needs_bytes = head.format >= format::DURABLE_RUNS && head.runs_bytes > RUNS_BYTES_MAX / 10 * 9;
     let calls = object::counters(head).calls_ended;
-    let count = if ends == Table::CallEnds { calls } else { head.runs_ended - calls };
+    let workflows = if head.format >= format::CONTAINMENT {
+        head.runs_ended.saturating_sub(calls)
+    } else {
+        head.runs_ended.wrapping_sub(calls)
+    };
+    let count = if ends == Table::CallEnds { calls } else { workflows };
     count > RUNS_ENDED_KEPT || needs_bytes && count > 0 && (ends == Table::CallEnds || calls == 0)
 }
 
 pub(super) fn is_due(head: &Head, rows: &impl Read, now: WallTime) -> Result<bool, Fault> {
     for ends in ENDS {
-        if is_crowded(head, ends) || first_key(rows, ends, ALL)?.map_or(Ok(false), |key| is_old(&key, now))? {
+        if let Some(key) = first_key(rows, ends, ALL)?
+            && (is_crowded(head, ends) || is_old(&key, now)?)
+        {
             return Ok(true);
         }
     }
@@ -54,7 +62,7 @@ pub(super) fn is_due(head: &Head, rows: &impl Read, now: WallTime) -> Result<boo
 
 /// Counts a run as ended, and schedules its deletion.
 pub(super) fn keep(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    apply.head.runs_live -= 1;
+    apply.found.subtract(&mut apply.head.runs_live, 1, &*run);
     apply.head.runs_ended += 1;
     if object::is_call(run) {
         object::counters_mut(apply).calls_ended += 1;
@@ -77,7 +85,7 @@ fn schedule(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
 pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.rows.remove(Table::RunEnds, &end_key(run))?;
     (run.ended_at_ms, run.forget_at_ms) = (0, 0);
-    apply.head.runs_ended -= 1;
+    apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     apply.head.runs_live += 1;
     Ok(())
 }
@@ -106,8 +114,8 @@ fn forget_of(apply: &mut Apply<'_>, ends: Table, most: usize) -> Result<usize, F
         if !is_old(&place, now)? && !is_crowded || rows >= TURN_ENTRIES_MAX {
             break;
         }
-        let mut run = take(apply, &key)?.ok_or_else(|| Fault::new("an ended run is indexed, and has no row"))?;
         handled += 1;
+        let Some(mut run) = take_listed(apply, ends, &(place.clone(), key))? else { continue };
         if is_durable(apply) && !is_crowded {
             // The retention may have been raised since the end.
             apply.rows.remove(ends, &place)?;
@@ -142,10 +150,10 @@ fn remove(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     signal::forget_keys(apply, run)?;
     object::on_removed(apply, run)?;
     if object::is_call(run) {
-        object::counters_mut(apply).calls_ended -= 1;
+        apply.found.subtract(&mut apply.head.objects.get_or_insert_default().calls_ended, 1, &*run);
     }
     apply.rows.remove(ends_of(run), &end_key(run))?;
     apply.rows.remove(Table::Runs, &key_of(run))?;
-    apply.head.runs_ended -= 1;
+    apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     if object::is_deployed(run) { object::release_name(apply, &run.workflow) } else { Ok(()) }
 }

@@ -12,7 +12,7 @@ use cairn_model::table::{Read, Table};
 use prost::Message;
 
 use super::index::Tag;
-use super::{first_key, first_rows, host, index, is_durable, is_reported_failure, key_of, object, put, take};
+use super::{first_key, first_rows, host, index, is_durable, is_reported_failure, key_of, object, put, take_listed};
 use crate::machine::Apply;
 use crate::table::ALL;
 use crate::{event, table};
@@ -78,7 +78,8 @@ pub(super) fn on_ended(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
     }
     let mut row = find(&apply.rows, &run.workflow)?;
     let is_counted = u64::from(object::is_admitted(run));
-    *(if std::mem::take(&mut run.is_queued) { &mut row.queued } else { &mut row.admitted }) -= is_counted;
+    let counter = if std::mem::take(&mut run.is_queued) { &mut row.queued } else { &mut row.admitted };
+    apply.found.subtract(counter, is_counted, &*run);
     row.failed += u64::from(run.state() == RunState::Failed);
     if is_reported_failure(run) {
         note_failure(apply, &mut row, run)?;
@@ -120,15 +121,15 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
         let count = room(&row).min((most - admitted) as u64) as usize;
         let newest = host::newest(apply, &row.name)?;
         let queue = Tag::Queued.range(&[row.name.as_bytes(), &[0]]);
-        for (_, key) in first_rows(&apply.rows, Table::RunIndexes, queue, count)? {
-            let Some(mut run) = take(apply, &key)? else { continue };
+        for listing in first_rows(&apply.rows, Table::RunIndexes, queue, count)? {
+            let Some(mut run) = take_listed(apply, Table::RunIndexes, &listing)? else { continue };
             sometimes!("a queued run was admitted");
             run.is_queued = false;
             // The version that was the newest at its start may be retired by now.
             run.version = newest.filter(|_| run.fence == 0 && !object::is_deployed(&run)).unwrap_or(run.version);
             host::place(apply, &mut run)?;
             put(apply, &mut run)?;
-            row.queued -= 1;
+            apply.found.subtract(&mut row.queued, 1, &run);
             row.admitted += 1;
             admitted += 1;
         }

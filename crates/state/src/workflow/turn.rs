@@ -10,7 +10,9 @@ use cairn_model::table::{Read, Table, prefix_range};
 use cairn_model::time::{ClusterTime, WallTime};
 
 use super::index::Tag;
-use super::{append, cancel, first_key, first_rows, host, is_durable, object, put, retention, settings, steady, take};
+use super::{
+    append, cancel, first_key, first_rows, host, is_durable, object, put, retention, settings, steady, take_listed,
+};
 use crate::machine::Apply;
 use crate::table::{ALL, key_number, number_key};
 use crate::{calendar, table};
@@ -60,8 +62,8 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
         }
     }
     for prefix in placeable(&apply.rows)? {
-        for (_, key) in first_rows(&apply.rows, Table::RunsWaiting, prefix_range(&prefix), left)? {
-            let Some(mut run) = take(apply, &key)? else { continue };
+        for row in first_rows(&apply.rows, Table::RunsWaiting, prefix_range(&prefix), left)? {
+            let Some(mut run) = take_listed(apply, Table::RunsWaiting, &row)? else { continue };
             host::place(apply, &mut run)?;
             put(apply, &mut run)?;
             left -= 1;
@@ -107,13 +109,13 @@ fn placeable(rows: &impl Read) -> Result<Vec<Vec<u8>>, Fault> {
 fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
     let due = (Bound::Unbounded, Bound::Excluded(number_key(steady(apply).0 + 1).to_vec()));
     let over = first_rows(&apply.rows, Table::RunTimers, due, most)?;
-    for (place, key) in &over {
+    for row @ (place, _) in &over {
         let call = key_number(&place[16..])?;
         // The end of an earlier run of this round may have removed it.
         if apply.rows.get(Table::RunTimers, place)?.is_none() {
             continue;
         }
-        let Some(mut run) = take(apply, key)? else { continue };
+        let Some(mut run) = take_listed(apply, Table::RunTimers, row)? else { continue };
         apply.rows.remove(Table::RunTimers, place)?;
         let timer = run.timers.extract_if(.., |timer| timer.call == call).last();
         let took_ms = super::since(apply, timer.map_or(0, |timer| timer.began_ms));

@@ -28,6 +28,7 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, ChangeInstances, Job, Resources, Worker, WorkerStatus};
 use cairn_model::rules::auth::ROOT;
 use cairn_model::time::ClusterTime;
+use cairn_state::damage;
 use cairn_state::service::silent_from;
 use cairn_state::table::View;
 use cairn_state::{command, job, worker};
@@ -138,6 +139,10 @@ impl Services {
         for ((is_timed, _), job) in turns {
             if instances[usize::from(is_timed)] >= budget {
                 self.is_behind |= !is_timed;
+                continue;
+            }
+            if damage::of_job(head, rows, &job)?.is_some() {
+                self.discoveries.remove(&job.name);
                 continue;
             }
             let spec = job::spec(rows, &job)?;

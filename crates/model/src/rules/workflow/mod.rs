@@ -2,6 +2,8 @@
 
 pub mod object;
 
+use std::collections::BTreeSet;
+
 use prost::Message;
 
 use super::task;
@@ -227,11 +229,18 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
         return invalid("records", format!("{}; at most {RUN_RECORDS_MAX}", request.records.len()));
     }
     request.records.iter().try_for_each(|record| {
+        if record.call > u32::MAX.into() {
+            return invalid("call", format!("{}; at most {}", record.call, u32::MAX));
+        }
         if record.name.len() > WORKFLOW_NAME_BYTES_MAX {
             return invalid("name", format!("{} bytes; at most {WORKFLOW_NAME_BYTES_MAX}", record.name.len()));
         }
         match &record.kind {
             None => invalid("record", "of no kind, or from a newer version than this member's".into()),
+            // A restart copies the entry at each of these positions.
+            Some(Said::End(end)) if BTreeSet::from_iter(&end.unused).len() < end.unused.len() => {
+                invalid("unused", "a position of the journal is listed twice".into())
+            }
             Some(Said::Step(StepDone { value, error, .. }) | Said::End(RunEnd { value, error, .. })) => {
                 if error.is_empty() { check_value("value", value) } else { Ok(()) }
             }

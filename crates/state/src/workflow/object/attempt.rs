@@ -36,17 +36,16 @@ use crate::workflow::{append, derived_key, effect, end, host, key_of, put, set_t
 /// The pauses before an operation that had to wait is tried again.
 const BLOCKED: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// Applies a record. The run is current, and is not taken. Returns it as it is afterwards.
+/// Applies a record. The run is current, and is not taken. Returns it as it is afterwards, unless its own
+/// operations have ended and evicted it.
 pub(in crate::workflow) fn on_progress(
     apply: &mut Apply<'_>,
     run: &Run,
     record: &RunRecord,
     progress: &AttemptProgress,
-) -> Result<Run, Fault> {
+) -> Result<Option<Run>, Fault> {
     let key = key_of(run);
-    let retake =
-        |apply: &mut Apply<'_>| take(apply, &key)?.ok_or_else(|| Fault::new("a run is gone that was just there"));
-    let mut run = retake(apply)?;
+    let Some(mut run) = take(apply, &key)? else { return Ok(None) };
     run.recorded = record.number;
     let deployment = directory::deployment(&apply.rows, run.version)?.unwrap_or_default();
     let role = Some(&*deployment.role).filter(|role| !role.is_empty());
@@ -64,10 +63,11 @@ pub(in crate::workflow) fn on_progress(
             Err(reject) => Err(reject),
         };
         if reaches_runs {
-            run = retake(apply)?;
+            let Some(taken) = take(apply, &key)? else { return Ok(None) };
+            run = taken;
         }
         match done {
-            _ if is_ended(&run) => return put(apply, &mut run).map(|()| run),
+            _ if is_ended(&run) => return put(apply, &mut run).map(|()| Some(run)),
             Ok(done) => note(apply, &mut run, operation, done)?,
             Err(reject) => refused = Some((operation, reject)),
         }
@@ -81,7 +81,7 @@ pub(in crate::workflow) fn on_progress(
         (None, None) => {}
     }
     share::count(apply, &mut run)?;
-    put(apply, &mut run).map(|()| run)
+    put(apply, &mut run).map(|()| Some(run))
 }
 
 fn check(run: &Run, record: &RunRecord, operation: &Operation) -> Result<(), Reject> {

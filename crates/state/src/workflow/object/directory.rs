@@ -21,7 +21,7 @@ use prost::Message as _;
 use super::{Refusable, attempt, counters, counters_mut, delete, jobs, names};
 use crate::machine::Apply;
 use crate::table::{ALL, number_key};
-use crate::workflow::{first_key, first_rows, host, take};
+use crate::workflow::{first_key, first_rows, host, take_listed};
 use crate::{calendar, namespace, table};
 
 /// The tag of a removed deployment whose runs have not all been told.
@@ -31,7 +31,7 @@ fn service_key(name: &str, version: u32) -> Vec<u8> {
     [name.as_bytes(), &[0], &version.to_be_bytes()].concat()
 }
 
-fn pin_prefix(deployment: u32) -> Vec<u8> {
+pub(super) fn pin_prefix(deployment: u32) -> Vec<u8> {
     [&b"d"[..], &deployment.to_be_bytes()].concat()
 }
 
@@ -189,8 +189,8 @@ pub(in crate::workflow) fn tell_orphans(apply: &mut Apply<'_>, most: usize) -> R
     let Some((place, last)) = first.filter(|_| most > 0) else { return Ok(0) };
     let rest = (Bound::Excluded(last), prefix_range(&[b"d", &place[1..]].concat()).1);
     let runs = first_rows(&apply.rows, Table::Invocations, rest, most)?;
-    for (_, key) in &runs {
-        let Some(mut run) = take(apply, key)? else { continue };
+    for row in &runs {
+        let Some(mut run) = take_listed(apply, Table::Invocations, row)? else { continue };
         attempt::on_orphaned(apply, &mut run)?;
         crate::workflow::put(apply, &mut run)?;
     }

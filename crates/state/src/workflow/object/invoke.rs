@@ -16,10 +16,13 @@ use cairn_model::rules::workflow::{invalid, path};
 use super::store::{Object, Part};
 use super::{CANCELLED, Refusable, attempt, directory, entry_of, invocation, is_admitted, queue, results, share};
 use crate::calendar;
+use crate::damage;
+use crate::damage::Subject;
 use crate::machine::Apply;
+use crate::table::Table;
 use crate::workflow::change::{check_live, create};
 use crate::workflow::{
-    append, clear_timers, end, find, host, key, put, quarantine, retention, set_timer, settings, take,
+    append, clear_timers, end, find, host, key, put, quarantine, retention, set_timer, settings, take_listed,
 };
 
 /// The failure code of a call that would wait for itself: Loop Detected.
@@ -28,8 +31,14 @@ const CYCLE: u32 = 508;
 /// Applies a client's call.
 pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &str) -> Refusable<InvokeReply> {
     let auth = apply.auth.clone();
+    let HandlerName { service, key, .. } = call.target.clone().unwrap_or_default();
+    let object = Subject::Object(service, key);
+    let damage = damage::find(&apply.head, &apply.rows, &object)?;
     let permit = |service: Option<&DurableService>, path: &[u8]| {
         auth.rights(user)?.write(path, b"")?;
+        if let Some(why) = damage {
+            return Err(damage::reject(&object, &why));
+        }
         let name = call.target.as_ref().map_or("", |target| &target.handler);
         match service.and_then(|service| directory::handler_of(service, name).ok()) {
             Some(handler) if handler.is_private => {
@@ -132,6 +141,10 @@ fn invocation_of(service: &DurableService, handler: &DurableHandler, key: &str) 
 /// What makes a run that is started by its id a call of a deployment's workflow; `None` if the name is no service's.
 pub(in crate::workflow) fn as_main(apply: &Apply<'_>, new: &Run) -> Refusable<Option<Invocation>> {
     let Some(service) = directory::service(&apply.rows, &new.workflow)? else { return Ok(Ok(None)) };
+    // Only a host that uses a call's number twice can get here.
+    if apply.has(crate::format::CONTAINMENT) && results::row(&apply.rows, &new.key)?.is_some() {
+        return Ok(Err(Reject::Conflict(format!("the invocation id {} is taken", id_of(&new.key)))));
+    }
     Ok(match service.handlers.iter().find(|handler| handler.access() == HandlerAccess::Main) {
         Some(main) => check_key(&new.id).map(|()| Some(invocation_of(&service, main, &new.id))),
         None => {
@@ -228,10 +241,20 @@ pub(in crate::workflow) fn on_ended(apply: &mut Apply<'_>, run: &mut Run, end: &
     let outcome = results::ending(run, end);
     results::keep(apply, run, &outcome)?;
     results::answer_waiters(apply, &run.key.clone(), &outcome, Some(run))?;
-    let Some(next) = queue::leave(apply, run)? else { return Ok(()) };
-    let mut next = take(apply, &next)?.ok_or_else(|| Fault::new("a queued call has no run"))?;
-    admit(apply, &mut next)?;
-    put(apply, &mut next)
+    if queue::leave(apply, run)? { admit_first(apply, &Object::of(run)) } else { Ok(()) }
+}
+
+/// Gives an object to the first call of its queue.
+pub(super) fn admit_first(apply: &mut Apply<'_>, object: &Object) -> Result<(), Fault> {
+    while let Some(row) = queue::first(&apply.rows, object)? {
+        if let Some(mut next) = take_listed(apply, Table::Objects, &row)? {
+            if !is_admitted(&next) || !apply.has(crate::format::CONTAINMENT) {
+                admit(apply, &mut next)?;
+            }
+            return put(apply, &mut next);
+        }
+    }
+    Ok(())
 }
 
 /// A run is deleted. A workflow's state and promises go with it.

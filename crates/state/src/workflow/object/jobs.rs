@@ -188,3 +188,8 @@ pub(super) fn forget(apply: &mut Apply<'_>, of: &Deployment) -> Result<(), Fault
 pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     job.deployments.iter().try_for_each(|it| directory::remove(apply, it.id))
 }
+
+/// Like [`on_removed`], for a job whose own list of deployments is not trusted.
+pub(crate) fn remove_all(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    directory::all(&apply.rows)?.iter().filter(|it| it.job == job).try_for_each(|it| directory::remove(apply, it.id))
+}

@@ -18,6 +18,7 @@
 //! | `results` | invocation ids, idempotency keys, and the runs that wait for a result |
 //! | `share` | how much of the cluster's bounds one service may take |
 //! | `operate` | what a handler asks for |
+//! | `check` | the invariants of these rows |
 //! | `attempt` | the records of attempts at deployments |
 //!
 //! | tag in `Objects`, after the service and the key | key | value |
@@ -37,6 +38,7 @@
 //! | `r` | removed deployment | the key under `d` of the last run that was told |
 
 mod attempt;
+pub(crate) mod check;
 mod delete;
 mod directory;
 mod invoke;
@@ -69,6 +71,7 @@ pub(super) use self::names::release as release_name;
 pub(crate) use self::operate::signal_from_outside;
 pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
 pub use self::results::find_invocation;
+pub(crate) use self::results::migrate as migrate_results;
 pub(super) use self::results::{forget_results, has_old_results};
 pub use self::store::{each_object, get_object, state_page};
 use crate::machine::Apply;

@@ -9,6 +9,7 @@ use cairn_model::table::{Read, Table, prefix_range};
 
 use super::directory::{deployment, service};
 use super::{Refusable, counters, counters_mut};
+use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::table::ALL;
 use crate::workflow::{first_key, host, settings};
@@ -73,7 +74,7 @@ pub(in crate::workflow) fn release(apply: &mut Apply<'_>, name: &str) -> Result<
     if row.namespace.is_empty() || is_in_use(&apply.rows, name)? {
         return Ok(());
     }
-    counters_mut(apply).names -= 1;
+    apply.found.subtract(&mut apply.head.objects.get_or_insert_default().names, 1, Subject::Indexes);
     match host::newest(apply, name)? {
         Some(_) => settings::write(apply, &WorkflowRow { namespace: String::new(), ..row }),
         None => apply.rows.remove(Table::Workflows, name.as_bytes()).map(drop),

@@ -16,11 +16,17 @@ use super::invocation;
 use super::store::{Object, Part};
 use crate::machine::Apply;
 use crate::table::{self, number_key};
+use crate::workflow::KeyedRow;
 use crate::workflow::{first_rows, key, key_of};
 
 /// The key of the run that has the object of this run.
 fn holder(rows: &impl Read, run: &Run) -> Result<Option<Vec<u8>>, Fault> {
-    Ok(first_rows(rows, Table::Objects, Object::of(run).range(Part::Queue), 1)?.pop().map(|(_, run)| run))
+    Ok(first(rows, &Object::of(run))?.map(|(_, run)| run))
+}
+
+/// The first row of an object's queue.
+pub(super) fn first(rows: &impl Read, object: &Object) -> Result<Option<KeyedRow>, Fault> {
+    Ok(first_rows(rows, Table::Objects, object.range(Part::Queue), 1)?.pop())
 }
 
 /// Adds a run to its object's queue. True if it is the first.
@@ -33,14 +39,14 @@ pub(super) fn enter(apply: &mut Apply<'_>, run: &mut Run) -> Result<bool, Fault>
     Ok(is_first)
 }
 
-/// Takes a run out of its object's queue. If it had the object, returns the key of the run that gets it.
-pub(super) fn leave(apply: &mut Apply<'_>, run: &mut Run) -> Result<Option<Vec<u8>>, Fault> {
+/// Takes a run out of its object's queue. True if it had the object.
+pub(super) fn leave(apply: &mut Apply<'_>, run: &mut Run) -> Result<bool, Fault> {
     let ticket = std::mem::take(&mut invocation(run).ticket);
     if ticket == 0 {
-        return Ok(None);
+        return Ok(false);
     }
     apply.rows.remove(Table::Objects, &Object::of(run).key(Part::Queue, &number_key(ticket)))?;
-    if invocation(run).stage() == Stage::Queued { Ok(None) } else { holder(&apply.rows, run) }
+    Ok(invocation(run).stage() != Stage::Queued)
 }
 
 fn name(run: &Run) -> String {

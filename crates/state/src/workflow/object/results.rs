@@ -17,13 +17,14 @@ use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
 use super::{Refusable, counters, counters_mut, entry_of, outcome_of};
+use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::table::{key_number, number_key};
 use crate::workflow::{append, entry_key, find, first_key, first_rows, key_of, put, take};
 use crate::{calendar, table};
 
 /// What a result takes beside its row: two keys with their values.
-const INDEX_BYTES: u64 = 100;
+pub(super) const INDEX_BYTES: u64 = 100;
 
 /// What runs wait for: an invocation's id, or the hash of a promise's name.
 pub(super) type Topic = [u8; ID_BYTES];
@@ -33,7 +34,7 @@ pub(super) fn hash(parts: &[&str]) -> Topic {
     digest(&SHA256, parts.join("\0").as_bytes()).as_ref()[..ID_BYTES].try_into().expect("SHA-256 is longer")
 }
 
-fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+pub(super) fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     [&[tag], &parts.concat()[..]].concat()
 }
 
@@ -92,7 +93,7 @@ pub(super) fn check_room(apply: &Apply<'_>) -> Result<(), Reject> {
     }
 }
 
-fn row_of(run: &Run) -> (InvocationRow, Option<Topic>) {
+pub(super) fn row_of(run: &Run) -> (InvocationRow, Option<Topic>) {
     let it = run.invocation.clone().unwrap_or_default();
     let once =
         (!it.idempotency_key.is_empty()).then(|| idempotent(&run.workflow, &it.key, &it.handler, &it.idempotency_key));
@@ -112,7 +113,9 @@ pub(super) fn keep(apply: &mut Apply<'_>, run: &Run, outcome: &CallOutcome) -> R
     let row = InvocationRow { outcome: Some(outcome.clone()), ..row }.encode_to_vec();
     let kept_ms = run.invocation.as_ref().map_or(0, |it| it.idempotency_ms);
     let until = calendar::now(&apply.head).unwrap_or_default().0 + kept_ms;
-    counters_mut(apply).results_bytes += row.len() as u64 + INDEX_BYTES;
+    // Before format 8 the counter may have wrapped.
+    counters_mut(apply).results_bytes =
+        counters(&apply.head).results_bytes.wrapping_add(row.len() as u64 + INDEX_BYTES);
     apply.rows.put(Table::Invocations, &tagged(b'i', &[&run.key]), &row)?;
     apply.rows.put(Table::Invocations, &tagged(b'e', &[&number_key(until), &once]), &run.key)
 }
@@ -138,10 +141,15 @@ pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) ->
     let due = first_rows(&apply.rows, Table::Invocations, old(calendar::now(&apply.head).unwrap_or_default()), most)?;
     for (place, id) in &due {
         sometimes!("an idempotency key was forgotten");
-        let kept = row(&apply.rows, id)?.ok_or_else(|| Fault::new("an idempotency key has no result"))?;
-        counters_mut(apply).results_bytes -= kept.encoded_len() as u64 + INDEX_BYTES;
+
         apply.rows.remove(Table::Invocations, place)?;
         apply.rows.remove(Table::Invocations, &tagged(b'k', &[&place[9..]]))?;
+        let Some(kept) = row(&apply.rows, id)? else {
+            apply.found.report(Subject::Indexes, format!("the result of {} is lost", id_of(id)));
+            continue;
+        };
+        let bytes = kept.encoded_len() as u64 + INDEX_BYTES;
+        apply.found.subtract(&mut apply.head.objects.get_or_insert_default().results_bytes, bytes, Subject::Indexes);
         if find(&apply.rows, &kept.workflow, &kept.id)?.is_some() {
             let row = InvocationRow { outcome: None, ..kept }.encode_to_vec();
             apply.rows.put(Table::Invocations, &tagged(b'i', &[id]), &row)?;
@@ -206,4 +214,29 @@ pub(super) fn stop_waiting(apply: &mut Apply<'_>, topic: &[u8], run: &Run) -> Re
     let own = prefix_range(&tagged(b'w', &[topic, &number_key(run.number)]));
     let rows = first_rows(&apply.rows, Table::Invocations, own, usize::MAX)?;
     rows.iter().try_for_each(|(place, _)| apply.rows.remove(Table::Invocations, place).map(drop))
+}
+
+/// Before format 8, a child that a run started after a reset could take the id of an earlier call, and so overwrite its
+/// result. This gives each such idempotency key a failure as its result, so that its call is still not repeated.
+pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let (mut lost, mut bytes) = (Vec::new(), 0);
+    apply.rows.scan(Table::Invocations, prefix_range(b"e"), &mut |place, id| {
+        match row(&apply.rows, id)?.filter(|row| row.outcome.is_some()) {
+            Some(row) => bytes += row.encoded_len() as u64 + INDEX_BYTES,
+            None => lost.push(place.to_vec()),
+        }
+        Ok(std::ops::ControlFlow::Continue(()))
+    })?;
+    let outcome = Some(super::failure(410, "the call has ended, and its result was lost"));
+    let row = InvocationRow { outcome, ..InvocationRow::default() }.encode_to_vec();
+    for place in lost {
+        // The hash of the key serves as a new id.
+        let id = &place[9..];
+        apply.rows.put(Table::Invocations, &place, id)?;
+        apply.rows.put(Table::Invocations, &tagged(b'k', &[id]), id)?;
+        apply.rows.put(Table::Invocations, &tagged(b'i', &[id]), &row)?;
+        bytes += row.len() as u64 + INDEX_BYTES;
+    }
+    apply.head.objects.iter_mut().for_each(|counters| counters.results_bytes = bytes);
+    Ok(())
 }

@@ -19,8 +19,10 @@ pub(super) fn count(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         return Ok(());
     }
     let mut row = settings::find(&apply.rows, &run.workflow)?;
-    row.calls = row.calls + u64::from(new > 0) - u64::from(old > 0);
-    row.calls_bytes = row.calls_bytes + new - old;
+    row.calls += u64::from(new > 0);
+    row.calls_bytes += new;
+    apply.found.subtract(&mut row.calls, u64::from(old > 0), &*run);
+    apply.found.subtract(&mut row.calls_bytes, old, &*run);
     settings::write(apply, &row)
 }
 

@@ -13,6 +13,7 @@ use cairn_model::table::{KeyRange, Read, Table, prefix_range};
 use prost::Message as _;
 
 use super::{Refusable, counters, counters_mut};
+use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::table;
 use crate::workflow::first_rows;
@@ -28,7 +29,15 @@ pub(super) enum Part {
 }
 
 /// The prefix of an object's rows. Neither a service's name nor a key has a zero byte.
+#[derive(PartialEq)]
 pub(super) struct Object(Vec<u8>);
+
+impl From<&Object> for Subject {
+    fn from(object: &Object) -> Self {
+        let mut names = object.0.split(|byte| *byte == 0).map(|name| String::from_utf8_lossy(name).into_owned());
+        Self::Object(names.next().unwrap_or_default(), names.next().unwrap_or_default())
+    }
+}
 
 impl Object {
     pub(super) fn named(service: &str, key: &str) -> Self {
@@ -37,6 +46,12 @@ impl Object {
 
     pub(super) fn of(run: &Run) -> Self {
         Self::named(&run.workflow, run.invocation.as_ref().map_or("", |it| &it.key))
+    }
+
+    /// The object that a row belongs to.
+    pub(super) fn of_row(key: &[u8]) -> Option<Self> {
+        let rest = key.splitn(3, |byte| *byte == 0).nth(2)?;
+        Some(Self(key[..key.len() - rest.len()].into()))
     }
 
     pub(super) fn key(&self, part: Part, rest: &[u8]) -> Vec<u8> {
@@ -79,8 +94,11 @@ impl Object {
         let (old, new) = (weigh(apply.rows.get(Table::Objects, &key)?.as_deref()), weigh(value));
         if old != new {
             let ObjectSize { entries, bytes } = self.size(&apply.rows)?;
-            let size = ObjectSize { entries: entries + new.0 - old.0, bytes: bytes + new.1 - old.1 };
-            let total = counters(&apply.head).state_bytes + new.1 - old.1;
+            let mut size = ObjectSize { entries: entries + new.0, bytes: bytes + new.1 };
+            let mut total = counters(&apply.head).state_bytes + new.1;
+            apply.found.subtract(&mut size.entries, old.0, self);
+            apply.found.subtract(&mut size.bytes, old.1, self);
+            apply.found.subtract(&mut total, old.1, self);
             let bounds = [
                 ("the values and promises of one object", size.entries, OBJECT_ENTRIES_MAX),
                 ("the bytes of one object", size.bytes, OBJECT_BYTES_MAX),

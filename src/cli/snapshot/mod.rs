@@ -1,5 +1,7 @@
 //! `cairn snapshot`.
 
+mod offline;
+
 use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
@@ -49,6 +51,22 @@ pub enum Snapshot {
         #[command(flatten)]
         source: Source,
     },
+    /// Verify the indexes, counters and references of a backup's state
+    ///
+    /// Exits with 1 if they are inconsistent. Needs room for the state in TMPDIR.
+    #[command(after_help = "Example:\n  cairn snapshot check monday.backup")]
+    Check {
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Make a backup from the data directory of a member that cannot start
+    ///
+    /// Copies its state and log to TMPDIR, and applies the rest of the log there. The data directory stays unchanged.
+    /// Try each member, and restore the backup with the highest term, and then the highest entry.
+    #[command(
+        after_help = "Examples:\n  cairn snapshot salvage --data-dir n1 salvaged.backup\n  cairn snapshot salvage --data-dir n1 salvaged.backup --skip 4711:2"
+    )]
+    Salvage(offline::Salvage),
     /// Create the first member of a new cluster from a backup, or from a snapshot of etcd 3.4 to 3.6
     #[command(
         after_help = "Example:\n  cairn snapshot restore monday.backup --data-dir n1 --advertise 127.0.0.1:7500\n  \
@@ -259,6 +277,8 @@ impl Snapshot {
                     encrypt_to.iter().map(parse).collect::<Result<_, _>>().map_err(Failure::usage)?;
                 print(file, &save(connection, file, *serializable, &recipients).await?, connection.output);
             }
+            Self::Check { source } => offline::check(source, connection.output)?,
+            Self::Salvage(salvage) => salvage.run(connection.output)?,
             Self::Status { source } => match source.verify(&source.identities()?)? {
                 Verified::Backup(checked) => print(&source.file, &checked, connection.output),
                 Verified::Etcd(snapshot) => print_etcd(&source.file, snapshot.contents(), connection.output),

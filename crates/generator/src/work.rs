@@ -1,0 +1,292 @@
+//! Commands on tasks, jobs, workers, volumes and networks.
+
+use cairn_control::controller::Services;
+use cairn_model::proto::v1::*;
+use cairn_model::time::ClusterTime;
+use cairn_state::table::Table;
+use cairn_state::task;
+
+use crate::draw::{Source, default};
+
+fn name(it: &Source<'_, '_>) -> String {
+    it.text(&["a", "a", "b", "c", "team:a"])
+}
+
+fn spec(it: &Source<'_, '_>) -> TaskSpec {
+    let resources = Some(Resources { cpu_milli: it.pick(&[100, 100, 900]), memory_bytes: 256 << 20, disk_bytes: 0 });
+    TaskSpec { command: vec![it.text(&["old", "new"])], resources, retries: it.below(2) as u32, ..default() }
+}
+
+fn file() -> Option<File> {
+    Some(File { hash: "a".repeat(64), bytes: 1, name: "file".into() })
+}
+
+fn gpus(count: u32) -> Vec<Counted> {
+    vec![Counted { name: "gpu".into(), count }]
+}
+
+fn options(it: &Source<'_, '_>) -> TaskOptions {
+    let scheduling = || Scheduling { priority: it.pick(&[0, 5]), resources: it.rarely(2, || gpus(1)), ..default() };
+    let package = || Package { artifacts: vec![Artifact { name: "file".into(), file: file(), kind: 0 }], ..default() };
+    TaskOptions { scheduling: it.one_in(3).then(scheduling), package: it.one_in(5).then(package), ..default() }
+}
+
+pub(crate) fn submit(it: &Source<'_, '_>) -> SubmitWith {
+    SubmitWith {
+        spec: Some(TaskSpec { name: it.rarely(2, || name(it)), ..spec(it) }),
+        options: Some(TaskOptions { no_rerun: it.one_in(4), ..options(it) }),
+        input: it.rarely(3, || "input".into()),
+        once: it.text(&["", "", "once"]),
+    }
+}
+
+pub(crate) fn live_task(it: &Source<'_, '_>) -> Task {
+    it.row(Table::Tasks, |row| !task::is_ended(row))
+}
+
+fn attempt(it: &Source<'_, '_>) -> (u64, Attempt, Worker) {
+    let task = it.row(Table::Tasks, |row| task::current(row).is_some());
+    let attempt = task::current(&task).cloned().unwrap_or_default();
+    let worker = it.row(Table::Workers, |row: &Worker| row.id == attempt.worker);
+    (task.id, attempt, worker)
+}
+
+fn worker(it: &Source<'_, '_>) -> Worker {
+    it.row(Table::Workers, |_| true)
+}
+
+pub(crate) fn assign(it: &Source<'_, '_>) -> AssignTasks {
+    let Task { id: task, failures, losses, .. } = live_task(it);
+    let Worker { id: worker, epoch, .. } = worker(it);
+    AssignTasks {
+        assignments: vec![assign_tasks::Assignment { task, worker, epoch, failures, losses, group: 0 }],
+        ..default()
+    }
+}
+
+fn exit(it: &Source<'_, '_>) -> Exit {
+    Exit { reason: it.pick(&[1, 1, 1, 1, 3, 3, 2, 4, 5, 6, 7, 8]), code: Some(it.pick(&[0, 0, 1])), ..default() }
+}
+
+pub(crate) fn report(it: &Source<'_, '_>) -> ReportAttempt {
+    let (task, attempt, worker) = attempt(it);
+    let is_ending =
+        it.row(Table::Tasks, |row: &Task| row.id == task && (task::is_ending(row) || row.instance.is_none())).id > 0;
+    let exit = it.one_in(if is_ending { 2 } else { 6 }).then(|| exit(it));
+    let ports = vec![Port { name: "http".into(), number: 80 }];
+    ReportAttempt { task, token: attempt.token, exit, epoch: worker.epoch, ports, lacks_volume: it.one_in(10) }
+}
+
+pub(crate) fn health(it: &Source<'_, '_>) -> ReportHealth {
+    let (task, Attempt { token, .. }, worker) = attempt(it);
+    let status = Some(TemplateStatus { is_outdated: true, ..default() });
+    ReportHealth {
+        worker: worker.id,
+        epoch: worker.epoch,
+        changes: vec![HealthChange { task, token, healthy: !it.one_in(6), trouble: "slow".into() }],
+        templates: it.rarely(12, || vec![TemplateChange { task, token, status }]),
+        progress: it.rarely(6, || vec![FilesProgress { task, token, text: "half".into() }]),
+    }
+}
+
+pub(crate) fn away(it: &Source<'_, '_>) -> ReportAway {
+    let (_, attempt, worker) = attempt(it);
+    let attempts = vec![AwayAttempt { token: attempt.token, exit: it.one_in(2).then(|| exit(it)), ..default() }];
+    ReportAway { worker: worker.id, life: worker.life, attempts }
+}
+
+pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
+    RegisterWorker {
+        worker: 1 + it.below(3),
+        capacity: Some(Resources { cpu_milli: 2_000, memory_bytes: 4 << 30, disk_bytes: 1 << 40 }),
+        features: [task::NAMESPACES, "qemu", cairn_state::network::FEATURE].map(String::from).into(),
+        life: it.pick(&[1, 1, 1, 2]),
+        understands: u32::MAX,
+        volumes: it.rarely(3, || vec![volume(it).name]),
+        counted: gpus(2),
+    }
+}
+
+pub(crate) fn renew(it: &Source<'_, '_>) -> RenewWorker {
+    let Worker { id: worker, epoch, .. } = worker(it);
+    RenewWorker { worker, epoch, keep_ms: it.rarely(8, || 60_000), ..default() }
+}
+
+pub(crate) fn status(it: &Source<'_, '_>) -> SetWorkerStatus {
+    let Worker { id: worker, life, .. } = worker(it);
+    SetWorkerStatus {
+        worker,
+        life,
+        status: it.pick(&[1, 1, 2, 3]),
+        wish: it.one_in(2),
+        away_ms: 5_000,
+        is_watched: it.one_in(2),
+    }
+}
+
+pub(crate) fn put_job(it: &Source<'_, '_>) -> PutJob {
+    let name = name(it);
+    // A job mostly keeps its kind, so that it gets updates.
+    let kind = if it.one_in(8) { it.text(&["a", "b", "c"]) } else { name.clone() };
+    let spec = match &*kind {
+        "b" => batch_job(it),
+        "c" => vm(it),
+        _ => service(it),
+    };
+    PutJob { spec: Some(JobSpec { name, ..spec }), replaces: None }
+}
+
+fn batch_job(it: &Source<'_, '_>) -> JobSpec {
+    let step = |name: &str| match it.one_in(3) {
+        true => JobStep {
+            name: name.into(),
+            workflow: Some(StepWorkflow { name: it.text(&["w", "flow"]), input: "1".into() }),
+            ..default()
+        },
+        false => JobStep { name: name.into(), task: Some(spec(it)), options: Some(options(it)), ..default() },
+    };
+    let second = JobStep { after: it.rarely(2, || vec!["x".into()]), ..step("y") };
+    JobSpec {
+        steps: vec![step("x"), second],
+        schedule: it.text(&["", "", "* * * * *"]),
+        overlap: it.one_in(3),
+        ..default()
+    }
+}
+
+fn service(it: &Source<'_, '_>) -> JobSpec {
+    let update = || Update {
+        canary: it.rarely(4, || 1),
+        min_healthy_ms: Some(0),
+        deadline_ms: 20_000,
+        before: it.rarely(4, || vec!["hook".into()]),
+        ..default()
+    };
+    let mut service = Service {
+        count: it.pick(&[1, 1, 2, 0]),
+        update: (!it.one_in(4)).then(update),
+        publish: it.rarely(3, || vec!["dns".into()]),
+        ..default()
+    };
+    let mut options = TaskOptions { ports: vec![Port { name: "http".into(), number: 0 }], ..options(it) };
+    match it.below(10) {
+        0 => service.exclusive = true,
+        1 => (service.on_all_workers, service.count) = (true, 0),
+        2 | 3 => service.deployment = "http".into(),
+        4 | 5 => options.volumes = vec!["data".into()],
+        6 => options.ports[0].number = 80,
+        _ => {}
+    }
+    JobSpec {
+        service: Some(service),
+        steps: vec![JobStep { task: Some(spec(it)), options: Some(options), ..default() }],
+        ..default()
+    }
+}
+
+fn vm(it: &Source<'_, '_>) -> JobSpec {
+    let guest =
+        Some(Guest { cpu: 1, memory_bytes: 64 << 20, image: file(), network: it.text(&["", "net"]), ..default() });
+    let step = JobStep { task: Some(spec(it)), options: Some(TaskOptions { guest, ..default() }), ..default() };
+    JobSpec { service: Some(Service { count: 1, ..default() }), steps: vec![step], ..default() }
+}
+
+pub(crate) fn stop_job(it: &Source<'_, '_>) -> StopJob {
+    StopJob { name: name(it), remove: it.one_in(2), suspend: it.one_in(4) }
+}
+
+pub(crate) fn control_job(it: &Source<'_, '_>) -> ControlJob {
+    ControlJob { name: name(it), verb: 1 + it.below(6) as i32 }
+}
+
+pub(crate) fn start_run(it: &Source<'_, '_>) -> StartJobRun {
+    let is_scheduled = |job: &Job| !cairn_state::job::spec(it.rows, job).unwrap().schedule.is_empty();
+    let Job { name, version, last_ms, .. } = it.row(Table::Jobs, is_scheduled);
+    StartJobRun { name, version, moment_ms: last_ms + 60_000 }
+}
+
+pub(crate) fn change_instances(it: &Source<'_, '_>) -> ChangeInstances {
+    let due = Services::default().due(it.head, it.rows, ClusterTime(it.head.cluster_time_ms)).unwrap();
+    match due.get(it.below(due.len() as u64) as usize).and_then(|command| command.kind.clone()) {
+        Some(command::Kind::ChangeInstances(change)) => change,
+        _ => default(),
+    }
+}
+
+fn volume(it: &Source<'_, '_>) -> Volume {
+    it.row(Table::Volumes, |_| true)
+}
+
+pub(crate) fn order(it: &Source<'_, '_>) -> OrderVolume {
+    let verb = 1 + it.below(6) as i32;
+    let snapshot = if verb <= volume_order::Verb::Forget.into() { it.text(&["s", "t"]) } else { default() };
+    OrderVolume {
+        job: volume(it).job,
+        order: Some(VolumeOrder { id: 1 + it.below(200), verb, snapshot, to: it.below(4), ..default() }),
+    }
+}
+
+fn copy(it: &Source<'_, '_>, volume: &Volume) -> VolumeCopy {
+    let generation =
+        it.pick(&[volume.generation, volume.attempt, volume.orders.first().map_or(1, |order| order.token)]);
+    VolumeCopy {
+        name: volume.name.clone(),
+        generation,
+        role: it.pick(&[0, 0, 0, 1, 2]),
+        is_directory: volume.place.is_some(),
+    }
+}
+
+pub(crate) fn volumes(it: &Source<'_, '_>) -> ReportVolumes {
+    let volume = volume(it);
+    let copy = copy(it, &volume);
+    let token = volume.orders.first().map_or(0, |order| order.token);
+    let snapshots = it.rarely(2, || vec![VolumeSnapshot { name: "s".into(), ..default() }]);
+    let manifest = Some(Manifest {
+        generation: copy.generation,
+        role: copy.role,
+        revision: it.head.applied_index,
+        snapshots,
+        ..default()
+    });
+    let result = it.one_in(2).then(|| OrderResult { token, error: it.text(&["", "", "failed"]) });
+    ReportVolumes {
+        worker: it.pick(&[volume.home, volume.home, worker(it).id]),
+        inventory: Some(Inventory { copies: vec![copy] }),
+        volumes: vec![VolumeReport {
+            name: volume.name,
+            manifest,
+            token,
+            attempt: volume.attempt,
+            result,
+            progress: None,
+        }],
+        vms: Vec::new(),
+    }
+}
+
+pub(crate) fn decide_copy(it: &Source<'_, '_>) -> DecideCopy {
+    let copy = it.row::<Inventory>(Table::Inventories, |_| true).copies.pop();
+    DecideCopy { worker: worker(it).id, copy, adopts: it.one_in(2) }
+}
+
+pub(crate) fn delete_volume(it: &Source<'_, '_>) -> DeleteVolume {
+    DeleteVolume { name: volume(it).name, force: it.one_in(2) }
+}
+
+pub(crate) fn network(it: &Source<'_, '_>) -> ChangeNetwork {
+    use change_network::{Change, Release};
+    let name = "net".into();
+    ChangeNetwork {
+        change: Some(match it.below(5) {
+            0..3 => Change::Create(NetworkSpec {
+                name,
+                range: "10.0.0.0/29".into(),
+                namespace: "default".into(),
+                ..default()
+            }),
+            3 => Change::Delete(name),
+            _ => Change::Release(Release { network: name, address: 0x0a00_0002 }),
+        }),
+    }
+}

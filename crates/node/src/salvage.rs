@@ -1,0 +1,195 @@
+//! Work on a state without a running member: checking a backup, and making one from a member's files.
+
+use std::io::Read;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cairn_model::entry::{Body, Entry};
+use cairn_model::error::{Context as _, Fault, ImportError};
+use cairn_model::ids::{ClusterId, Index, Term};
+use cairn_model::io::Disk;
+use cairn_model::limits::SNAPSHOT_CHUNK_BYTES;
+use cairn_model::proto::descriptors;
+use cairn_model::proto::v1::{self, MemberRole};
+use cairn_model::rules::auth::principal;
+use cairn_model::time::ClusterTime;
+use cairn_raft::log::Log;
+use cairn_state::check::{self, Report};
+use cairn_state::machine::{State, without_keys};
+use cairn_state::progress::Position;
+use cairn_state::{backup, format, snapshot};
+use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use raft::eraftpb::EntryType;
+
+use crate::state_machine::open_state;
+
+/// Says at a start which entry the last process was applying, if any.
+pub(crate) fn warn_of_interruption(disk: &dyn Disk) {
+    if let Some(position) = Position::noted(disk) {
+        tracing::warn!(
+            "this member ended while it applied entry {position} of the log. If all members end there at every start, \
+             see: cairn snapshot salvage --help"
+        );
+    }
+}
+
+/// Checks the invariants of a backup's state, which it builds on `scratch`.
+///
+/// # Errors
+/// The backup is invalid, or the disk failed.
+pub fn check_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Report, ImportError> {
+    let mut backup = backup::Reader::open(from)?;
+    let index = Index(backup.head().applied_index);
+    let mut import = snapshot::Import::begin(scratch.clone(), index)?;
+    while let Some(chunk) = backup.chunk()? {
+        import.add(&chunk)?;
+    }
+    import.finish(backup.head().digest)?;
+    let state = State::open(scratch, index)?;
+    let (head, rows) = state.reader().view()?;
+    Ok(check::run(&head, &rows)?)
+}
+
+/// A member's last checkpoint, and the entries of its log after that.
+pub struct Salvage {
+    cluster: ClusterId,
+    state: State,
+    /// They include those that the member did not know to be committed, because the leader may have acknowledged them.
+    entries: Vec<Entry>,
+}
+
+impl Salvage {
+    /// Opens a copy of a member's log and state, which it changes.
+    ///
+    /// # Errors
+    /// The files are damaged, or are not those of a server.
+    pub fn open(copy: &Arc<dyn Disk>) -> Result<Self, Fault> {
+        let mut log = Log::open(&**copy)?;
+        let joined = log.joined()?.filter(|joined| joined.role() != MemberRole::Worker);
+        let cluster =
+            ClusterId(joined.ok_or_else(|| Fault::new("it holds no member that keeps the state"))?.cluster_id);
+        let recovered = log.recover()?;
+        let state = open_state(copy, &log, format::NEWEST)?;
+        let (applied, first) = (state.applied().0, recovered.compacted.0.next());
+        if first > applied.next() {
+            return Err(Fault::new(format!("its state ends at entry {applied}, and its log begins at entry {first}")));
+        }
+        let entries = recovered.entries.into_iter().filter(|entry| entry.index > applied.0);
+        Ok(Self { cluster, state, entries: entries.map(decode).collect::<Result<_, _>>()? })
+    }
+
+    /// Describes the commands at a position, one in each text.
+    ///
+    /// # Errors
+    /// The position is not among the commands that are yet to be applied.
+    pub fn describe(&self, position: Position) -> Result<Vec<String>, String> {
+        let (applied, index) = (self.state.applied().0, position.index);
+        let last = self.entries.last().map_or(applied, |entry| entry.index);
+        let commands = match self.entries.iter().find(|entry| entry.index == index).map(|entry| &entry.body) {
+            Some(Body::Commands { commands, .. }) => commands,
+            Some(_) => return Err(format!("entry {index} has no commands")),
+            None if index <= applied => {
+                return Err(format!("the stored state already has all entries up to {applied}"));
+            }
+            None => return Err(format!("the log ends at entry {last}")),
+        };
+        let all = commands.iter().enumerate().map(|(at, command)| (Position::of(index, at), command));
+        let texts: Vec<_> = all
+            .filter(|(at, _)| position.covers(*at))
+            .map(|(at, command)| format!("{at} ({})", summary(command)))
+            .collect();
+        if texts.is_empty() {
+            Err(format!("the last command of entry {index} has the number {}", commands.len()))
+        } else {
+            Ok(texts)
+        }
+    }
+
+    /// Applies the log without the `skipped` commands. Returns the term of its last entry.
+    ///
+    /// # Errors
+    /// A command faults. The error has its position.
+    pub fn replay(&mut self, skipped: &[Position]) -> Result<Term, Fault> {
+        // A command without an effect takes the place, so that the others keep their numbers.
+        let nothing =
+            v1::Command { kind: Some(v1::command::Kind::ExpireSessions(Default::default())), ..Default::default() };
+        for mut entry in std::mem::take(&mut self.entries) {
+            if let Body::Commands { commands, .. } = &mut entry.body {
+                for (at, command) in commands.iter_mut().enumerate() {
+                    if skipped.iter().any(|it| it.covers(Position::of(entry.index, at))) {
+                        *command = nothing.encode_to_vec().into();
+                    }
+                }
+            }
+            self.state.apply(&[entry])?;
+        }
+        Ok(self.state.applied().1)
+    }
+
+    /// Whether the state passes its check.
+    pub fn is_consistent(&self) -> bool {
+        self.state
+            .reader()
+            .view()
+            .and_then(|(head, rows)| check::run(&head, &rows))
+            .is_ok_and(|report| report.count == 0)
+    }
+
+    /// Writes the state as a backup.
+    ///
+    /// # Errors
+    /// The database or `write` failed.
+    pub fn save(&self, write: &mut dyn FnMut(&[u8]) -> Result<(), Fault>) -> Result<(), Fault> {
+        let v1::Head { applied_index, applied_term, revision, .. } = self.state.reader().view()?.0;
+        let head = v1::BackupHead {
+            cluster_id: self.cluster.0,
+            applied_index,
+            applied_term,
+            revision,
+            digest: self.state.digest(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            ..Default::default()
+        };
+        let mut writer = backup::Writer::new();
+        write(&writer.frame(&backup::head(head).encode_to_vec())?)?;
+        snapshot::export(&self.state.reader(), SNAPSHOT_CHUNK_BYTES, &mut |chunk| {
+            let mut part = v1::SnapshotPart::decode(chunk).context(|| "read a chunk of the state".into())?;
+            part.head = part.head.map(without_keys);
+            write(&writer.frame(&part.encode_to_vec())?)
+        })?;
+        write(&writer.end())
+    }
+}
+
+fn decode(entry: raft::eraftpb::Entry) -> Result<Entry, Fault> {
+    let body = match entry.get_entry_type() {
+        EntryType::EntryNormal if entry.data.is_empty() => Body::Empty,
+        EntryType::EntryNormal => {
+            let batch = v1::Batch::decode(entry.data).context(|| format!("decode entry {}", entry.index))?;
+            Body::Commands { stamp: ClusterTime(batch.stamp_ms), commands: batch.commands }
+        }
+        // A restore replaces Raft's configuration.
+        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+            Body::Members { conf_state: Bytes::new(), change: entry.context }
+        }
+    };
+    Ok(Entry { index: Index(entry.index), term: Term(entry.term), body })
+}
+
+/// A command's kind, user and size. It is not decoded, because that may be what exhausts the memory.
+fn summary(command: &[u8]) -> String {
+    let message = descriptors().get_message_by_name("cairn.v1.Command").expect("it is compiled in");
+    let mut kind = "unknown command".to_owned();
+    let mut sender = v1::Command::default();
+    let mut rest = command;
+    while let (start, Ok((number, wire_type))) = (rest, decode_key(&mut rest))
+        && skip_field(wire_type, number, &mut rest, DecodeContext::default()).is_ok()
+    {
+        match message.get_field(number).filter(|field| field.containing_oneof().is_some_and(|it| it.name() == "kind")) {
+            Some(field) => kind = field.name().into(),
+            None => drop(sender.merge(&start[..start.len() - rest.len()])),
+        }
+    }
+    format!("{kind} from {}, {} bytes", principal::label(&sender.user, sender.since).escape_debug(), command.len())
+}

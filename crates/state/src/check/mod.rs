@@ -1,0 +1,264 @@
+//! Checks the invariants between tables, and the counters of the head.
+//!
+//! Indexes and counters follow from other rows, so a check also knows their right values. [`Repair`](v1::Repair)
+//! writes those for tasks, jobs, runs and objects: **a change to their checks needs a new format.**
+//!
+//! | file | checks |
+//! |---|---|
+//! | `store` | keys, leases, sessions, members, events, volumes, networks and executors |
+//! | `tasks` | tasks, and what workers have reserved for them |
+//! | `job::check`, `workflow::check`, `workflow::object::check`, `tuple::rows` | their own rows |
+
+mod store;
+mod tasks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use cairn_model::error::{Context as _, Fault};
+use cairn_model::limits::{DAMAGED_MAX, FINDINGS_MAX, REPAIR_BYTES_MAX};
+use cairn_model::proto::v1::{self, Head};
+use prost::Message;
+
+use crate::damage::{self, Found, Subject};
+use crate::machine::Apply;
+use crate::table::{ALL, EachRow, KeyRange, Read, Table, View, row_digest};
+use crate::{job, tuple, worker, workflow};
+
+/// A correction can orphan another row, which the next pass finds.
+const PASSES_MAX: usize = 4;
+
+/// The broken invariants of a state.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The first [`FINDINGS_MAX`] of them, in words.
+    pub findings: Vec<String>,
+    /// The number of all of them.
+    pub count: u64,
+}
+
+/// Checks a whole state that is not being changed. A subject that is marked as damaged is a finding, too.
+///
+/// # Errors
+/// The database failed, or a row does not decode.
+pub fn run(head: &Head, rows: &View) -> Result<Report, Fault> {
+    let mut check = Check::of_work(head, rows)?;
+    store::check(&mut check, rows)?;
+    tuple::check_rows(&mut check)?;
+    let marked = damage::marked(rows)?;
+    check.counter("damaged", |head| &mut head.damaged, marked.len() as u64);
+    for v1::Damage { subject, why } in marked {
+        check.fail(format!("{subject} is marked as damaged: {why}"));
+    }
+    Ok(check.report)
+}
+
+/// Writes the corrections of tasks, jobs, runs and objects, and returns their number. Afterwards, `apply.found` has
+/// exactly what cannot be corrected.
+pub(crate) fn correct(apply: &mut Apply<'_>) -> Result<u64, Fault> {
+    let mut corrected = 0;
+    for _ in 0..PASSES_MAX {
+        let Check { head, corrections, counters, damaged, .. } = Check::of_work(&apply.head, &apply.rows)?;
+        apply.head = head;
+        apply.found = Found::new(&apply.head);
+        damaged.into_iter().for_each(|(subject, why)| apply.found.report(subject, why));
+        corrected += counters + corrections.len() as u64;
+        if corrections.is_empty() {
+            break;
+        }
+        for ((table, key), value) in corrections {
+            match value {
+                Some(value) => apply.rows.put(table, &key, &value)?,
+                None => drop(apply.rows.remove(table, &key)?),
+            }
+            apply.changes.extend(tasks::change_of(table, &key));
+        }
+    }
+    Ok(corrected)
+}
+
+/// Rows of any origin, so that the checks are compiled once.
+#[derive(Clone, Copy)]
+pub(crate) struct AnyRows<'a>(&'a dyn Read);
+
+impl Read for AnyRows<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        self.0.get(table, key)
+    }
+
+    fn scan(&self, table: Table, range: KeyRange, each: EachRow<'_>) -> Result<(), Fault> {
+        self.0.scan(table, range, each)
+    }
+}
+
+/// A check in progress.
+pub(crate) struct Check<'a> {
+    /// With the counters that were corrected so far.
+    pub(crate) head: Head,
+    pub(crate) rows: AnyRows<'a>,
+    report: Report,
+    /// The hashes of the keys that were [expected](Self::expect) or [allowed](Self::allow).
+    owned: BTreeSet<u64>,
+    /// `None` removes the row.
+    corrections: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
+    correction_bytes: usize,
+    /// How many counters were corrected.
+    counters: u64,
+    damaged: BTreeMap<Subject, String>,
+}
+
+impl<'a> Check<'a> {
+    /// Checks what a repair covers.
+    fn of_work(head: &Head, rows: &'a dyn Read) -> Result<Self, Fault> {
+        let mut check = Self {
+            head: head.clone(),
+            rows: AnyRows(rows),
+            report: Report::default(),
+            owned: BTreeSet::new(),
+            corrections: BTreeMap::new(),
+            correction_bytes: 0,
+            counters: 0,
+            damaged: BTreeMap::new(),
+        };
+        let workers = worker::all(&check.rows)?;
+        tasks::check(&mut check, workers)?;
+        job::check::check(&mut check)?;
+        workflow::check::check(&mut check)?;
+        Ok(check)
+    }
+
+    /// Visits the rows of a range, and returns their number.
+    pub(crate) fn scan(
+        &mut self,
+        table: Table,
+        range: KeyRange,
+        mut visit: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<(), Fault>,
+    ) -> Result<u64, Fault> {
+        let mut count = 0;
+        self.rows.0.scan(table, range, &mut |key, value| {
+            count += 1;
+            visit(self, key, value).map(ControlFlow::Continue)
+        })?;
+        Ok(count)
+    }
+
+    /// Visits the decoded rows of a table, and returns their number.
+    pub(crate) fn each<M: Message + Default>(
+        &mut self,
+        table: Table,
+        mut visit: impl FnMut(&mut Self, &[u8], M) -> Result<(), Fault>,
+    ) -> Result<u64, Fault> {
+        self.scan(table, ALL, |check, key, value| {
+            visit(check, key, M::decode(value).context(|| format!("decode {}", row_name(table, key)))?)
+        })
+    }
+
+    pub(crate) fn has(&self, table: Table, key: &[u8]) -> Result<bool, Fault> {
+        Ok(self.rows.get(table, key)?.is_some())
+    }
+
+    /// A row that follows from others must have exactly this value.
+    pub(crate) fn expect(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        self.allow(table, key);
+        match self.rows.get(table, key)? {
+            Some(found) if found == value => {}
+            Some(_) => self.replace(table, key, Some(value), "does not match the rows that it follows from"),
+            None => self.replace(table, key, Some(value), "is missing"),
+        }
+        Ok(())
+    }
+
+    /// A row may exist, with any value.
+    pub(crate) fn allow(&mut self, table: Table, key: &[u8]) {
+        self.owned.insert(row_digest(table, key, &[]));
+    }
+
+    /// A range must have no rows besides the expected and the allowed ones.
+    pub(crate) fn no_others(&mut self, table: Table, range: KeyRange) -> Result<(), Fault> {
+        self.retain(table, range, |check, key, _| Ok(check.is_owned(table, key)))
+    }
+
+    /// Whether a row was expected or allowed before.
+    pub(crate) fn is_owned(&self, table: Table, key: &[u8]) -> bool {
+        self.owned.contains(&row_digest(table, key, &[]))
+    }
+
+    /// Each row of a range must have an owner.
+    pub(crate) fn retain(
+        &mut self,
+        table: Table,
+        range: KeyRange,
+        mut has_owner: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<bool, Fault>,
+    ) -> Result<(), Fault> {
+        self.scan(table, range, |check, key, value| {
+            if !has_owner(check, key, value)? {
+                check.orphan(table, key);
+            }
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    pub(crate) fn orphan(&mut self, table: Table, key: &[u8]) {
+        self.replace(table, key, None, "belongs to nothing");
+    }
+
+    fn replace(&mut self, table: Table, key: &[u8], value: Option<&[u8]>, why: &str) {
+        self.fail(format!("{} {why}", row_name(table, key)));
+        if self.correction_bytes < REPAIR_BYTES_MAX {
+            self.correction_bytes += key.len() + value.map_or(0, <[u8]>::len);
+            self.corrections.insert((table, key.into()), value.map(Vec::from));
+        }
+    }
+
+    /// A counter of the head must have this value.
+    pub(crate) fn counter(&mut self, name: &str, field: fn(&mut Head) -> &mut u64, right: u64) {
+        let found = std::mem::replace(field(&mut self.head), right);
+        self.counters += u64::from(found != right);
+        self.equal(name, found, right);
+    }
+
+    /// A counter that gives out ids must have reached this one.
+    pub(crate) fn issued(&mut self, name: &str, field: fn(&mut Head) -> &mut u64, id: u64) {
+        let right = id.max(*field(&mut self.head));
+        self.counter(name, field, right);
+    }
+
+    /// Like [`Self::counter`], without a correction.
+    pub(crate) fn equal(&mut self, name: &str, found: u64, right: u64) {
+        if found != right {
+            self.fail(format!("the counter {name} is {found}, and the rows say {right}"));
+        }
+    }
+
+    /// Reports a subject that has lost rows which no others can replace.
+    pub(crate) fn damaged(&mut self, subject: impl Into<Subject>, why: String) {
+        let subject = subject.into();
+        self.fail(format!("{subject} is damaged: {why}"));
+        if self.damaged.len() < DAMAGED_MAX as usize {
+            self.damaged.entry(subject).or_insert(why);
+        }
+    }
+
+    /// Reports a finding.
+    pub(crate) fn fail(&mut self, text: String) {
+        self.report.count += 1;
+        if self.report.findings.len() < FINDINGS_MAX {
+            self.report.findings.push(text);
+        }
+    }
+}
+
+fn row_name(table: Table, key: &[u8]) -> String {
+    format!("the row \"{}\" of the table {:?}", key[..key.len().min(100)].escape_ascii(), table.name())
+}
+
+/// The number at an offset of a key, or 0 if the key is too short.
+pub(crate) fn number_at(key: &[u8], offset: usize) -> u64 {
+    key.get(offset..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_be_bytes)
+}
+
+/// The name before the first zero byte of a key.
+pub(crate) fn name_in(key: &[u8]) -> String {
+    String::from_utf8_lossy(key.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+}

@@ -1,0 +1,170 @@
+//! Checks tasks against their indexes, and against what workers, volumes and namespaces have reserved for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_model::error::Fault;
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::proto::v1::{OnceRow, Resources, Task, TaskPhase, Units, Usage, Volume, Worker, WorkerStatus};
+use cairn_model::rules::package;
+use prost::Message as _;
+
+use super::{Check, number_at};
+use crate::feed::Change;
+use crate::table::{ALL, Read as _, Table, number_key};
+use crate::{format, job, namespace, service, task};
+
+/// What follows from the live tasks.
+#[derive(Default)]
+struct Totals {
+    live: u64,
+    pending: u64,
+    input_bytes: u64,
+    tokens: BTreeSet<u64>,
+    workers: BTreeMap<u64, Reserved>,
+    namespaces: BTreeMap<String, Usage>,
+}
+
+#[derive(Default)]
+struct Reserved {
+    used: Resources,
+    ports: BTreeSet<u32>,
+    units: BTreeMap<String, BTreeSet<u32>>,
+    /// The pending tasks for which the worker holds room.
+    held: BTreeSet<u64>,
+}
+
+pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), Fault> {
+    let is_retained = |task: &Task| task::is_ended(task) && task.job.is_empty();
+    let mut retained = BTreeSet::new();
+    check.retain(Table::Ended, ALL, |check, key, id| {
+        let is_in_window = (check.head.tasks_forgotten + 1..=check.head.tasks_ended).contains(&number_at(key, 0));
+        let task = task::find(&check.rows, TaskId(number_at(id, 0)))?;
+        Ok(is_in_window && task.filter(is_retained).is_some_and(|task| retained.insert(task.id)))
+    })?;
+    let mut totals = Totals::default();
+    check.each(Table::Tasks, |check, key, task: Task| {
+        check.issued("tasks_submitted", |head| &mut head.tasks_submitted, task.id);
+        check.issued(
+            "attempts_assigned",
+            |head| &mut head.attempts_assigned,
+            task.attempts.last().map_or(0, |it| it.token),
+        );
+        if let Some(instance) = &task.instance {
+            check.expect(Table::Instances, &service::key(&task.job, instance.place, task.id), &[])?;
+        }
+        let has_owner = if task.job.is_empty() {
+            !is_retained(&task) || retained.contains(&task.id)
+        } else {
+            job::check::owns(&check.rows, &task)?
+        };
+        match (has_owner, task::is_ended(&task)) {
+            (false, true) => check.orphan(Table::Tasks, key),
+            (false, false) => check.damaged(&task, format!("it has lost track of task {}", task.id)),
+            (true, _) => {}
+        }
+        if task::is_ended(&task) { Ok(()) } else { live_task(check, &task, &mut totals) }
+    })?;
+    check.counter("tasks_live", |head| &mut head.tasks_live, totals.live);
+    check.counter("tasks_pending", |head| &mut head.tasks_pending, totals.pending);
+    check.counter("inputs_bytes", |head| &mut head.inputs_bytes, totals.input_bytes);
+    for (name, usage) in &totals.namespaces {
+        check.expect(Table::TaskUsage, name.as_bytes(), &usage.encode_to_vec())?;
+    }
+    check.retain(Table::TaskNames, ALL, |check, name, id| {
+        Ok(task::find(&check.rows, TaskId(number_at(id, 0)))?.is_some_and(|task| task::name(&task).as_bytes() == name))
+    })?;
+    check.each(Table::Once, |check, key, row: OnceRow| {
+        check.expect(Table::OnceTimes, &[&number_key(row.at_ms), key].concat(), &[])
+    })?;
+    for table in [Table::Pending, Table::Assigned, Table::Packaged, Table::Inputs, Table::TaskUsage, Table::OnceTimes] {
+        check.no_others(table, ALL)?;
+    }
+    check.each(Table::Volumes, |check, key, volume: Volume| {
+        match volume.attempt == 0 || totals.tokens.contains(&volume.attempt) {
+            true => Ok(()),
+            false => check.expect(Table::Volumes, key, &Volume { attempt: 0, ..volume }.encode_to_vec()),
+        }
+    })?;
+    let live = workers.iter().filter(|row| row.status() != WorkerStatus::Offline).count();
+    check.counter("workers_live", |head| &mut head.workers_live, live as u64);
+    for row in workers {
+        let reserved = totals.workers.remove(&row.id).unwrap_or_default();
+        worker(check, row, reserved)?;
+    }
+    totals.workers.keys().for_each(|id| check.fail(format!("worker {id} has tasks, and no row")));
+    Ok(())
+}
+
+fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<(), Fault> {
+    let key = number_key(task.id);
+    let wanted = task::wanted(task);
+    totals.live += 1;
+    if package::of(task).is_some() {
+        check.expect(Table::Packaged, &key, &[])?;
+    }
+    if task.job.is_empty() && task.options.as_ref().is_some_and(|options| options.has_input) {
+        check.allow(Table::Inputs, &key);
+        match check.rows.get(Table::Inputs, &key)? {
+            Some(input) => totals.input_bytes += input.len() as u64,
+            None if task.stop_wanted => {}
+            None => check.damaged(task, "its standard input is lost".into()),
+        }
+    }
+    if task.job.is_empty() && check.head.format >= format::ACCESS {
+        let usage = totals.namespaces.entry(namespace::of_task(task).into()).or_default();
+        usage.instances += 1;
+        add([&mut usage.cpu_milli, &mut usage.memory_bytes, &mut usage.disk_bytes], wanted);
+    }
+    if task.phase() == TaskPhase::Pending {
+        totals.pending += 1;
+        let holders = [task.claimed_on, task.instance.as_ref().map_or(0, |it| it.reserved_on)];
+        for id in holders.into_iter().filter(|id| *id > 0) {
+            totals.workers.entry(id).or_default().held.insert(task.id);
+        }
+        return check.expect(Table::Pending, &key, &[]);
+    }
+    let Some(attempt) = task::current(task) else {
+        check.damaged(task, format!("task {} is assigned, and has no attempt", task.id));
+        return Ok(());
+    };
+    totals.tokens.insert(attempt.token);
+    let Reserved { used, ports, units, .. } = totals.workers.entry(attempt.worker).or_default();
+    add([&mut used.cpu_milli, &mut used.memory_bytes, &mut used.disk_bytes], wanted);
+    ports.extend(task::fixed_ports(task));
+    attempt.units.iter().for_each(|it| units.entry(it.name.clone()).or_default().extend(&it.numbers));
+    check.expect(Table::Assigned, &task::assigned_key(NodeId(attempt.worker), TaskId(task.id)), &[])
+}
+
+/// The sums wrap, because a pending task may ask for any amount.
+fn add(sums: [&mut u64; 3], Resources { cpu_milli, memory_bytes, disk_bytes }: Resources) {
+    sums.into_iter().zip([cpu_milli, memory_bytes, disk_bytes]).for_each(|(sum, more)| *sum = sum.wrapping_add(more));
+}
+
+fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<(), Fault> {
+    if row.used.unwrap_or_default() != reserved.used {
+        row.used = Some(reserved.used);
+    }
+    if BTreeSet::from_iter(row.ports.clone()) != reserved.ports {
+        row.ports = reserved.ports.into_iter().collect();
+    }
+    row.taken =
+        reserved.units.into_iter().map(|(name, numbers)| Units { name, numbers: Vec::from_iter(numbers) }).collect();
+    row.holds.retain(|hold| reserved.held.contains(&hold.task));
+    for reserve in std::mem::take(&mut row.rollback_reserves) {
+        if job::find(&check.rows, &reserve.job)?.is_some_and(|job| job.reserves_on.contains(&row.id)) {
+            row.rollback_reserves.push(reserve);
+        }
+    }
+    check.expect(Table::Workers, &number_key(row.id), &row.encode_to_vec())
+}
+
+/// What the scheduler and the workers must read again after a correction of this row.
+pub(super) fn change_of(table: Table, key: &[u8]) -> Option<Change> {
+    match table {
+        Table::Pending => Some(Change::Task(TaskId(number_at(key, 0)), None)),
+        Table::Assigned => Some(Change::Task(TaskId(number_at(key, 8)), Some(NodeId(number_at(key, 0))))),
+        Table::Workers => Some(Change::Worker(NodeId(number_at(key, 0)))),
+        Table::Volumes => Some(Change::Volume),
+        _ => None,
+    }
+}

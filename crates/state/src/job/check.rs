@@ -1,0 +1,147 @@
+//! The invariants of a job's rows, and the deletion of a job that breaks them.
+
+use cairn_model::error::Fault;
+use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::{Job, JobRun, JobSpec, JobStep, JobVersion, Network, Service, StopJob, Task, Volume};
+use prost::Message as _;
+
+use super::{all_of, find, runs, version, write};
+use crate::check::{Check, name_in};
+use crate::damage::Subject;
+use crate::event::{job_key, job_prefix};
+use crate::machine::Apply;
+use crate::table::{ALL, Read, Table, prefix_range};
+use crate::{format, namespace, service, task, volume, workflow};
+
+/// Checks all jobs. Their tasks were checked before.
+pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
+    let count = check.each(Table::Jobs, |check, key, job: Job| {
+        let has_volumes = check.head.format >= format::VOLUMES;
+        if let Some(why) = lost_version(&check.rows, &job)?.or(lost_part(&check.rows, &job, has_volumes)?) {
+            check.damaged(Subject::Job(job.name.clone()), why);
+        }
+        let mut published = 0;
+        check.scan(Table::Instances, prefix_range(&job_prefix(&job.name)), |check, key, _| {
+            // A key without a task marks its place as published.
+            if key.len() == job_key(&job.name, 0).len() {
+                published += 1;
+                check.allow(Table::Instances, key);
+            }
+            Ok(())
+        })?;
+        check.expect(Table::Jobs, key, &Job { published, ..job }.encode_to_vec())
+    })?;
+    check.counter("jobs", |head| &mut head.jobs, count);
+    for table in [Table::JobVersions, Table::JobRuns] {
+        check.scan(table, ALL, |check, key, _| exists(check, name_in(key), table))?;
+    }
+    check.each(Table::Volumes, |check, _, row: Volume| match row.is_deleted || row.place.is_some() {
+        true => Ok(()),
+        false => exists(check, row.job, Table::Volumes),
+    })?;
+    check.each(Table::Networks, |check, key, mut row: Network| {
+        for allocation in std::mem::take(&mut row.allocations) {
+            let job = &allocation.job;
+            if job.is_empty() || allocation.worker + allocation.lost_on > 0 || check.has(Table::Jobs, job.as_bytes())? {
+                row.allocations.push(allocation);
+            }
+        }
+        check.expect(Table::Networks, key, &row.encode_to_vec())
+    })?;
+    check.no_others(Table::Instances, ALL)
+}
+
+fn exists(check: &mut Check<'_>, job: String, named_in: Table) -> Result<(), Fault> {
+    if !check.has(Table::Jobs, job.as_bytes())? {
+        check.damaged(Subject::Job(job), format!("the table {:?} has it, but its own row is lost", named_in.name()));
+    }
+    Ok(())
+}
+
+/// The one check that is cheap enough for every command and every pass of a controller.
+pub(crate) fn lost_version(rows: &impl Read, job: &Job) -> Result<Option<String>, Fault> {
+    let is_lost = rows.get(Table::JobVersions, &job_key(&job.name, job.version))?.is_none();
+    Ok(is_lost.then(|| format!("its version {} is lost", job.version)))
+}
+
+/// Names something that a job waits for or relies on, and that does not exist.
+fn lost_part(rows: &impl Read, job: &Job, has_volumes: bool) -> Result<Option<String>, Fault> {
+    for run in runs::live(rows, &job.name)? {
+        if version(rows, &job.name, run.version)?.is_none_or(|spec| spec.steps.len() != run.steps.len()) {
+            return Ok(Some(format!("run {} has lost its version", run.run)));
+        }
+        for step in run.steps.iter().filter(|step| runs::outcome(step).is_none()) {
+            let is_live = match step.workflow_run.split_once('/') {
+                Some((name, id)) => workflow::find(rows, name, id)?.is_some_and(|it| it.job.is_some()),
+                None => step.task == 0 || task::find(rows, TaskId(step.task))?.is_some_and(|it| !task::is_ended(&it)),
+            };
+            if !is_live {
+                return Ok(Some(format!("run {} waits for the step {:?}, which is not running", run.run, step.name)));
+            }
+        }
+    }
+    for entry in &job.deployments {
+        if workflow::object::deployment(rows, entry.id)?.is_none() {
+            return Ok(Some(format!("its deployment {} is lost", entry.id)));
+        }
+    }
+    let is_lost = has_volumes && !job.volume.is_empty() && volume::find(rows, &job.volume)?.is_none();
+    Ok(is_lost.then(|| format!("its volume {} is lost", job.volume)))
+}
+
+/// Whether a task's job exists, and knows of it.
+pub(crate) fn owns(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    let Some(job) = find(rows, &task.job)? else { return Ok(false) };
+    let has_step = |run: JobRun| run.steps.iter().any(|step| step.task == task.id);
+    Ok(task.instance.is_some()
+        || job.hook == task.id
+        || job.preparations.contains(&task.id)
+        || runs::run_of(rows, &job.name, task.run)?.is_some_and(has_step))
+}
+
+/// The nearest thing to a lost specification, by which addresses can still be withdrawn.
+pub(super) fn substitute_spec(rows: &impl Read, name: &str) -> Result<JobSpec, Fault> {
+    if let Some(spec) = all_of::<JobVersion>(rows, Table::JobVersions, name)?.pop().and_then(|newest| newest.spec) {
+        return Ok(spec);
+    }
+    let Task { spec: task, options, instance, .. } = service::instances(rows, name)?.pop().unwrap_or_default();
+    let steps = vec![JobStep { task, options, ..JobStep::default() }];
+    Ok(JobSpec { name: name.into(), steps, service: instance.map(|_| Service::default()), ..JobSpec::default() })
+}
+
+/// Reduces a damaged job to a sound one without runs, and removes that. Its instances stop in order.
+pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
+    let found = find(&apply.rows, name)?;
+    apply.head.jobs += u64::from(found.is_none());
+    let mut job = found.unwrap_or_else(|| Job { name: name.into(), version: 1, ..Job::default() });
+    let spec = Some(super::spec(&apply.rows, &job)?);
+    let row = JobVersion { version: job.version, spec, ..JobVersion::default() };
+    apply.rows.put(Table::JobVersions, &job_key(name, job.version), &row.encode_to_vec())?;
+    let is_disk = |it: &Volume| it.job == name && it.place.is_none() && !it.is_deleted;
+    job.volume = volume::all(&apply.rows)?.into_iter().find(is_disk).unwrap_or_default().name;
+    workflow::object::jobs::remove_all(apply, name)?;
+    write(apply, &Job { hook: 0, preparations: Vec::new(), deployments: Vec::new(), ..job })?;
+    for run in all_of::<JobRun>(&apply.rows, Table::JobRuns, name)? {
+        apply.rows.remove(Table::JobRuns, &job_key(name, run.run))?;
+        for (workflow, id) in run.steps.iter().filter_map(|step| step.workflow_run.split_once('/')) {
+            workflow::cancel_for_job(apply, workflow, id)?;
+        }
+    }
+    let mut others = Vec::new();
+    task::each_live(&apply.rows, |task| {
+        others.extend((task.job == name && task.instance.is_none()).then_some(task.id))
+    })?;
+    for id in others.into_iter().map(TaskId) {
+        // It ends as a task without a job.
+        let task = Task { job: String::new(), run: 0, ..task::find(&apply.rows, id)?.unwrap_or_default() };
+        namespace::count_task(apply, &task)?;
+        task::write(apply, &task)?;
+        let _ = task::stop(apply, id)?;
+    }
+    super::stop(apply, &StopJob { name: name.into(), remove: true, suspend: false }).map(drop)
+}
+
+/// Whether a job's run waits for this run of a workflow.
+pub(crate) fn awaits(rows: &impl Read, job: &str, run: u64, workflow_run: &str) -> Result<bool, Fault> {
+    Ok(runs::run_of(rows, job, run)?.is_some_and(|run| run.steps.iter().any(|step| step.workflow_run == workflow_run)))
+}
