@@ -177,7 +177,7 @@ impl SimLauncher {
         let wanted = launch.ports.iter().enumerate();
         let ports = wanted.map(|(at, (name, fixed))| (name.clone(), if *fixed > 0 { *fixed } else { number(at) }));
         let directories = Directories { volumes: "/volumes".into(), templates: "/work".into() };
-        let (request, files) = resolve(request, ports.collect(), &directories)?;
+        let (request, files) = resolve(request, ports.collect(), &directories, &cairn_worker::template::run_job)?;
         let launch = &request.launch;
         let orders =
             Orders { is_listed: true, deadline: Some(deadline), stop: None, files: Some(files.signalled_hash) };

@@ -28,6 +28,8 @@ enum Command {
     /// Run a step between a shim and runc; started by a shim
     #[command(subcommand)]
     ShimContainer(Stage),
+    /// Render the templates on standard input
+    ShimRender,
 }
 
 /// Runs the command line if it is one of these commands, and returns the exit status.
@@ -36,6 +38,7 @@ pub fn run() -> Option<i32> {
     Some(match Command::try_parse() {
         Ok(Command::Shim { dir }) => shim::run(&dir),
         Ok(Command::ShimExec { dir, shim, command }) => shim::become_program(&dir, shim, &command),
+        Ok(Command::ShimRender) => cairn_drivers::render::serve().is_err().into(),
         Ok(Command::ShimContainer(stage)) => stage.run(),
         Err(error) => {
             let _ = error.print();

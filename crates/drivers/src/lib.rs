@@ -20,6 +20,7 @@ mod attempt;
 pub mod driver;
 mod launcher;
 mod overlay;
+pub mod render;
 pub mod shim;
 pub mod source;
 pub mod storage;

@@ -27,6 +27,7 @@ pub fn resolve(
     request: &LaunchRequest,
     ports: Vec<NamedPort>,
     directories: &Directories,
+    isolated: template::Isolation<'_>,
 ) -> io::Result<(LaunchRequest, Rendered)> {
     let options = &request.options;
     let mut variables = port_variables(&ports);
@@ -37,8 +38,7 @@ pub fn resolve(
     variables.extend(artifacts.take(1).map(|_| (ARTIFACT_DIR.into(), directories.templates.clone())));
     let secrets = compose_secrets(request, &variables);
     let launch = Launch { ports, secrets, ..request.launch.clone().with_variables(&variables) };
-    let rendered =
-        template::render(request, &launch.env).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+    let rendered = template::render(request, &launch.env, isolated)?;
     let mut request = request.clone();
     request.launch = launch;
     Ok((request, rendered))
@@ -85,7 +85,7 @@ mod tests {
         };
         let request = LaunchRequest::new(crate::launch::launch(&task).unwrap(), options, None, None, None);
         let directories = Directories { volumes: "/v".into(), templates: "/t".into() };
-        let launch = resolve(&request, vec![("db".into(), 5432)], &directories).unwrap().0.launch;
+        let launch = resolve(&request, vec![("db".into(), 5432)], &directories, &template::run_job).unwrap().0.launch;
         assert_eq!(lookup(&launch.env, "DIR").unwrap(), "/v/my-data/pg $HOME");
         assert_eq!(lookup(&launch.secrets, "URL").unwrap(), "pg://ann:$PORT_DB{key:/user}@db:5432/{key:/no} {key: 1}");
     }

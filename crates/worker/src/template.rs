@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cairn_model::io::{LaunchRequest, Launcher, Rendered};
 use cairn_model::limits::{RENDERED_BYTES_MAX, TROUBLE_BYTES_MAX};
+use cairn_model::proto::v1::EnvVar;
 use cairn_model::proto::v1::template::OnChange;
 use cairn_model::proto::v1::{Template, TemplateStatus};
 use cairn_model::rules::{namespace, publish, task};
@@ -22,19 +23,67 @@ const FUEL: u64 = 500_000;
 
 type Keys = Arc<BTreeMap<String, String>>;
 
-/// Renders all templates of an attempt whose variables are `env`.
-pub(crate) fn render(request: &LaunchRequest, env: &[(String, String)]) -> Result<Rendered, String> {
+/// The input of the process that renders.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Job {
+    #[prost(message, repeated, tag = "1")]
+    templates: Vec<Template>,
+    #[prost(message, repeated, tag = "2")]
+    keys: Vec<EnvVar>,
+    #[prost(message, repeated, tag = "3")]
+    env: Vec<EnvVar>,
+    #[prost(string, tag = "4")]
+    namespace: String,
+    #[prost(bool, tag = "5")]
+    is_strict: bool,
+}
+
+/// Runs an encoded job, and returns the texts or the first error as JSON. A template can exhaust the caller's stack,
+/// memory or time.
+///
+/// # Errors
+/// The job does not decode.
+pub fn run_job(job: &[u8]) -> io::Result<Vec<u8>> {
+    let job = Job::decode(job)?;
+    let keys: Keys = Arc::new(job.keys.into_iter().map(|key| (key.name, key.value)).collect());
+    let env: Vec<_> = job.env.into_iter().map(|it| (it.name, it.value)).collect();
+    let texts = job.templates.iter().map(|template| render_one(template, &keys, (&job.namespace, &env), job.is_strict));
+    let cut = |why: String| task::cut(&why, 2 * RENDERED_BYTES_MAX).to_owned();
+    Ok(serde_json::to_vec(&texts.collect::<Result<Vec<_>, _>>().map_err(cut))?)
+}
+
+/// Runs a job of [`run_job`]; see [`Launcher::render_isolated`].
+pub type Isolation<'a> = &'a dyn Fn(&[u8]) -> io::Result<Vec<u8>>;
+
+/// Renders all templates of an attempt whose variables are `env`. An error of the kind `InvalidData` is the task's own.
+pub(crate) fn render(
+    request: &LaunchRequest,
+    env: &[(String, String)],
+    isolated: Isolation<'_>,
+) -> io::Result<Rendered> {
+    let invalid =
+        |why: String| io::Error::new(io::ErrorKind::InvalidData, Masks::of_inputs(request.inputs.as_ref()).apply(&why));
     let inputs = request.inputs.clone().unwrap_or_default();
     if !inputs.error.is_empty() {
-        return Err(format!("cannot read what the templates need: {}", inputs.error));
+        return Err(invalid(format!("cannot read what the templates need: {}", inputs.error)));
     }
-    let keys: Keys = Arc::new(inputs.keys.into_iter().map(|key| (key.name, key.value)).collect());
-    // `update.before` shares its templates with instances, and lacks their volumes. Only instances have a health check.
-    let is_strict = request.launch.health.is_some() || !request.launch.name.ends_with("/before");
+    let job = Job {
+        templates: request.options.templates.clone(),
+        keys: inputs.keys,
+        env: env.iter().cloned().map(|(name, value)| EnvVar { name, value }).collect(),
+        namespace: namespace::of(&request.launch.name).into(),
+        // `update.before` shares its templates with instances, and lacks their volumes. Only instances have a health check.
+        is_strict: request.launch.health.is_some() || !request.launch.name.ends_with("/before"),
+    };
+    let mut texts = Vec::<String>::new();
+    if !job.templates.is_empty() {
+        let job = job.encode_to_vec();
+        let answer = isolated(&job)
+            .or_else(|error| if error.kind() == io::ErrorKind::Unsupported { run_job(&job) } else { Err(error) })?;
+        texts = serde_json::from_slice::<Result<_, String>>(&answer)?.map_err(invalid)?;
+    }
     let (mut rendered, mut signalled, mut fixed) = (Rendered::default(), Xxh3::new(), Xxh3::new());
-    for template in &request.options.templates {
-        let text = render_one(template, &keys, (namespace::of(&request.launch.name), env), is_strict);
-        let text = text.map_err(|why| Masks::of_inputs(request.inputs.as_ref()).apply(&why))?;
+    for (template, text) in job.templates.iter().zip(texts) {
         let hash = xxh3_64(text.as_bytes()).to_be_bytes();
         match template.on_change() {
             OnChange::Restart => fixed.update(&hash),
@@ -156,9 +205,12 @@ impl Follower {
             return;
         }
         let token = request.launch.token;
-        let refreshed = launcher.first_rendering(token).and_then(|first| match render(request, &first.env) {
-            Ok(files) => launcher.replace_files(token, &files).map(|()| Ok(files.fixed_hash != first.fixed_hash)),
-            Err(why) => Ok(Err(why)),
+        let refreshed = launcher.first_rendering(token).and_then(|first| {
+            match render(request, &first.env, &|job| launcher.render_isolated(job)) {
+                Ok(files) => launcher.replace_files(token, &files).map(|()| Ok(files.fixed_hash != first.fixed_hash)),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(Err(error.to_string())),
+                Err(error) => Err(error),
+            }
         });
         // An I/O error is retried in the next round.
         self.inputs = inputs.filter(|_| refreshed.is_ok());

@@ -219,7 +219,7 @@ impl Shims {
         };
         let directories =
             Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
-        let (mut request, rendered) = resolve(request, ports, &directories)?;
+        let (mut request, rendered) = resolve(request, ports, &directories, &|job| self.render_isolated(job))?;
         let named = templates.join(AUTHORITY_FILE).display().to_string();
         request.launch.env.extend(authority.as_ref().map(|_| (AUTHORITY_VARIABLE.into(), named)));
         let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
@@ -521,6 +521,10 @@ impl Launcher for Shims {
         let LaunchFile { mut env, fixed_hash, .. } = read_launch(&self.dir_of(token))?;
         env.retain(|(name, _)| name != MARK);
         Ok(FirstRendering::new(env, fixed_hash))
+    }
+
+    fn render_isolated(&self, job: &[u8]) -> io::Result<Vec<u8>> {
+        crate::render::in_child(&self.machine().binary, job)
     }
 
     fn replace_files(&self, token: Token, rendered: &Rendered) -> io::Result<()> {

@@ -488,6 +488,13 @@ pub trait Launcher: Send + Sync + 'static {
     fn log_times(&self, _token: Token, _piece: &LogPiece) -> Vec<u32> {
         Vec::new()
     }
+
+    /// Runs an encoded job of the template engine in a process with limits. `Unsupported` leaves it to the caller's
+    /// process, and `InvalidData` blames the templates.
+    #[doc(hidden)]
+    fn render_isolated(&self, _job: &[u8]) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 #[cfg(test)]
