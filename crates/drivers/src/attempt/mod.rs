@@ -16,7 +16,7 @@ pub(crate) mod vm;
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use cairn_model::io::{Launch, NamedPort};
@@ -221,25 +221,6 @@ pub(crate) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-/// Removes a directory tree, including read-only directories.
-pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(|error| {
-        // Root needs no permission, and must not follow a link that the files' owner has swapped in.
-        if nix::unistd::Uid::effective().is_root() {
-            return Err(error);
-        }
-        let mut all = vec![dir.to_owned()];
-        while let Some(dir) = all.pop() {
-            fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
-            for entry in fs::read_dir(&dir)? {
-                let entry = entry?;
-                all.extend(entry.file_type()?.is_dir().then(|| entry.path()));
-            }
-        }
-        fs::remove_dir_all(dir)
-    })
 }
 
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {

@@ -51,6 +51,7 @@ use crate::overlay::Bridges;
 use crate::shim::cgroup::{self, Bounds};
 use crate::storage::blobs::BlobDir;
 use crate::storage::prepared::PreparedDir;
+use crate::storage::removal::remove_all;
 use crate::storage::volumes::{DATA, VolumeDir};
 use crate::{FirecrackerConfig, attempt, driver};
 
@@ -234,7 +235,7 @@ impl Shims {
                 Ok(())
             }
             Err(error) => {
-                let _ = fs::remove_dir_all(&dir);
+                let _ = remove_all(&dir);
                 Err(at(error))
             }
         }
@@ -595,7 +596,7 @@ impl Launcher for Shims {
 /// Removes a directory on another thread: it may be large, and deadlines must be extended meanwhile.
 fn remove_in_background(dir: PathBuf) {
     let removal = std::thread::Builder::new().spawn(move || {
-        if let Err(error) = attempt::remove_all(&dir) {
+        if let Err(error) = remove_all(&dir) {
             tracing::warn!(dir = %dir.display(), %error, "cannot remove the directory of an attempt");
         }
     });

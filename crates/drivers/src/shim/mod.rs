@@ -43,6 +43,7 @@ pub(crate) use self::reap::descendants;
 use crate::attempt::health::Check;
 use crate::attempt::{self, ALIVE, SCRATCH, WORK};
 use crate::driver::Attempt;
+use crate::storage::removal::remove_all;
 
 /// What the other threads send to the main thread.
 enum Message {
@@ -74,7 +75,7 @@ pub fn run(dir: &Path) -> i32 {
     let _ = nix::unistd::write(io::stdout(), b"\n");
     // The worker does not wait for this, so the directory may have been replaced by now.
     if locked.exists() {
-        [WORK, SCRATCH].into_iter().for_each(|name| drop(attempt::remove_all(&dir.join(name))));
+        [WORK, SCRATCH].into_iter().for_each(|name| drop(remove_all(&dir.join(name))));
     }
     i32::from(!is_recorded)
 }

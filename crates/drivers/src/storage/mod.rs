@@ -8,6 +8,7 @@ pub mod encrypted;
 mod eviction;
 pub(crate) mod prepared;
 pub(crate) mod raw;
+pub(crate) mod removal;
 pub(crate) mod scratch;
 pub mod user_files;
 pub mod volumes;

@@ -21,7 +21,7 @@ use cairn_model::transfer::hex;
 
 use super::blobs::{BlobDir, lacking_bytes, verify};
 use super::eviction::{Cached, victims};
-use crate::attempt::remove_all;
+use crate::storage::removal::remove_all;
 
 const CONTENT: &str = "content";
 const BYTES: &str = "bytes";

@@ -30,8 +30,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::atomic::replace;
 use super::blobs::{check_space, plain};
 use super::raw::{RAW_DISK, RawVolume, is_snapshot_file};
-use crate::attempt::remove_all;
 use crate::driver::qemu::image;
+use crate::storage::removal::remove_all;
 
 /// The disk of a virtual machine, in its volume.
 pub const DISK: &str = "disk.qcow2";
@@ -284,7 +284,7 @@ fn read_checkpoint(partial: &Path) -> Checkpoint {
 fn write_checkpoint(partial: &Path, checkpoint: &Checkpoint) -> io::Result<()> {
     let synced = fs::read_dir(partial)?.try_for_each(|entry| File::open(entry?.path())?.sync_all());
     // After a failed sync the page cache may show data that the disk lacks, and the next sync would not say so.
-    synced.inspect_err(|_| drop(fs::remove_dir_all(partial)))?;
+    synced.inspect_err(|_| drop(remove_all(partial)))?;
     replace(partial, CHECKPOINT, &serde_json::to_vec(checkpoint)?, true)
 }
 
@@ -362,7 +362,7 @@ impl Volumes for VolumeDir {
         if checkpoint.generation == manifest.generation {
             return Ok(checkpoint.position);
         }
-        optional(fs::remove_dir_all(&partial))?;
+        optional(remove_all(&partial))?;
         create_parent(&self.0)?;
         check_space(&self.0, manifest.used_bytes)?;
         fs::create_dir(&partial)?;

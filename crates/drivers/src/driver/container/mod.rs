@@ -31,9 +31,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::ids::move_owners;
 use self::ids::{Account, Ids};
 use super::{Attempt, Configured, Driver, Machine, Share, find_program};
-use crate::attempt::{SCRATCH, remove_all};
+use crate::attempt::SCRATCH;
 use crate::shim::cgroup::GROUP;
 use crate::storage::prepared::Recipe;
+use crate::storage::removal::remove_all;
 
 /// The file in [`SCRATCH`] with the process id of the first stage.
 const STAGE_PID: &str = "stage.pid";

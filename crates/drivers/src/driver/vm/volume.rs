@@ -12,6 +12,7 @@ use nix::unistd::User;
 use super::Settings;
 use crate::driver::Attempt;
 use crate::storage::raw::RAW_DISK;
+use crate::storage::removal::remove_all;
 use crate::storage::volumes::{DISK, NEW, is_blob, publish, read_manifest, store_manifest};
 
 /// How a driver keeps its disk in a directory, which is locked by `lock`.
@@ -58,13 +59,13 @@ pub(in crate::driver) fn open<F: DiskFormat>(
 
 fn create(vm: &Settings, format: &impl DiskFormat) -> Result<(), String> {
     let (new, failed) = (vm.volume_dir().with_extension(NEW), at("create the volume"));
-    let _ = fs::remove_dir_all(&new);
+    let _ = remove_all(&new);
     // The node removes a new directory that is not locked.
     let lock = fs::create_dir(&new).and_then(|()| File::open(&new)).map_err(&failed)?;
     lock.lock().map_err(&failed)?;
     let made = format.create(vm, &new, &lock);
     let made = made.and_then(|()| publish(&new, &Manifest::first(vm.imported.as_ref())).map_err(&failed));
-    made.inspect_err(|_| drop(fs::remove_dir_all(&new)))
+    made.inspect_err(|_| drop(remove_all(&new)))
 }
 
 /// Links the kernel and the initial ramdisk into the volume, and removes those of the job's earlier versions.

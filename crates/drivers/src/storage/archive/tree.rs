@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{Entry, Kind, invalid};
 use crate::storage::blobs::check_space;
+use crate::storage::removal::remove_all;
 
 /// Linux's limit on the links in one path.
 const LINKS_MAX: u32 = 40;
@@ -46,7 +47,7 @@ pub(crate) fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
 /// Removes whatever is at a path, without following a link there.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(found) if found.is_dir() => remove_all(path),
         Ok(_) => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
