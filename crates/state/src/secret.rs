@@ -2,9 +2,11 @@
 //! worker gets the values with the assignment.
 
 use cairn_model::error::Fault;
+use cairn_model::limits::SECRETS_BYTES_MAX;
 use cairn_model::proto::etcdserverpb::RangeRequest;
 use cairn_model::proto::v1::{EnvVar, Task};
 use cairn_model::rules::kv::NoAnswer;
+use cairn_model::rules::secret::{Part, parts};
 use cairn_model::rules::template;
 
 use crate::kv::Store;
@@ -34,7 +36,8 @@ pub fn missing(store: &Store<'_, View>, task: &Task) -> Result<Option<String>, F
 /// The database failed.
 pub fn reveal(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fault> {
     let secrets = task.options.as_ref().map(|options| options.secrets.clone()).unwrap_or_default();
-    for secret in secrets {
+    let mut bytes = 0;
+    for secret in secrets.iter().cloned() {
         let range = RangeRequest { key: secret.key.clone().into(), ..RangeRequest::default() };
         let found = match store.range(&range) {
             Ok(found) => found.kvs.into_iter().next(),
@@ -42,6 +45,17 @@ pub fn reveal(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fault> {
             // A compaction overtook this view; the next view will have the value.
             Err(_) => return Ok(()),
         };
+        // A value is copied into each variable that names its key.
+        let copies =
+            secrets.iter().flat_map(|it| parts(&it.text)).filter(|part| *part == Part::Key(&secret.key)).count();
+        bytes += found.as_ref().map_or(0, |row| row.value.len()) * copies.max(1);
+        if bytes > SECRETS_BYTES_MAX {
+            task.secrets.clear();
+            task.obstacle =
+                format!("with the key {} its secrets have {bytes} bytes; at most {SECRETS_BYTES_MAX}", secret.key);
+            task.missing_key = format!("{} with a shorter value", secret.key);
+            break;
+        }
         match found.map(|row| String::from_utf8(row.value.into())) {
             Some(Ok(value)) if !value.contains('\0') => task.secrets.push(EnvVar { name: secret.variable, value }),
             Some(_) => task.missing_key = format!("{} with text as its value", secret.key),

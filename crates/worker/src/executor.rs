@@ -269,6 +269,13 @@ impl Executor {
             Err(error) if matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::InvalidData) => {
                 self.note_not_started(token, Reason::NotStarted, &error.to_string());
             }
+            Err(error) if error.kind() == io::ErrorKind::ArgumentListTooLong => {
+                self.note_not_started(
+                    token,
+                    Reason::NotStarted,
+                    "its secrets are too long for variables: Linux allows 128 KiB each",
+                );
+            }
             Err(error) if now.since(*self.failing.entry(token).or_insert(now)) < LAUNCH_PATIENCE => {
                 tracing::warn!(%token, %error, "an attempt could not be started; it is tried again");
             }

@@ -110,6 +110,7 @@ impl Shared {
             let has_role = !credential::role_of(task).is_empty();
             let secrets = task.options.as_ref().map_or(0, |options| options.secrets.len()) + usize::from(has_role);
             let lacks = match &*task.missing_key {
+                _ if !task.obstacle.is_empty() => Some(task.obstacle.clone()),
                 "" if task.inputs.is_none() && !state::template::of(task).is_empty() => Some(String::new()),
                 "" => (launch.secrets.len() < secrets).then(String::new).or_else(|| self.networks.obstacle(task)),
                 key => Some(format!("the key {key} is missing, which it needs as a secret")),
