@@ -35,6 +35,7 @@ pub(super) struct Call {
     pub(super) metadata: MetadataMap,
     /// Its span, if this member sends traces.
     pub(super) span: Option<Arc<CallSpan>>,
+    uri: axum::http::Uri,
     body: Body,
 }
 
@@ -109,17 +110,17 @@ impl Call {
     fn new(server: Arc<Server>, caller: Caller, parts: Parts, body: Body) -> Self {
         let metadata = MetadataMap::from_headers(parts.headers);
         let deadline = server.deadline_in(asked_timeout(&metadata));
-        Self { server, caller, deadline, metadata, span: parts.extensions.get().cloned(), body }
+        Self { server, caller, deadline, metadata, span: parts.extensions.get().cloned(), uri: parts.uri, body }
     }
 
     /// Reads the request message of an etcd call.
     pub(super) fn etcd_message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
-        read(&mut self.body, COMMAND_BYTES_MAX, admission::larger_than_max)
+        read(self.uri.path(), &mut self.body, COMMAND_BYTES_MAX, admission::larger_than_max)
     }
 
     /// Reads the request message of a Cairn call.
     pub(super) fn message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
-        read(&mut self.body, MESSAGE_BYTES_MAX, |found, most| {
+        read(self.uri.path(), &mut self.body, MESSAGE_BYTES_MAX, |found, most| {
             Status::out_of_range(format!("the message has {found} bytes; at most {most}"))
         })
     }
@@ -127,6 +128,7 @@ impl Call {
 
 /// Reads a whole body, which must be one message of at most `most` bytes.
 async fn read<T: Message + Default>(
+    path: &str,
     body: &mut Body,
     most: usize,
     too_long: fn(usize, usize) -> Status,
@@ -153,6 +155,7 @@ async fn read<T: Message + Default>(
         return Err(Status::internal("the request body ends within a message"));
     }
     bytes.advance(PREFIX_BYTES);
+    super::expansion::check(path, &bytes)?;
     T::decode(Bytes::from(bytes)).map_err(|error| Status::internal(error.to_string()))
 }
 
@@ -168,7 +171,7 @@ mod tests {
     fn message(bytes: &'static [u8], piece: usize) -> Result<String, Code> {
         let frames = bytes.chunks(piece).map(|piece| Ok::<_, Status>(Frame::data(Bytes::from_static(piece))));
         let mut body = Body::new(StreamBody::new(stream::iter(frames)));
-        read(&mut body, 8, admission::larger_than_max).now_or_never().unwrap().map_err(|status| status.code())
+        read("", &mut body, 8, admission::larger_than_max).now_or_never().unwrap().map_err(|status| status.code())
     }
 
     #[test]

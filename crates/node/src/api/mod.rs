@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `dispatch`, `answer` | routing of calls to their handlers; large response bodies |
 //! | `admission` | authentication and authorization of every call |
+//! | `expansion` | the bound on the memory of a decoded request |
 //! | `origin` | which web pages may call |
 //! | `store` | commands and queries of our own clients, and those that followers forward |
 //! | `cluster` | status, and changes of members |
@@ -34,6 +35,7 @@ mod deployments;
 mod dispatch;
 pub mod etcd;
 mod exec;
+mod expansion;
 mod health;
 pub(crate) mod ingress;
 mod meters;
