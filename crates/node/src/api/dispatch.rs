@@ -25,6 +25,7 @@ use super::answer::{Answer, PREFIX_BYTES};
 use super::etcd::range_stream::range_stream;
 use super::etcd::{WatchService, kv};
 use super::observe::{CallSpan, Observed};
+use super::revocation::Guard;
 use super::{admission, store};
 
 /// A call that was admitted.
@@ -64,10 +65,16 @@ pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -
             "/cairn.v1.Store/Query" => unary(server, request, store::query),
             _ => {
                 let routed = routed.clone();
-                admitted(server, request, |_, caller, mut parts, body| async move {
+                admitted(server, request, |server, caller, mut parts, body| async move {
+                    let guard = Guard::new(server, &caller, parts.uri.path());
                     let is_etcds = admission::is_etcds(parts.uri.path());
                     parts.extensions.insert(caller);
-                    let response = routed(Request::from_parts(parts, body)).await;
+                    let response = match guard {
+                        Some(guard) => routed(Request::from_parts(parts, guard.clone().wrap(body)))
+                            .await
+                            .map(|body| guard.wrap(body)),
+                        None => routed(Request::from_parts(parts, body)).await,
+                    };
                     if is_etcds { admission::too_long(response) } else { response }
                 })
             }

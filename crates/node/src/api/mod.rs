@@ -5,6 +5,7 @@
 //! | `dispatch`, `answer` | routing of calls to their handlers; large response bodies |
 //! | `admission` | authentication and authorization of every call |
 //! | `expansion` | the bound on the memory of a decoded request |
+//! | `revocation` | ending the streams of a caller that loses access |
 //! | `origin` | which web pages may call |
 //! | `store` | commands and queries of our own clients, and those that followers forward |
 //! | `cluster` | status, and changes of members |
@@ -47,6 +48,7 @@ mod output;
 mod peer;
 mod probe;
 mod reach;
+mod revocation;
 mod store;
 mod survey;
 mod tuples;
