@@ -14,6 +14,7 @@ use cairn_model::rules::kind::traits;
 use cairn_server::budget::Room;
 use cairn_server::{Caller, Server, forward, internal};
 use cairn_state::command::Checked;
+use cairn_state::lease;
 use cairn_state::{actor, command, credential, format, kv, task};
 use futures_util::future::join_all;
 use tonic::Status;
@@ -53,6 +54,14 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
             TokenInvalid => Status::unauthenticated(reject.to_string()),
             _ => Status::permission_denied(reject.to_string()),
         })?;
+    }
+    if let Some(Kind::LeaseKeepAlive(keep)) = &command.kind {
+        let check =
+            server.read_here(&caller, deadline, |_, rows, rights| Ok(lease::check_renewal(rows, rights, keep.id)?));
+        if let Err(reject) = Box::pin(check).await?.1 {
+            check_token(&caller, &command::rejection(&reject))?;
+            return Answer::of(&command::refusal(&reject));
+        }
     }
     server.fill_in(&mut command).await?;
     if let (Some(span), Some(kind)) = (&span, &mut command.kind)
