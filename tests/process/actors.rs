@@ -110,6 +110,17 @@ fn a_chat_over_tls_keeps_its_lines_when_nodes_are_killed() {
     assert!(unknown.contains("applications.chat.config: unknown key histroy"), "{unknown}");
     let mut nodes =
         Vec::from(["c1", "c2", "c3"].map(|name| (name, Program::start(path(name).into(), &mut chat(name)))));
+    cairn(&["auth", "role", "add", "caller"]);
+    cairn(&["auth", "role", "grant", "caller", "write", "/cairn/actors/inbox/c1"]);
+    let caller = cairn(&["token", "create", "--role", "caller"]);
+    let kill = node()
+        .args(["actor", "kill", "chat@c1"])
+        .envs(access)
+        .env_remove("CAIRN_TOKEN_FILE")
+        .env("CAIRN_TOKEN", caller.trim())
+        .output()
+        .unwrap();
+    assert!(!kill.status.success() && text(&kill.stderr).contains("/cairn/actors/applications/"), "{kill:?}");
     assert!(cairn(&["actor", "tree", "c1"]).contains("\n  screen "));
     let reports: Value = serde_json::from_str(&cairn(&["actor", "nodes", "c1", "-o", "json"])).unwrap();
     let port = reports[0]["address"].as_str().unwrap().strip_prefix("127.0.0.1:").unwrap().parse().unwrap();

@@ -103,13 +103,18 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
             return key("read", "/cairn/tuples/", text(leaf, "space"));
         }
         ("tuple", _) => return key("read and write", "/cairn/tuples/", text(leaf, "space")),
-        ("actor", "ask" | "tell" | "kill") => {
+        ("actor", verb @ ("ask" | "tell" | "kill")) => {
             let node = text(leaf, "address").filter(|it| !it.contains('/')).and_then(|it| Some(it.split_once('@')?.1));
+            let also = if verb == "kill" {
+                format!(", and for a root supervisor {APPLICATIONS}APPLICATION")
+            } else {
+                String::new()
+            };
             return key(
                 "write",
                 INBOXES,
                 node.filter(|node| *node != "global").or(Some("NODE of each node that may have the actor")),
-            );
+            ) + &also;
         }
         ("app", "deploy") => "deploy",
         ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),

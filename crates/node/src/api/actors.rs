@@ -172,6 +172,35 @@ impl ActorsService {
         found.await.map_err(before_effect)
     }
 
+    /// Killing a root supervisor ends its application, so it needs the permission to stop that.
+    async fn permit_kill(
+        &self,
+        caller: &Caller,
+        address: &ActorAddress,
+        target: Target,
+        deadline: Monotonic,
+    ) -> Result<(), Status> {
+        let ActorAddress::Named { name, .. } = address else { return Ok(()) };
+        let auth = self.server.reader.auth();
+        let may =
+            |key: &str, end: &[u8]| caller.rights(&auth).and_then(|rights| rights.write(key.as_bytes(), end)).is_ok();
+        if may(APPLICATIONS, &prefix_end(APPLICATIONS.as_bytes())) {
+            return Ok(());
+        }
+        let reply = self
+            .control(target, Verb::Report(SelectNodes::default()), deadline)
+            .await
+            .map_err(Status::failed_precondition)?;
+        let mut applications = reply.report.unwrap_or_default().applications.into_iter();
+        match applications.find(|it| *it.supervisor == **name && !may(&format!("{APPLICATIONS}{}", it.name), b"")) {
+            Some(it) => Err(Status::permission_denied(format!(
+                "killing {name} needs write permission for {APPLICATIONS}{}",
+                it.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
     async fn reports(&self, request: Request<SelectNodes>) -> Result<Response<NodeReports>, Status> {
         let (caller, deadline, wanted) =
             (Caller::of(&request), self.server.deadline(&request), request.into_inner().node);
@@ -257,6 +286,7 @@ impl Actors for ActorsService {
         let Some(target) = self.holder(&caller, &parsed, deadline).await? else {
             return Ok(Response::new(ActorReply { json: String::new(), failure: Some(nowhere(&parsed).into()) }));
         };
+        self.permit_kill(&caller, &parsed, target.clone(), deadline).await?;
         let record = AuditRecord { action: "actor kill".into(), target: address.clone(), ..Default::default() };
         self.server.audit(&caller, record, deadline).await?;
         let failure = match self.control(target, Verb::Kill(address), deadline).await {
