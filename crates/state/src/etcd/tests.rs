@@ -94,10 +94,12 @@ fn a_lease_keeps_the_time_of_its_checkpoint() {
 }
 
 #[test]
-fn a_range_that_is_granted_twice_has_both_permissions() {
+fn a_range_that_is_granted_twice_has_both_permissions_and_one_without_a_start_has_none() {
     let grant =
         |kind: Type, key: &'static str| Permission { perm_type: kind.into(), key: key.into(), range_end: "".into() };
-    let role = Role { permissions: vec![grant(Type::Read, "b"), grant(Type::Read, "a"), grant(Type::Write, "b")] };
+    let void = Permission { range_end: "\0".into(), ..grant(Type::Read, "") };
+    let role =
+        Role { permissions: vec![grant(Type::Read, "b"), grant(Type::Read, "a"), grant(Type::Write, "b"), void] };
     let rows = rows(with_buckets(&[("authRoles", vec![(b"r".into(), role.encode_to_vec())])]));
     assert_eq!(
         RoleRow::decode(&rows[0][..]).unwrap().permissions,

@@ -82,6 +82,10 @@ pub(super) fn roles(db: &mut Bolt<impl Read + Seek>, sink: Sink<'_>) -> Result<u
         let mut ranges = BTreeMap::<(Bytes, Bytes), Type>::new();
         for Permission { perm_type, key, range_end } in Role::decode(value).map_err(|_| damaged())?.permissions {
             let kind = Type::try_from(perm_type).map_err(|_| damaged())?;
+            // etcd sorts an empty key after all others, so a range that starts there allows nothing.
+            if key.is_empty() {
+                continue;
+            }
             let known = ranges.entry((key, range_end)).or_insert(kind);
             if *known != kind {
                 *known = Type::Readwrite;
