@@ -79,6 +79,11 @@ impl Auth {
         self.holders.contains_key(name)
     }
 
+    /// The permissions of each role and each user, except those of root.
+    pub(crate) fn limited(&self) -> impl Iterator<Item = Rights<'_>> {
+        self.holders.values().chain(self.users.values()).filter(|user| !user.is_root).map(Rights::Of)
+    }
+
     /// The auth revision, which grows with each change.
     pub fn revision(&self) -> u64 {
         self.revision

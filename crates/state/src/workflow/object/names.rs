@@ -3,12 +3,14 @@
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::SERVICE_NAMES_MAX;
+use cairn_model::proto::v1::NamespacePermission;
 use cairn_model::proto::v1::durable_service::Kind;
 use cairn_model::proto::v1::{Deployment, DurableService, WorkflowRow};
 use cairn_model::table::{Read, Table, prefix_range};
 
 use super::directory::{deployment, service};
 use super::{Refusable, counters, counters_mut};
+use crate::auth::Rights;
 use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::table::ALL;
@@ -51,6 +53,10 @@ pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment)
         _ if host::has_live(rows, name)? || was_hosted && !taker.job.is_empty() => "is served by workflow hosts".into(),
         _ if owner != taker.namespace && is_in_use(rows, name)? => format!("belongs to the namespace {owner}"),
         _ if !job.is_empty() && job != taker.job => format!("is served by the job {job}"),
+        _ if row.namespace != taker.namespace && is_granted_elsewhere(apply, name, taker) => format!(
+            "is granted to another team; a role that deploys in {} needs write permission for /cairn/workflows/{name}/",
+            taker.namespace
+        ),
         Some(old) if old.kind != new.kind => {
             format!("is {}, and cannot become {}", kind_name(old.kind()), kind_name(new.kind()))
         }
@@ -60,6 +66,22 @@ pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment)
         _ => return Ok(Ok(())),
     };
     Ok(Err(Reject::Conflict(format!("{name} {why}"))))
+}
+
+/// Whether a job would take a name for which only the deployers of other namespaces have the permission.
+fn is_granted_elsewhere(apply: &Apply<'_>, name: &str, taker: &Deployment) -> bool {
+    if taker.job.is_empty() || !apply.has(crate::format::CONTAINMENT) {
+        return false;
+    }
+    let deploys = |rights: &Rights<'_>, namespace| rights.in_namespace(namespace, NamespacePermission::Deploy).is_ok();
+    let has = |rights: &Rights<'_>, name| {
+        let (start, end) = crate::workflow::paths(name);
+        rights.write(&start, &end).is_ok()
+    };
+    let (own, others): (Vec<_>, Vec<_>) =
+        apply.auth.limited().filter(|it| deploys(it, None)).partition(|it| deploys(it, Some(&taker.namespace)));
+    // Only root deploys in a namespace without a team, and a grant of all names claims none.
+    !own.is_empty() && !own.iter().any(|it| has(it, name)) && others.iter().any(|it| has(it, name) && !has(it, ""))
 }
 
 pub(super) fn take(apply: &mut Apply<'_>, name: &str, namespace: &str) -> Result<(), Fault> {
