@@ -1,6 +1,7 @@
 """Measures how long a container and a WebAssembly program take to start, beside a process and beside bare runc.
 
-Run it as root, after tests/wasm/run: python3 benches/programs/measure.py target/release/cairn target/wasm-programs
+Run it as root, after tests/wasm/run and a release build:
+python3 benches/programs/measure.py target/release/cairn target/wasm-programs
 
 Each program connects to this one, and a start lasts until then. The kinds take turns.
 """
