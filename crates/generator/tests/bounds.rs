@@ -1,0 +1,74 @@
+//! Rules of format 8 that no invariant between tables shows.
+
+use cairn_generator::World;
+use cairn_model::limits::REFUSAL_BYTES_MAX;
+use cairn_model::proto::authpb::Permission;
+use cairn_model::proto::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::*;
+use cairn_state::format::NEWEST;
+
+#[test]
+fn a_refusal_quotes_a_bounded_part_of_its_command() {
+    let bytes = |format| {
+        World::new(&[], format)
+            .execute(Kind::StopJob(StopJob { name: "é".repeat(100_000), ..Default::default() }))
+            .encoded_len()
+    };
+    assert!(bytes(7) > 200_000);
+    assert!(bytes(NEWEST) < REFUSAL_BYTES_MAX + 16);
+}
+
+/// Adds a namespace whose deployers have the service of its name.
+fn add_team(world: &mut World<'_>, name: &str) {
+    let (key, end) = cairn_state::workflow::paths(name);
+    let perm = Some(Permission { perm_type: 2, key: key.into(), range_end: end.into() });
+    for change in [
+        change_auth::Change::AddRole(AuthRoleAddRequest { name: name.into() }),
+        change_auth::Change::GrantPermission(AuthRoleGrantPermissionRequest { name: name.into(), perm }),
+    ] {
+        world.execute(Kind::ChangeAuth(ChangeAuth { change: Some(change), ..Default::default() }));
+    }
+    let grant = NamespaceGrant {
+        namespace: name.into(),
+        role: name.into(),
+        permissions: vec![NamespacePermission::Deploy.into()],
+    };
+    for change in [change_access::Change::CreateNamespace(Namespace::new(name)), change_access::Change::Grant(grant)] {
+        world.execute(Kind::ChangeAccess(ChangeAccess { change: Some(change) }));
+    }
+}
+
+/// Whether a job of team `a` becomes a deployment with this service.
+fn registers(format: u32, name: &str) -> bool {
+    let mut world = World::new(&[], format);
+    add_team(&mut world, "a");
+    add_team(&mut world, "b");
+    let step = JobStep {
+        task: Some(TaskSpec { command: vec!["serve".into()], ..Default::default() }),
+        options: Some(TaskOptions { ports: vec![Port { name: "http".into(), number: 0 }], ..Default::default() }),
+        ..Default::default()
+    };
+    let service = Some(Service { count: 1, deployment: "http".into(), ..Default::default() });
+    let spec = JobSpec { name: "a:job".into(), steps: vec![step], service, ..Default::default() };
+    let register = RegisterJob {
+        job: spec.name.clone(),
+        asked: Some(JobDeployment { program: cairn_state::service::program_of(&spec), ..Default::default() }),
+        found: Some(PutDeployment {
+            deployment: None,
+            services: vec![DurableService { name: name.into(), ..Default::default() }],
+        }),
+        ..Default::default()
+    };
+    world.execute(Kind::PutJob(PutJob { spec: Some(spec), replaces: None }));
+    let mut change = |change| world.execute(Kind::ChangeDeployment(ChangeDeployment { change: Some(change) }));
+    change(change_deployment::Change::Register(register));
+    let removal = change(change_deployment::Change::Remove(RemoveDeployment { id: 1, force: false }));
+    !matches!(removal, reply::Kind::Rejection(Rejection { kind: Some(rejection::Kind::NotFound(_)) }))
+}
+
+#[test]
+fn a_job_takes_no_service_name_that_only_another_team_is_granted() {
+    assert_eq!(["a", "b", "free"].map(|name| registers(NEWEST, name)), [true, false, true]);
+    assert!(registers(7, "b"));
+}
