@@ -476,10 +476,20 @@ impl Plan {
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
         plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
+        let publishers = u64::from(plan.runs_services(rng)) + u64::from(plan.has_networks);
+        plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);
         plan.lease_reads &= plan.clocks_hold();
         plan
     }
+
+    /// Whether the load of services is active. `rng` is that of the seed.
+    pub(crate) fn runs_services(&self, rng: &Rng) -> bool {
+        self.submitters > 0 && (self.has_services || self.has_packages || rng.stream("services").chance(200))
+    }
 }
+
+/// Bytes of the addresses that the load of services, or that of networks, has published at once. No compaction frees them.
+const ADDRESS_BYTES: u64 = 1_500;
 
 /// The most bytes of keys that the load of actors has at once: records, claims and saved states.
 pub const ACTOR_KEY_BYTES: u64 = 5_000;

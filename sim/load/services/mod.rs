@@ -91,7 +91,7 @@ pub struct Services {
 impl Load for Services {
     async fn prepare(self: Arc<Self>, run: &Run) {
         let plan = &run.cluster.plan;
-        if plan.submitters == 0 || !(plan.has_services || plan.has_packages || run.rng("services").chance(200)) {
+        if !plan.runs_services(&run.cluster.world.rng) {
             return;
         }
         self.is_active.store(true, Ordering::Relaxed);
