@@ -153,7 +153,13 @@ fn a_lost_row_stops_nothing_and_a_repair_leaves_a_sound_state() {
 #[test]
 fn correct_hosts_break_an_invariant_of_format_7_and_the_member_survives() {
     let mut collisions = 0;
-    for_seeds(40, 7, |world| {
+    let mut cases = 0;
+    for_seeds(1_000, 7, |world| {
+        cases += 1;
+        // The sequence is rare, so the search goes on until it has occurred.
+        if cases > 40 && collisions > 0 {
+            return;
+        }
         world.areas = &[Area::Runs];
         world.has_edges = false;
         for _ in 0..20 {

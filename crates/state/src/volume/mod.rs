@@ -121,7 +121,12 @@ pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
     let workers = worker::of_members(&apply.rows)?;
     for job in job::all(&apply.rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
         let instances = service::instances(&apply.rows, &job.name)?;
-        let attempt = instances.iter().find_map(task::current);
+        // A job keeps its volume when it stops being a VM. The end of an instance without it would not release it.
+        let uses_it = |task: &&Task| {
+            service::has_volume(task) && task.instance.as_ref().is_some_and(|it| it.volume == job.volume)
+        };
+        let attempt =
+            instances.iter().filter(|task| uses_it(task) || !apply.has(format::CONTAINMENT)).find_map(task::current);
         let holders: Vec<u64> =
             workers.iter().filter(|one| one.volumes.contains(&job.volume)).map(|one| one.id).collect();
         // Earlier formats start a VM on any worker that has its volume.
