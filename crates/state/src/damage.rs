@@ -5,7 +5,7 @@
 //!                                                 └──────────────(repair, and delete)──► deleted
 //! ```
 //!
-//! Code that meets a broken invariant reports it to [`Found`], and continues without the rows concerned. Nothing is
+//! Code that meets a broken invariant reports it to `Found`, and continues without the rows concerned. Nothing is
 //! undone. A failed disk, a row that does not decode, and a fault in keys, members or users still stop the member.
 
 use std::collections::BTreeMap;
