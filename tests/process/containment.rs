@@ -37,9 +37,14 @@ fn a_shell_ends_with_its_token_and_with_its_permission() {
     let root = cluster.root();
     root.does("task submit --name t -- exec sleep 100");
     until("the task runs", || root.runs("task exec t -- true").status.success());
-    for (role, revocation) in [("a", "token revoke 1"), ("b", "namespace revoke default b exec")] {
+    // The last client stops reading, because its own output is not read.
+    for (role, revocation, program) in [
+        ("a", "token revoke 1", "sleep 100"),
+        ("b", "namespace revoke default b exec", "sleep 100"),
+        ("c", "token revoke 3", "yes"),
+    ] {
         let mut command = node();
-        command.args(["task", "exec", "t", "--", "sh", "-c", "echo $$; exec sleep 100"]);
+        command.args(["task", "exec", "t", "--", "sh", "-c", &format!("echo $$; exec {program}")]);
         command
             .env("CAIRN_ENDPOINTS", &cluster.server.address)
             .env("CAIRN_TOKEN", cluster.role(role, "default", "view,exec").token);
@@ -47,7 +52,7 @@ fn a_shell_ends_with_its_token_and_with_its_permission() {
         let pid = BufReader::new(shell.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
         root.does(revocation);
         until("the command has ended", || !fs::exists(format!("/proc/{pid}")).unwrap());
-        assert!(!shell.wait().unwrap().success());
+        assert!(!shell.wait_with_output().unwrap().status.success());
     }
     root.does("task stop t");
 }

@@ -3,7 +3,9 @@
 //! Streams of keys and of assignments check each of their messages themselves.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
@@ -11,7 +13,7 @@ use cairn_server::{Caller, Server};
 use cairn_state::credential;
 use futures_util::stream;
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::StreamBody;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -59,27 +61,46 @@ impl Guard {
         if http_body::Body::is_end_stream(&body) {
             return body;
         }
-        let frames = stream::unfold(Some((self, body)), async |open| {
-            let (guard, mut body) = open?;
+        let body = Arc::new(Mutex::new(Some(body)));
+        let closer = self.server.io.spawn.spawn("revocation", Box::pin(self.clone().close(body.clone())));
+        let frames = stream::unfold(Some((self, body, closer)), async |open| {
+            let (guard, body, closer) = open?;
             loop {
-                let frame = guard.server.io.clock.timeout(PERIOD, body.frame()).await;
-                if !guard.holds() {
+                let next = std::future::poll_fn(|context| {
+                    lock(&body)
+                        .as_mut()
+                        .map_or(Poll::Ready(None), |body| http_body::Body::poll_frame(Pin::new(body), context))
+                });
+                let frame = guard.server.io.clock.timeout(PERIOD, next).await;
+                if !guard.holds() || lock(&body).is_none() {
                     let mut trailers = HeaderMap::new();
                     let status = Status::permission_denied("the caller's token or one of its permissions has ended");
                     return Some((status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)), None));
                 }
                 if let Ok(frame) = frame {
-                    return Some((frame?, Some((guard, body))));
+                    return Some((frame?, Some((guard, body, closer))));
                 }
             }
         });
         Body::new(StreamBody::new(futures_util::StreamExt::fuse(frames)))
     }
 
+    /// Drops a body when access ends. The body of a client that has stopped reading is not polled, so it cannot do that itself.
+    async fn close(self, body: Arc<Mutex<Option<Body>>>) {
+        while self.holds() {
+            self.server.io.clock.sleep(PERIOD).await;
+        }
+        lock(&body).take();
+    }
+
     fn holds(&self) -> bool {
         let Some((had, has)) = self.had.as_ref().zip(access(&self.server, &self.caller)) else { return false };
         has.is_root || !had.is_root && has.views_all >= had.views_all && has.grants.is_superset(&had.grants)
     }
+}
+
+fn lock(body: &Mutex<Option<Body>>) -> MutexGuard<'_, Option<Body>> {
+    body.lock().expect("no code panics while it holds the body")
 }
 
 /// `None` if the caller's credential is not valid.
