@@ -5,6 +5,7 @@
 mod actors;
 mod artifacts;
 mod bank;
+mod bounds;
 mod containers;
 mod containment;
 mod embedded;

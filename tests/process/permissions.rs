@@ -105,14 +105,14 @@ fn routes() -> BTreeSet<(String, String)> {
 }
 
 /// A node, as the tests reach it.
-struct Target {
+pub struct Target {
     address: String,
-    channel: Channel,
-    runtime: tokio::runtime::Runtime,
+    pub channel: Channel,
+    pub runtime: tokio::runtime::Runtime,
 }
 
 impl Target {
-    fn new(address: &str) -> Self {
+    pub fn new(address: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let channel =
             runtime.block_on(async { cairn::os::client_io(None).unwrap().network.connect(&address.parse().unwrap()) });
@@ -120,7 +120,7 @@ impl Target {
     }
 
     /// The first message of the answer, or the error, as text.
-    fn call(&self, call: &str, request: &str, token: &str) -> String {
+    pub fn call(&self, call: &str, request: &str, token: &str) -> String {
         let Some((service, name)) = call.strip_prefix('/').and_then(|call| call.split_once('/')) else {
             return self.http(call, request, token);
         };
@@ -151,7 +151,7 @@ impl Target {
     }
 
     /// The head of the answer, and the start of its body.
-    fn http(&self, call: &str, body: &str, token: &str) -> String {
+    pub fn http(&self, call: &str, body: &str, token: &str) -> String {
         let mut socket = TcpStream::connect(&self.address).unwrap();
         let token = if token.is_empty() { String::new() } else { format!("Authorization: Bearer {token}\r\n") };
         let head =
@@ -240,9 +240,19 @@ fn expand(list: &str) -> BTreeSet<&str> {
     list.split_whitespace().flat_map(|name| group(name).map_or_else(|| [name].into(), expand)).collect()
 }
 
+/// A server that dies if it allocates more than 1.5 GiB. The allocator reserves 1 GiB of that at once.
+pub fn capped_server() -> Secured {
+    let cluster = Secured::start(&["--role", "server"]);
+    let capped = std::process::Command::new("prlimit")
+        .args(["--core=0", "--data=1610612736", "--pid", &cluster.server.child.id().to_string()])
+        .status();
+    assert!(capped.unwrap().success());
+    cluster
+}
+
 #[test]
 fn each_principal_may_do_what_the_table_says() {
-    let cluster = Secured::start(&["--role", "server"]);
+    let cluster = capped_server();
     let join = cluster.root().does("token create --worker");
     let worker = cluster.worker("w", Some(&join));
     let (server, worker) = (Target::new(&cluster.server.address), Target::new(&worker.address));

@@ -65,6 +65,7 @@ kinds! { |it|
     NoteLeader (Store, 1) => v1::NoteLeader { term: it.head.applied_term, ..default() },
     RaiseFormat (Store, 1) => v1::RaiseFormat { to: NEWEST, members: vec![1] },
     Repair (Store, 1) => default(),
+    ReserveBlob (Store, 1) => v1::ReserveBlob { hash: it.text(&["a", "b", "c"]).repeat(64), bytes: it.below(1_000) },
     SubmitTask (Work, 1) => v1::SubmitTask { spec: work::submit(it).spec },
     SubmitWith (Work, 2) => work::submit(it),
     StopTask (Work, 2) => v1::StopTask { id: work::live_task(it).id },

@@ -100,11 +100,24 @@ pub(crate) fn auth(it: &Source<'_, '_>) -> v1::ChangeAuth {
 pub(crate) fn access(it: &Source<'_, '_>) -> v1::ChangeAccess {
     use v1::change_access::Change;
     let quota = it.rarely(2, || Some(v1::Quota { instances: Some(3), cpu_milli: Some(2_000), ..default() }));
-    let namespace = v1::Namespace { quota, ..v1::Namespace::new("team") };
+    let bound = |most| it.rarely(2, || Some(it.below(most)));
+    let store_quota = it.rarely(3, || {
+        Some(v1::StoreQuota {
+            jobs: bound(4),
+            runs: bound(20),
+            stored_bytes: bound(20_000),
+            blob_bytes: bound(2_000),
+            share_percent: bound(3),
+        })
+    });
+    let namespace = v1::Namespace { quota, store_quota, ..v1::Namespace::new("team") };
     let grant = v1::NamespaceGrant { namespace: "team".into(), role: "team".into(), permissions: vec![2] };
     v1::ChangeAccess {
         change: Some(match it.below(10) {
             0..3 => Change::CreateNamespace(namespace),
+            3 if it.one_in(3) => {
+                Change::UpdateNamespace(v1::Namespace { store_quota, ..v1::Namespace::new("default") })
+            }
             3 => Change::UpdateNamespace(namespace),
             4 => Change::DeleteNamespace(namespace.name),
             5 => Change::Grant(grant),

@@ -134,7 +134,22 @@ impl<'a> World<'a> {
 
     /// Applies a command of root.
     pub fn execute(&mut self, kind: Kind) -> v1::reply::Kind {
-        self.apply(&command::plain(ROOT, kind)).kind.unwrap()
+        self.execute_command(&command::plain(ROOT, kind))
+    }
+
+    /// Applies a command of any user or session.
+    pub fn execute_command(&mut self, command: &Command) -> v1::reply::Kind {
+        self.apply(command).kind.unwrap()
+    }
+
+    /// Lets time pass before the next command.
+    pub fn wait(&mut self, span: std::time::Duration) {
+        self.now = self.now + span;
+    }
+
+    /// The state as it is now.
+    pub fn view(&self) -> (v1::Head, cairn_state::table::View) {
+        self.state.reader().view().unwrap()
     }
 
     fn apply(&mut self, command: &Command) -> v1::Reply {

@@ -874,6 +874,20 @@ pub const DIGEST_PERIOD: Duration = Duration::from_secs(2);
 pub const REFUSAL_BYTES_MAX: usize = 4 * 1024;
 /// Bytes of the text of a refusal that is cached for a session whose cache is full.
 pub const REFUSAL_BYTES_MIN: usize = 128;
+/// The cached replies of all sessions. Beyond it, each session keeps only [`SESSION_ANSWERS_BYTES_MIN`].
+pub const REPLIES_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The cached replies that a session can always keep.
+pub const SESSION_ANSWERS_BYTES_MIN: u64 = 32 * 1024;
+/// How long an upload counts against a namespace while no job or task names it. It is evictable by then.
+pub const BLOB_RESERVATION: Duration = Duration::from_secs(600);
+/// The blobs that a namespace may upload within [`BLOB_RESERVATION`].
+pub const BLOB_RESERVATIONS_MAX: usize = 2_000;
+/// An input or a signal of this size may use the last tenth of a namespace's stored bytes, so that a call can free some.
+pub const SMALL_INPUT_BYTES: u64 = 1024;
+/// From this size of a journal on, the results of other runs are replaced by errors. The run is stuck long before.
+pub const RUN_BYTES_CEILING: u64 = 2 * RUN_BYTES_MAX;
+/// A request of a service that takes lists and no large values.
+pub const LIST_REQUEST_BYTES_MAX: usize = 1024 * 1024;
 /// Memory that the lists and nested messages of one request may take when it is decoded.
 pub const DECODED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Bytes of a task's secrets, both as they are read and after they are filled into its variables.

@@ -113,10 +113,14 @@ pub enum Table {
     ExecutorRows,
     /// Subject to [`crate::proto::v1::Damage`].
     Damage,
+    /// `n` and a namespace, or `w` and the name of a workflow or service, to [`crate::proto::v1::Account`].
+    Accounts,
+    /// Namespace, a zero byte and hash to [`crate::proto::v1::BlobReservation`].
+    BlobReservations,
 }
 
 /// All tables, in the order of their numbers.
-pub const TABLES: [Table; 53] = [
+pub const TABLES: [Table; 55] = [
     Table::Versions,
     Table::Sessions,
     Table::Replies,
@@ -170,6 +174,8 @@ pub const TABLES: [Table; 53] = [
     Table::Networks,
     Table::ExecutorRows,
     Table::Damage,
+    Table::Accounts,
+    Table::BlobReservations,
 ];
 
 impl Table {
@@ -229,6 +235,8 @@ impl Table {
             Self::Networks => "networks",
             Self::ExecutorRows => "executor rows",
             Self::Damage => "damage",
+            Self::Accounts => "accounts",
+            Self::BlobReservations => "blob reservations",
         }
     }
 

@@ -71,7 +71,7 @@ impl Keeper {
 
     fn look(&mut self) {
         let disk = self.server.io.disk.clone();
-        let Ok(free) = disk.free_bytes() else { return };
+        let Ok(free) = disk.free_bytes() else { return self.server.note_free_space(u64::MAX) };
         self.server.metrics.free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
         match step(free, self.floor, self.refusing) {
             Step::Stay if self.refusing => self.server.set_short_of_space(Some((free, self.floor))),
@@ -93,6 +93,7 @@ impl Keeper {
                 }
             }
         }
+        self.server.note_free_space(free);
     }
 }
 

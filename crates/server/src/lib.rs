@@ -6,6 +6,7 @@
 //! | `access` | checks and audit records of calls other than commands; the channel to a worker |
 //! | `prepare` | what the member fills into a command before it is proposed: random ids, secrets, password hashes |
 //! | `propose` | proposing a checked command, locally or through the leader |
+//! | `space` | the leader's checks of free disk space and of the keys' quota |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
 //! | [`forward`] | batched forwarding of commands from a follower to the leader |
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
@@ -47,6 +48,7 @@ mod propose;
 pub mod query;
 pub mod read;
 mod records;
+mod space;
 mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,6 +128,7 @@ pub struct Server {
     forwarder: Forwarder,
     /// While the disk is short of space: its free bytes, and the floor.
     short_of_space: Mutex<Option<(u64, u64)>>,
+    unmeasured: space::Unmeasured,
     /// The random stream for ids.
     ids: Mutex<RngStream>,
     /// The random stream for secrets.
@@ -183,6 +186,7 @@ impl Server {
             bounds,
             channels: Mutex::default(),
             short_of_space: Mutex::default(),
+            unmeasured: space::Unmeasured::default(),
             ids,
             secrets,
             readers,

@@ -120,8 +120,8 @@ impl Query for Within<v1::ListEvents> {
 impl Query for v1::ListNamespaces {
     type Answer = v1::ListNamespacesReply;
 
-    fn answer(&self, _: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
-        Ok(namespace::list(rows, rows.auth(), rights)?)
+    fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
+        Ok(namespace::list(head, rows, rows.auth(), rights)?)
     }
 }
 

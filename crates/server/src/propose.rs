@@ -6,22 +6,21 @@
 //! ```
 
 use bytes::Bytes;
-use cairn_control::controller;
 use cairn_model::ids::{Index, LeaseId, NodeId};
 use cairn_model::limits::{CONTROL_PERIOD, TICK};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, reply};
-use cairn_model::rules::kind::{Growth, Visibility, traits};
+use cairn_model::rules::kind::{Visibility, traits};
 use cairn_model::time::Monotonic;
 use cairn_raft::handle::ProposeError;
 use cairn_state::command::Checked;
-use cairn_state::{auth, calendar, command, format, member};
+use cairn_state::{calendar, command, format, member};
 use futures_util::future::BoxFuture;
 use prost::Message;
 use tonic::{Code, Status};
 
 use crate::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
-use crate::{SHORT_OF_SPACE, Server, code_of, internal, records};
+use crate::{Server, code_of, internal};
 
 /// Where a command comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -135,6 +134,16 @@ impl Server {
             }
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
+            let Some(_in_flight) = self.take_space(command, traits.growth) else {
+                if self.io.clock.now() + TICK >= deadline {
+                    return Err(not_done(
+                        Code::Unavailable,
+                        "not done: the leader's disk or the keys' quota is nearly full".into(),
+                    ));
+                }
+                self.io.clock.sleep(TICK / 10).await;
+                continue;
+            };
             self.check_quota(command, deadline).await?;
             let began = self.io.clock.now();
             match self.io.clock.deadline(deadline, self.raft.propose(command.encoded(), first)).await {
@@ -233,71 +242,5 @@ impl Server {
             ),
         };
         Err(not_done(Code::FailedPrecondition, text))
-    }
-
-    /// Refuses a command that grows the state while disk space is low. Sessions are exempt, because an operator needs
-    /// one to free space.
-    fn check_space(&self, growth: Growth) -> Result<(), Status> {
-        match *self.short_of_space.lock().expect("no code panics while it holds the mark") {
-            Some((free, floor)) if growth != Growth::None => {
-                sometimes!("growth was refused for want of space");
-                self.metrics.commands_refused.inc();
-                let (place, mib) = (self.io.disk.describe(), |bytes: u64| bytes >> 20);
-                let text = format!(
-                    "{SHORT_OF_SPACE}: on the leader, member {}, {place} has {} MiB left, the floor is \
-                     {} MiB; free space up to a sixteenth above the floor, or lower --free-space-floor",
-                    self.identity.id,
-                    mib(free),
-                    mib(floor)
-                );
-                Err(not_done(Code::ResourceExhausted, text))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Raises the alarm NOSPACE before a command is proposed that would take the keys beyond their quota: then apply refuses the
-    /// command, on all members alike.
-    async fn check_quota(&self, command: &Checked, deadline: Monotonic) -> Result<(), Status> {
-        if !self.is_above_quota(command)? {
-            return Ok(());
-        }
-        sometimes!("keys and their history took more than they may");
-        tracing::error!(
-            quota = self.bounds.keys_quota,
-            "the keys exceed their quota: puts are refused. Delete keys, compact, and then: cairn alarm disarm"
-        );
-        let raise = Bytes::from(controller::raise_no_space(self.identity.id).encode_to_vec());
-        match self.io.clock.deadline(deadline, self.raft.propose(raise, false)).await {
-            // A member that no longer leads cannot propose the command either.
-            Ok(Ok(_) | Err(ProposeError::NotLeader(_) | ProposeError::Superseded)) => Ok(()),
-            Ok(Err(error)) => Err(not_done(code_of(error), error.to_string())),
-            Err(_) => Err(not_done(Code::Unavailable, "not done: an alarm could not be raised in time".into())),
-        }
-    }
-
-    /// Whether the command takes the keys beyond their quota while no alarm is raised.
-    fn is_above_quota(&self, command: &Checked) -> Result<bool, Status> {
-        let adds = |kind: &Kind| traits(kind).growth == Growth::Keys;
-        let fits = |bytes: usize| self.reader.keys_bytes() + bytes as u64 <= self.bounds.keys_quota;
-        let (kind, bytes) = (command.kind(), command.encoded().len());
-        if !adds(kind) && !matches!(kind, Kind::RecordRuns(_)) || fits(bytes) {
-            return Ok(false);
-        }
-        let (head, rows) = self.reader.view().map_err(internal)?;
-        // Commands that their user has no permission for take no space.
-        let takes = |kind: &Kind| adds(kind) && auth::check_command(rows.auth(), command.command(), kind).is_ok();
-        let taken = match kind {
-            Kind::Batch(batch) => {
-                let taking = batch.commands.iter().filter(|command| command.kind.as_ref().is_some_and(takes));
-                taking.map(Message::encoded_len).sum()
-            }
-            Kind::RecordRuns(request) => {
-                request.records.iter().flat_map(records::commands_of).filter(takes).map(|kind| kind.encoded_len()).sum()
-            }
-            kind if takes(kind) => bytes,
-            _ => 0,
-        };
-        Ok(head.alarms_no_space == 0 && taken > 0 && !fits(taken))
     }
 }

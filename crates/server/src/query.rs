@@ -20,7 +20,7 @@ use cairn_model::time::{ClusterTime, Monotonic};
 use cairn_state::kv::Store;
 use cairn_state::namespace::permit::Deployer;
 use cairn_state::table::View;
-use cairn_state::{calendar, command, job, lease, namespace, network, task, worker, workflow};
+use cairn_state::{command, job, lease, namespace, network, task, worker, workflow};
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
@@ -339,7 +339,7 @@ impl Query for v1::PlanJob {
         rights.in_namespace(Some(namespace::of(&spec.name)), Permission::Deploy)?;
         let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
         job::check_put(&put)?;
-        let deployer = Deployer { rows, auth: rows.auth(), rights, now: calendar::now(head).unwrap_or_default() };
+        let deployer = Deployer { rows, auth: rows.auth(), rights, head };
         let permitted = deployer.check(&v1::command::Kind::PutJob(put))?;
         let mut reply = match permitted.and(network::allocation::check_put(rows, &spec)?.map(drop)) {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },

@@ -35,13 +35,29 @@ fn calls_of(record: &RunRecord) -> impl Iterator<Item = &Call> {
     operations.iter().filter_map(|it| if let Some(operation::Kind::Call(call)) = &it.kind { Some(call) } else { None })
 }
 
+/// Whether a record stores data of its own, which no mark can defer.
+fn stores_data(record: &RunRecord) -> bool {
+    match &record.kind {
+        Some(Said::Change(_) | Said::Task(_) | Said::Child(_)) => false,
+        Some(Said::Operation(_)) => calls_of(record).next().is_none(),
+        _ => cairn_model::rules::workflow::growth(record) > 0,
+    }
+}
+
 impl Server {
     /// Marks the records whose effects this leader refuses. One run's write must not hold back the records of others,
-    /// so the command goes on. Returns it if it has changed.
+    /// so the command goes on. While space is short, it ends before the first result, which the host sends again.
+    /// Returns the command if it has changed.
     pub(crate) fn screen_records(&self, command: &Checked) -> Result<Option<Checked>, Status> {
         let Kind::RecordRuns(request) = command.kind() else { return Ok(None) };
         let (is_short, mut marks) = (self.is_short_of_space(), Vec::new());
-        for (at, record) in request.records.iter().enumerate() {
+        let taken = request.records.iter().take_while(|record| !is_short || !stores_data(record)).count();
+        if taken == 0 && is_short {
+            self.check_space(Growth::Tasks)?;
+            // Space has returned meanwhile.
+            return self.screen_records(command);
+        }
+        for (at, record) in request.records[..taken].iter().enumerate() {
             // An invoker has checked its own commands against this limit and this format.
             let kind = commands_of(record).next().filter(|_| !matches!(record.kind, Some(Said::Progress(_))));
             if let Some(needed) = kind.as_ref().map(|kind| traits(kind).format).filter(|it| *it > format::SERVICES) {
@@ -60,10 +76,14 @@ impl Server {
                 marks.push((at, "the leader's disk is short of space".into(), String::new()));
             }
         }
-        if marks.is_empty() || self.reader.shared_view().map_err(internal)?.0.format < format::DURABLE_RUNS {
+        if !marks.is_empty() && self.reader.shared_view().map_err(internal)?.0.format < format::DURABLE_RUNS {
+            marks.clear();
+        }
+        if marks.is_empty() && taken == request.records.len() {
             return Ok(None);
         }
         let mut request = request.clone();
+        request.records.truncate(taken);
         for (at, deferred, refused) in marks {
             let record = &mut request.records[at];
             (record.deferred, record.refused) = (deferred, refused);

@@ -10,7 +10,7 @@ use cairn_model::rules::kind::traits;
 
 use crate::machine::Apply;
 use crate::namespace::permit::Deployer;
-use crate::{actor, auth, calendar, credential, namespace};
+use crate::{actor, auth, credential, namespace};
 
 /// Whether a caller may have a command applied.
 pub(crate) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<Result<(), Reject>, Fault> {
@@ -22,10 +22,7 @@ pub(crate) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<Result
     }
     match auth::check(apply, user, kind).and_then(|()| apply.auth.rights(user)) {
         Ok(rights) if rights.all().is_err() && actor::is_bypassed(apply, kind)? => Ok(Err(AuthReject::Denied.into())),
-        Ok(rights) => {
-            let now = calendar::now(&apply.head).unwrap_or_default();
-            Deployer { rows: &apply.rows, auth: &apply.auth, rights, now }.check(kind)
-        }
+        Ok(rights) => Deployer { rows: &apply.rows, auth: &apply.auth, rights, head: &apply.head }.check(kind),
         Err(reject) => Ok(Err(reject.into())),
     }
 }

@@ -139,7 +139,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             return Ok(None);
         }
         Kind::AssignTasks(_) | Kind::StartJobRun(_) | Kind::ChangeInstances(_) | Kind::TurnRuns(_) => return Ok(None),
-        Kind::NoteLeader(_) => return Ok(None),
+        Kind::NoteLeader(_) | Kind::ReserveBlob(_) => return Ok(None),
         Kind::RaiseFormat(_) | Kind::SetCalendar(_) | Kind::SetCredentialKey(_) | Kind::RecordAudit(_) => {
             return Ok(None);
         }

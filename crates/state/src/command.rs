@@ -205,6 +205,9 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ChangeTuples(change) => {
             NoAnswer::in_apply(tuple::change(apply, change, user))?.map(reply::Kind::ChangeTuples)
         }
+        command::Kind::ReserveBlob(it) => {
+            crate::namespace::blobs::reserve(apply, it, user)?.map(reply::Kind::ReserveBlob)
+        }
         command::Kind::Repair(it) => damage::repair(apply, it)?.map(reply::Kind::Repair),
         command::Kind::NoteLeader(it) => Ok(reply::Kind::NoteLeader(event::note_leader(apply, it)?)),
         command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),

@@ -17,8 +17,8 @@ use cairn_model::error::{Context, Fault, KvReject, Reject};
 use cairn_model::ids::{Seq, SessionId};
 use cairn_model::limits::REFUSAL_BYTES_MIN;
 use cairn_model::limits::{
-    EXPIRE_SESSIONS_MAX, SESSION_ANSWER_BYTES_MAX, SESSION_ANSWERS_BYTES_MAX, SESSION_TTL, SESSION_WINDOW_MAX,
-    SESSIONS_MAX,
+    EXPIRE_SESSIONS_MAX, REPLIES_BYTES_MAX, SESSION_ANSWER_BYTES_MAX, SESSION_ANSWERS_BYTES_MAX,
+    SESSION_ANSWERS_BYTES_MIN, SESSION_TTL, SESSION_WINDOW_MAX, SESSIONS_MAX,
 };
 use cairn_model::proto::v1::{self, reply};
 use cairn_model::table::{Read, Table};
@@ -114,8 +114,9 @@ pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &
     let mut kept = answer.clone();
     if apply.has(format::BOUNDED) {
         let is_refused = matches!(reply.kind, Some(reply::Kind::Rejection(_)));
-        let fits =
-            kept.len() <= SESSION_ANSWER_BYTES_MAX && row.kept_bytes + kept.len() as u64 <= SESSION_ANSWERS_BYTES_MAX;
+        let is_crowded = apply.head.replies_bytes >= REPLIES_BYTES_MAX;
+        let bytes_max = if is_crowded { SESSION_ANSWERS_BYTES_MIN } else { SESSION_ANSWERS_BYTES_MAX };
+        let fits = kept.len() <= SESSION_ANSWER_BYTES_MAX && row.kept_bytes + kept.len() as u64 <= bytes_max;
         if !fits && !is_refused {
             sometimes!("an answer was too long to be kept");
             let not_kept = command::refusal(&Reject::AnswerNotKept(answer.len() as u64)).encode_to_vec();
@@ -128,6 +129,9 @@ pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &
         }
         row.kept_bytes += kept.len() as u64;
         apply.rows.put(Table::Sessions, &key(session), &row.encode_to_vec())?;
+    }
+    if apply.has(format::CONTAINMENT) {
+        apply.head.replies_bytes += kept.len() as u64;
     }
     apply.rows.put(Table::Replies, &reply_key(session, seq), &kept)?;
     Ok(answer)
@@ -148,7 +152,16 @@ fn forget(apply: &mut Apply<'_>, session: SessionId, from: Seq, to: Seq) -> Resu
     for key in keys {
         apply.rows.remove(Table::Replies, &key)?;
     }
+    apply.head.replies_bytes = apply.head.replies_bytes.saturating_sub(bytes);
     Ok(bytes)
+}
+
+/// Counts the replies that were cached before format 8.
+pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    apply.rows.scan(Table::Replies, crate::table::ALL, &mut |_, reply| {
+        apply.head.replies_bytes += reply.len() as u64;
+        Ok(ControlFlow::Continue(()))
+    })
 }
 
 pub(crate) fn open(

@@ -211,6 +211,7 @@ pub fn refound(
             keys.iter().try_for_each(|key| rows.remove(table, key).map(|_| ()))?;
         }
         head.sessions_live = 0;
+        head.replies_bytes = 0;
         if head.format >= format::VOLUMES {
             volume::on_restored(&mut rows)?;
         }

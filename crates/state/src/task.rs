@@ -37,6 +37,7 @@ use prost::Message;
 
 use crate::feed::Change;
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta};
 use crate::table::{key_number, number_key};
 use crate::{
     calendar, credential, format, job, namespace, network, room, scheduling, service, table, vm, volume, worker,
@@ -270,6 +271,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
             && let Some(input) = apply.rows.get(Table::Inputs, &id)?
         {
             apply.found.subtract(&mut apply.head.inputs_bytes, input.len() as u64, &*task);
+            account::add_to_namespace(apply, namespace::of_task(task), -Delta::input(input.len() as u64))?;
             apply.rows.remove(Table::Inputs, &id)?;
         }
     }
@@ -379,6 +381,7 @@ pub(crate) fn submit_with(
     let Ok(reply) = submitted else { return Ok(submitted) };
     if reply.created && bytes > 0 {
         apply.head.inputs_bytes += bytes;
+        account::add_to_namespace(apply, namespace::of(&reply.name), Delta::input(bytes))?;
         apply.rows.put(Table::Inputs, &number_key(reply.id), &request.input)?;
     }
     if !request.once.is_empty() {

@@ -56,6 +56,21 @@ pub struct Settings {
     /// Quota of VMs, running or not: a number or none
     #[arg(long, value_parser = limit(whole("number of VMs", 0..=u64::MAX)))]
     vms: Option<Limit>,
+    /// Quota of jobs, running or not: a number or none [default: 250]
+    #[arg(long, value_parser = limit(whole("number of jobs", 0..=u64::MAX)))]
+    jobs: Option<Limit>,
+    /// Quota of live workflow runs and calls of objects: a number or none [default: 250000]
+    #[arg(long, value_parser = limit(whole("number of runs", 0..=u64::MAX)))]
+    runs: Option<Limit>,
+    /// Quota of live runs' journals, objects' state and kept results: 4Gi or none [default: 1Gi]
+    #[arg(long, value_parser = limit(bytes))]
+    stored: Option<Limit>,
+    /// Quota of artifacts and images on the servers: 100Gi or none [default: 20Gi]
+    #[arg(long, value_parser = limit(bytes))]
+    blobs: Option<Limit>,
+    /// Percentage of the cluster's other limits, such as live tasks and volumes: 0 to 100, or none [default: 25]
+    #[arg(long, value_parser = limit(whole("percentage", 0..=100)))]
+    share: Option<Limit>,
     /// Drivers that it may use, separated by commas [default: process,qemu,container,wasm,firecracker]
     #[arg(long, value_delimiter = ',')]
     drivers: Option<Vec<String>>,
@@ -117,6 +132,18 @@ impl Settings {
                 *list = given.iter().filter(|name| !name.is_empty()).cloned().collect();
             }
         }
+        let mut store = row.store_quota.take().unwrap_or_default();
+        let bounds = [
+            (self.jobs, &mut store.jobs),
+            (self.runs, &mut store.runs),
+            (self.stored, &mut store.stored_bytes),
+            (self.blobs, &mut store.blob_bytes),
+            (self.share, &mut store.share_percent),
+        ];
+        let is_given = bounds.iter().any(|(given, _)| given.is_some());
+        bounds.into_iter().for_each(|(given, max)| *max = given.map_or(*max, |given| given.0));
+        // Without the field, the command works in format 7, too.
+        row.store_quota = is_given.then_some(store);
         row.priority_max = self.priority_max.unwrap_or(row.priority_max);
         row
     }
@@ -141,7 +168,10 @@ impl NamespaceCommand {
                 list(connection.output, &client.list_namespaces().await?);
                 return Ok(());
             }
-            Self::Create(settings) => Change::CreateNamespace(settings.over(Namespace::new(&settings.name))),
+            Self::Create(settings) => Change::CreateNamespace(settings.over(Namespace {
+                store_quota: Some(namespace::quota::STORE_DEFAULT),
+                ..Namespace::new(&settings.name)
+            })),
             Self::Update(settings) => {
                 let mut rows = client.list_namespaces().await?.into_iter().filter_map(|status| status.namespace);
                 // The cluster says why there is none.
@@ -152,6 +182,15 @@ impl NamespaceCommand {
             Self::Grant(grant) => Change::Grant(grant.message()),
             Self::Revoke(grant) => Change::Revoke(grant.message()),
         };
+        // A released member would drop the field, and report success.
+        if matches!(&change, Change::CreateNamespace(row) | Change::UpdateNamespace(row) if row.store_quota.is_some())
+            && client.list_namespaces().await?.iter().any(|status| status.store_usage.is_none())
+        {
+            return Err(cairn_sdk::client::ClientError::Invalid(
+                "--jobs, --runs, --stored, --blobs and --share need format 8: upgrade all members first".into(),
+            )
+            .into());
+        }
         client.change_access(change).await?;
         output::told(connection.output, &json!({ "done": true }), &["done"], format_args!("done"));
         self.warn(&client).await;
@@ -197,6 +236,8 @@ fn permissions(grant: &NamespaceGrant) -> Vec<&'static str> {
 fn document(status: &NamespaceStatus) -> Value {
     let (row, used) = (status.namespace.clone().unwrap_or_default(), status.usage.unwrap_or_default());
     let max = row.quota.unwrap_or_default();
+    let store = row.store_quota.unwrap_or_default();
+    let stored = status.store_usage;
     let grant = |grant: &NamespaceGrant| json!({ "role": grant.role, "permissions": permissions(grant) });
     json!({
         "name": row.name,
@@ -205,7 +246,8 @@ fn document(status: &NamespaceStatus) -> Value {
             "memory_bytes": max.memory_bytes,
             "disk_bytes": max.disk_bytes,
             "instances": max.instances,
-            "vms": max.vms,
+            "vms": max.vms, "jobs": store.jobs, "runs": store.runs,
+            "stored_bytes": store.stored_bytes, "blob_bytes": store.blob_bytes, "share_percent": store.share_percent,
         },
         "usage": {
             "cpu_milli": used.cpu_milli,
@@ -213,6 +255,8 @@ fn document(status: &NamespaceStatus) -> Value {
             "disk_bytes": used.disk_bytes,
             "instances": used.instances,
             "vms": used.vms,
+            "jobs": stored.map(|it| it.jobs), "runs": stored.map(|it| it.runs),
+            "stored_bytes": stored.map(|it| it.stored_bytes), "blob_bytes": stored.map(|it| it.blob_bytes),
         },
         "drivers": row.drivers,
         "unix_users": row.users,
@@ -222,13 +266,32 @@ fn document(status: &NamespaceStatus) -> Value {
     })
 }
 
+fn of(used: u64, max: Option<u64>, text: fn(u64) -> String) -> String {
+    match max {
+        Some(max) => format!("{} of {}", text(used), text(max)),
+        None => text(used),
+    }
+}
+
+/// `None` before format 8.
+fn store_row(status: &NamespaceStatus) -> Option<Vec<String>> {
+    let row = status.namespace.clone()?;
+    let used = status.store_usage?;
+    let max = row.store_quota.unwrap_or_default();
+    Some(vec![
+        row.name,
+        of(used.jobs, max.jobs, |count| count.to_string()),
+        of(used.runs, max.runs, |count| count.to_string()),
+        of(used.stored_bytes, max.stored_bytes, bytes_text),
+        of(used.blob_bytes, max.blob_bytes, bytes_text),
+        max.share_percent.map_or("-".into(), |percent| format!("{percent}%")),
+    ])
+}
+
 fn row(status: &NamespaceStatus) -> Vec<String> {
     let (row, used) = (status.namespace.clone().unwrap_or_default(), status.usage.unwrap_or_default());
     let max = row.quota.unwrap_or_default();
-    let of = |used: u64, max: Option<u64>, text: fn(u64) -> String| match max {
-        Some(max) => format!("{} of {}", text(used), text(max)),
-        None => text(used),
-    };
+
     let listed = |all: Vec<String>, between| if all.is_empty() { "-".into() } else { all.join(between) };
     let grants = status.grants.iter().map(|grant| format!("{}={}", grant.role, permissions(grant).join(",")));
     vec![
@@ -252,6 +315,10 @@ fn list(output: Output, all: &[NamespaceStatus]) {
             let priority = |status: &NamespaceStatus| status.namespace.as_ref().map_or(0, |it| it.priority_max);
             let rows: Vec<_> = all.iter().map(|it| [row(it), vec![priority(it).to_string()]].concat()).collect();
             output::table(output, &[&head[..], &["PRIORITY MAX"]].concat(), &rows);
+            if let Some(rows) = all.iter().map(store_row).collect::<Option<Vec<_>>>() {
+                say!("");
+                output::table(output, &["NAME", "JOBS", "RUNS", "STORED", "BLOBS", "SHARE"], &rows);
+            }
         }
         output => output::table(output, &head, &all.iter().map(row).collect::<Vec<_>>()),
     }

@@ -145,6 +145,8 @@ impl Blobs for BlobDir {
     }
 
     fn write(&self, part: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        // Parallel transfers have each passed the check of their whole size.
+        check_space(&self.files, data.len() as u64)?;
         File::options().write(true).open(self.part(part))?.write_all_at(data, offset)
     }
 

@@ -373,6 +373,7 @@ impl Volumes for VolumeDir {
     }
 
     fn receive(&self, name: &str, file: &VolumeFile, offset: u64, data: &[u8]) -> io::Result<()> {
+        check_space(&self.0, data.len() as u64)?;
         File::options().write(true).open(self.partial(name)?.join(data_file(&file.name)?))?.write_all_at(data, offset)
     }
 

@@ -18,8 +18,9 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, PutJob, RecordRuns, RenewWorker,
-    RunRecord, SubmitWith, TaskSpec, change_actors, change_run, change_tuples, control_job,
+    ChangeAccess, ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, PutJob, RecordRuns,
+    RenewWorker, RunRecord, SignalInvocation, SubmitWith, TaskSpec, change_actors, change_run, change_tuples,
+    control_job,
 };
 
 /// Who may send a command.
@@ -148,7 +149,8 @@ use self::Visibility::Visible;
         Kind::LeaseKeepAlive(_)  => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
         Kind::Alarm(_)           => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::ChangeAuth(_)      => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
-        Kind::ChangeAccess(_)    => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 7),
+        Kind::ChangeAccess(it)   => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, of_access(it)),
+        Kind::ReserveBlob(_)     => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 8),
         Kind::SetCredentialKey(_) => row(Member,                                   Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::RecordAudit(_)     => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::OpenSession(_)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
@@ -186,7 +188,7 @@ use self::Visibility::Visible;
         Kind::ExpireTuples(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ChangeDeployment(_) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, 7),
         Kind::Invoke(_)          => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 7),
-        Kind::SignalInvocation(_) => row(User,                                     Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::SignalInvocation(it) => row(User,                                    of_signal(it), Applied, Single,  SHORT,           Visible, 7),
         Kind::EnableExecutor(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::RunExecutor(_)     => row(User,                                      Growth::Tasks, Refused, Single,  SHORT,           Visible, 7),
         Kind::Repair(_)          => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 8),
@@ -253,6 +255,18 @@ fn of_actors(request: &ChangeActors) -> Growth {
 
 fn of_tuples(request: &ChangeTuples) -> Growth {
     if matches!(request.change, Some(change_tuples::Change::Write(_))) { Growth::Tasks } else { Growth::None }
+}
+
+fn of_signal(signal: &SignalInvocation) -> Growth {
+    if signal.number == workflow::object::CANCEL_SIGNAL { Growth::None } else { Growth::Tasks }
+}
+
+fn of_access(request: &ChangeAccess) -> u32 {
+    use crate::proto::v1::change_access::Change::{CreateNamespace, UpdateNamespace};
+    match &request.change {
+        Some(CreateNamespace(row) | UpdateNamespace(row)) if row.store_quota.is_some() => format::CONTAINMENT,
+        _ => format::ACCESS,
+    }
 }
 
 fn of_verb(control: &ControlJob) -> Growth {

@@ -3,18 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::error::Reject;
 use cairn_model::error::{AuthReject, Fault};
 use cairn_model::ids::NodeId;
 use cairn_model::io::FORWARDED;
 use cairn_model::io::as_member;
 use cairn_model::limits::REQUEST_TIMEOUT;
+use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::files_client::FilesClient;
 use cairn_model::proto::v1::{
     FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, TaskOptions, files_server,
 };
+use cairn_model::proto::v1::{ReserveBlob, reply};
 use cairn_server::{Caller, Server, internal};
+use cairn_state::command::{self, Checked};
+use cairn_state::namespace::blobs;
 use cairn_state::table::View;
-use cairn_state::{format, job, task, vm, volume};
+use cairn_state::{format, job, task};
 use cairn_worker::Desired;
 use cairn_worker::blobs::{BlobStore, pieces};
 use cairn_worker::downloads::fetch;
@@ -41,11 +46,47 @@ impl FilesService {
         has.map_err(|error| Status::unavailable(error.to_string()))
     }
 
+    fn check_floor(&self) -> Result<(), Status> {
+        let Some((free, floor)) = self.0.short_of_space() else { return Ok(()) };
+        Err(Status::failed_precondition(format!(
+            "member {} takes no blobs: it has {} MiB free, and its floor is {} MiB",
+            self.0.identity.id,
+            free >> 20,
+            floor >> 20
+        )))
+    }
+
+    /// Counts an upload against its caller's namespace. That goes through the log, so parallel uploads add up on all servers.
+    async fn reserve(&self, caller: &Caller, file: &File) -> Result<(), Status> {
+        let is_bounded = {
+            let (head, rows) = &*self.0.reader.shared_view().map_err(internal)?;
+            head.format >= format::CONTAINMENT
+                && caller
+                    .rights_in(head, rows)
+                    .map_or(Ok(true), |rights| blobs::is_bounded(rows, rights))
+                    .map_err(internal)?
+        };
+        if !is_bounded {
+            return Ok(());
+        }
+        let kind = Kind::ReserveBlob(ReserveBlob { hash: file.hash.clone(), bytes: file.bytes });
+        let refused = |reject: Reject| Status::invalid_argument(format!("{:.200}: {reject}", file.name));
+        let reply = self
+            .0
+            .execute(Checked::new(command::plain(&caller.user, kind)).map_err(refused)?, self.0.deadline_in(None))
+            .await?;
+        match reply.kind {
+            Some(reply::Kind::Rejection(it)) if let Some(reject) = command::reject(&it) => Err(refused(reject)),
+            _ => Ok(()),
+        }
+    }
+
     /// Fetches a blob from the other servers, unless this one has it.
     async fn ensure(&self, file: &File) -> Result<(), Status> {
         match self.has(&file.hash).await? {
             true => Ok(()),
             false => {
+                self.check_floor()?;
                 let fetched = fetch(&self.0.io, &*self.0, self.store()?, file, &Default::default()).await;
                 fetched.map_err(|failure| Status::unavailable(failure.text))
             }
@@ -93,20 +134,28 @@ impl FilesService {
     }
 }
 
+/// Refuses a specification that understates the size of a blob on this server, because quotas count the stated size.
+pub(super) async fn check_sizes(server: &Server, kind: &Kind) -> Result<(), Status> {
+    let options: Vec<_> = match kind {
+        Kind::PutJob(put) => put.spec.iter().flat_map(|spec| &spec.steps).flat_map(|step| &step.options).collect(),
+        Kind::SubmitWith(submit) => submit.options.iter().collect(),
+        _ => return Ok(()),
+    };
+    let files: Vec<File> = options.into_iter().flat_map(TaskOptions::files).cloned().collect();
+    let Some(store) = server.files.as_ref().filter(|_| !files.is_empty()) else { return Ok(()) };
+    let wrong = Box::pin(
+        store.ask(move |stored| Ok(files.into_iter().find(|file| stored.size(&file.hash) > Some(file.bytes)))),
+    )
+    .await;
+    wrong.ok().flatten().map_or(Ok(()), |file| {
+        Err(Status::invalid_argument(format!("{}: the blob has more than the stated {} bytes", file.name, file.bytes)))
+    })
+}
+
 fn needed(rows: &View) -> Result<Vec<File>, Fault> {
     let mut needed = task::live_files(rows)?;
     for job in job::all(rows)? {
-        let steps = job::current_specs(rows, &job)?.into_iter().flat_map(|spec| spec.steps);
-        for package in steps.filter_map(|step| step.options?.package) {
-            needed.extend(package.files().cloned());
-        }
-        if job.volume.is_empty() {
-            continue;
-        }
-        let is_made = volume::find(rows, &job.volume)?.map_or(job.home > 0, |volume| volume.is_made);
-        if let Some(guest) = vm::of(&job::spec(rows, &job)?) {
-            needed.extend(vm::files(guest).filter(|file| !is_made || vm::origin(guest) != Some(file)).cloned());
-        }
+        needed.extend(blobs::of_job(rows, &job)?);
     }
     needed.sort_by(|one, other| one.hash.cmp(&other.hash));
     needed.dedup_by(|one, other| one.hash == other.hash);
@@ -132,10 +181,13 @@ impl files_server::Files for FilesService {
     }
 
     async fn send(&self, request: Request<Streaming<FilePiece>>) -> Result<Response<SendFileReply>, Status> {
+        let caller = Caller::of(&request);
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.unwrap_or_default();
         let file = first.file.clone().unwrap_or_default();
-        self.store()?.take(futures_util::stream::iter([Ok(first)]).chain(pieces), None).await?;
+        self.reserve(&caller, &file).await?;
+        let pieces = futures_util::stream::iter([Ok(first)]).chain(pieces).map(|piece| self.check_floor().and(piece));
+        self.store()?.take(pieces, None).await?;
         let (name, hash) = (file.name.clone(), file.hash.clone());
         match self.check_majority(FindFile { hash, fetch: Some(file) }, REPLICATION_TIMEOUT).await? {
             Ok(()) => Ok(Response::new(SendFileReply {})),

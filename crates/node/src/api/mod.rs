@@ -63,6 +63,7 @@ use axum::middleware::from_fn_with_state;
 use cairn_metrics::Metrics;
 use cairn_model::error::Repeats;
 use cairn_model::io::{AS_JSON, AS_JSON_OLDER, DASHBOARD, Handler, Io, handler_of, is_browser_at_root, routes_of};
+use cairn_model::limits::LIST_REQUEST_BYTES_MAX;
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::etcdserverpb::auth_server::AuthServer;
 use cairn_model::proto::etcdserverpb::cluster_server::ClusterServer as MembersServer;
@@ -137,18 +138,21 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
     let lock = etcd::LockService::new(node.clone());
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(peer)
-        .add_service(OperatorServer::new(operator::OperatorService {
-            server: node.clone(),
-            surveyor: surveyor.clone(),
-            diagnostics: program.diagnostics,
-        }))
+        .add_service(
+            OperatorServer::new(operator::OperatorService {
+                server: node.clone(),
+                surveyor: surveyor.clone(),
+                diagnostics: program.diagnostics,
+            })
+            .max_decoding_message_size(LIST_REQUEST_BYTES_MAX),
+        )
         .add_service(LeaseServer::new(etcd::LeaseService::new(node.clone())))
         .add_service(LockServer::new(lock.clone()))
         .add_service(ElectionServer::new(lock))
         .add_service(MembersServer::new(etcd::MembersService(node.clone())))
         .add_service(AuthServer::new(etcd::AuthService(node.clone())))
         .add_service(MaintenanceServer::new(etcd::MaintenanceService::new(node.clone())))
-        .add_service(ClusterServer::new(ClusterService(node.clone())))
+        .add_service(ClusterServer::new(ClusterService(node.clone())).max_decoding_message_size(LIST_REQUEST_BYTES_MAX))
         .add_service(TasksServer::new(output::TasksService(node.clone())))
         .add_service(FilesServer::new(blobs::FilesService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(VolumesServer::new(volumes::VolumesService {
@@ -170,7 +174,9 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         .add_service(ActorsServer::new(actors.clone()))
         .add_service(ApplicationsServer::new(actors.clone()))
         .add_service(SystemsServer::new(actors))
-        .add_service(TuplesServer::new(tuples::TuplesService(node.clone())))
+        .add_service(
+            TuplesServer::new(tuples::TuplesService(node.clone())).max_decoding_message_size(LIST_REQUEST_BYTES_MAX),
+        )
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
     let plain = metrics::route(node.clone(), surveyor)

@@ -72,6 +72,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
     let command = Checked::new(command).map_err(invalid)?;
+    super::blobs::check_sizes(&server, command.kind()).await?;
     let registers = match command.kind() {
         Kind::ChangeActors(v1::ChangeActors { node, change: Some(Put(_)), .. }) => Some(node),
         _ => None,

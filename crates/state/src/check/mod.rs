@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `store` | keys, leases, sessions, members, events, volumes, networks and executors |
 //! | `tasks` | tasks, and what workers have reserved for them |
-//! | `job::check`, `workflow::check`, `workflow::object::check`, `tuple::rows` | their own rows |
+//! | `job::check`, `workflow::check`, `workflow::object::check`, `namespace::account`, `tuple::rows` | their own rows |
 
 mod store;
 mod tasks;
@@ -124,6 +124,7 @@ impl<'a> Check<'a> {
         tasks::check(&mut check, workers)?;
         job::check::check(&mut check)?;
         workflow::check::check(&mut check)?;
+        crate::namespace::account::check_rows(&mut check)?;
         Ok(check)
     }
 

@@ -44,6 +44,7 @@ fn keys(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
 }
 
 fn sessions(check: &mut Check<'_>) -> Result<(), Fault> {
+    let mut total = 0;
     let count = check.each(Table::Sessions, |check, session, row: v1::SessionRow| {
         let mut bytes = 0;
         check.scan(Table::Replies, prefix_range(session), |check, key, reply| {
@@ -53,12 +54,16 @@ fn sessions(check: &mut Check<'_>) -> Result<(), Fault> {
             }
             Ok(())
         })?;
+        total += bytes;
         // Replies that were cached before format 3 are not counted.
         check.equal("kept_bytes of a session", row.kept_bytes, bytes.min(row.kept_bytes));
         Ok(())
     })?;
     check.counter("sessions_live", |head| &mut head.sessions_live, count);
     check.issued("sessions_opened", |head| &mut head.sessions_opened, count);
+    if check.head.format >= crate::format::CONTAINMENT {
+        check.counter("replies_bytes", |head| &mut head.replies_bytes, total);
+    }
     check.no_others(Table::Replies, ALL)
 }
 

@@ -7,18 +7,25 @@
 //! |---|---|
 //! | this one | rows and grants |
 //! | [`permit`] | who may deploy what |
-//! | `quota` | what a namespace uses, and may use |
+//! | `quota` | what a namespace reserves on workers, and may reserve |
+//! | `store` | its bounds on what it keeps on the servers |
+//! | `account`, [`blobs`] | its runs and stored bytes; its blobs |
 
+pub(crate) mod account;
+pub mod blobs;
 pub mod permit;
 mod quota;
+pub(crate) mod store;
 
 use std::ops::ControlFlow;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::TaskId;
 use cairn_model::limits::NAMESPACES_MAX;
+use cairn_model::proto::v1::Head;
 use cairn_model::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus};
 use cairn_model::rules::auth::Rights;
+use cairn_model::rules::namespace::quota::STORE_DEFAULT;
 use cairn_model::rules::namespace::uid;
 pub use cairn_model::rules::namespace::{DEFAULT, of, of_task, qualify};
 pub(crate) use cairn_model::rules::namespace::{check_prefix, split};
@@ -27,6 +34,7 @@ use prost::Message as _;
 
 pub(crate) use self::quota::{count_all_tasks, count_task};
 use crate::auth::Auth;
+use crate::format;
 use crate::machine::Apply;
 use crate::table::ALL;
 use crate::{auth, job, network, publish, table, task, volume, workflow};
@@ -59,18 +67,22 @@ fn all(rows: &impl Read) -> Result<Vec<Namespace>, Fault> {
 }
 
 /// The namespaces that a caller may view.
-pub fn list(rows: &impl Read, auth: &Auth, rights: Rights<'_>) -> Result<ListNamespacesReply, Fault> {
-    let mut usage = quota::usage(rows, None)?;
+pub fn list(head: &Head, rows: &impl Read, auth: &Auth, rights: Rights<'_>) -> Result<ListNamespacesReply, Fault> {
+    let mut usage = quota::usage(head, rows, None)?;
     let mut status = |row: Namespace| {
         let held = auth.roles().filter(|role| rights.holds(role)).filter_map(|role| {
             let grant = auth.role(role)?.namespaces.iter().find(|grant| grant.namespace == row.name)?;
             Some(NamespaceGrant { role: role.clone(), ..grant.clone() })
         });
         let (grants, usage) = (held.collect(), usage.remove(&row.name).unwrap_or_default());
-        NamespaceStatus { grants, usage: Some(usage), namespace: Some(row) }
+        let store_usage =
+            (head.format >= format::CONTAINMENT).then(|| store::usage(head, rows, &row.name)).transpose()?;
+        Ok(NamespaceStatus { grants, usage: Some(usage), store_usage, namespace: Some(row) })
     };
     let is_visible = |row: &Namespace| rights.in_namespace(Some(&row.name), NamespacePermission::View).is_ok();
-    Ok(ListNamespacesReply { namespaces: all(rows)?.into_iter().filter(is_visible).map(&mut status).collect() })
+    Ok(ListNamespacesReply {
+        namespaces: all(rows)?.into_iter().filter(is_visible).map(&mut status).collect::<Result<_, Fault>>()?,
+    })
 }
 
 pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
@@ -89,13 +101,16 @@ pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<()
     if others.len() >= NAMESPACES_MAX {
         return Ok(Err(Reject::LimitReached { what: "namespaces".into(), limit: NAMESPACES_MAX as u64 }));
     }
+    let store_quota = apply.has(format::CONTAINMENT).then(|| row.store_quota.unwrap_or(STORE_DEFAULT));
+    let row = Namespace { store_quota, ..row.clone() };
     apply.rows.put(Table::Namespaces, name.as_bytes(), &row.encode_to_vec()).map(Ok)
 }
 
 pub(crate) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
-    if find(&apply.rows, &row.name)?.is_none() {
-        return Ok(Err(not_found(&row.name)));
-    }
+    let Some(before) = find(&apply.rows, &row.name)? else { return Ok(Err(not_found(&row.name))) };
+    // A released command line drops this field from the row that it has read.
+    let store_quota = row.store_quota.or(before.store_quota).filter(|_| apply.has(format::CONTAINMENT));
+    let row = Namespace { store_quota, ..row.clone() };
     apply.rows.put(Table::Namespaces, row.name.as_bytes(), &row.encode_to_vec()).map(Ok)
 }
 
@@ -132,6 +147,7 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         format!("has objects or runs of {it}; first: cairn object delete --all {it}; cairn workflow delete --all {it}")
     } else {
         apply.rows.remove(Table::Namespaces, name.as_bytes())?;
+        blobs::forget(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);
     };
     Ok(Err(Reject::Conflict(format!("namespace {name} {why}"))))

@@ -2,6 +2,7 @@
 
 use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::Head;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::health_check::Way;
@@ -11,8 +12,8 @@ use cairn_model::rules::kv::prefix_end;
 use cairn_model::rules::namespace;
 use cairn_model::rules::namespace::{DEFAULT, PROCESS, invalid};
 use cairn_model::table::Read;
-use cairn_model::time::WallTime;
 
+use super::{blobs, store};
 use super::{not_found, quota};
 use crate::auth::Auth;
 use crate::{job, publish, task, vm, volume, workflow};
@@ -25,8 +26,8 @@ pub struct Deployer<'a, R> {
     pub auth: &'a Auth,
     /// The caller's permissions.
     pub rights: Rights<'a>,
-    /// The calendar time, used to recognize a repeated submission of a task.
-    pub now: WallTime,
+    /// The head that belongs to the rows.
+    pub head: &'a Head,
 }
 
 /// Why a command is not permitted.
@@ -67,8 +68,10 @@ impl<R: Read> Deployer<'_, R> {
     fn command(&self, kind: &Kind) -> Result<(), Stop> {
         match kind {
             Kind::PutJob(put) => self.job(&put.spec.clone().unwrap_or_default()),
-            Kind::SubmitTask(submit) => self.task(submit.spec.as_ref(), None, ""),
-            Kind::SubmitWith(submit) => self.task(submit.spec.as_ref(), submit.options.as_ref(), &submit.once),
+            Kind::SubmitTask(submit) => self.task(submit.spec.as_ref(), None, "", 0),
+            Kind::SubmitWith(submit) => {
+                self.task(submit.spec.as_ref(), submit.options.as_ref(), &submit.once, submit.input.len() as u64)
+            }
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),
             Kind::StopTask(stop) => self.may_deploy(task::find(self.rows, TaskId(stop.id))?.as_ref().map(task::name)),
@@ -78,7 +81,7 @@ impl<R: Read> Deployer<'_, R> {
                 let Some(job) = job::find(self.rows, &control.name)?.filter(|_| control.verb() == Verb::Trigger) else {
                     return Ok(());
                 };
-                Ok(quota::check_trigger(self.rows, &self.namespace(&job.name)?, &job)??)
+                Ok(quota::check_trigger(self.head, self.rows, &self.namespace(&job.name)?, &job)??)
             }
             _ => Ok(()),
         }
@@ -95,7 +98,13 @@ impl<R: Read> Deployer<'_, R> {
         Ok(super::find(self.rows, name)?.ok_or_else(|| not_found(name))?)
     }
 
-    fn task(&self, spec: Option<&TaskSpec>, options: Option<&TaskOptions>, once: &str) -> Result<(), Stop> {
+    fn task(
+        &self,
+        spec: Option<&TaskSpec>,
+        options: Option<&TaskOptions>,
+        once: &str,
+        input_bytes: u64,
+    ) -> Result<(), Stop> {
         let spec = spec.cloned().unwrap_or_default();
         let namespace = self.namespace(&spec.name)?;
         self.options(&namespace, &spec, &options.cloned().unwrap_or_default())?;
@@ -103,10 +112,13 @@ impl<R: Read> Deployer<'_, R> {
         if once.contains('\0') && self.rights.all().is_err() {
             invalid("once", "a key with a zero byte".into())?;
         }
-        if task::is_repeat(self.rows, &spec.name, once, self.now)? {
+        if task::is_repeat(self.rows, &spec.name, once, crate::calendar::now(self.head).unwrap_or_default())? {
             return Ok(());
         }
-        Ok(quota::check_task(self.rows, &namespace, &spec)??)
+        store::check_task(self.rows, &namespace.name, input_bytes)??;
+        let files: Vec<_> = options.into_iter().flat_map(TaskOptions::files).collect();
+        blobs::check(self.head, self.rows, &namespace.name, &files)??;
+        Ok(quota::check_task(self.head, self.rows, &namespace, &spec)??)
     }
 
     fn job(&self, spec: &JobSpec) -> Result<(), Stop> {
@@ -140,7 +152,18 @@ impl<R: Read> Deployer<'_, R> {
         {
             invalid("vm.volume", format!("{volume:?} is not of the namespace {}", namespace.name))?;
         }
-        Ok(quota::check_job(self.rows, &namespace, before.as_ref(), spec)??)
+        store::check_job(self.rows, &namespace.name, before.as_ref(), spec)??;
+        // A VM goes on naming its image, which does not count once the disk exists.
+        let earlier = before.as_ref().map(|job| job::spec(self.rows, job)).transpose()?.unwrap_or_default();
+        let image = vm::of(&earlier).and_then(cairn_model::rules::vm::origin);
+        let files = spec.steps.iter().flat_map(|step| &step.options).flat_map(TaskOptions::files);
+        blobs::check(
+            self.head,
+            self.rows,
+            &namespace.name,
+            &Vec::from_iter(files.filter(|file| Some(*file) != image)),
+        )??;
+        Ok(quota::check_job(self.head, self.rows, &namespace, before.as_ref(), spec)??)
     }
 
     fn options(&self, namespace: &Namespace, task: &TaskSpec, options: &TaskOptions) -> Result<(), Reject> {

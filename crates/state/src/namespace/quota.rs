@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use cairn_model::error::{Fault, Reject};
+use cairn_model::proto::v1::Head;
 use cairn_model::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage};
 use cairn_model::rules::namespace;
 use cairn_model::rules::namespace::DEFAULT;
@@ -85,7 +86,7 @@ fn of_spec(rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fault> {
 }
 
 /// What a job counts for: the most that it can come to without another command.
-fn of_job(rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
+fn of_job(head: &Head, rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
     let spec = job::spec(rows, job)?;
     let of_version =
         |number| job::version(rows, &job.name, number)?.map_or(Ok(Amounts::default()), |it| of_spec(rows, &it));
@@ -104,18 +105,29 @@ fn of_job(rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
     let running = places.into_values().fold(running.plus(disk), Amounts::plus);
     Ok(match (job.stopped, spec.service.is_some()) {
         // An update may roll back.
-        (false, true) => running.max(of_spec(rows, &spec)?).max(of_version(job.good_version)?),
+        (false, true) => running
+            .max(of_spec(rows, &spec)?)
+            .max(of_version(job.good_version)?)
+            .max(of_rollback(head, rows, job, &spec)?),
         (false, false) if !spec.schedule.is_empty() => running.max(of_spec(rows, &spec)?),
         _ => running,
     })
 }
 
-fn amounts(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
+/// What a service would reserve after a rollback from `spec`. That is never refused, and keeps a changed count.
+fn of_rollback(head: &Head, rows: &impl Read, job: &Job, spec: &JobSpec) -> Result<Amounts, Fault> {
+    if head.format < format::CONTAINMENT || !service::is_alike(&job::spec(rows, job)?, spec) {
+        return Ok(Amounts::default());
+    }
+    service::rollback_target(rows, job, spec)?.map_or(Ok(Amounts::default()), |good| of_spec(rows, &good))
+}
+
+fn amounts(head: &Head, rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
     let mut all: BTreeMap<String, Amounts> = BTreeMap::new();
     let is_wanted = |name: &str| only.is_none_or(|only| namespace::of(name) == only);
     for job in job::all(rows)?.iter().filter(|job| is_wanted(&job.name)) {
         let sum = all.entry(namespace::of(&job.name).into()).or_default();
-        *sum = sum.plus(of_job(rows, job)?);
+        *sum = sum.plus(of_job(head, rows, job)?);
     }
     let names = match only {
         Some(name) => vec![name.to_owned()],
@@ -133,6 +145,10 @@ fn amounts(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amou
 fn of_tasks(rows: &impl Read, namespace: &str) -> Result<Amounts, Fault> {
     let row: Usage = table::find(rows, Table::TaskUsage, namespace.as_bytes())?.unwrap_or_default();
     Ok(Amounts([row.cpu_milli, row.memory_bytes, row.disk_bytes, row.instances, row.vms]))
+}
+
+pub(super) fn live_tasks(rows: &impl Read, namespace: &str) -> Result<u64, Fault> {
+    Ok(of_tasks(rows, namespace)?.usage().instances)
 }
 
 /// Adds a new task to its namespace's sum, or subtracts one that has ended.
@@ -166,13 +182,13 @@ fn write_usage(apply: &mut Apply<'_>, namespace: &str, sum: Amounts) -> Result<(
 }
 
 /// What one namespace uses, or each.
-pub(super) fn usage(rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Usage>, Fault> {
-    Ok(amounts(rows, only)?.into_iter().map(|(name, amounts)| (name, amounts.usage())).collect())
+pub(super) fn usage(head: &Head, rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Usage>, Fault> {
+    Ok(amounts(head, rows, only)?.into_iter().map(|(name, amounts)| (name, amounts.usage())).collect())
 }
 
 /// Refuses growth beyond the quota. What adds nothing passes, also in a namespace that is above it.
-fn check(rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<Result<(), Reject>, Fault> {
-    let used = amounts(rows, Some(&namespace.name))?.into_values().next().unwrap_or_default();
+fn check(head: &Head, rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<Result<(), Reject>, Fault> {
+    let used = amounts(head, rows, Some(&namespace.name))?.into_values().next().unwrap_or_default();
     for ((Dimension { name, text }, max), (used, more)) in
         limits(namespace).into_iter().zip(used.0.into_iter().zip(more.0))
     {
@@ -205,6 +221,7 @@ fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), Reject> 
 }
 
 pub(super) fn check_task(
+    head: &Head,
     rows: &impl Read,
     namespace: &Namespace,
     task: &TaskSpec,
@@ -213,12 +230,13 @@ pub(super) fn check_task(
         return Ok(Ok(()));
     }
     match check_reserves(namespace, task) {
-        Ok(()) => check(rows, namespace, Amounts::of_task(task.resources.unwrap_or_default())),
+        Ok(()) => check(head, rows, namespace, Amounts::of_task(task.resources.unwrap_or_default())),
         Err(reject) => Ok(Err(reject)),
     }
 }
 
 pub(super) fn check_job(
+    head: &Head,
     rows: &impl Read,
     namespace: &Namespace,
     before: Option<&Job>,
@@ -245,17 +263,33 @@ pub(super) fn check_job(
     let is_further = |job: &Job| job.deployments.len() > 1 && job.deployments.iter().all(|it| it.program != program);
     let had = before
         .filter(|job| !spec.overlap && !is_further(job))
-        .map(|job| of_job(rows, job))
+        .map(|job| of_job(head, rows, job))
         .transpose()?
         .unwrap_or_default();
-    Ok(check(rows, namespace, of_spec(rows, spec)?.with(had, u64::saturating_sub))?.map_err(|reject| match reject {
-        Reject::Conflict(why) if before.is_some_and(is_further) => Reject::Conflict(format!(
-            "{why}. The job's old versions count until their runs end; see: cairn deployment list"
-        )),
-        reject => reject,
-    }))
+    let rollback = before
+        .filter(|_| spec.service.is_some())
+        .map(|job| of_rollback(head, rows, job, spec))
+        .transpose()?
+        .unwrap_or_default();
+    let wanted = of_spec(rows, spec)?;
+    Ok(check(head, rows, namespace, wanted.max(rollback).with(had, u64::saturating_sub))?.map_err(
+        |reject| match reject {
+            Reject::Conflict(why) if before.is_some_and(is_further) => Reject::Conflict(format!(
+                "{why}. The job's old versions count until their runs end; see: cairn deployment list"
+            )),
+            Reject::Conflict(why) if wanted.max(rollback).0 != wanted.0 => Reject::Conflict(format!(
+                "{why}. The last good version counts until the update has ended, because it may roll back"
+            )),
+            reject => reject,
+        },
+    ))
 }
 
-pub(super) fn check_trigger(rows: &impl Read, namespace: &Namespace, job: &Job) -> Result<Result<(), Reject>, Fault> {
-    check_job(rows, namespace, Some(job), &job::spec(rows, job)?)
+pub(super) fn check_trigger(
+    head: &Head,
+    rows: &impl Read,
+    namespace: &Namespace,
+    job: &Job,
+) -> Result<Result<(), Reject>, Fault> {
+    check_job(head, rows, namespace, Some(job), &job::spec(rows, job)?)
 }

@@ -179,17 +179,25 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
     job::note(apply, &job.name, "good", format!("version {} is healthy in all places", job.version))
 }
 
-/// Puts the last good version again, as a new one. A count that was changed during the update stays.
+/// The last good version. A count that was changed during the update to `from` stays.
+pub(crate) fn rollback_target(rows: &impl Read, job: &Job, from: &JobSpec) -> Result<Option<JobSpec>, Fault> {
+    let mut spec = job::version(rows, &job.name, job.good_version)?;
+    let count = from.service.as_ref().map_or(0, |service| service.count);
+    let was_scaled = job.rollout.as_ref().is_some_and(|rollout| rollout.count != count);
+    if let Some(service) =
+        spec.as_mut().and_then(|it| it.service.as_mut()).filter(|service| was_scaled && !service.on_all_workers)
+    {
+        service.count = count;
+    }
+    Ok(spec)
+}
+
+/// Puts the last good version again, as a new one.
 pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Result<(), Fault> {
     let from = job::spec(&apply.rows, &job)?;
-    let Some(mut spec) = job::version(&apply.rows, &job.name, job.good_version)? else { return Ok(()) };
+    let Some(spec) = rollback_target(&apply.rows, &job, &from)? else { return Ok(()) };
     sometimes!("a job went back to its last good version");
     if apply.has(format::ROLLOUTS) {
-        let count = from.service.as_ref().map_or(0, |service| service.count);
-        let was_scaled = job.rollout.as_ref().is_some_and(|rollout| rollout.count != count);
-        if let Some(service) = spec.service.as_mut().filter(|service| was_scaled && !service.on_all_workers) {
-            service.count = count;
-        }
         job.rollout = Some(unguarded(apply, &spec));
     }
     job.gone_back_from = job.version;

@@ -12,6 +12,7 @@ use super::{
     take,
 };
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta, Growth};
 use crate::{calendar, table};
 
 pub(super) type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
@@ -53,7 +54,9 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
         let what = if is_awaited { "exists already" } else { "exists already, with another input" };
         return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} {what}"))));
     }
-    if let Err(reject) = retention::make_room(apply)?.and_then(|()| check_live(apply)) {
+    if let Err(reject) =
+        retention::make_room(apply, workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
+    {
         return Ok(Err(reject));
     }
     let (version, invocation) = match (object::as_main(apply, &new)?, host::newest(apply, workflow)?) {
@@ -79,6 +82,7 @@ pub(super) fn create(apply: &mut Apply<'_>, new: Run, input: RunEntry) -> Result
     let started_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     let mut run = Run { number: apply.head.runs_started, started_at_ms, ..new };
     run.set_state(RunState::Running);
+    account::add(apply, &run.workflow, Delta::run(&run))?;
     append(apply, &mut run, RunEntry { kind: run_entry::Kind::Start.into(), ..input })?;
     Ok(run)
 }

@@ -15,6 +15,7 @@ use super::{
     first_key, first_rows, is_durable, object, put, quarantine, served_by, settings, take_listed, version_key,
 };
 use crate::machine::Apply;
+use crate::namespace::{self, account, store};
 use crate::table::{ALL, key_number, number_key};
 use crate::{calendar, table};
 
@@ -176,10 +177,22 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
     if apply.head.workflows + new > WORKFLOWS_MAX {
         return Ok(Err(Reject::LimitReached { what: "versions of workflows".into(), limit: WORKFLOWS_MAX }));
     }
+    let is_counted = member == 0 && apply.has(crate::format::CONTAINMENT);
+    let namespace = if is_counted { store::of_host(apply, user)? } else { String::new() };
+    if let Err(reject) = check_share(&apply.rows, &namespace, new)? {
+        return Ok(Err(reject));
+    }
     apply.head.workflows += new;
     serves.iter().filter(|_| member == 0).try_for_each(|served| settings::ensure(apply, &served.workflow))?;
+    for Served { workflow, .. } in serves.iter().filter(|_| is_counted) {
+        let owner = account::namespace_of(&apply.rows, workflow)?;
+        if owner == namespace::DEFAULT || namespace::find(&apply.rows, &owner)?.is_none() {
+            account::assign(apply, workflow, &namespace)?;
+        }
+    }
     let (id, label, renewed_ms) = (keep.id, keep.label.clone(), apply.head.cluster_time_ms);
-    let host = RunHost { id, label, user: user.into(), serves, renewed_ms, protocol, member, ..RunHost::default() };
+    let host =
+        RunHost { id, label, user: user.into(), serves, renewed_ms, protocol, member, namespace, ..RunHost::default() };
     set_listed(apply, &host, true)?;
     write(apply, &host)?;
     if protocol > 0 {
@@ -189,6 +202,33 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         quarantine::pardon(apply, &host, keep.survived)?;
     }
     Ok(Ok(()))
+}
+
+/// Checks one more host, with `new_versions`, against a namespace's share.
+fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<Result<(), Reject>, Fault> {
+    let hosts = || {
+        Ok(table::collect::<RunHost>(rows, Table::RunHosts, ALL)?.iter().filter(|it| it.namespace == namespace).count()
+            as u64)
+    };
+    let versions = || {
+        let mut count = 0;
+        rows.scan(Table::Served, ALL, &mut |key, _| {
+            // A version counts once: in its own row, under protocol 0.
+            if let Some([name @ .., 0, _, _, _, _]) = key.strip_suffix(&number_key(0)) {
+                count += u64::from(account::namespace_of(rows, &String::from_utf8_lossy(name))? == namespace);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(count)
+    };
+    let hosts = store::check_share(rows, namespace, ("hosts of workflows", RUN_HOSTS_MAX as u64), 1, hosts)?;
+    Ok(hosts.and(store::check_share(
+        rows,
+        namespace,
+        ("versions of workflows", WORKFLOWS_MAX),
+        new_versions,
+        versions,
+    )?))
 }
 
 /// Adds a host to `Served`, or removes it from there.

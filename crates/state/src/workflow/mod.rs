@@ -47,6 +47,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::RUN_BYTES_CEILING;
 use cairn_model::limits::RUN_ERROR_BYTES_MAX;
 use cairn_model::proto::v1::{self, PendingCall, Run, RunEntry, RunState, run_entry};
 use cairn_model::rules::auth::DASHBOARD_ROLE;
@@ -70,6 +71,7 @@ pub(crate) use self::turn::turn;
 pub use self::turn::{is_due, next_due};
 use crate::damage::Subject;
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta};
 use crate::table::number_key;
 use crate::{calendar, format, job, table, task};
 
@@ -223,7 +225,20 @@ fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> Result<(), F
     run.waits_for.clear();
     run.bytes += row.len() as u64;
     apply.head.runs_bytes += row.len() as u64;
-    Ok(())
+    count_journal(apply, run, Delta::bytes(row.len() as u64))
+}
+
+fn count_journal(apply: &mut Apply<'_>, run: &Run, delta: Delta) -> Result<(), Fault> {
+    if is_ended(run) { Ok(()) } else { account::add(apply, &run.workflow, delta) }
+}
+
+/// Adds a result that comes from another run. It cannot wait, and a run may await a thousand, so one without space becomes an error.
+fn append_result(apply: &mut Apply<'_>, run: &mut Run, mut entry: RunEntry) -> Result<(), Fault> {
+    if run.bytes >= RUN_BYTES_CEILING && !entry.value.is_empty() && apply.has(format::CONTAINMENT) {
+        let bytes = std::mem::take(&mut entry.value).len();
+        entry.error = format!("a result of {bytes} bytes was dropped: the journal has over {RUN_BYTES_CEILING} bytes");
+    }
+    append(apply, run, entry)
 }
 
 /// The entries of a run's journal from position `from` on.
@@ -256,6 +271,7 @@ fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         apply.rows.remove(Table::RunEntries, &entry_key(run.number, place))?;
     }
     apply.found.subtract(&mut apply.head.runs_bytes, run.bytes, &*run);
+    count_journal(apply, run, -Delta::bytes(run.bytes))?;
     (run.entries, run.bytes) = (0, 0);
     Ok(())
 }
@@ -317,7 +333,7 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
             let (kind, name) = (run_entry::Kind::Child.into(), child_call_name(&run.workflow, &run.id));
             let is_cancelled = waiting.protocol > 0 && waiting.cancelled && state == RunState::Cancelled;
             let entry = RunEntry { kind, call: parent.call, name, value, error, is_cancelled, ..RunEntry::default() };
-            append(apply, &mut waiting, entry)?;
+            append_result(apply, &mut waiting, entry)?;
         }
     }
     put(apply, &mut waiting)

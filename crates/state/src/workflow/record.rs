@@ -10,6 +10,7 @@ use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
     self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState,
 };
+use cairn_model::rules::workflow::growth;
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::Table;
 
@@ -22,6 +23,7 @@ use crate::damage;
 use crate::damage::Subject;
 use crate::format;
 use crate::machine::Apply;
+use crate::namespace::account::{self, Growth};
 use crate::{calendar, table};
 
 pub(crate) fn record(
@@ -45,10 +47,9 @@ pub(crate) fn record(
         let is_current = |run: &Run| run.host == request.host && run.fence == record.fence && !is_ended(run);
         match found.filter(is_current) {
             None => reply.fenced.push(record.fence),
-            Some(run) if let Some(why) = damage::find(&apply.head, &apply.rows, &Subject::from(&run))? => {
+            Some(run) if let Some(reject) = refusal(apply, &run, record)? => {
                 let mut run = take(apply, &key)?.unwrap_or(run);
-                let why = format!("{}; then retry the run", damage::reject(&Subject::from(&run), &why));
-                be_stuck(&mut run, &why);
+                be_stuck(&mut run, &format!("{reject}; then retry the run"));
                 put(apply, &mut run)?;
                 reply.fenced.push(record.fence);
             }
@@ -81,6 +82,26 @@ pub(crate) fn record(
         reply.taken += 1;
     }
     Ok(Ok(reply))
+}
+
+/// Why a run cannot go on with this record. It is stuck then, because waiting would repeat a step at each attempt.
+fn refusal(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<Option<String>, Fault> {
+    let subject = Subject::from(run);
+    if let Some(why) = damage::find(&apply.head, &apply.rows, &subject)? {
+        return Ok(Some(damage::reject(&subject, &why).to_string()));
+    }
+    let ends = match &record.kind {
+        Some(Said::Progress(it)) => it.operations.is_empty(),
+        said => matches!(said, Some(Said::End(_))),
+    };
+    // The journal of an ended run does not count.
+    let more = growth(record).saturating_sub(if ends { run.bytes } else { 0 });
+    if more == 0 || record.number <= run.recorded {
+        return Ok(None);
+    }
+    Ok(account::check(&apply.rows, &run.workflow, Growth::Journal(more))?
+        .err()
+        .map(|reject| format!("{reject}; free some or raise that")))
 }
 
 /// The entry that answers a record's call.

@@ -13,6 +13,7 @@ use super::{
     clear, clear_timers, effect, find, host, key, missing, put, quarantine, retention, settings, store, tail, take,
 };
 use crate::machine::Apply;
+use crate::namespace::account::{self, Growth};
 use crate::task;
 
 pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetRun) -> Answer {
@@ -21,7 +22,11 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
         return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} is a call of a handler, and cannot be reset"))));
     }
     let entries = tail(&apply.rows, &run, 0)?;
-    let has_room = if is_ended(&run) { check_live(apply) } else { Ok(()) };
+    let has_room = if is_ended(&run) {
+        check_live(apply).and(account::check(&apply.rows, workflow, Growth::Run(run.bytes))?)
+    } else {
+        Ok(())
+    };
     let first = match has_room.and_then(|()| resolve(&run, &entries, to)) {
         Ok(first) => first,
         Err(reject) => return Ok(Err(reject)),

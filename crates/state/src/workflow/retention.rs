@@ -14,6 +14,7 @@ use cairn_model::time::WallTime;
 use super::take_listed;
 use super::{clear, first_key, first_rows, is_durable, key, key_of, missing, object, put, settings, signal, take};
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta, Growth};
 use crate::table::{ALL, key_number, number_key};
 use crate::{calendar, format};
 
@@ -64,6 +65,7 @@ pub(super) fn is_due(head: &Head, rows: &impl Read, now: WallTime) -> Result<boo
 pub(super) fn keep(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.found.subtract(&mut apply.head.runs_live, 1, &*run);
     apply.head.runs_ended += 1;
+    account::add(apply, &run.workflow, -Delta::run(run))?;
     if object::is_call(run) {
         object::counters_mut(apply).calls_ended += 1;
     }
@@ -87,16 +89,20 @@ pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> 
     (run.ended_at_ms, run.forget_at_ms) = (0, 0);
     apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     apply.head.runs_live += 1;
-    Ok(())
+    account::add(apply, &run.workflow, Delta::run(run))
 }
 
-/// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`.
-pub(super) fn make_room(apply: &mut Apply<'_>) -> Result<Result<(), Reject>, Fault> {
+/// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`, or the namespace is full.
+pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
     if is_durable(apply) && apply.head.runs_bytes >= RUNS_BYTES_MAX {
         forget(apply, TURN_RUNS_MAX)?;
     }
     let full = || Reject::LimitReached { what: "the journals of all runs, in bytes,".into(), limit: RUNS_BYTES_MAX };
-    Ok(if apply.head.runs_bytes >= RUNS_BYTES_MAX { Err(full()) } else { Ok(()) })
+    if apply.head.runs_bytes >= RUNS_BYTES_MAX {
+        Ok(Err(full()))
+    } else {
+        account::check(&apply.rows, workflow, growth)
+    }
 }
 
 /// Handles up to `most` ended runs whose time has come, and returns their number.

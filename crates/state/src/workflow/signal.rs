@@ -13,6 +13,7 @@ use super::change::{Answer, start};
 use super::index::Tag;
 use super::{append, find, first_rows, is_durable, key_of, missing, put, retention, take};
 use crate::machine::Apply;
+use crate::namespace::account::Growth;
 use crate::table::number_key;
 
 /// Appends a signal to the journal of the run that `new` names, or that it becomes.
@@ -28,7 +29,7 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
         return Ok(if earlier[..] == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
     }
-    if let Err(reject) = retention::make_room(apply)? {
+    if let Err(reject) = retention::make_room(apply, &workflow, Growth::Signal(signal.value.len() as u64))? {
         return Ok(Err(reject));
     }
     let mut started = false;

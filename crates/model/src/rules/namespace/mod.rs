@@ -99,7 +99,7 @@ impl Namespace {
             quota::limits(self).into_iter().filter_map(|(it, max)| Some(format!("{} {}", it.name, (it.text)(max?))));
         let lists = [format!("drivers [{}]", self.drivers.join(",")), format!("users [{}]", self.users.join(","))];
         let priority = (self.priority_max > 0).then(|| format!("priority up to {}", self.priority_max));
-        limits.chain(lists).chain(priority).collect::<Vec<_>>().join(", ")
+        limits.chain(quota::store_limits(self)).chain(lists).chain(priority).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -111,6 +111,9 @@ pub(super) fn check(row: &Namespace) -> Result<(), Reject> {
     }
     if row.drivers.len() > DRIVERS.len() {
         return invalid("drivers", "one is listed twice".into());
+    }
+    if let Some(percent @ 101..) = row.store_quota.and_then(|it| it.share_percent) {
+        return invalid("share", format!("{percent}; at most 100"));
     }
     if row.priority_max > PRIORITY_MAX {
         return invalid("priority_max", format!("{}; at most {PRIORITY_MAX}", row.priority_max));

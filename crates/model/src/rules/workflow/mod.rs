@@ -301,3 +301,17 @@ impl ResetRun {
         step.parse().map_or_else(|_| Self { name: step.into(), call: 0 }, |call| Self { name: String::new(), call })
     }
 }
+
+/// About how many bytes a record adds to its run's journal; 0 for one that only reports.
+pub fn growth(record: &v1::RunRecord) -> u64 {
+    let has_result = |it: &v1::AttemptProgress| matches!(it.end, Some(v1::attempt_progress::End::Result(_)));
+    match &record.kind {
+        Some(Said::Progress(it)) if it.operations.is_empty() && !has_result(it) => 0,
+        Some(Said::Waits(_) | Said::Woken(_) | Said::Release(_) | Said::Stuck(_) | Said::StepFailed(_)) | None => 0,
+        // The journal gets only the reply.
+        Some(Said::Change(_) | Said::Task(_) | Said::Child(_) | Said::Sleep(_)) => record.name.len() as u64 + 32,
+        Some(said @ (Said::Step(_) | Said::End(_) | Said::SetAside(_) | Said::Operation(_) | Said::Progress(_))) => {
+            said.encoded_len() as u64
+        }
+    }
+}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use bytes::{Buf as _, BytesMut};
-use cairn_model::limits::{JSON_BYTES_MAX, JSON_READING_MAX, SMALL_BYTES_MAX};
+use cairn_model::limits::{DECODED_BYTES_MAX, JSON_BYTES_MAX, JSON_READING_MAX, SMALL_BYTES_MAX};
 use http_body_util::BodyExt as _;
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
@@ -101,6 +101,16 @@ fn forget_unknown(message: &MessageDescriptor, value: &mut Value) {
     }
 }
 
+/// About the memory that a byte of punctuation stands for once it is parsed: a node of a map, a list, or an item.
+fn parsed_size(byte: u8) -> usize {
+    match byte {
+        b'{' => 640,
+        b'[' => 128,
+        b',' => 96,
+        _ => 0,
+    }
+}
+
 /// Splits a body into consecutive JSON objects.
 pub struct Objects {
     body: tonic::body::Body,
@@ -131,6 +141,7 @@ impl Objects {
     /// The input is not an object, is too large, or is truncated.
     pub async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
         let mut entered = None;
+        let mut parsed_bytes = 0;
         loop {
             if self.depth == 0 {
                 let spaces = self.bytes.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
@@ -144,6 +155,13 @@ impl Objects {
                     )));
                 }
                 self.seen += 1;
+                parsed_bytes += if self.quoted { 0 } else { parsed_size(byte) };
+                if parsed_bytes > DECODED_BYTES_MAX {
+                    let most = DECODED_BYTES_MAX >> 20;
+                    return Err(Status::invalid_argument(format!(
+                        "the JSON request has too many items; a decoded request takes at most {most} MiB"
+                    )));
+                }
                 match byte {
                     _ if self.escaped => self.escaped = false,
                     b'\\' if self.quoted => self.escaped = true,

@@ -98,6 +98,17 @@ pub(super) fn put(
             return Ok(Err(reject));
         }
     }
+    let used = || Ok(all(&apply.rows)?.iter().filter(|it| it.namespace == new.namespace).count() as u64);
+    let within_share = crate::namespace::store::check_share(
+        &apply.rows,
+        &new.namespace,
+        ("deployments", DEPLOYMENTS_MAX.into()),
+        old.is_none().into(),
+        used,
+    )?;
+    if let Err(reject) = within_share.and(names::check_share(&apply.rows, &new.namespace, services)?) {
+        return Ok(Err(reject));
+    }
     (new.id, new.added_at_ms) = match &old {
         Some(old) => (old.id, old.added_at_ms),
         None if counters(&apply.head).deployments >= DEPLOYMENTS_MAX => {

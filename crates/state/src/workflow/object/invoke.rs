@@ -19,6 +19,7 @@ use crate::calendar;
 use crate::damage;
 use crate::damage::Subject;
 use crate::machine::Apply;
+use crate::namespace::account::Growth;
 use crate::table::Table;
 use crate::workflow::change::{check_live, create};
 use crate::workflow::{
@@ -31,14 +32,10 @@ const CYCLE: u32 = 508;
 /// Applies a client's call.
 pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &str) -> Refusable<InvokeReply> {
     let auth = apply.auth.clone();
-    let HandlerName { service, key, .. } = call.target.clone().unwrap_or_default();
-    let object = Subject::Object(service, key);
-    let damage = damage::find(&apply.head, &apply.rows, &object)?;
+
     let permit = |service: Option<&DurableService>, path: &[u8]| {
         auth.rights(user)?.write(path, b"")?;
-        if let Some(why) = damage {
-            return Err(damage::reject(&object, &why));
-        }
+
         let name = call.target.as_ref().map_or("", |target| &target.handler);
         match service.and_then(|service| directory::handler_of(service, name).ok()) {
             Some(handler) if handler.is_private => {
@@ -105,12 +102,19 @@ pub(super) fn invoke(
             return Ok(Ok(Invoked { id, is_new: false, is_main, run: run_id }));
         }
     }
+    let object = Subject::Object(name.clone(), key.clone());
+    if let Some(why) = damage::find(&apply.head, &apply.rows, &object)? {
+        return Ok(Err(damage::reject(&object, &why)));
+    }
     if find(&apply.rows, &name, &run_id)?.is_some() {
         return Ok(Err(Reject::Conflict(format!("run {name}/{run_id} exists already, and is not a deployment's"))));
     }
     let has_room = if once.is_empty() { Ok(()) } else { results::check_room(apply) };
     let has_room = has_room.and(share::check(apply, &name, true)?);
-    if let Err(reject) = retention::make_room(apply)?.and(has_room).and_then(|()| check_live(apply)) {
+    if let Err(reject) = retention::make_room(apply, &name, Growth::Run(prost::Message::encoded_len(call) as u64))?
+        .and(has_room)
+        .and_then(|()| check_live(apply))
+    {
         return Ok(Err(reject));
     }
     let invocation = Invocation { idempotency_key: once.into(), ..invocation_of(service, handler, &key) };

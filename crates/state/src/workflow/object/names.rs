@@ -13,6 +13,7 @@ use super::{Refusable, counters, counters_mut};
 use crate::auth::Rights;
 use crate::damage::Subject;
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta};
 use crate::table::ALL;
 use crate::workflow::{first_key, host, settings};
 use crate::{namespace, table};
@@ -84,10 +85,25 @@ fn is_granted_elsewhere(apply: &Apply<'_>, name: &str, taker: &Deployment) -> bo
     !own.is_empty() && !own.iter().any(|it| has(it, name)) && others.iter().any(|it| has(it, name) && !has(it, ""))
 }
 
+/// Checks that the new names among `services` stay within a namespace's share.
+pub(super) fn check_share(rows: &impl Read, namespace: &str, services: &[DurableService]) -> Refusable<()> {
+    let mut new = 0;
+    for service in services {
+        new += u64::from(settings::find(rows, &service.name)?.namespace != namespace);
+    }
+    crate::namespace::store::check_share(rows, namespace, ("names of services", SERVICE_NAMES_MAX), new, || {
+        Ok(table::collect::<WorkflowRow>(rows, Table::Workflows, ALL)?
+            .iter()
+            .filter(|row| row.namespace == namespace)
+            .count() as u64)
+    })
+}
+
 pub(super) fn take(apply: &mut Apply<'_>, name: &str, namespace: &str) -> Result<(), Fault> {
     let row = settings::find(&apply.rows, name)?;
     counters_mut(apply).names += u64::from(row.namespace.is_empty());
-    settings::write(apply, &WorkflowRow { namespace: namespace.into(), ..row })
+    settings::write(apply, &WorkflowRow { namespace: namespace.into(), ..row })?;
+    account::assign(apply, name, namespace)
 }
 
 /// Frees a name if nothing has it any more.
@@ -99,6 +115,10 @@ pub(in crate::workflow) fn release(apply: &mut Apply<'_>, name: &str) -> Result<
     apply.found.subtract(&mut apply.head.objects.get_or_insert_default().names, 1, Subject::Indexes);
     match host::newest(apply, name)? {
         Some(_) => settings::write(apply, &WorkflowRow { namespace: String::new(), ..row }),
-        None => apply.rows.remove(Table::Workflows, name.as_bytes()).map(drop),
+        None => {
+            apply.rows.remove(Table::Workflows, name.as_bytes())?;
+            // This drops the account if it is empty.
+            account::add(apply, name, Delta::default())
+        }
     }
 }

@@ -25,6 +25,7 @@ use super::store::{Object, Part};
 use super::{ALREADY_INVOKED, Refusable, code_of, entry_of, results, value};
 use crate::command::is_put_off;
 use crate::machine::Apply;
+use crate::namespace::account::Growth;
 use crate::workflow::effect::Outcome;
 use crate::workflow::{append, cancel, derived_key, effect, put, retention, signal, take};
 use crate::{namespace, table};
@@ -284,7 +285,9 @@ fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) 
         Err(reject) => return Ok(Err(reject)),
     }
     let entry = entry_of(run_entry::Kind::Signal, 0, &signal.outcome.clone().unwrap_or_default());
-    if let Err(reject) = retention::make_room(apply)?.and_then(|()| signal::check_room(&run, entry.value.len())) {
+    if let Err(reject) = retention::make_room(apply, &run.workflow, Growth::Signal(entry.value.len() as u64))?
+        .and_then(|()| signal::check_room(&run, entry.value.len()))
+    {
         return Ok(Err(reject));
     }
     let Some(mut run) = take(apply, &key)? else { return Ok(Ok(false)) };

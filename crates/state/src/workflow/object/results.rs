@@ -19,8 +19,9 @@ use ring::digest::{SHA256, digest};
 use super::{Refusable, counters, counters_mut, entry_of, outcome_of};
 use crate::damage::Subject;
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta};
 use crate::table::{key_number, number_key};
-use crate::workflow::{append, entry_key, find, first_key, first_rows, key_of, put, take};
+use crate::workflow::{append_result, entry_key, find, first_key, first_rows, key_of, put, take};
 use crate::{calendar, table};
 
 /// What a result takes beside its row: two keys with their values.
@@ -116,6 +117,7 @@ pub(super) fn keep(apply: &mut Apply<'_>, run: &Run, outcome: &CallOutcome) -> R
     // Before format 8 the counter may have wrapped.
     counters_mut(apply).results_bytes =
         counters(&apply.head).results_bytes.wrapping_add(row.len() as u64 + INDEX_BYTES);
+    account::add(apply, &run.workflow, Delta::bytes(row.len() as u64 + INDEX_BYTES))?;
     apply.rows.put(Table::Invocations, &tagged(b'i', &[&run.key]), &row)?;
     apply.rows.put(Table::Invocations, &tagged(b'e', &[&number_key(until), &once]), &run.key)
 }
@@ -126,6 +128,16 @@ pub(super) fn unregister(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> 
         apply.rows.remove(Table::Invocations, &tagged(b'i', &[&run.key]))?;
     }
     Ok(())
+}
+
+/// Visits the service and the size of each kept result.
+pub(crate) fn each_result(rows: &impl Read, mut visit: impl FnMut(&str, u64)) -> Result<(), Fault> {
+    rows.scan(Table::Invocations, prefix_range(b"e"), &mut |_, id| {
+        if let Some(kept) = row(rows, id)? {
+            visit(&kept.workflow, kept.encoded_len() as u64 + INDEX_BYTES);
+        }
+        Ok(std::ops::ControlFlow::Continue(()))
+    })
 }
 
 fn old(now: WallTime) -> KeyRange {
@@ -150,6 +162,7 @@ pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) ->
         };
         let bytes = kept.encoded_len() as u64 + INDEX_BYTES;
         apply.found.subtract(&mut apply.head.objects.get_or_insert_default().results_bytes, bytes, Subject::Indexes);
+        account::add(apply, &kept.workflow, -Delta::bytes(bytes))?;
         if find(&apply.rows, &kept.workflow, &kept.id)?.is_some() {
             let row = InvocationRow { outcome: None, ..kept }.encode_to_vec();
             apply.rows.put(Table::Invocations, &tagged(b'i', &[id]), &row)?;
@@ -203,7 +216,7 @@ pub(super) fn answer_waiters(
         run.children.retain(|child| ended.is_none_or(|it| (&it.workflow, &it.id) != (&child.workflow, &child.id)));
         let name = run.pending.iter().find(|it| it.call == call).map(|it| it.name.clone()).unwrap_or_default();
         let is_cancelled = run.cancelled && ended.is_some_and(|ended| ended.state() == RunState::Cancelled);
-        append(apply, &mut run, RunEntry { name, is_cancelled, ..entry_of(Kind::Answer, call, outcome) })?;
+        append_result(apply, &mut run, RunEntry { name, is_cancelled, ..entry_of(Kind::Answer, call, outcome) })?;
         put(apply, &mut run)?;
     }
     Ok(())

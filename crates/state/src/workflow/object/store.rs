@@ -15,6 +15,7 @@ use prost::Message as _;
 use super::{Refusable, counters, counters_mut};
 use crate::damage::Subject;
 use crate::machine::Apply;
+use crate::namespace::account::{self, Delta, Growth};
 use crate::table;
 use crate::workflow::first_rows;
 
@@ -107,6 +108,14 @@ impl Object {
             if let Some((what, _, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit && new > old) {
                 return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
             }
+            let service = crate::check::name_in(&self.0);
+            let delta = Delta::bytes(new.1.abs_diff(old.1));
+            if new.1 > old.1
+                && let Err(reject) = account::check(&apply.rows, &service, Growth::State(new.1 - old.1))?
+            {
+                return Ok(Err(reject));
+            }
+            account::add(apply, &service, if new.1 > old.1 { delta } else { -delta })?;
             counters_mut(apply).state_bytes = total;
             set(apply, &size_key, (size.entries > 0).then(|| size.encode_to_vec()).as_deref())?;
         }

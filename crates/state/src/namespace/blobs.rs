@@ -1,0 +1,150 @@
+//! The blobs that servers must keep, and a namespace's bound on them. Each counts once: while a job or a live task needs it, and for `BLOB_RESERVATION` from the start of its upload. Other blobs are a cache.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::{BLOB_RESERVATION, BLOB_RESERVATIONS_MAX};
+use cairn_model::proto::v1::{BlobReservation, File, Head, Job, Package, ReserveBlob, ReserveBlobReply};
+use cairn_model::rules::auth::Rights;
+use cairn_model::rules::{package, vm};
+use cairn_model::time::ClusterTime;
+use prost::Message;
+
+use super::store::{deployed_by, exceeded, jobs_of, quota_of};
+use crate::machine::Apply;
+use crate::table::{self, ALL, Read, Table};
+use crate::{job, task, volume};
+
+/// Sizes by hash.
+type Sizes = BTreeMap<String, u64>;
+
+fn insert(sizes: &mut Sizes, hash: &str, bytes: u64) {
+    let size = sizes.entry(hash.into()).or_default();
+    *size = bytes.max(*size);
+}
+
+fn sum(sizes: &Sizes) -> u64 {
+    sizes.values().copied().fold(0, u64::saturating_add)
+}
+
+/// The blobs that a job may still need. A VM needs its image only until its disk exists.
+pub fn of_job(rows: &impl Read, job: &Job) -> Result<Vec<File>, Fault> {
+    let mut needed = Vec::new();
+    let steps = job::current_specs(rows, job)?.into_iter().flat_map(|spec| spec.steps);
+    for package in steps.filter_map(|step| step.options?.package) {
+        needed.extend(package.files().cloned());
+    }
+    if !job.volume.is_empty()
+        && let Some(guest) = vm::of(&job::spec(rows, job)?)
+    {
+        let is_made = volume::find(rows, &job.volume)?.map_or(job.home > 0, |volume| volume.is_made);
+        needed.extend(vm::files(guest).filter(|file| !is_made || vm::origin(guest) != Some(file)).cloned());
+    }
+    Ok(needed)
+}
+
+fn key(namespace: &str, hash: &str) -> Vec<u8> {
+    format!("{namespace}\0{hash}").into_bytes()
+}
+
+fn reservations(rows: &impl Read, namespace: &str) -> Result<Vec<BlobReservation>, Fault> {
+    table::collect(rows, Table::BlobReservations, table::prefix_range(&key(namespace, "")))
+}
+
+fn is_recent(head: &Head, row: &BlobReservation) -> bool {
+    ClusterTime(head.cluster_time_ms).since(ClusterTime(row.at_ms)) < BLOB_RESERVATION
+}
+
+/// The blobs that count. `is_enough` ends the search, so that the tasks of a batch do not each read all others.
+fn counted(head: &Head, rows: &impl Read, namespace: &str, is_enough: impl Fn(&Sizes) -> bool) -> Result<Sizes, Fault> {
+    let mut sizes = Sizes::new();
+    rows.scan(Table::Packaged, ALL, &mut |id, _| {
+        let task = task::find(rows, TaskId(table::key_number(id)?))?.filter(|task| super::of_task(task) == namespace);
+        task.iter()
+            .filter_map(package::of)
+            .flat_map(Package::files)
+            .for_each(|file| insert(&mut sizes, &file.hash, file.bytes));
+        Ok(if is_enough(&sizes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    if is_enough(&sizes) {
+        return Ok(sizes);
+    }
+    for job in jobs_of(rows, namespace)? {
+        of_job(rows, &job)?.iter().for_each(|file| insert(&mut sizes, &file.hash, file.bytes));
+    }
+    // A specification may state a wrong size, and an upload cannot.
+    for row in reservations(rows, namespace)? {
+        if is_recent(head, &row) || sizes.contains_key(&row.hash) {
+            insert(&mut sizes, &row.hash, row.bytes);
+        }
+    }
+    Ok(sizes)
+}
+
+pub(super) fn used_bytes(head: &Head, rows: &impl Read, namespace: &str) -> Result<u64, Fault> {
+    Ok(sum(&counted(head, rows, namespace, |_| false)?))
+}
+
+/// Checks that a namespace may have these blobs, too. Those that it has pass, also above its bound.
+pub(super) fn check(
+    head: &Head,
+    rows: &impl Read,
+    namespace: &str,
+    files: &[&File],
+) -> Result<Result<(), Reject>, Fault> {
+    let Some(max) = quota_of(rows, namespace)?.blob_bytes.filter(|_| !files.is_empty()) else { return Ok(Ok(())) };
+    let has_all = |sizes: &Sizes| files.iter().all(|file| sizes.get(&file.hash) >= Some(&file.bytes));
+    let mut sizes = counted(head, rows, namespace, has_all)?;
+    let before = sum(&sizes);
+    files.iter().for_each(|file| insert(&mut sizes, &file.hash, file.bytes));
+    Ok(if sum(&sizes) > max.max(before) {
+        Err(exceeded(namespace, "bytes of blobs", "blobs", sum(&sizes), max))
+    } else {
+        Ok(())
+    })
+}
+
+/// Whether a caller's uploads need a reservation: each namespace in which it deploys has a bound.
+pub fn is_bounded(rows: &impl Read, rights: Rights<'_>) -> Result<bool, Fault> {
+    deployed_by(rows, rights)?
+        .iter()
+        .try_fold(rights.all().is_err(), |all, name| Ok(all && quota_of(rows, name)?.blob_bytes.is_some()))
+}
+
+/// An upload names no namespace, so it counts against the first of its caller's that has space.
+pub(crate) fn reserve(
+    apply: &mut Apply<'_>,
+    blob: &ReserveBlob,
+    user: &str,
+) -> Result<Result<ReserveBlobReply, Reject>, Fault> {
+    let file = File { hash: blob.hash.clone(), bytes: blob.bytes, name: String::new() };
+    let mut refusal = AuthReject::Denied.into();
+    for namespace in apply.auth.rights(user).map_or(Ok(Vec::new()), |rights| deployed_by(&apply.rows, rights))? {
+        let earlier = reservations(&apply.rows, &namespace)?;
+        if earlier.iter().filter(|row| is_recent(&apply.head, row)).count() >= BLOB_RESERVATIONS_MAX {
+            let what = format!("the uploads of the namespace {namespace} within {BLOB_RESERVATION:?}");
+            refusal = Reject::LimitReached { what, limit: BLOB_RESERVATIONS_MAX as u64 };
+        } else if let Err(reject) = check(&apply.head, &apply.rows, &namespace, &[&file])? {
+            refusal = reject;
+        } else {
+            let sizes = counted(&apply.head, &apply.rows, &namespace, |_| false)?;
+            for row in earlier.iter().filter(|row| !sizes.contains_key(&row.hash)) {
+                apply.rows.remove(Table::BlobReservations, &key(&namespace, &row.hash))?;
+            }
+            let bytes = sizes.get(&file.hash).map_or(file.bytes, |had| file.bytes.max(*had));
+            let row = BlobReservation { hash: file.hash, bytes, at_ms: apply.head.cluster_time_ms };
+            apply.rows.put(Table::BlobReservations, &key(&namespace, &row.hash), &row.encode_to_vec())?;
+            return Ok(Ok(ReserveBlobReply {}));
+        }
+    }
+    Ok(Err(refusal))
+}
+
+/// Drops the reservations of a deleted namespace.
+pub(super) fn forget(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
+    reservations(&apply.rows, namespace)?
+        .iter()
+        .try_for_each(|row| apply.rows.remove(Table::BlobReservations, &key(namespace, &row.hash)).map(drop))
+}

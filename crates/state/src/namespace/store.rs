@@ -1,0 +1,120 @@
+//! A namespace's bounds on what it keeps on the servers, so that it cannot use up a limit of the cluster. No namespace has any before format 8.
+
+use std::collections::BTreeMap;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::{INPUTS_BYTES_MAX, SERVICE_VOLUMES_MAX, TASKS_LIVE_MAX};
+use cairn_model::proto::v1::{Head, Job, JobSpec, NamespacePermission, StoreQuota, StoreUsage};
+use cairn_model::rules::auth::{Principal, Rights};
+use cairn_model::rules::service::volume_names;
+
+use super::{DEFAULT, account, blobs, quota};
+use crate::machine::Apply;
+use crate::table::{self, Read, Table};
+use crate::{job, task, volume};
+
+type Verdict = Result<Result<(), Reject>, Fault>;
+
+pub(super) fn quota_of(rows: &impl Read, namespace: &str) -> Result<StoreQuota, Fault> {
+    Ok(super::find(rows, namespace)?.and_then(|row| row.store_quota).unwrap_or_default())
+}
+
+/// `option` is the one of `cairn namespace update` that sets the bound.
+pub(super) fn exceeded(namespace: &str, what: &str, option: &str, wanted: u64, limit: u64) -> Reject {
+    let what = format!(
+        "the {what} of the namespace {namespace} ({wanted} with this; root sets `cairn namespace update {namespace} --{option}`)"
+    );
+    Reject::LimitReached { what, limit }
+}
+
+pub(super) fn jobs_of(rows: &impl Read, namespace: &str) -> Result<Vec<Job>, Fault> {
+    let range = if namespace == DEFAULT { table::ALL } else { table::prefix_range(format!("{namespace}:").as_bytes()) };
+    let jobs: Vec<Job> = table::collect(rows, Table::Jobs, range)?;
+    Ok(jobs.into_iter().filter(|job| super::of(&job.name) == namespace).collect())
+}
+
+pub(super) fn usage(head: &Head, rows: &impl Read, namespace: &str) -> Result<StoreUsage, Fault> {
+    let account = account::of_namespace(rows, namespace)?;
+    Ok(StoreUsage {
+        jobs: jobs_of(rows, namespace)?.len() as u64,
+        runs: account.runs,
+        stored_bytes: account.stored_bytes,
+        blob_bytes: blobs::used_bytes(head, rows, namespace)?,
+    })
+}
+
+/// The namespaces in which a caller deploys, `default` first.
+pub(super) fn deployed_by(rows: &impl Read, rights: Rights<'_>) -> Result<Vec<String>, Fault> {
+    let names = super::all(rows)?.into_iter().map(|row| row.name);
+    Ok(names.filter(|name| rights.in_namespace(Some(name), NamespacePermission::Deploy).is_ok()).collect())
+}
+
+/// The namespace that a workflow host counts against: that of its task, or the first in which its user deploys.
+pub(crate) fn of_host(apply: &Apply<'_>, user: &str) -> Result<String, Fault> {
+    let found = match (Principal::of(user), apply.auth.rights(user)) {
+        (Some(Principal::Attempt { task, .. }), _) => {
+            task::find(&apply.rows, TaskId(task))?.map(|it| super::of_task(&it).into())
+        }
+        (_, Ok(rights)) => deployed_by(&apply.rows, rights)?.into_iter().next(),
+        (_, Err(_)) => None,
+    };
+    Ok(found.unwrap_or_else(|| DEFAULT.into()))
+}
+
+/// Checks that `more` of something stay within a namespace's share of the cluster's `limit`. `used` is called only if there is a share.
+pub(crate) fn check_share(
+    rows: &impl Read,
+    namespace: &str,
+    (what, limit): (&str, u64),
+    more: u64,
+    used: impl FnOnce() -> Result<u64, Fault>,
+) -> Verdict {
+    let Some(percent) = quota_of(rows, namespace)?.share_percent.filter(|_| more > 0) else { return Ok(Ok(())) };
+    let wanted = used()? + more;
+    let max = limit * percent / 100;
+    Ok(if wanted > max { Err(exceeded(namespace, what, "share", wanted, max)) } else { Ok(()) })
+}
+
+pub(super) fn check_task(rows: &impl Read, namespace: &str, input_bytes: u64) -> Verdict {
+    let tasks = check_share(rows, namespace, ("live tasks", TASKS_LIVE_MAX), 1, || quota::live_tasks(rows, namespace))?;
+    let inputs = || Ok(account::of_namespace(rows, namespace)?.input_bytes);
+    Ok(tasks.and(check_share(rows, namespace, ("bytes of standard input", INPUTS_BYTES_MAX), input_bytes, inputs)?))
+}
+
+pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>, spec: &JobSpec) -> Verdict {
+    if let Some(max) = quota_of(rows, namespace)?.jobs.filter(|_| before.is_none()) {
+        let jobs = jobs_of(rows, namespace)?.len() as u64;
+        if jobs >= max {
+            return Ok(Err(exceeded(namespace, "jobs", "jobs", jobs + 1, max)));
+        }
+    }
+    if volumes_of(spec) == 0 {
+        return Ok(Ok(()));
+    }
+    let by_job = volumes(rows, namespace)?;
+    let more = volumes_of(spec).saturating_sub(by_job.get(&spec.name).copied().unwrap_or(0));
+    check_share(rows, namespace, ("volumes of services", SERVICE_VOLUMES_MAX as u64), more, || {
+        Ok(by_job.values().sum())
+    })
+}
+
+fn volumes_of(spec: &JobSpec) -> u64 {
+    spec.service.as_ref().filter(|_| !volume_names(spec).is_empty()).map_or(0, |service| service.count.max(1).into())
+}
+
+/// The volumes that each service has, or will get. They outlive their job.
+fn volumes(rows: &impl Read, namespace: &str) -> Result<BTreeMap<String, u64>, Fault> {
+    let mut by_job = BTreeMap::<String, u64>::new();
+    for volume in volume::all(rows)? {
+        if volume.place.is_some() && !volume.is_deleted && super::of(&volume.job) == namespace {
+            *by_job.entry(volume.job).or_default() += 1;
+        }
+    }
+    for job in jobs_of(rows, namespace)? {
+        let wanted = volumes_of(&job::spec(rows, &job)?);
+        let count = by_job.entry(job.name).or_default();
+        *count = wanted.max(*count);
+    }
+    Ok(by_job)
+}
