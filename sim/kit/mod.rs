@@ -24,6 +24,8 @@
 //! tokio timer of their own.
 
 mod members;
+#[cfg(test)]
+mod outages;
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -654,6 +654,12 @@ const AIMS: &[(&str, Aim)] = &[
         let (node, down) = (member(rng, plan), millis(rng, 500, 14_000));
         add(rng, plan, 25_000, Fault::Kill { node, down });
     }),
+    ("all-servers-freeze-together", |rng, plan| {
+        (plan.submitters, plan.tasks) = (1, 6);
+        let at = millis(rng, 8_000, 20_000);
+        let span = millis(rng, 2_000, 20_000);
+        plan.faults.extend((0..plan.nodes).map(|node| (at, Fault::Pause { node, span })));
+    }),
     ("a-schedule-through-a-long-outage", |rng, plan| {
         (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
         let fault =

@@ -34,7 +34,11 @@ fn options(it: &Source<'_, '_>) -> TaskOptions {
 pub(crate) fn submit(it: &Source<'_, '_>) -> SubmitWith {
     SubmitWith {
         spec: Some(TaskSpec { name: it.rarely(2, || name(it)), ..spec(it) }),
-        options: Some(TaskOptions { no_rerun: it.one_in(4), ..options(it) }),
+        options: Some(TaskOptions {
+            no_rerun: it.one_in(4),
+            disconnect_ms: it.pick(&[0, 0, 0, 5_000, 100_000]),
+            ..options(it)
+        }),
         input: it.rarely(3, || "input".into()),
         once: it.text(&["", "", "once"]),
     }

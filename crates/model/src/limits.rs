@@ -204,7 +204,22 @@ pub const LEASES_MAX: u64 = 1_000_000;
 pub const LEASE_GRACE: Duration = Duration::from_secs(10);
 /// The longest reserve that a renewal commits beyond a lease's TTL.
 #[doc(hidden)]
+/// It applies in format 7.
 pub const LEASE_RESERVE_MAX: Duration = Duration::from_secs(60);
+/// The same from format 8 on. A dead holder's lock lasts that much longer if the leader dies with it.
+pub const LEASE_RESERVE_SHORT: Duration = Duration::from_secs(5);
+/// Cluster time stops when the leader has neither been idle nor applied an entry for this long.
+pub const LEADER_STALL: Duration = Duration::from_millis(500);
+/// The longest time that a task may run beyond its worker's lease.
+pub const DISCONNECT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// How long a watcher may read nothing of a large event while others wait for that memory.
+pub const EVENTS_PATIENCE: Duration = Duration::from_secs(2);
+/// The estimated work that each lane of admission may have between proposal and apply, plus one command.
+pub const ADMISSION_WINDOW: Duration = Duration::from_millis(75);
+/// The commands of one caller that may wait in one lane of admission. Each counts for at least 1 KiB.
+pub const ADMISSION_CALLER_BYTES: u64 = 128 * 1024 * 1024;
+/// The same for all callers. Beyond it, each may still have one command waiting.
+pub const ADMISSION_LANE_BYTES: u64 = 256 * 1024 * 1024;
 /// Leases whose renewals a leader keeps in memory. The renewals of further ones are written.
 #[doc(hidden)]
 pub const RENEWALS_KEPT: usize = 100_000;

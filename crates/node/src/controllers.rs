@@ -14,7 +14,7 @@ use cairn_model::limits;
 use cairn_model::proto::v1;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::auth::ROOT;
-use cairn_model::time::Monotonic;
+use cairn_model::time::{ClusterTime, Monotonic};
 use cairn_server::Server;
 use cairn_server::invoker::Registrar;
 use cairn_server::pool::Pool;
@@ -89,6 +89,8 @@ struct Jobs {
     schedules: Schedules,
     services: Services,
     leads_since: Option<Monotonic>,
+    /// The local time and the cluster time of the last pass.
+    last_pass: Option<(Monotonic, ClusterTime)>,
 }
 
 /// What one pass of the controllers has decided.
@@ -108,6 +110,12 @@ fn decide(server: &Server, jobs: &mut Jobs, keep_time: bool) -> Result<Decided, 
     let (head, rows) = server.reader.view()?;
     let (soon, servers) = (server.raft.cluster_time(), member::servers(&rows)?);
     let raise = controller::raise_format(&head, &servers, |id| server.newest_format_of(id));
+    // For workers, a time in which this leader stood still is an outage, too.
+    if let Some((local, time)) = jobs.last_pass.replace((clock.now(), soon))
+        && clock.now().since(local) >= soon.since(time) + limits::OUTAGE_MIN
+    {
+        jobs.leads_since = None;
+    }
     let since = *jobs.leads_since.get_or_insert(clock.now());
     let is_new = clock.now().since(since) < limits::OUTAGE_MIN / 2;
     let current = calendar::target_at(&head, soon).unwrap_or_default();

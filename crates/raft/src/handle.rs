@@ -16,6 +16,7 @@ use raft::eraftpb::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc, oneshot};
 
+use crate::leader_clock::LeaderClock;
 use crate::snapshot::{self, Chunk, Copied, Served, SnapshotJob};
 use crate::transport::Hello;
 
@@ -44,7 +45,11 @@ pub enum ProposeError {
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
 
+/// A value that is dropped when its proposal has ended.
+pub(crate) type Held = Option<Box<dyn Send>>;
+
 pub(crate) struct Proposal {
+    pub(crate) held: Held,
     pub(crate) command: Bytes,
     /// Whether the command must be the first of its log entry.
     pub(crate) first: bool,
@@ -103,11 +108,11 @@ pub(crate) struct Shared {
     /// Notified only when the leader changes or becomes unknown.
     leader_changed: Notify,
     removed: AtomicBool,
-    /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of the start of its
-    /// term.
+    /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of its last
+    /// progress.
     time: Mutex<(ClusterTime, Monotonic)>,
-    /// The last term in which this member has led and applied an entry of its own, with the cluster time then.
-    anchor: Mutex<Option<(Term, ClusterTime, Monotonic)>>,
+    /// The clock of the last term in which this member has led.
+    anchor: Mutex<Option<LeaderClock>>,
     /// What this member has received from each peer.
     heard: Mutex<BTreeMap<NodeId, Heard>>,
     /// Each follower's progress in fetching the current snapshot.
@@ -177,9 +182,9 @@ impl Shared {
         *self.time.lock().expect("no code panics while it holds the time") = (time, now);
     }
 
-    pub(crate) fn note_anchored(&self, term: Term, time: ClusterTime, now: Monotonic) {
-        self.note_time(time, now);
-        *self.anchor.lock().expect("no code panics while it holds the anchor") = Some((term, time, now));
+    pub(crate) fn note_anchored(&self, clock: LeaderClock, now: Monotonic) {
+        self.note_time(clock.at(now), now);
+        *self.anchor.lock().expect("no code panics while it holds the anchor") = Some(clock);
     }
 
     pub(crate) fn served(&self) -> MutexGuard<'_, Served> {
@@ -211,12 +216,23 @@ impl RaftHandle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Bytes, first: bool) -> Result<(Bytes, Index), ProposeError> {
+        self.propose_holding(command, first, None).await
+    }
+
+    /// Like [`Self::propose`]. `held` lives until the command is applied or has failed, also if the caller gives up.
+    #[doc(hidden)]
+    pub async fn propose_holding(
+        &self,
+        command: Bytes,
+        first: bool,
+        held: Option<Box<dyn Send>>,
+    ) -> Result<(Bytes, Index), ProposeError> {
         // Every member must be able to accept an appended entry, forever.
         if command.len() > limits::COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge(command.len()));
         }
         let (reply, answer) = oneshot::channel();
-        self.queue(Request::Propose(Proposal { command, first, reply }))?;
+        self.queue(Request::Propose(Proposal { held, command, first, reply }))?;
         self.shared.doorbell.ring_soon().await;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
@@ -415,6 +431,9 @@ impl RaftHandle {
     /// Estimates cluster time: the latest stamp plus the time since it was applied here. On the leader, whose clock is
     /// authoritative, this is the time of the next stamp.
     pub fn cluster_time(&self) -> ClusterTime {
+        if let Some((_, time)) = self.leader_time() {
+            return time;
+        }
         let (time, at) = *self.shared.time.lock().expect("no code panics while it holds the time");
         time + self.clock.now().since(at)
     }
@@ -422,9 +441,9 @@ impl RaftHandle {
     /// The term in which this member leads, and the time that it stamps entries with. `None` until it has applied an
     /// entry of that term: [`Self::cluster_time`] then still includes the time without a leader.
     pub fn leader_time(&self) -> Option<(Term, ClusterTime)> {
-        let (term, time, at) = (*self.shared.anchor.lock().expect("no code panics while it holds the anchor"))?;
+        let clock = (*self.shared.anchor.lock().expect("no code panics while it holds the anchor"))?;
         let status = self.lock();
-        (status.role == Role::Leader && status.term == term).then(|| (term, time + self.clock.now().since(at)))
+        (status.role == Role::Leader && status.term == clock.term).then(|| (clock.term, clock.at(self.clock.now())))
     }
 
     /// The last published Raft status.

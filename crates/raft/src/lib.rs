@@ -29,6 +29,7 @@ pub mod core;
 pub mod effects;
 pub mod handle;
 pub mod journal;
+mod leader_clock;
 pub mod log;
 mod logger;
 pub mod manager;

@@ -24,7 +24,8 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::core::{Announced, Compaction, Core, CoreConfig, Effects, Flow, Refused};
-use crate::handle::{Proposal, ProposeError, RaftHandle, Reply, Request, Shared};
+use crate::handle::{Held, Proposal, ProposeError, RaftHandle, Reply, Request, Shared};
+use crate::leader_clock::LeaderClock;
 use crate::log::{Identity, Log};
 use crate::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Now};
 use crate::reads::{Reads, lease_span};
@@ -220,7 +221,7 @@ struct Inputs {
 type Staged = (u64, Announced, bool);
 
 enum Waiter {
-    Commands(Vec<Reply<(Bytes, Index)>>),
+    Commands(Vec<(Reply<(Bytes, Index)>, Held)>),
     Change(Reply<Index>),
 }
 
@@ -260,9 +261,8 @@ struct Manager {
     logged_at: Monotonic,
     /// Callers that wait for entries which this member appended, by index.
     waiters: BTreeMap<Index, (Term, Waiter)>,
-    /// Set when the leader applies the first entry of its term: the term, and the cluster time and local time at that
-    /// point.
-    anchor: Option<(Term, ClusterTime, Monotonic)>,
+    /// Set when the leader applies the first entry of its term.
+    anchor: Option<LeaderClock>,
     cluster_time: ClusterTime,
     reads: Reads,
     succession: Succession,
@@ -565,10 +565,18 @@ impl Manager {
     /// A leader counts cluster time from the first applied entry of its own term, and proposes nothing before.
     fn note_leadership(&mut self, applied: Term) {
         let term = self.core.term();
-        if self.core.leads() && applied == term && self.anchor.is_none_or(|(anchored, ..)| anchored != term) {
+        if self.core.leads() && applied == term && self.anchor.is_none_or(|clock| clock.term != term) {
             let now = self.io.clock.now();
-            self.anchor = Some((term, self.cluster_time, now));
-            self.shared.note_anchored(term, self.cluster_time, now);
+            self.anchor = Some(LeaderClock::start(term, self.cluster_time, now));
+        }
+        self.note_progress();
+    }
+
+    fn note_progress(&mut self) {
+        if let Some(clock) = self.anchor.as_mut().filter(|clock| self.core.leads() && clock.term == self.core.term()) {
+            let now = self.io.clock.now();
+            clock.note_progress(now);
+            self.shared.note_anchored(*clock, now);
         }
     }
 
@@ -577,13 +585,13 @@ impl Manager {
         let ours = term == entry.term;
         match waiter {
             Waiter::Commands(replies) if ours && replies.len() == outcome.replies.len() => {
-                for (reply, answer) in replies.into_iter().zip(outcome.replies) {
+                for ((reply, _held), answer) in replies.into_iter().zip(outcome.replies) {
                     let _ = reply.send(Ok((answer, entry.index)));
                 }
             }
             Waiter::Commands(replies) => {
                 sometimes!("a proposal was superseded");
-                for reply in replies {
+                for (reply, _) in replies {
                     let _ = reply.send(Err(ProposeError::Superseded));
                 }
             }
@@ -614,7 +622,7 @@ impl Manager {
                 };
                 match proposed {
                     Ok((index, term)) => {
-                        self.waiters.insert(index, (term, Waiter::Commands(vec![reply])));
+                        self.waiters.insert(index, (term, Waiter::Commands(vec![(reply, None)])));
                     }
                     Err(refused) => {
                         let _ = reply.send(Err(self.refusal(refused)));
@@ -665,6 +673,9 @@ impl Manager {
         self.succession.on_tick(&self.status, now);
         // Skip the ticks missed during a pause: a burst of them would run this member's timers too fast.
         self.next_tick = now + limits::TICK;
+        if self.status.applied == self.status.last {
+            self.note_progress();
+        }
         self.core.tick();
         self.core.maybe_campaign_alone();
         self.core.maybe_leave_joint();
@@ -696,7 +707,7 @@ impl Manager {
     fn perform_all(&mut self) -> Result<bool, Fault> {
         self.flush_proposals();
         // raft-rs drops a read that comes before the term's first commit, and it would be repeated only ticks later.
-        let is_anchored = self.anchor.is_some_and(|(term, ..)| term == self.core.term());
+        let is_anchored = self.anchor.is_some_and(|clock| clock.term == self.core.term());
         if is_anchored || !self.core.leads() && !self.core.is_alone() {
             self.reads.answer(&mut self.core, self.io.clock.now());
         }
@@ -709,8 +720,8 @@ impl Manager {
 
     /// The cluster time for a new entry; `None` unless this leader has applied an entry of its term.
     fn stamp(&self, now: &Status) -> Option<ClusterTime> {
-        let (_, time, at) = self.anchor.filter(|(term, ..)| now.role == Role::Leader && *term == now.term)?;
-        Some(time + self.io.clock.now().since(at))
+        let clock = self.anchor.filter(|clock| now.role == Role::Leader && clock.term == now.term)?;
+        Some(clock.at(self.io.clock.now()))
     }
 
     /// Batches the queued proposals into as few entries as the limits allow.
@@ -751,7 +762,7 @@ impl Manager {
         let mut proposals = std::mem::take(&mut self.proposals).into_iter().peekable();
         while proposals.peek().is_some() {
             let (mut commands, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some(Proposal { command, reply, .. }) =
+            while let Some(Proposal { command, reply, held, .. }) =
                 proposals.next_if(|Proposal { command, first, .. }| {
                     let fits = bytes + command.len() <= limits::BATCH_BYTES_MAX;
                     commands.is_empty() || !first && fits && commands.len() < limits::BATCH_COMMANDS_MAX
@@ -759,7 +770,7 @@ impl Manager {
             {
                 bytes += command.len();
                 commands.push(command);
-                replies.push(reply);
+                replies.push((reply, held));
             }
             match self.core.propose(stamp, commands) {
                 Ok((index, term)) => {
@@ -767,7 +778,7 @@ impl Manager {
                 }
                 Err(refused) => {
                     let error = self.refusal(refused);
-                    for reply in replies {
+                    for (reply, _) in replies {
                         let _ = reply.send(Err(error));
                     }
                 }

@@ -23,6 +23,8 @@ pub struct Budget {
     unweighed: Part,
     /// A third full budget for watch events, so that stalled watchers do not block readers.
     events: Part,
+    /// Another eighth for events up to the size of one value, so that they do not queue behind whole ranges.
+    modest_events: Part,
     waiting: Semaphore,
 }
 
@@ -69,8 +71,9 @@ impl Room {
 impl Budget {
     pub(crate) fn new(bytes: u64) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let [modest, large, unweighed, events] = [bytes / 8, bytes - bytes / 8, bytes, bytes].map(Part::new);
-        Self { bytes, modest, large, unweighed, events, waiting: Semaphore::new(QUERIES_WAITING_MAX) }
+        let [modest, large, unweighed, events, modest_events] =
+            [bytes / 8, bytes - bytes / 8, bytes, bytes, bytes / 8].map(Part::new);
+        Self { bytes, modest, large, unweighed, events, modest_events, waiting: Semaphore::new(QUERIES_WAITING_MAX) }
     }
 
     /// The largest answer that needs no reservation, in bytes.
@@ -100,7 +103,7 @@ impl Budget {
 
     /// The bytes currently reserved.
     pub fn used(&self) -> usize {
-        [&self.modest, &self.large, &self.unweighed, &self.events]
+        [&self.modest, &self.large, &self.unweighed, &self.events, &self.modest_events]
             .iter()
             .map(|part| part.bytes as usize - part.free.available_permits())
             .sum()
@@ -115,6 +118,10 @@ impl Budget {
         if self.is_modest(bytes) { &self.modest } else { &self.large }
     }
 
+    fn events_part(&self, bytes: usize) -> &Part {
+        if self.is_modest(bytes as u64) { &self.modest_events } else { &self.events }
+    }
+
     /// Grows a reservation to `bytes` without waiting, and returns whether it succeeded.
     pub(crate) fn try_grow(&self, room: &mut Room, bytes: u64) -> bool {
         self.part(bytes).try_grow(room, bytes)
@@ -122,12 +129,13 @@ impl Budget {
 
     /// Like `Self::try_grow`, for watch events. Small batches need no reservation.
     pub fn try_grow_events(&self, room: &mut Room, bytes: usize) -> bool {
-        bytes <= self.small_bytes() || self.events.try_grow(room, bytes as u64)
+        bytes <= self.small_bytes() || self.events_part(bytes).try_grow(room, bytes as u64)
     }
 
-    /// Waits for a reservation for events. A stalled stream loses its reservation to this wait after `ANSWER_PATIENCE`.
+    /// Waits for a reservation for events. A stalled stream loses its reservation to this wait after `EVENTS_PATIENCE`.
     pub async fn wait_for_events(&self, bytes: usize) -> Room {
-        Room(self.events.free.clone().acquire_many_owned(self.events.share(bytes as u64)).await.ok())
+        let part = self.events_part(bytes);
+        Room(part.free.clone().acquire_many_owned(part.share(bytes as u64)).await.ok())
     }
 
     /// Waits for a reservation of `bytes`.

@@ -19,6 +19,8 @@ use futures_util::future::BoxFuture;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Status};
 
+use crate::admission::{LANES, Lane};
+
 /// A refusal of a command that has not taken effect and never will.
 pub fn not_done(code: Code, text: String) -> Status {
     let mut status = Status::new(code, text);
@@ -72,7 +74,8 @@ pub type Done = (Bytes, Index);
 struct Way {
     leader: NodeId,
     channel: Channel,
-    batcher: Batcher<Bytes, Result<Done, Status>>,
+    /// One for each lane, because a call's reply waits for all of its commands.
+    batchers: [Batcher<Bytes, Result<Done, Status>>; LANES],
     /// A call has failed: the next command looks the leader's address up again.
     failed: Arc<AtomicBool>,
 }
@@ -97,25 +100,26 @@ impl Forwarder {
     ///
     /// # Errors
     /// The leader's refusal; `ABORTED` if the outcome is unknown.
-    pub async fn pass_on(
+    /// A command without a lane gets a call of its own.
+    pub(crate) async fn pass_on(
         &self,
         leader: NodeId,
         channel: impl FnOnce() -> Result<Option<Channel>, Status>,
-        (command, is_brief): (Bytes, bool),
+        (command, lane): (Bytes, Option<Lane>),
         deadline: Monotonic,
         moved: impl Future<Output = ()> + Send,
     ) -> Result<Option<Done>, Status> {
         let Some(way) = self.way(leader, channel)? else { return Err(not_leader(None)) };
         let clock = &self.io.clock;
-        if !is_brief {
+        let Some(lane) = lane else {
             let to = (self.cluster, leader);
             let answers =
                 Box::pin(call(clock.clone(), to, way.channel.clone(), way.failed.clone(), vec![(command, deadline)]))
                     .await;
             return answers.into_iter().next().unwrap_or_else(|| Err(unknown_outcome())).map(Some);
-        }
+        };
         let not_sent = |code, why: &str| Err(not_done(code, format!("not done: {why}")));
-        match way.batcher.pass(&**clock, command, deadline, moved).await {
+        match way.batchers[lane as usize].pass(&**clock, command, deadline, moved).await {
             Ok(answer) => answer.map(Some),
             Err(Unanswered::Moved) => {
                 sometimes!("a command that waited for a leader went to the next");
@@ -148,8 +152,8 @@ impl Forwarder {
             let (channel, failed) = (channel.clone(), failed.clone());
             move |commands| Box::pin(call(clock.clone(), to, channel.clone(), failed.clone(), commands)) as BoxFuture<_>
         };
-        let batcher = Batcher::new(&*self.io.spawn, "pass on", Bytes::len, carry);
-        let way = Arc::new(Way { leader, channel, batcher, failed });
+        let batchers = std::array::from_fn(|_| Batcher::new(&*self.io.spawn, "pass on", Bytes::len, carry.clone()));
+        let way = Arc::new(Way { leader, channel, batchers, failed });
         *self.lock() = Some(way.clone());
         Ok(Some(way))
     }

@@ -6,6 +6,7 @@
 //! | `access` | checks and audit records of calls other than commands; the channel to a worker |
 //! | `prepare` | what the member fills into a command before it is proposed: random ids, secrets, password hashes |
 //! | `propose` | proposing a checked command, locally or through the leader |
+//! | `admission` | which command enters the log next, by its cost and its caller |
 //! | `space` | the leader's checks of free disk space and of the keys' quota |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
 //! | [`forward`] | batched forwarding of commands from a follower to the leader |
@@ -32,6 +33,7 @@ extern crate cairn_model;
 
 pub(crate) mod access;
 mod actors;
+mod admission;
 mod browse;
 pub mod budget;
 pub mod caller;
@@ -137,6 +139,8 @@ pub struct Server {
     pub readers: Pool,
     /// Bounds the memory that large answers take on this member.
     pub budget: Budget,
+    /// Orders the commands that wait for the log.
+    pub admission: Arc<admission::Admission>,
     /// The lease renewals that this member has acknowledged as leader without a write to the log.
     pub renewals: Renewals,
     /// The voters whose state differed from this one at the last comparison.
@@ -173,8 +177,11 @@ impl Server {
         let forwarder = Forwarder::new(io.clone(), identity.cluster);
         let startup = Startup::new(io.clock.now(), raft.status().commit);
         let files = BlobStore::open(&io);
+        let admission = admission::Admission::new(io.clock.clone());
+        reader.set_meter(admission.costs.clone());
         Arc::new(Self {
             files,
+            admission,
             startup,
             forwarder,
             io,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader known? ──(another member)──► forward ──► wait until the own state has the result ──► reply
-//!        └───────(this member)───────► disk space, keys' quota ──► propose ──► committed, applied ──► reply
+//!        └───────(this member)───────► admission, disk space, keys' quota ──► propose ──► committed, applied ──► reply
 //! ```
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tonic::{Code, Status};
 
+use crate::admission::{Entry, Lane, Permit};
 use crate::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
 use crate::{Server, code_of, internal};
 
@@ -100,10 +101,14 @@ impl Server {
                 if source != Source::Client {
                     return Err(not_leader(self.address_of(leader)?.as_ref()));
                 }
+                let Some(permit) = self.admit(command, deadline).await? else { continue };
                 let channel = || Ok(self.address_of(leader)?.map(|address| self.channel(&address)));
-                let shares_call = traits.has_short_reply && !first;
+                let shares_call =
+                    (traits.has_short_reply && !first && permit.lane != Lane::Costly).then_some(permit.lane);
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
-                match Box::pin(self.forwarder.pass_on(leader, channel, passed, deadline, moved)).await? {
+                let answer = Box::pin(self.forwarder.pass_on(leader, channel, passed, deadline, moved)).await?;
+                drop(permit);
+                match answer {
                     // Forward a postponed command again on its own, so that the rest of the batch does not wait for it.
                     Some((reply, _)) if is_postponed(&reply) && !first => first = true,
                     Some(done) => {
@@ -128,6 +133,7 @@ impl Server {
                 }
                 checked => checked?,
             }
+            let Some(permit) = self.admit(command, deadline).await? else { continue };
             self.check_space(traits.growth)?;
             if matches!(command.kind(), Kind::RunExecutor(_)) {
                 self.check_calendar()?;
@@ -135,6 +141,7 @@ impl Server {
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
             let Some(_in_flight) = self.take_space(command, traits.growth) else {
+                drop(permit);
                 if self.io.clock.now() + TICK >= deadline {
                     return Err(not_done(
                         Code::Unavailable,
@@ -146,7 +153,12 @@ impl Server {
             };
             self.check_quota(command, deadline).await?;
             let began = self.io.clock.now();
-            match self.io.clock.deadline(deadline, self.raft.propose(command.encoded(), first)).await {
+            match self
+                .io
+                .clock
+                .deadline(deadline, self.raft.propose_holding(command.encoded(), first, Some(Box::new(permit))))
+                .await
+            {
                 Ok(Ok((reply, _))) if is_postponed(&reply) && !first && source != Source::FollowerBatch => {
                     sometimes!("there was no room in its entry for a command");
                     sometimes!(source == Source::Follower, "there was no room in its entry for what was passed on");
@@ -169,6 +181,32 @@ impl Server {
                 }
             }
         }
+    }
+
+    /// Waits until a command may go to the log. `None` if another term has begun meanwhile.
+    async fn admit(&self, command: &Checked, deadline: Monotonic) -> Result<Option<Permit>, Status> {
+        let term = self.raft.status().term;
+        let is_root = || self.reader.auth().rights(&command.command().user).is_ok_and(|rights| rights.all().is_ok());
+        let mut granted = match self.admission.enter(command, term, is_root) {
+            Entry::Admitted(permit) => return Ok(Some(permit)),
+            Entry::Waits(granted) => Some(granted),
+            Entry::Refused => None,
+        };
+        let clock = &self.io.clock;
+        while let Some(granted) = granted.as_mut().filter(|_| clock.now() < deadline) {
+            sometimes!("a command waited for admission");
+            let permit = Box::pin(clock.deadline(deadline.min(clock.now() + CONTROL_PERIOD), granted)).await;
+            match permit {
+                _ if self.raft.status().term != term => return Ok(None),
+                Ok(permit) => return Ok(permit.ok()),
+                Err(_) => {}
+            }
+        }
+        self.metrics.commands_refused.inc();
+        Err(not_done(
+            Code::ResourceExhausted,
+            "not done: the cluster is busy with earlier commands; `cairn top` names the heaviest callers".into(),
+        ))
     }
 
     /// Waits until this member has applied `index`, so that a client reads its own write at the member that

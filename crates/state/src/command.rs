@@ -11,6 +11,7 @@ use prost::Message;
 
 use crate::damage;
 use crate::machine::Apply;
+use crate::meter::Meter;
 use crate::{
     access, actor, alarm, assign, audit, auth, calendar, credential, event, executor, format, job, kv, lease, network,
     service, session, task, tuple, volume, worker, workflow,
@@ -66,10 +67,17 @@ impl Checked {
 /// # Errors
 /// The command is unknown to this version, or the database failed. This member must stop, because others may have
 /// applied the command.
-pub(crate) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, Fault> {
+pub(crate) fn execute(apply: &mut Apply<'_>, encoded: &Bytes, meter: Option<&dyn Meter>) -> Result<Bytes, Fault> {
+    let began = meter.map(Meter::begin);
     // The decoded command shares the entry's buffer, so any part that is retained must be copied.
-    let command = v1::Command::decode(command.clone()).context(|| "decode a command of the log".into())?;
-    let kind = known(&command)?;
+    let command = v1::Command::decode(encoded.clone()).context(|| "decode a command of the log".into())?;
+    let reply = execute_decoded(apply, &command);
+    meter.into_iter().zip(began).for_each(|(meter, began)| meter.end(began, &command, encoded.len()));
+    reply
+}
+
+fn execute_decoded(apply: &mut Apply<'_>, command: &v1::Command) -> Result<Bytes, Fault> {
+    let kind = known(command)?;
     if apply.has(format::BOUNDED)
         && let Err(reject) = apply.auth.check_token(&command.user, command.since)
     {
@@ -84,7 +92,7 @@ pub(crate) fn execute(apply: &mut Apply<'_>, command: &Bytes) -> Result<Bytes, F
         if apply.has(format::CONTAINMENT) {
             shorten_refusal(&mut reply, REFUSAL_BYTES_MAX);
         }
-        audit::on_command(apply, &command, &reply).map(|()| reply)
+        audit::on_command(apply, command, &reply).map(|()| reply)
     };
     let Some(header) = &command.session else {
         return Ok(run_audited(apply)?.encode_to_vec().into());

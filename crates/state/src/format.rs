@@ -14,7 +14,7 @@
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
-//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal |
+//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -30,7 +30,7 @@ pub use cairn_model::rules::format::{
     ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, NEWEST, ROLLOUTS, SCHEDULING,
     SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
 };
-pub(crate) use cairn_model::rules::format::{ACTORS, BOUNDED, LEASE_RESERVES, UNIQUE_DISKS, check};
+pub(crate) use cairn_model::rules::format::{ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, UNIQUE_DISKS, check};
 
 use crate::machine::Apply;
 use crate::{member, namespace, volume, workflow};

@@ -21,7 +21,9 @@ use std::time::Duration;
 
 use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
 use cairn_model::ids::{LeaseId, Term};
-use cairn_model::limits::{EXPIRE_LEASES_MAX, LEASE_GRACE, LEASE_RESERVE_MAX, LEASE_TTL_MIN, LEASES_MAX};
+use cairn_model::limits::{
+    EXPIRE_LEASES_MAX, LEASE_GRACE, LEASE_RESERVE_MAX, LEASE_RESERVE_SHORT, LEASE_TTL_MIN, LEASES_MAX,
+};
 use cairn_model::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -135,8 +137,9 @@ pub(crate) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) ->
     let mut row = find(&apply.rows, lease)?;
     if let Some(row) = row.as_mut().filter(|_| apply.has(format::LEASE_RESERVES)) {
         let ttl = Duration::from_secs(row.ttl_s);
-        // Clients renew after a third of the TTL, so two of three renewals fit.
-        row.reserved_ms = (ClusterTime(apply.head.cluster_time_ms) + ttl + (ttl * 3 / 4).min(LEASE_RESERVE_MAX)).0;
+        // Clients renew after a third of the TTL, so two of three renewals of a short lease fit.
+        let most = if apply.has(format::DISCONNECT) { LEASE_RESERVE_SHORT } else { LEASE_RESERVE_MAX };
+        row.reserved_ms = (ClusterTime(apply.head.cluster_time_ms) + ttl + (ttl * 3 / 4).min(most)).0;
         row.reserved_term = apply.head.applied_term;
     }
     if let Some(row) = &row {

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use bytes::Bytes;
 use cairn_model::consensus::StateMachine;
@@ -35,6 +35,7 @@ use crate::digests::Digests;
 use crate::executor::Registry;
 use crate::feed::{Change, Feed};
 use crate::kv::KeyIndex;
+use crate::meter::Meter;
 use crate::progress::Position;
 use crate::shared_view::SharedView;
 use crate::table::Table;
@@ -175,6 +176,7 @@ pub struct State {
     entry_reads: u64,
     executors: Arc<Registry>,
     digests: Arc<Digests>,
+    meter: Arc<OnceLock<Arc<dyn Meter>>>,
     /// What the last process was applying when it ended.
     interrupted: Option<Position>,
 }
@@ -280,6 +282,7 @@ impl State {
             newest,
             entry_reads,
             executors: Arc::default(),
+            meter: Arc::default(),
         })
     }
 
@@ -445,6 +448,7 @@ impl State {
             feed: self.feed.clone(),
             executors: self.executors.clone(),
             digests: self.digests.clone(),
+            meter: self.meter.clone(),
         }
     }
 
@@ -586,8 +590,8 @@ impl State {
                         position.note(&*self.disk);
                     }
                     apply.found = Found::new(&apply.head);
-                    let reply =
-                        command::execute(apply, command).context(|| format!("apply command {position} of the log"))?;
+                    let reply = command::execute(apply, command, self.meter.get().map(Arc::as_ref))
+                        .context(|| format!("apply command {position} of the log"))?;
                     damage::record(apply).map(|()| reply)
                 };
                 commands.iter().enumerate().map(execute).collect()
@@ -643,9 +647,16 @@ pub struct StateReader {
     feed: Arc<Feed>,
     executors: Arc<Registry>,
     digests: Arc<Digests>,
+    meter: Arc<OnceLock<Arc<dyn Meter>>>,
 }
 
 impl StateReader {
+    /// Has all further commands measured. A state keeps its first meter.
+    #[doc(hidden)]
+    pub fn set_meter(&self, meter: Arc<dyn Meter>) {
+        self.meter.get_or_init(|| meter);
+    }
+
     /// The digests of the last applied entries.
     pub fn digests(&self) -> &Digests {
         &self.digests

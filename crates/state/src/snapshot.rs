@@ -212,6 +212,7 @@ pub fn refound(
         }
         head.sessions_live = 0;
         head.replies_bytes = 0;
+        crate::disconnect::on_restored(&head, &mut rows)?;
         if head.format >= format::VOLUMES {
             volume::on_restored(&mut rows)?;
         }

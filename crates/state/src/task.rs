@@ -29,7 +29,8 @@ use cairn_model::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec};
 use cairn_model::rules::package;
 pub use cairn_model::rules::task::{
     NAMESPACES, OPTIONS, OUT_OF_MEMORY, SERVICES, SUBMITTED_IN, VOLUMES, check_exit, check_options, check_spec,
-    check_submitted, check_with, current, cut, is_ended, is_ending, name, progress, understanding,
+    check_submitted, check_with, current, cut, disconnect, is_disconnected, is_ended, is_ending, name, progress,
+    understanding,
 };
 use cairn_model::table::{Read, Table, prefix_range};
 use cairn_model::time::{ClusterTime, WallTime};
@@ -524,18 +525,6 @@ pub(crate) fn report(
     Ok(Ok(v1::ReportAttemptReply { phase: task.phase }))
 }
 
-/// Ends the attempts of a worker whose lease has expired as lost, except those that outlive the lease.
-pub(crate) fn lose_worker(apply: &mut Apply<'_>, worker: NodeId) -> Result<(), Fault> {
-    for id in ids_of_worker(&apply.rows, worker)? {
-        let Some(mut task) = find(&apply.rows, id)?.filter(|task| !service::lasts(task)) else { continue };
-        sometimes!("a lost worker had tasks");
-        let message = format!("the lease of worker {worker} ended");
-        let exit = Exit { reason: Reason::Lost.into(), message, ..Exit::default() };
-        end_attempt(apply, &mut task, exit)?;
-    }
-    Ok(())
-}
-
 /// Ends as lost an attempt that outlived its worker's lease, once it has certainly stopped.
 pub(crate) fn lose(apply: &mut Apply<'_>, id: TaskId, why: &str) -> Result<(), Fault> {
     let Some(mut task) = find(&apply.rows, id)?.filter(|task| current(task).is_some()) else { return Ok(()) };
@@ -548,6 +537,9 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
     let exit = match std::mem::take(&mut task.preempted_by) {
         by @ 1.. if exit.reason() == Reason::Stopped && !task.stop_wanted => {
             Exit { reason: Reason::Preempted.into(), message: format!("task {by} needed its room"), ..exit }
+        }
+        _ if exit.reason() == Reason::LeaseEnded => {
+            crate::disconnect::explain(apply, task, service::explain_exit(task, exit))
         }
         _ => service::explain_exit(task, exit),
     };

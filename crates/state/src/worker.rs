@@ -24,6 +24,7 @@ pub use cairn_model::rules::worker::check_features;
 use cairn_model::table::{Read, Table};
 use cairn_model::time::ClusterTime;
 
+use crate::disconnect;
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::table::number_key;
@@ -85,6 +86,11 @@ pub fn is_expired(worker: &Worker, now: ClusterTime) -> bool {
     let margin = (WORKER_LEASE_MARGIN.as_millis() * lease.as_millis()).div_ceil(WORKER_LEASE.as_millis());
     let margin = Duration::from_millis(margin as u64);
     worker.status() != WorkerStatus::Offline && since_renewal(worker, now) >= lease + margin
+}
+
+/// Whether `ExpireWorkers` has work: the worker's lease has expired, or the `disconnect` of one of its attempts.
+pub fn is_due(worker: &Worker, now: ClusterTime) -> bool {
+    is_expired(worker, now) || (1..=now.0).contains(&worker.next_loss_ms)
 }
 
 /// Whether a worker can be assigned tasks: it is online and its lease has not ended.
@@ -164,6 +170,9 @@ pub(crate) fn register(
     }
     note(apply, &mut worker, request);
     worker.away_ms = 0;
+    if std::mem::take(&mut worker.next_loss_ms) > 0 {
+        disconnect::on_registered(apply, NodeId(worker.id))?;
+    }
     worker.renewal = 0;
     let was_silent = std::mem::take(&mut worker.was_silent);
     let mut lease = lease(apply, &mut worker, 0);
@@ -265,15 +274,22 @@ pub(crate) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Faul
     let mut expired = 0;
     for id in workers.iter().copied().map(NodeId) {
         // The leader's view may have been stale: the lease may have been renewed since.
-        let Some(worker) = find(&apply.rows, id)?.filter(|worker| is_expired(worker, now)) else {
+        let Some(worker) = find(&apply.rows, id)?.filter(|worker| is_due(worker, now)) else {
             sometimes!("a worker renewed its lease before its expiry was applied");
             continue;
         };
-        let text = format!("worker {id} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
-        event::note_node(apply, id.0, "worker lost", text)?;
-        task::lose_worker(apply, id)?;
+        if is_expired(&worker, now) {
+            let text = format!("worker {id} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
+            event::note_node(apply, id.0, "worker lost", text)?;
+        }
+        let next_loss_ms = disconnect::lose_due(apply, id)?;
         let from = worker.status();
         let mut worker = find(&apply.rows, id)?.unwrap_or(worker);
+        worker.next_loss_ms = next_loss_ms;
+        if from == WorkerStatus::Offline {
+            write(apply, &worker)?;
+            continue;
+        }
         go(apply, &mut worker, Some(from), WorkerStatus::Offline)?;
         expired += 1;
     }

@@ -42,6 +42,8 @@ pub(crate) struct Wanted {
     pub(crate) kills: bool,
     /// It succeeds once its files are ready, and is not started.
     pub(crate) only_prepares: bool,
+    /// How long it may run beyond the lease.
+    pub(crate) disconnect: Duration,
 }
 
 /// The state that a round has observed.
@@ -118,10 +120,10 @@ impl Executor {
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
         // Handle running attempts first, because launches are slow.
-        for Wanted { request, stop, kills, .. } in wanted {
+        for Wanted { request, stop, kills, disconnect, .. } in wanted {
             let token = request.launch.token;
             let running = found.get(&token).map(|found| found.exit.is_none());
-            match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline))) {
+            match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline + *disconnect))) {
                 (Some(true), Some(reason), deadline) => {
                     let stopped = self.launcher.stop(token, *reason);
                     // Keep extending a stopping attempt: its grace period may outlast the lease. A past deadline kills

@@ -12,7 +12,7 @@
 //! 1. It starts and extends only attempts that are assigned *in the epoch of its lease*, and only while that lease is
 //!    valid.
 //! 2. An attempt's deadline is the end of the lease, so attempts end in time even if the worker is partitioned or
-//!    frozen. Instances with `TaskOptions.lasts` are the exception: they outlive the lease.
+//!    frozen. A task's `disconnect` is added to that. Instances with `TaskOptions.lasts` outlive the lease.
 //! 3. It brings its view up to date before it requests a lease.
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
@@ -64,7 +64,7 @@ pub use self::outputs::{Outputs, outputs};
 use self::transfer::VolumeStore;
 
 /// The capability level of this version's workers, if their launcher has a volume store.
-pub const UNDERSTANDS: u32 = task::VOLUMES;
+pub const UNDERSTANDS: u32 = task::DISCONNECT;
 
 /// What a worker offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -121,7 +121,15 @@ impl Shared {
             let request = LaunchRequest::new(launch, options, placement, task.inputs.clone(), interface);
             let begun = task.phase() == TaskPhase::Running;
             let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
-            Some(Wanted { request, lacks, begun, stop, kills: task.kill_wanted, only_prepares })
+            Some(Wanted {
+                request,
+                lacks,
+                begun,
+                stop,
+                kills: task.kill_wanted,
+                only_prepares,
+                disconnect: task::disconnect(task),
+            })
         });
         let (reply, found) = oneshot::channel();
         let unfetched = self.downloads().failures();

@@ -51,7 +51,13 @@ impl Load for Placement {
                 rules.group = (size > 1).then(|| Group { name: format!("group-{}", submitter.count), size });
                 for _ in 0..size {
                     let (millis, no_rerun) = (*rng.pick(&[300, 4_000, 12_000]), rng.chance(100));
-                    let options = TaskOptions { scheduling: Some(rules.clone()), no_rerun, ..TaskOptions::default() };
+                    let disconnect_ms = *rng.pick(&[0, 0, 3_000, 20_000]);
+                    let options = TaskOptions {
+                        scheduling: Some(rules.clone()),
+                        no_rerun,
+                        disconnect_ms,
+                        ..TaskOptions::default()
+                    };
                     if let Ok(id) = submitter.submit(millis, options).await {
                         submitter.client.explain_task(By::Id(id.0)).await.ok();
                     }

@@ -59,7 +59,7 @@ fn an_abandoned_lease_ends_on_time() {
 fn a_new_leader_keeps_it_until_the_end_of_its_reserve() {
     after_renewals(|sim, client, lease| async move {
         let lasted = lasts(&sim, &client, lease, |second| second == 1).await;
-        assert!((40..=53).contains(&lasted), "{lasted}");
+        assert!((40..=47).contains(&lasted), "{lasted}");
     });
 }
 

@@ -21,6 +21,7 @@ use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskOpti
 use cairn_model::rules::namespace;
 use cairn_model::rules::scheduling;
 use cairn_model::rules::task::{current, is_ended};
+use cairn_model::rules::task::{disconnect, is_disconnected};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -343,7 +344,8 @@ pub(crate) fn phase_name(phase: TaskPhase) -> &'static str {
 
 fn phase_text(task: &Task) -> String {
     let stopping = if (task.stop_wanted || task.preempted_by > 0) && !is_ended(task) { ", stopping" } else { "" };
-    format!("{}{stopping}", phase_name(task.phase()))
+    let disconnected = if is_disconnected(task) { ", disconnected" } else { "" };
+    format!("{}{disconnected}{stopping}", phase_name(task.phase()))
 }
 
 fn task_row(task: &Task) -> Vec<String> {
@@ -403,6 +405,12 @@ fn describe(task: &Task, waiting_for: &str) {
     let (memory, disk) = (bytes_text(memory_bytes), bytes_text(disk_bytes));
     say!("reserves: cpu {cpu_milli}m  memory {memory}  disk {disk}");
     placement::describe(task.options.as_ref());
+    if !disconnect(task).is_zero() {
+        say!(
+            "disconnect: it runs on for {:?} if its worker loses the cluster, and cannot be stopped meanwhile",
+            disconnect(task)
+        );
+    }
     say!(
         "failed exits: {} of {} before it is given up  lost workers: {}",
         task.failures,
@@ -457,6 +465,8 @@ fn task_json(task: &Task) -> Value {
         "role": options.role,
         "package": crate::package::json(task.options.as_ref()),
         "no_rerun": options.no_rerun,
+        "disconnect_ms": options.disconnect_ms,
+        "disconnected": is_disconnected(task),
         "placement": placement::json(scheduling::of(task)),
         "kill_grace_ms": spec.kill_grace_ms,
         "failures": task.failures,

@@ -94,6 +94,10 @@ pub struct Spec {
     /// Idempotency key: if a task was submitted with it within seven days, report that task and submit nothing
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
+    /// How long an attempt keeps running after its worker has lost the cluster, at most 24h; it starts nowhere else
+    /// meanwhile [default: it ends with the worker's lease of 10s]
+    #[arg(long, value_parser = span, value_name = "DURATION")]
+    disconnect: Option<Duration>,
     /// Never start the task again once it was assigned to a worker, even if that worker fails
     #[arg(long)]
     no_rerun: bool,
@@ -121,6 +125,7 @@ pub struct SpecFile {
     timeout: Option<Amount>,
     retries: Option<u32>,
     kill_grace: Option<Amount>,
+    disconnect: Option<Amount>,
     kill_signal: Option<String>,
     dir: Option<String>,
     run_as: Option<String>,
@@ -202,6 +207,8 @@ impl SpecFile {
             run_as,
             role: self.role.clone().unwrap_or_default(),
             no_rerun: self.no_rerun,
+            disconnect_ms: Amount::read("disconnect", self.disconnect.as_ref(), span)?
+                .map_or(0, |span| span.as_millis() as u64),
             limits,
             secrets,
             kill_signal,
@@ -245,6 +252,7 @@ impl Spec {
         file.kill_signal = self.kill_signal.clone().or(file.kill_signal);
         file.env.retain(|name, _| !self.env.iter().any(|(own, _)| own == name));
         let mut options = file.take_options()?.unwrap_or_default();
+        options.disconnect_ms = self.disconnect.map_or(options.disconnect_ms, |span| span.as_millis() as u64);
         options.scheduling = self.placement.over(options.scheduling);
         if let Some(group) = &self.group {
             options.scheduling.get_or_insert_default().group = Some(group.clone());

@@ -59,7 +59,7 @@ pub fn expire_among<'a>(
 ) -> Result<Vec<v1::Command>, Fault> {
     let now = ClusterTime(head.cluster_time_ms);
     let sessions: Vec<u64> = session::idle(rows, now)?.into_iter().map(|session| session.0).collect();
-    let expired = workers.into_iter().filter(|worker| worker::is_expired(worker, now));
+    let expired = workers.into_iter().filter(|worker| worker::is_due(worker, now));
     let workers: Vec<u64> = expired.map(|worker| worker.id).take(EXPIRE_WORKERS_MAX).collect();
     let mut kinds = Vec::new();
     if !sessions.is_empty() {
@@ -71,7 +71,12 @@ pub fn expire_among<'a>(
     if tuple::is_due(head, rows, soon)? {
         kinds.push(Kind::ExpireTuples(v1::ExpireTuples {}));
     }
-    let may_expire = head.sessions_live + head.workers_live + head.leases_live + tuple::counters(head).deadlines > 0;
+    let may_expire = head.tasks_live.saturating_sub(head.tasks_pending)
+        + head.sessions_live
+        + head.workers_live
+        + head.leases_live
+        + tuple::counters(head).deadlines
+        > 0;
     if !workers.is_empty() || kinds.is_empty() && keep_time && may_expire {
         kinds.push(Kind::ExpireWorkers(v1::ExpireWorkers { workers }));
     }

@@ -38,6 +38,8 @@ pub const LEASE_RESERVES: u32 = 7;
 pub const CLUSTER_EVENTS: u32 = 7;
 /// The first format in which a broken invariant marks its subject as damaged, and cached refusals are bounded.
 pub const CONTAINMENT: u32 = 8;
+/// The first format in which a task may outlive its worker's lease, and reserves of leases are short.
+pub const DISCONNECT: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -61,6 +61,16 @@ pub fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
         let task = step.task.as_ref().map(|task| TaskSpec { name: String::new(), ..task.clone() });
         task::check_submitted(task.as_ref())?;
         task::check_options(step.options.as_ref())?;
+        if let (Some(service), Some(options @ v1::TaskOptions { disconnect_ms: 1.., .. })) =
+            (&spec.service, &step.options)
+            && (!service.exclusive || !options.volumes.is_empty() || options.guest.is_some())
+        {
+            return invalid(
+                "disconnect",
+                "only for tasks, steps, and exclusive services without volumes; other services outlive a lease anyway"
+                    .into(),
+            );
+        }
     }
     if let Some(names) = circle(&spec.steps) {
         return invalid("after", format!("the steps {names} wait for each other"));

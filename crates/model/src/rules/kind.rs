@@ -219,6 +219,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
+        () if options().any(|it| it.disconnect_ms > 0) => format::DISCONNECT,
         () if is_newest => format::ROLLOUTS,
         () if service::is_needed(spec) => format::SERVICES,
         () => format::CALENDAR,
@@ -232,6 +233,7 @@ fn of_task(spec: Option<&TaskSpec>) -> u32 {
 
 fn of_options(submit: &SubmitWith) -> u32 {
     match task::understanding(submit.options.as_ref()) {
+        task::DISCONNECT.. => format::DISCONNECT,
         _ if of_task(submit.spec.as_ref()) == format::ACCESS => format::ACCESS,
         _ if submit.options.as_ref().is_some_and(|options| options.scheduling.is_some()) => format::SCHEDULING,
         task::VOLUMES.. => format::ROLLOUTS,

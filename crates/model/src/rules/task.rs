@@ -1,12 +1,15 @@
 //! Validates tasks, and has the predicates on their rows.
 
+use std::time::Duration;
+
 use prost::Message;
 
 use super::{namespace, package, scheduling, service, template, vm, worker};
 use crate::error::Reject;
 use crate::limits::{
-    AUTH_NAME_BYTES_MAX, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, KILL_GRACE_MAX, MEMORY_MAX_MIN, ONCE_KEY_BYTES_MAX,
-    PORTS_MAX, TASK_NAME_BYTES_MAX, TASK_RETRIES_MAX, TASK_SPEC_BYTES_MAX, TASK_TIMEOUT_MAX, TASK_WORDS_MAX,
+    AUTH_NAME_BYTES_MAX, DISCONNECT_MAX, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, KILL_GRACE_MAX, MEMORY_MAX_MIN,
+    ONCE_KEY_BYTES_MAX, PORTS_MAX, TASK_NAME_BYTES_MAX, TASK_RETRIES_MAX, TASK_SPEC_BYTES_MAX, TASK_TIMEOUT_MAX,
+    TASK_WORDS_MAX,
 };
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec};
@@ -27,11 +30,14 @@ pub const OPTIONS: u32 = 1;
 pub const SERVICES: u32 = 2;
 /// The capability level for volumes and their orders, and for the other options of format 7.
 pub const VOLUMES: u32 = 3;
+/// The capability level for the options of format 8.
+pub const DISCONNECT: u32 = 4;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
+        Some(options) if options.disconnect_ms > 0 => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
         Some(v1::TaskOptions { secrets, ports, health: None, lasts: false, guest: None, limits: None, .. })
             if secrets.is_empty() && ports.is_empty() =>
@@ -205,6 +211,12 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     if !options.kill_signal.is_empty() {
         check_signal("kill_signal", &options.kill_signal)?;
     }
+    if u128::from(options.disconnect_ms) > DISCONNECT_MAX.as_millis() {
+        return invalid(
+            "disconnect",
+            format!("{} ms; at most {} hours", options.disconnect_ms, DISCONNECT_MAX.as_secs() / 3_600),
+        );
+    }
     template::check(&options.templates)?;
     package::check(options)?;
     options.scheduling.iter().try_for_each(scheduling::check)?;
@@ -246,4 +258,14 @@ fn given_name_number(name: &str) -> Option<u64> {
 /// Whether the attempt under way was asked to end.
 pub fn is_ending(task: &Task) -> bool {
     task.stop_wanted || task.preempted_by > 0 || task.instance.as_ref().is_some_and(|instance| instance.restart_wanted)
+}
+
+/// How long a task's attempt may run beyond its worker's lease.
+pub fn disconnect(task: &Task) -> Duration {
+    Duration::from_millis(task.options.as_ref().map_or(0, |options| options.disconnect_ms))
+}
+
+/// Whether a task's worker has lost its lease, and the attempt may still run there.
+pub fn is_disconnected(task: &Task) -> bool {
+    current(task).is_some_and(|attempt| attempt.lost_from_ms > 0)
 }

@@ -4,10 +4,11 @@
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::io::{Clock, TaskHandle};
-use cairn_model::limits::{ANSWER_BYTES_MAX, ANSWER_PATIENCE, CONTROL_PERIOD};
+use cairn_model::limits::{ANSWER_BYTES_MAX, ANSWER_PATIENCE, CONTROL_PERIOD, EVENTS_PATIENCE};
 use cairn_model::time::Monotonic;
 use cairn_server::Server;
 use cairn_server::budget::Room;
@@ -71,7 +72,7 @@ impl Answer {
     /// Builds part of a watch stream, whose memory is already reserved. The watcher may stall as long as no other
     /// request needs that memory.
     pub(super) fn into_events(self, server: &Server) -> Body {
-        Body::new(self.into_sending(server, false, Room::is_contended))
+        Body::new(self.into_sending(server, false, EVENTS_PATIENCE, Room::is_contended))
     }
 
     fn into_response(
@@ -83,7 +84,7 @@ impl Answer {
         if self.bytes.len() > server.budget.small_bytes() {
             server.budget.settle(&mut self.room, self.bytes.len())?;
         }
-        let sending = self.into_sending(server, has_status, |_| true);
+        let sending = self.into_sending(server, has_status, ANSWER_PATIENCE, |_| true);
         let mut response = http::Response::new(());
         response.headers_mut().insert(CONTENT_TYPE, kind);
         if let Source::Pieces { held, .. } = &sending.source {
@@ -92,13 +93,19 @@ impl Answer {
         Ok(response.map(|()| Body::new(sending)))
     }
 
-    fn into_sending(self, server: &Server, has_status: bool, is_needed: fn(&Room) -> bool) -> Sending {
+    fn into_sending(
+        self,
+        server: &Server,
+        has_status: bool,
+        patience: Duration,
+        is_needed: fn(&Room) -> bool,
+    ) -> Sending {
         let left = self.bytes.len();
         let source = if left <= server.budget.small_bytes() {
             Source::Whole(self.bytes.into())
         } else {
             let clock = server.io.clock.clone();
-            let held = Arc::new(Mutex::new(Held { answer: Some(self), taken_at: clock.now() }));
+            let held = Arc::new(Mutex::new(Held { answer: Some(self), taken_at: clock.now(), patience }));
             let watchdog = give_up(clock.clone(), Arc::downgrade(&held), is_needed);
             let watchdog = server.io.spawn.spawn("answer", Box::pin(watchdog));
             Source::Pieces { held, clock, piece_bytes: server.budget.piece_bytes(), _watchdog: watchdog }
@@ -122,6 +129,8 @@ struct Held {
     answer: Option<Answer>,
     /// When the transport took the last chunk.
     taken_at: Monotonic,
+    /// How long the next may take.
+    patience: Duration,
 }
 
 fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
@@ -133,7 +142,7 @@ fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
 async fn give_up(clock: Arc<dyn Clock>, held: Weak<Mutex<Held>>, is_needed: fn(&Room) -> bool) {
     let next_check = |held: Arc<Mutex<Held>>| {
         let mut held = lock(&held);
-        let due = held.taken_at + ANSWER_PATIENCE;
+        let due = held.taken_at + held.patience;
         held.answer.take_if(|answer| clock.now() >= due && is_needed(&answer.room));
         held.answer.is_some().then(|| due.max(clock.now() + CONTROL_PERIOD))
     };
@@ -164,7 +173,8 @@ impl Sending {
                 held.taken_at = clock.now();
                 let stalled = || {
                     Status::unavailable(format!(
-                        "the response was dropped: the client read none of it for {ANSWER_PATIENCE:?}"
+                        "the response was dropped: the client read none of it for {:?}",
+                        held.patience
                     ))
                 };
                 let bytes = &held.answer.as_ref().ok_or_else(stalled)?.bytes;

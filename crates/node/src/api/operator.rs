@@ -47,7 +47,8 @@ impl v1::operator_server::Operator for OperatorService {
         let (caller, view) = (Caller::of(&request), self.server.reader.shared_view().map_err(internal)?);
         let rights = caller.rights(view.1.auth()).map_err(|reject| super::etcd::rejected(&reject.into()))?;
         let viewer = viewer(&caller, &view.1, rights).map_err(internal)?;
-        Ok(Response::new(v1::OverviewReply { viewer: Some(viewer), ..survey.seen_with(rights) }))
+        let callers = if rights.reads_metrics() { self.server.admission.heaviest() } else { Vec::new() };
+        Ok(Response::new(v1::OverviewReply { viewer: Some(viewer), callers, ..survey.seen_with(rights) }))
     }
 
     type LogsStream = BoxStream<'static, Result<LogsPiece, Status>>;

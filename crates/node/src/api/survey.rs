@@ -129,6 +129,7 @@ impl Survey {
             problems: visible.iter().take(PROBLEMS_MAX).map(|problem| problem.message()).collect(),
             tallies: Subject::ALL.iter().map(tally).collect(),
             viewer: None,
+            callers: Vec::new(),
         }
     }
 }

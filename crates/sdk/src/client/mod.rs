@@ -526,7 +526,8 @@ impl Client {
                     return Ok((session, Seq(state.next)));
                 }
             }
-            self.open_session().await?;
+            // The command itself was not sent, whatever became of this.
+            self.open_session().await.map_err(ClientError::of_read)?;
         }
     }
 

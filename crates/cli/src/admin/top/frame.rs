@@ -103,6 +103,12 @@ impl Frame {
             |it: TaskRow<'_>| json!({ "id": it.id, "name": it.name, "worker": it.worker, "used": used(it.used) });
         let mut document = status::problems_json(&self.overview);
         document["counts"] = self.overview.tallies.iter().map(|tally| (&tally.subject, tally.count)).collect();
+        document["callers"] = self
+            .overview
+            .callers
+            .iter()
+            .map(|it| json!({ "name": it.name, "load": it.load, "waiting": it.waiting }))
+            .collect();
         document["workers"] = self.workers.iter().map(worker).collect();
         document["tasks"] = self.tasks(sort).into_iter().map(task).collect();
         document

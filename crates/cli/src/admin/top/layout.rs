@@ -37,6 +37,9 @@ pub(super) fn lines(frame: &Frame, sort: Sort, screen: Option<(usize, usize)>) -
     let members = status.members.iter().flat_map(|row| &row.member).filter(|member| is_server(member));
     let members = members.map(|member| member_row(frame, member)).collect();
     lines.extend(table(&["MEMBER", "ADDRESS", "ROLE", "WRITES/S", "READS/S", "DISK FREE"], members));
+    let callers = overview.callers.iter().filter(|it| it.load >= 0.01 || it.waiting > 0);
+    let callers = callers.map(|it| vec![it.name.clone(), format!("{:.0}%", it.load * 100.0), it.waiting.to_string()]);
+    lines.extend(table(&["CALLER", "WRITE LOAD", "WAITING"], callers.collect()));
     let workers = frame.workers.iter().map(|worker| worker_row(frame, worker)).collect();
     let workers = table(&["WORKER", "STATUS", "CPU RESERVED", "USED", "MEMORY RESERVED", "USED"], workers);
     lines.extend(cut(workers, height.saturating_sub(lines.len()) / 2));

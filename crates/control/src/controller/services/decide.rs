@@ -105,8 +105,10 @@ impl<'a> Decision<'a> {
     fn tend(&mut self, seen: &Seen) {
         let (cluster, id) = (self.view.cluster, seen.task.id);
         let is_awaited = self.view.in_place(seen.instance.place).any(|other| other.worker == 0 && other.is_wanted());
-        // An exclusive instance ends with its worker's lease, unless that was extended for a restart.
-        let lasts = service::lasts(&seen.task) || cluster.worker(seen.worker).is_some_and(|it| it.lease_ms > 0);
+        // An exclusive instance ends with its worker's lease, unless it has `disconnect` or its node restarts.
+        let lasts = service::lasts(&seen.task)
+            || !task::disconnect(&seen.task).is_zero()
+            || cluster.worker(seen.worker).is_some_and(|it| it.lease_ms > 0);
         // A deployment's retired instance has no address, but may have calls. A client waits for the end of a stopped job.
         let is_in_use = seen.is_wanted() || is_awaited || seen.instance.program != 0 || self.view.job.stopped;
         match seen.condition {
@@ -312,6 +314,14 @@ impl<'a> Decision<'a> {
                 let text =
                     format!("{} waits for worker {}, which is silent and has its volume", seen.name(), seen.worker);
                 self.blocked.get_or_insert(text);
+            }
+            (Some(seen), _) if seen.is_silent() && !task::disconnect(&seen.task).is_zero() => {
+                progress.stalled.get_or_insert(place);
+                self.blocked.get_or_insert(format!(
+                    "{} may still run on the silent worker {}, until its `disconnect` has passed",
+                    seen.name(),
+                    seen.worker
+                ));
             }
             (Some(_), _) => {}
             (None, Some(why)) => drop(self.blocked.get_or_insert(format!("{}/{place}: {why}", view.job.name))),

@@ -180,7 +180,11 @@ impl<'a> ServiceView<'a> {
                 }
             };
             let worker = task::current(&task).map_or(0, |attempt| attempt.worker);
-            let condition = cluster.condition(worker);
+            let condition = match cluster.condition(worker) {
+                // Not even the removal of its worker shortens the wait.
+                Some(Condition::Over) if task::is_disconnected(&task) => Some(Condition::Silent),
+                condition => condition,
+            };
             instances.push(Seen { task, instance, is_newest, worker, condition });
         }
         let good = version(job.good_version)?.filter(|good| good.service.is_some());

@@ -74,6 +74,11 @@ impl Census {
         );
         let lags = status.matched.iter().map(|(id, matched)| (id, status.last.0.saturating_sub(matched.0)));
         census.add("peer_lag_entries", "At the leader: entries that each member lacks", "peer", lags);
+        let loads = cairn_metrics::Labelled::default();
+        for caller in server.admission.heaviest() {
+            loads.get_or_create(&[("caller", caller.name)]).set(caller.load);
+        }
+        census.0.register("caller_load", "Seconds of write work a second, for the heaviest users and roles", loads);
         census.count_tasks(&head, &rows)?;
         census.count_jobs(&rows)?;
         census.count_runs(&rows)?;

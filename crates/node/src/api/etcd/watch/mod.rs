@@ -374,7 +374,8 @@ impl Watching {
         if self.is_behind {
             return;
         }
-        if std::mem::take(&mut self.progress_asked) {
+        // A client resumes after the reported revision, which must not take it before the start of a watch.
+        if self.watches.values().all(|watch| watch.next <= newest + 1) && std::mem::take(&mut self.progress_asked) {
             let header = self.header(newest);
             self.answers.push(WatchResponse { header, watch_id: NO_WATCH, ..WatchResponse::default() });
         }

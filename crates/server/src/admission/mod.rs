@@ -1,0 +1,160 @@
+//! Admission of commands to the log, by their cost.
+//!
+//! The log is one queue, so a command waits for all work before it. Admission keeps that work short: each lane has a window of estimated time, and further commands wait here, where their order can still be chosen. The lanes do not wait for each other. Within one, callers get equal time.
+//!
+//! A follower admits what it forwards in the same way, so that no flood fills its calls to the leader. The leader's own commands need no admission.
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | which lane a command takes, and its wait |
+//! | `costs` | what the commands of each caller have cost, and will |
+//! | `queue` | one lane's window and fair queue, without I/O |
+
+mod costs;
+mod queue;
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use cairn_model::ids::Term;
+use cairn_model::io::Clock;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{CallerLoad, ChangeActors, change_actors};
+use cairn_state::command::Checked;
+use tokio::sync::oneshot;
+
+use self::costs::{Costs, Shape};
+use self::queue::Queue;
+
+/// From this cost on, a command takes the costly lane.
+const COSTLY: Duration = Duration::from_millis(2);
+/// How many callers are reported.
+const HEAVIEST: usize = 5;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Workers' renewals and reports, and root's commands that stop a caller.
+    Urgent,
+    /// Leases on keys, sessions, workflow hosts and actor nodes.
+    Renewal,
+    Cheap,
+    Costly,
+}
+
+pub(crate) const LANES: usize = 4;
+
+/// A member's admission.
+pub struct Admission {
+    pub(crate) costs: Arc<Costs>,
+    lanes: [Mutex<Queue<Waiter>>; LANES],
+}
+
+struct Waiter {
+    shape: Shape,
+    grant: oneshot::Sender<Permit>,
+}
+
+/// A command's part of its lane's window.
+pub(crate) struct Permit {
+    admission: Option<Arc<Admission>>,
+    pub(crate) lane: Lane,
+    term: Term,
+    cost: Duration,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Some(admission) = &self.admission {
+            let mut queue = admission.lock(self.lane);
+            queue.release(self.term, self.cost);
+            admission.grant(self.lane, queue);
+        }
+    }
+}
+
+/// What becomes of a command.
+pub(crate) enum Entry {
+    Admitted(Permit),
+    Waits(oneshot::Receiver<Permit>),
+    Refused,
+}
+
+impl Admission {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self { costs: Arc::new(Costs::new(clock)), lanes: Default::default() })
+    }
+
+    pub(crate) fn enter(self: &Arc<Self>, command: &Checked, term: Term, is_root: impl Fn() -> bool) -> Entry {
+        let caller = costs::caller(command.command());
+        let shape = Shape::of(command.kind(), command.encoded().len());
+        let cost = self.costs.estimate(caller, shape);
+        let lane = match command.kind() {
+            _ if caller == costs::CLUSTER => Lane::Urgent,
+            Kind::LeaseKeepAlive(_) | Kind::OpenSession(_) | Kind::KeepSession(_) | Kind::CloseSession(_) => {
+                Lane::Renewal
+            }
+            Kind::ChangeActors(ChangeActors { change: Some(change_actors::Change::Renew(_)), .. }) => Lane::Renewal,
+            Kind::KeepHost(keep) if keep.serves.is_empty() => Lane::Renewal,
+            Kind::ChangeAuth(_)
+            | Kind::ChangeAccess(_)
+            | Kind::StopJob(_)
+            | Kind::StopTask(_)
+            | Kind::SetWorkerStatus(_)
+            | Kind::Alarm(_)
+                if is_root() =>
+            {
+                Lane::Urgent
+            }
+            _ if cost < COSTLY => Lane::Cheap,
+            _ => Lane::Costly,
+        };
+        let mut queue = self.lock(lane);
+        queue.note_term(term);
+        if queue.try_pass(cost) {
+            return Entry::Admitted(Permit { admission: Some(self.clone()), lane, term: queue.term, cost });
+        }
+        let (grant, granted) = oneshot::channel();
+        let is_queued = queue.push(caller, shape.bytes, Waiter { shape, grant }, |waiter| waiter.grant.is_closed());
+        self.grant(lane, queue);
+        if is_queued { Entry::Waits(granted) } else { Entry::Refused }
+    }
+
+    /// Admits waiting commands while the window has space. Their costs may have been measured while they waited.
+    fn grant<'a>(self: &'a Arc<Self>, lane: Lane, mut queue: MutexGuard<'a, Queue<Waiter>>) {
+        let cost_of = |caller: &str, waiter: &Waiter| {
+            if waiter.grant.is_closed() { Duration::ZERO } else { self.costs.estimate(caller, waiter.shape) }
+        };
+        while let Some((waiter, cost)) = queue.pop(cost_of) {
+            let term = queue.term;
+            // A permit may be dropped during the send, and then takes the lock.
+            drop(queue);
+            let unwanted = waiter.grant.send(Permit { admission: Some(self.clone()), lane, term, cost });
+            queue = self.lock(lane);
+            if let Err(mut permit) = unwanted {
+                permit.admission = None;
+                queue.release(term, cost);
+            }
+        }
+    }
+
+    fn lock(&self, lane: Lane) -> MutexGuard<'_, Queue<Waiter>> {
+        self.lanes[lane as usize].lock().expect("no code panics while it holds a lane")
+    }
+
+    /// The callers whose commands have recently cost this member most.
+    pub fn heaviest(&self) -> Vec<CallerLoad> {
+        let mut loads = self.costs.loads();
+        loads.sort_by(|one, other| other.1.total_cmp(&one.1));
+        let waiting = |name: &str| {
+            [Lane::Urgent, Lane::Renewal, Lane::Cheap, Lane::Costly]
+                .map(|lane| self.lock(lane).waiting(name))
+                .iter()
+                .sum()
+        };
+        loads
+            .into_iter()
+            .take(HEAVIEST)
+            .map(|(name, load)| CallerLoad { waiting: waiting(&name), name, load })
+            .collect()
+    }
+}

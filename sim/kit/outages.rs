@@ -1,0 +1,126 @@
+//! What running work loses when its servers freeze, or its worker is cut off.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{JobSpec, JobStep, Port, PutJob, Service, SubmitWith, TaskOptions, TaskSpec};
+use cairn_node::{NodeBuilder, Origin, Role};
+use cairn_sdk::client::Client;
+
+use super::{Simulation, simulate};
+use crate::host::world::Host;
+
+impl Simulation {
+    async fn add_worker(&self) -> Arc<Host> {
+        let host = self.0.world.host();
+        self.0.hosts.lock().unwrap().push(host.clone());
+        let (io, node) = host.boot();
+        let builder = NodeBuilder::new(io, host.address(0)).origin(Origin::Join(vec![self.0.members[0].address(0)]));
+        node.spawn(async move {
+            let _node = builder.role(Role::Worker).start().await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        self.wait(5).await;
+        host
+    }
+
+    fn cut_off(&self, worker: &Host) {
+        self.0.members.iter().for_each(|member| self.cut_hosts(member.id, worker.id));
+    }
+
+    async fn wait(&self, seconds: u64) {
+        self.sleep(Duration::from_secs(seconds)).await;
+    }
+
+    /// The fencing tokens of the programs that really run, in the order of their tasks.
+    fn running(&self) -> Vec<u64> {
+        let ledger = &self.0.world.ledger;
+        assert!(ledger.violations.all().is_empty(), "{:?}", ledger.violations.all());
+        ledger.live().iter().map(|(_, token, _)| token.0).collect()
+    }
+}
+
+fn endless() -> Option<TaskSpec> {
+    Some(TaskSpec { command: ["sim", "9000000", "0"].map(String::from).into(), ..TaskSpec::default() })
+}
+
+async fn submit(client: &Client, disconnect_ms: u64) {
+    let options = Some(TaskOptions { disconnect_ms, ..TaskOptions::default() });
+    client.execute(Kind::SubmitWith(SubmitWith { spec: endless(), options, ..SubmitWith::default() })).await.unwrap();
+}
+
+async fn put_service(client: &Client, disconnect_ms: u64) {
+    let ports = vec![Port { name: "http".into(), number: 0 }];
+    let step = JobStep {
+        task: endless(),
+        options: Some(TaskOptions { ports, disconnect_ms, ..TaskOptions::default() }),
+        ..JobStep::default()
+    };
+    let service = Some(Service { count: 1, exclusive: disconnect_ms > 0, ..Service::default() });
+    let spec = Some(JobSpec { name: "web".into(), steps: vec![step], service, ..JobSpec::default() });
+    client.execute(Kind::PutJob(PutJob { spec, replaces: None })).await.unwrap();
+}
+
+#[test]
+fn a_freeze_costs_no_address_and_only_the_tasks_that_it_outlasts() {
+    simulate(0..6, |sim| {
+        sim.clone().run(|client| async move {
+            sim.add_worker().await;
+            submit(&client, 0).await;
+            submit(&client, 30_000).await;
+            put_service(&client, 0).await;
+            sim.wait(15).await;
+            let address = client.get("/services/web/0").await.unwrap().unwrap();
+            for (seconds, survivors) in [(4, 3), (10, 2), (15, 2), (30, 2), (60, 1)] {
+                sim.sleep(Duration::from_millis(sim.random(0..2_500))).await;
+                let before = sim.running();
+                sim.0.members.iter().for_each(|member| member.pause());
+                sim.wait(seconds).await;
+                sim.0.members.iter().for_each(|member| member.resume());
+                sim.wait(20).await;
+                let after = sim.running();
+                assert_eq!(
+                    (after.len(), after.iter().filter(|it| before.contains(it)).count()),
+                    (3, survivors),
+                    "{seconds} s"
+                );
+                assert_eq!(client.get("/services/web/0").await.unwrap().as_ref(), Some(&address), "{seconds} s");
+            }
+        })
+    });
+}
+
+#[test]
+fn a_disconnected_attempt_is_replaced_only_after_its_end() {
+    simulate(0..3, |sim| {
+        sim.clone().run(|client| async move {
+            let worker = sim.add_worker().await;
+            submit(&client, 60_000).await;
+            submit(&client, 60_000).await;
+            put_service(&client, 60_000).await;
+            sim.wait(5).await;
+            sim.add_worker().await;
+            let first = sim.running();
+            assert_eq!(first.len(), 3);
+
+            sim.cut_off(&worker);
+            sim.wait(40).await;
+            assert_eq!(client.get("/services/web/0").await, Ok(None));
+            sim.heal();
+            sim.wait(60).await;
+            assert_eq!(sim.running(), first);
+            assert!(client.get("/services/web/0").await.unwrap().is_some());
+
+            sim.cut_off(&worker);
+            sim.wait(1).await;
+            client.stop_task(TaskId(2)).await.unwrap();
+            client.remove_member(NodeId(4)).await.unwrap();
+            sim.wait(55).await;
+            assert_eq!(sim.running(), first);
+            sim.wait(40).await;
+            assert!(matches!(sim.running()[..], [task, instance] if task.min(instance) > 3), "{:?}", sim.running());
+        })
+    });
+}
