@@ -20,6 +20,7 @@ fn a_template_or_secrets_beyond_their_bounds_fail_their_task_alone() {
     for (name, rest, why) in [
         ("stack", repeating(50_000, "[[n.s]]"), "rendering needs more than"),
         ("time", repeating(60, "[n.s, n.s] if i < 59 else n.s | string"), "rendering needs more than"),
+        ("parser", format!("[template.conf]\ntext = '{{{{ {}1 }}}}'", "-".repeat(60_000)), "rendering needs more than"),
         ("secrets", format!("[env]\nV = '{}'", "{key:big}".repeat(200)), "20000000 bytes; at most 2097152"),
         ("variable", "[env]\nV = '{key:big}{key:big}'".into(), "128 KiB"),
     ] {

@@ -6,7 +6,7 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use cairn_model::limits::{RENDER_CPU_TIME, RENDER_MEMORY_BYTES, RENDER_TIME};
+use cairn_model::limits::{RENDER_CPU_TIME, RENDER_MEMORY_BYTES, RENDER_TIME, TEMPLATES_BYTES_MAX};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 
@@ -58,4 +58,21 @@ pub fn serve() -> io::Result<()> {
         std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || cairn_worker::template::run_job(&job))?;
     let answer = thread.join().unwrap_or_else(|_| std::process::abort())?;
     io::stdout().write_all(&answer).and_then(|()| io::stdout().flush())
+}
+
+/// Parses a template, and returns its undefined variables. The parser recurses, at worst for each byte.
+///
+/// # Errors
+/// If the template is too long, or has a syntax error.
+pub fn check_syntax(name: &str, text: &str) -> Result<std::collections::BTreeSet<String>, String> {
+    if text.len() > TEMPLATES_BYTES_MAX {
+        return Err(format!("it has {} bytes; at most {TEMPLATES_BYTES_MAX}", text.len()));
+    }
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES + text.len() * 4_096);
+        let parser = thread
+            .spawn_scoped(scope, || cairn_worker::template::check_syntax(name, text))
+            .map_err(|error| error.to_string())?;
+        parser.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use cairn_drivers::render::check_syntax;
 use cairn_model::error::{Context, Fault};
 use cairn_model::proto::v1::Template;
 use cairn_model::proto::v1::template::OnChange;
-use cairn_worker::template::check_syntax;
 use serde::Deserialize;
 use toml::Table;
 
