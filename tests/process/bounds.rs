@@ -71,7 +71,7 @@ fn no_list_in_any_request_exhausts_the_memory() {
 }
 
 #[test]
-fn results_of_steps_wait_below_the_disk_floor() {
+fn results_of_steps_and_uploads_stop_at_the_disk_floor() {
     let cluster = Secured::start(&["--role", "server", "--free-space-floor", "1000000Gi"]);
     let server = Target::new(&cluster.server.address);
     let record = |record: Value| {
@@ -84,6 +84,11 @@ fn results_of_steps_wait_below_the_disk_floor() {
     until("a result is held back", || record(json!({ "step": { "value": "MQ==" } })).contains("the floor is"));
     assert!(record(json!({ "progress": { "operations": [{}] } })).contains("the floor is"));
     assert!(record(json!({ "release": {} })).contains("not_found"));
+    fs::write(cluster.path("f"), "x").unwrap();
+    cluster.root().is_refused(
+        &format!("task submit --command-timeout 2 --artifact {} -- true", cluster.path("f")),
+        "takes no blobs",
+    );
 }
 
 #[test]

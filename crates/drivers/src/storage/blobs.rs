@@ -55,7 +55,7 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
     if bytes.saturating_add(SPARE) > free {
         let text = format!(
             "it needs {} MiB, and {} MiB are free; {} MiB must stay free",
-            bytes >> 20,
+            bytes.div_ceil(1 << 20),
             free >> 20,
             SPARE >> 20
         );

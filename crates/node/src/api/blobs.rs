@@ -48,7 +48,7 @@ impl FilesService {
 
     fn check_floor(&self) -> Result<(), Status> {
         let Some((free, floor)) = self.0.short_of_space() else { return Ok(()) };
-        Err(Status::failed_precondition(format!(
+        Err(Status::unavailable(format!(
             "member {} takes no blobs: it has {} MiB free, and its floor is {} MiB",
             self.0.identity.id,
             free >> 20,
@@ -185,6 +185,7 @@ impl files_server::Files for FilesService {
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.unwrap_or_default();
         let file = first.file.clone().unwrap_or_default();
+        self.check_floor()?;
         self.reserve(&caller, &file).await?;
         let pieces = futures_util::stream::iter([Ok(first)]).chain(pieces).map(|piece| self.check_floor().and(piece));
         self.store()?.take(pieces, None).await?;

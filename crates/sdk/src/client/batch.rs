@@ -83,6 +83,11 @@ impl Client {
 async fn carry(client: Client, commands: Vec<(Command, Monotonic)>) -> Vec<Answer> {
     let Some(deadline) = commands.iter().map(|(_, deadline)| *deadline).max() else { return Vec::new() };
     let clock = client.io.clock.clone();
+    // The session is opened first. The retries then end by the deadline, and can tell that nothing was done.
+    let lacks_session = client.lock().session.is_none();
+    if lacks_session && let Err(error) = client.with_timeout(deadline.since(clock.now())).open_session().await {
+        return vec![Err(error.of_read()); commands.len()];
+    }
     let client = client.with_timeout(deadline.since(clock.now()));
     let mut commands: Vec<Command> = commands.into_iter().map(|(command, _)| command).collect();
     let count = commands.len();

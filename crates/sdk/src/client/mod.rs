@@ -681,7 +681,8 @@ impl Client {
             sometimes!(hint.is_some(), "a client was told who leads");
             let named = hint.and_then(|hint| self.endpoints.iter().position(|(address, _)| address.as_str() == hint));
             self.lock().preferred = named.unwrap_or(turn + 1);
-            if clock.now() + RETRY_PAUSE >= deadline {
+            // An attempt that the deadline cuts short would turn a refusal into an unknown outcome.
+            if clock.now() + 2 * RETRY_PAUSE >= deadline {
                 break;
             }
             if let Some(notice) = self.notice.filter(|_| clock.now().since(began) >= SILENCE)

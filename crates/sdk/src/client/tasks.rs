@@ -251,7 +251,8 @@ impl Client {
         found.await.map_err(ClientError::of_read)
     }
 
-    /// Uploads a blob to a majority of the servers, from which workers fetch it. `pieces` is called for each attempt, and must start
+    /// Uploads a blob to a majority of the servers, from which workers fetch it. `pieces` is called for each attempt,
+    /// and must start
     /// from the beginning. Times out after one hour.
     ///
     /// # Errors
@@ -261,6 +262,8 @@ impl Client {
         I: Iterator<Item = std::io::Result<Bytes>> + Send + 'static,
     {
         let failed = Arc::new(Mutex::new(None));
+        // A transfer may take long, but refusals are retried only for the usual timeout.
+        let give_up_at = Arc::new(std::sync::OnceLock::new());
         let client = self.with_timeout(TRANSFER_TIMEOUT).with_attempt_timeout(TRANSFER_TIMEOUT);
         let sent = client.attempts(|channel, _| {
             let (named, failed) = (file.clone(), failed.clone());
@@ -273,8 +276,12 @@ impl Client {
                 }
             });
             let request = Request::new(stream::iter(first.chain(rest)));
-            // Another attempt would read the same bytes.
-            let finalise = |status: Status| match status.code() {
+            let (clock, give_up_at, timeout) = (self.io.clock.clone(), give_up_at.clone(), self.timeout);
+            let finalise = move |status: Status| match status.code() {
+                _ if *give_up_at.get_or_init(|| clock.now() + timeout) < clock.now() => {
+                    Status::failed_precondition(status.message())
+                }
+                // Another attempt would read the same bytes.
                 Code::DataLoss => Status::invalid_argument(format!("{}; has it changed meanwhile?", status.message())),
                 _ => status,
             };
