@@ -151,6 +151,26 @@ fn runs_count_against_the_namespace_of_their_host() {
 }
 
 #[test]
+fn ended_runs_make_space_and_small_runs_pass_a_full_quota() {
+    let mut it = Cluster::bounded(json!({"stored_bytes": 100_000}));
+    it.host(&team(), 1, "w").unwrap();
+    for id in ["1", "2", "3"] {
+        it.start("w", id, 3).unwrap();
+        it.record(id, "end", json!({"value": value(40_000)}));
+    }
+    assert_refused(it.start("w", "4", 3), "just ended");
+    it.0.wait(cairn_model::limits::RUN_KEPT_MIN * 2);
+    it.start("w", "4", 80_000).unwrap();
+    assert_eq!(["1", "2"].map(|id| workflow::find(&it.0.view().1, "w", id).unwrap().is_some()), [false, true]);
+
+    it.root(json!({"change_access": {"update_namespace": {"name": "a", "store_quota": {"stored_bytes": 50_000}}}}))
+        .unwrap();
+    it.start("w", "5", 3).unwrap();
+    assert_eq!(it.record("5", "step", json!({"value": value(300)})), RunState::Running);
+    assert_eq!(it.0.findings(), [""; 0]);
+}
+
+#[test]
 fn results_of_children_do_not_grow_a_journal_without_bound() {
     let mut it = Cluster::bounded(json!({}));
     it.host(&team(), 1, "w").unwrap();

@@ -897,8 +897,8 @@ pub const SESSION_ANSWERS_BYTES_MIN: u64 = 32 * 1024;
 pub const BLOB_RESERVATION: Duration = Duration::from_secs(600);
 /// The blobs that a namespace may upload within [`BLOB_RESERVATION`].
 pub const BLOB_RESERVATIONS_MAX: usize = 2_000;
-/// An input or a signal of this size may use the last tenth of a namespace's stored bytes, so that a call can free some.
-pub const SMALL_INPUT_BYTES: u64 = 1024;
+/// A journal may reach this size beyond its namespace's stored bytes, so that a call can always free some.
+pub const SMALL_RUN_BYTES: u64 = 2 * 1024;
 /// From this size of a journal on, the results of other runs are replaced by errors. The run is stuck long before.
 pub const RUN_BYTES_CEILING: u64 = 2 * RUN_BYTES_MAX;
 /// A request of a service that takes lists and no large values.

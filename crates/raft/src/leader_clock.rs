@@ -1,6 +1,8 @@
 //! The clock from which a leader stamps entries.
 //!
-//! It counts only time in which the leader could have taken a renewal. While the leader is frozen, or its entries are not applied, the clock stands still, as cluster time does without a leader. A slow clock only lengthens leases, so this is safe. Each applied entry lets it run on, so no load postpones an expiry for ever.
+//! It counts only time in which the leader could have taken a renewal. While the leader is frozen, or its entries are
+//! not applied, the clock stands still, as cluster time does without a leader. A slow clock only lengthens leases, so
+//! this is safe. Each applied entry lets it run on, so no load postpones an expiry for ever.
 
 use cairn_model::ids::Term;
 use cairn_model::limits::LEADER_STALL;

@@ -67,7 +67,8 @@ pub fn check_name(me: Identity, metadata: &MetadataMap) -> Result<(), Status> {
     Err(not_done(Code::Unavailable, "not done: the request was addressed to another member".into()))
 }
 
-/// The result of a command: its encoded reply, and the index of its log entry. A state that has this index shows the command's effect.
+/// The result of a command: its encoded reply, and the index of its log entry. A state that has this index shows the
+/// command's effect.
 pub type Done = (Bytes, Index);
 
 /// The connection to one leader.

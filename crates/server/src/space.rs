@@ -1,6 +1,7 @@
 //! The leader's checks of free disk space and of the keys' quota.
 //!
-//! Both measures lag behind the commands that were admitted. Near a bound, a command therefore waits until the measure has caught up, so that parallel commands cannot pass it together.
+//! Both measures lag behind the commands that were admitted. Near a bound, a command therefore waits until the measure
+//! has caught up, so that parallel commands cannot pass it together.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};

@@ -6,7 +6,8 @@
 //!    └───────────(the worker registers)─────────┘
 //! ```
 //!
-//! The worker ends an attempt at the end of its lease plus `disconnect`. The cluster counts from the expiry, which is later, and the tenth covers clock drift. Until then the attempt stays assigned, so it keeps its name and its room.
+//! The worker ends an attempt at the end of its lease plus `disconnect`. The cluster counts from the expiry, which is
+//! later, and the tenth covers clock drift. Until then the attempt stays assigned, so it keeps its name and its room.
 
 use std::time::Duration;
 

@@ -62,7 +62,7 @@ pub struct Settings {
     /// Quota of live workflow runs and calls of objects: a number or none [default: 250000]
     #[arg(long, value_parser = limit(whole("number of runs", 0..=u64::MAX)))]
     runs: Option<Limit>,
-    /// Quota of live runs' journals, objects' state and kept results: 4Gi or none [default: 1Gi]
+    /// Quota of runs' journals, objects' state and kept results: 4Gi or none [default: 1Gi]
     #[arg(long, value_parser = limit(bytes))]
     stored: Option<Limit>,
     /// Quota of artifacts and images on the servers: 100Gi or none [default: 20Gi]
@@ -273,6 +273,12 @@ fn of(used: u64, max: Option<u64>, text: fn(u64) -> String) -> String {
     }
 }
 
+/// Sizes are rounded down, which would hide a full quota.
+fn bytes_of(used: u64, max: Option<u64>) -> String {
+    let percent = max.and_then(|max| used.saturating_mul(100).checked_div(max));
+    of(used, max, bytes_text) + &percent.map(|percent| format!(" ({percent}%)")).unwrap_or_default()
+}
+
 /// `None` before format 8.
 fn store_row(status: &NamespaceStatus) -> Option<Vec<String>> {
     let row = status.namespace.clone()?;
@@ -282,8 +288,8 @@ fn store_row(status: &NamespaceStatus) -> Option<Vec<String>> {
         row.name,
         of(used.jobs, max.jobs, |count| count.to_string()),
         of(used.runs, max.runs, |count| count.to_string()),
-        of(used.stored_bytes, max.stored_bytes, bytes_text),
-        of(used.blob_bytes, max.blob_bytes, bytes_text),
+        bytes_of(used.stored_bytes, max.stored_bytes),
+        bytes_of(used.blob_bytes, max.blob_bytes),
         max.share_percent.map_or("-".into(), |percent| format!("{percent}%")),
     ])
 }

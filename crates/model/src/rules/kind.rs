@@ -170,7 +170,7 @@ use self::Visibility::Visible;
         Kind::ExpireWorkers(_)   => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::RaiseFormat(_)     => row(Leader,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::SetCalendar(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
-        Kind::PutJob(put)        => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_job(put)),
+        Kind::PutJob(put)        => row(User,                                      of_put(put),   Applied, Single,  SHORT,           Visible, of_job(put)),
         Kind::StopJob(_)         => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 4),
         Kind::StartJobRun(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::ReportHealth(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
@@ -257,6 +257,13 @@ fn of_actors(request: &ChangeActors) -> Growth {
 
 fn of_tuples(request: &ChangeTuples) -> Growth {
     if matches!(request.change, Some(change_tuples::Change::Write(_))) { Growth::Tasks } else { Growth::None }
+}
+
+/// Scaling to zero stays possible while space is short.
+fn of_put(put: &PutJob) -> Growth {
+    let service = put.spec.as_ref().and_then(|spec| spec.service.as_ref());
+    let is_emptied = put.replaces > Some(0) && service.is_some_and(|it| it.count == 0 && !it.on_all_workers);
+    if is_emptied { Growth::None } else { Growth::Tasks }
 }
 
 fn of_signal(signal: &SignalInvocation) -> Growth {

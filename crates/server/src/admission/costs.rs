@@ -1,4 +1,5 @@
-//! Estimates what a command will cost from what its caller's commands of that kind have cost. Every member measures them, so a new leader knows.
+//! Estimates what a command will cost from what its caller's commands of that kind have cost. Every member measures
+//! them, so a new leader knows.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};

@@ -1,8 +1,11 @@
 //! Admission of commands to the log, by their cost.
 //!
-//! The log is one queue, so a command waits for all work before it. Admission keeps that work short: each lane has a window of estimated time, and further commands wait here, where their order can still be chosen. The lanes do not wait for each other. Within one, callers get equal time.
+//! The log is one queue, so a command waits for all work before it. Admission keeps that work short: each lane has a
+//! window of estimated time, and further commands wait here, where their order can still be chosen. The lanes do not
+//! wait for each other. Within one, callers get equal time.
 //!
-//! A follower admits what it forwards in the same way, so that no flood fills its calls to the leader. The leader's own commands need no admission.
+//! A follower admits what it forwards in the same way, so that no flood fills its calls to the leader. The leader's own
+//! commands need no admission.
 //!
 //! | file | owns |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! One lane: a window of admitted work, and start-time fair queuing of the rest (Goyal, Vin & Cheng, 1996). The caller that was admitted for the least time goes next.
+//! One lane: a window of admitted work, and start-time fair queuing of the rest (Goyal, Vin & Cheng, 1996). The caller
+//! that was admitted for the least time goes next.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

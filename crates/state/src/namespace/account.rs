@@ -1,14 +1,14 @@
 //! The running sums behind a namespace's bounds on runs and stored bytes, from format 8 on.
 //!
 //! The name of a workflow or service has no prefix, so each has an account of its own that names its namespace: that of
-//! its deployment, or of the first team that hosts it. Ended runs do not count, because they are evicted when space is short.
+//! its deployment, or of the first team that hosts it. Ended runs are summed apart, because they are evicted to make space.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::TaskId;
-use cairn_model::limits::SMALL_INPUT_BYTES;
+use cairn_model::limits::SMALL_RUN_BYTES;
 use cairn_model::proto::v1::{Account, Run, WorkflowRow};
 use prost::Message;
 
@@ -25,6 +25,7 @@ pub(crate) struct Delta {
     runs: i64,
     stored_bytes: i64,
     input_bytes: i64,
+    ended_bytes: i64,
 }
 
 impl Delta {
@@ -41,6 +42,10 @@ impl Delta {
         Self { input_bytes: bytes.cast_signed(), ..Self::default() }
     }
 
+    pub(crate) fn ended(self) -> Self {
+        Self { ended_bytes: self.stored_bytes, ..Self::default() }
+    }
+
     fn all_of(name: &Account) -> Self {
         Self { runs: name.runs.cast_signed(), ..Self::bytes(name.stored_bytes) }
     }
@@ -50,6 +55,7 @@ impl Delta {
         account.runs = account.runs.saturating_add_signed(self.runs);
         account.stored_bytes = account.stored_bytes.saturating_add_signed(self.stored_bytes);
         account.input_bytes = account.input_bytes.saturating_add_signed(self.input_bytes);
+        account.ended_bytes = account.ended_bytes.saturating_add_signed(self.ended_bytes);
     }
 }
 
@@ -57,7 +63,12 @@ impl std::ops::Neg for Delta {
     type Output = Self;
 
     fn neg(self) -> Self {
-        Self { runs: -self.runs, stored_bytes: -self.stored_bytes, input_bytes: -self.input_bytes }
+        Self {
+            runs: -self.runs,
+            stored_bytes: -self.stored_bytes,
+            input_bytes: -self.input_bytes,
+            ended_bytes: -self.ended_bytes,
+        }
     }
 }
 
@@ -77,7 +88,7 @@ fn owner(name: &Account) -> &str {
     if name.namespace.is_empty() { DEFAULT } else { &name.namespace }
 }
 
-pub(super) fn of_namespace(rows: &impl Read, namespace: &str) -> Result<Account, Fault> {
+pub(crate) fn of_namespace(rows: &impl Read, namespace: &str) -> Result<Account, Fault> {
     read(rows, &namespace_key(namespace))
 }
 
@@ -88,7 +99,7 @@ pub(crate) fn namespace_of(rows: &impl Read, name: &str) -> Result<String, Fault
 
 /// An empty account is kept only to say to whom an existing name belongs.
 fn is_kept(rows: &impl Read, key: &[u8], account: &Account) -> Result<bool, Fault> {
-    Ok([account.runs, account.stored_bytes, account.input_bytes] != [0; 3]
+    Ok([account.runs, account.stored_bytes, account.input_bytes, account.ended_bytes] != [0; 4]
         || !account.namespace.is_empty() && rows.get(Table::Workflows, &key[1..])?.is_some())
 }
 
@@ -131,13 +142,14 @@ pub(crate) enum Growth {
     /// One more live run, with its input.
     Run(u64),
     Signal(u64),
-    /// An object's state or promise.
+    /// An object's state or promise, or an idempotency key.
     State(u64),
     /// A record of a run that is under way.
     Journal(u64),
 }
 
-/// Checks growth against the bounds of the name's namespace. The last tenth of the bytes is kept for runs that are under way, so that they can end.
+/// Checks growth against the bounds of the name's namespace. The last tenth of the bytes is kept for runs that are
+/// under way, so that they can end.
 pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
     let namespace = namespace_of(rows, name)?;
     let quota = quota_of(rows, &namespace)?;
@@ -149,9 +161,8 @@ pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Resu
     }
     let Some(max) = quota.stored_bytes else { return Ok(Ok(())) };
     let (more, what, max) = match growth {
-        Growth::Journal(more)
-        | Growth::Run(more @ ..=SMALL_INPUT_BYTES)
-        | Growth::Signal(more @ ..=SMALL_INPUT_BYTES) => (more, "stored bytes", max),
+        Growth::Run(more) if more <= SMALL_RUN_BYTES / 2 => return Ok(Ok(())),
+        Growth::Journal(more) | Growth::Signal(more @ ..=SMALL_RUN_BYTES) => (more, "stored bytes", max),
         Growth::Run(more) | Growth::Signal(more) | Growth::State(more) => {
             (more, "stored bytes that are not reserved for running work", max / 10 * 9)
         }
@@ -167,17 +178,19 @@ fn recount(rows: &impl Read) -> Result<Vec<(Vec<u8>, Account)>, Fault> {
         names.entry(name_in(&key[1..])).or_default().namespace = read(rows, key)?.namespace;
         Ok(Continue(()))
     })?;
+    let mut all = BTreeMap::<Vec<u8>, Account>::new();
     let mut count = |name: &str, delta: Delta| delta.add_to(names.entry(name.into()).or_default());
     table::each(rows, Table::Runs, ALL, |run: Run| {
         if !workflow::is_ended(&run) {
             count(&run.workflow, Delta::run(&run));
+        } else if !run.charged_to.is_empty() {
+            Delta::bytes(run.bytes).ended().add_to(all.entry(namespace_key(&run.charged_to)).or_default());
         }
         Ok(Continue(()))
     })?;
     workflow::object::each_object(rows, "", |name, _, size| count(name, Delta::bytes(size.bytes)))?;
     workflow::object::each_result(rows, |name, bytes| count(name, Delta::bytes(bytes)))?;
 
-    let mut all = BTreeMap::<Vec<u8>, Account>::new();
     for (name, account) in names {
         if is_kept(rows, &name_key(&name), &account)? {
             Delta::all_of(&account).add_to(all.entry(namespace_key(owner(&account))).or_default());

@@ -1,4 +1,5 @@
-//! The blobs that servers must keep, and a namespace's bound on them. Each counts once: while a job or a live task needs it, and for `BLOB_RESERVATION` from the start of its upload. Other blobs are a cache.
+//! The blobs that servers must keep, and a namespace's bound on them. Each counts once: while a job or a live task
+//! needs it, and for `BLOB_RESERVATION` from the start of its upload. Other blobs are a cache.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

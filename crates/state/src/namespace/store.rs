@@ -1,4 +1,5 @@
-//! A namespace's bounds on what it keeps on the servers, so that it cannot use up a limit of the cluster. No namespace has any before format 8.
+//! A namespace's bounds on what it keeps on the servers, so that it cannot use up a limit of the cluster. No namespace
+//! has any before format 8.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +17,12 @@ use crate::{job, task, volume};
 
 type Verdict = Result<Result<(), Reject>, Fault>;
 
-pub(super) fn quota_of(rows: &impl Read, namespace: &str) -> Result<StoreQuota, Fault> {
+pub(crate) fn quota_of(rows: &impl Read, namespace: &str) -> Result<StoreQuota, Fault> {
     Ok(super::find(rows, namespace)?.and_then(|row| row.store_quota).unwrap_or_default())
 }
 
 /// `option` is the one of `cairn namespace update` that sets the bound.
-pub(super) fn exceeded(namespace: &str, what: &str, option: &str, wanted: u64, limit: u64) -> Reject {
+pub(crate) fn exceeded(namespace: &str, what: &str, option: &str, wanted: u64, limit: u64) -> Reject {
     let what = format!(
         "the {what} of the namespace {namespace} ({wanted} with this; root sets `cairn namespace update {namespace} --{option}`)"
     );
@@ -39,7 +40,7 @@ pub(super) fn usage(head: &Head, rows: &impl Read, namespace: &str) -> Result<St
     Ok(StoreUsage {
         jobs: jobs_of(rows, namespace)?.len() as u64,
         runs: account.runs,
-        stored_bytes: account.stored_bytes,
+        stored_bytes: account.stored_bytes + account.ended_bytes,
         blob_bytes: blobs::used_bytes(head, rows, namespace)?,
     })
 }
@@ -62,7 +63,8 @@ pub(crate) fn of_host(apply: &Apply<'_>, user: &str) -> Result<String, Fault> {
     Ok(found.unwrap_or_else(|| DEFAULT.into()))
 }
 
-/// Checks that `more` of something stay within a namespace's share of the cluster's `limit`. `used` is called only if there is a share.
+/// Checks that `more` of something stay within a namespace's share of the cluster's `limit`. `used` is called only if
+/// there is a share.
 pub(crate) fn check_share(
     rows: &impl Read,
     namespace: &str,

@@ -55,7 +55,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.retain(Table::RunIndexes, Tag::TaskWaiter.range(&[]), |check, key, _| {
         is_live_task(check, number_at(key, 1))
     })?;
-    for tag in [Tag::Stuck, Tag::Blocked, Tag::Queued, Tag::Suspect, Tag::Failed, Tag::Retrying] {
+    for tag in [Tag::Stuck, Tag::Blocked, Tag::Queued, Tag::Suspect, Tag::Failed, Tag::Retrying, Tag::Charged] {
         check.no_others(Table::RunIndexes, tag.range(&[]))?;
     }
     for table in [Table::RunTimers, Table::RunEnds, Table::CallEnds, Table::RunsHosted, Table::RunsWaiting] {

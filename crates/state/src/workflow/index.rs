@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `Stuck`, `Blocked`, `Queued`, `Retrying` | workflow, a zero byte, run | the run's key |
 //! | `Failed` | calendar time of the end, run | the run's key |
+//! | `Charged` | namespace, a zero byte, whether it is a call, calendar time of the end, run | the run's key |
 //! | `Suspect` | host, whether the run is on trial, the change at which it started, run | the run's key |
 //! | `Cancelling` | the run's key | whether by force |
 //! | `TaskWaiter` | task, run, call | the run's key |
@@ -30,6 +31,7 @@ pub(super) enum Tag {
     SignalOrder = 8,
     Failed = 9,
     Retrying = 10,
+    Charged = 11,
 }
 
 impl Tag {
@@ -61,6 +63,13 @@ pub(super) fn of(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
     keys.extend((run.state() == RunState::Stuck).then(|| named(Tag::Stuck)));
     keys.extend((is_running && !run.blocked.is_empty()).then(|| named(Tag::Blocked)));
     keys.extend((is_running && keeps_failing(run)).then(|| named(Tag::Retrying)));
+    if !run.charged_to.is_empty() {
+        let kind = [0, object::is_call(run).into()];
+        keys.push((
+            Table::RunIndexes,
+            Tag::Charged.key(&[run.charged_to.as_bytes(), &kind, &number_key(run.ended_at_ms), &number]),
+        ));
+    }
     if super::is_reported_failure(run) {
         keys.push((Table::RunIndexes, Tag::Failed.key(&[&number_key(run.ended_at_ms), &number])));
     }

@@ -229,10 +229,15 @@ fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> Result<(), F
 }
 
 fn count_journal(apply: &mut Apply<'_>, run: &Run, delta: Delta) -> Result<(), Fault> {
-    if is_ended(run) { Ok(()) } else { account::add(apply, &run.workflow, delta) }
+    match &*run.charged_to {
+        _ if !is_ended(run) => account::add(apply, &run.workflow, delta),
+        "" => Ok(()),
+        namespace => account::add_to_namespace(apply, namespace, delta.ended()),
+    }
 }
 
-/// Adds a result that comes from another run. It cannot wait, and a run may await a thousand, so one without space becomes an error.
+/// Adds a result that comes from another run. It cannot wait, and a run may await a thousand, so one without space
+/// becomes an error.
 fn append_result(apply: &mut Apply<'_>, run: &mut Run, mut entry: RunEntry) -> Result<(), Fault> {
     if run.bytes >= RUN_BYTES_CEILING && !entry.value.is_empty() && apply.has(format::CONTAINMENT) {
         let bytes = std::mem::take(&mut entry.value).len();
@@ -272,6 +277,7 @@ fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     }
     apply.found.subtract(&mut apply.head.runs_bytes, run.bytes, &*run);
     count_journal(apply, run, -Delta::bytes(run.bytes))?;
+    run.charged_to.clear();
     (run.entries, run.bytes) = (0, 0);
     Ok(())
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX};
+use cairn_model::limits::{
+    RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, SMALL_RUN_BYTES,
+};
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
@@ -96,7 +98,7 @@ fn refusal(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<Option<St
     };
     // The journal of an ended run does not count.
     let more = growth(record).saturating_sub(if ends { run.bytes } else { 0 });
-    if more == 0 || record.number <= run.recorded {
+    if more == 0 || run.bytes + more <= SMALL_RUN_BYTES || record.number <= run.recorded {
         return Ok(None);
     }
     Ok(account::check(&apply.rows, &run.workflow, Growth::Journal(more))?

@@ -2,6 +2,8 @@
 //!
 //! Calls and workflows are kept and counted apart, so that neither displaces the other.
 
+use std::ops::Bound::Included;
+
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{
     CALL_KEPT, RUN_KEPT, RUN_KEPT_MIN, RUNS_BYTES_MAX, RUNS_ENDED_KEPT, TURN_ENTRIES_MAX, TURN_RUNS_MAX,
@@ -11,10 +13,12 @@ use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::{Read, Table};
 use cairn_model::time::WallTime;
 
+use super::index::Tag;
 use super::take_listed;
 use super::{clear, first_key, first_rows, is_durable, key, key_of, missing, object, put, settings, signal, take};
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta, Growth};
+use crate::namespace::store;
 use crate::table::{ALL, key_number, number_key};
 use crate::{calendar, format};
 
@@ -66,6 +70,11 @@ pub(super) fn keep(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.found.subtract(&mut apply.head.runs_live, 1, &*run);
     apply.head.runs_ended += 1;
     account::add(apply, &run.workflow, -Delta::run(run))?;
+    let namespace = account::namespace_of(&apply.rows, &run.workflow)?;
+    if store::quota_of(&apply.rows, &namespace)?.stored_bytes.is_some() {
+        account::add_to_namespace(apply, &namespace, Delta::bytes(run.bytes).ended())?;
+        run.charged_to = namespace;
+    }
     if object::is_call(run) {
         object::counters_mut(apply).calls_ended += 1;
     }
@@ -99,10 +108,36 @@ pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -
     }
     let full = || Reject::LimitReached { what: "the journals of all runs, in bytes,".into(), limit: RUNS_BYTES_MAX };
     if apply.head.runs_bytes >= RUNS_BYTES_MAX {
-        Ok(Err(full()))
-    } else {
-        account::check(&apply.rows, workflow, growth)
+        return Ok(Err(full()));
     }
+    let namespace = account::namespace_of(&apply.rows, workflow)?;
+    Ok(evict(apply, &namespace)?.and(account::check(&apply.rows, workflow, growth)?))
+}
+
+/// Deletes a namespace's ended runs while it stores too much: calls before workflows, and the oldest first. Callers get
+/// `RUN_KEPT_MIN` to fetch a result, so it refuses if the results of that time alone fill the quota.
+fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, Fault> {
+    let Some(max) = store::quota_of(&apply.rows, namespace)?.stored_bytes else { return Ok(Ok(())) };
+    let latest = calendar::now(&apply.head).unwrap_or_default().0.saturating_sub(RUN_KEPT_MIN.as_millis() as u64);
+    let mut used = account::of_namespace(&apply.rows, namespace)?;
+    let mut rows = 0;
+    for is_call in [true, false] {
+        let ended_at = |ms| Included(Tag::Charged.key(&[namespace.as_bytes(), &[0, is_call.into()], &number_key(ms)]));
+        while used.stored_bytes + used.ended_bytes > max
+            && rows < TURN_ENTRIES_MAX
+            && let Some(row) = first_rows(&apply.rows, Table::RunIndexes, (ended_at(0), ended_at(latest)), 1)?.pop()
+        {
+            let Some(mut run) = take_listed(apply, Table::RunIndexes, &row)? else { continue };
+            rows += run.entries + run.signal_keys.min(TURN_ENTRIES_MAX);
+            remove(apply, &mut run)?;
+            used = account::of_namespace(&apply.rows, namespace)?;
+        }
+    }
+    Ok(if used.ended_bytes > max {
+        Err(store::exceeded(namespace, "bytes of just ended runs", "stored", used.ended_bytes, max))
+    } else {
+        Ok(())
+    })
 }
 
 /// Handles up to `most` ended runs whose time has come, and returns their number.

@@ -19,7 +19,7 @@ use crate::calendar;
 use crate::damage;
 use crate::damage::Subject;
 use crate::machine::Apply;
-use crate::namespace::account::Growth;
+use crate::namespace::account::{self, Growth};
 use crate::table::Table;
 use crate::workflow::change::{check_live, create};
 use crate::workflow::{
@@ -109,7 +109,11 @@ pub(super) fn invoke(
     if find(&apply.rows, &name, &run_id)?.is_some() {
         return Ok(Err(Reject::Conflict(format!("run {name}/{run_id} exists already, and is not a deployment's"))));
     }
-    let has_room = if once.is_empty() { Ok(()) } else { results::check_room(apply) };
+    let has_room = if once.is_empty() {
+        Ok(())
+    } else {
+        results::check_room(apply).and(account::check(&apply.rows, &name, Growth::State(results::INDEX_BYTES))?)
+    };
     let has_room = has_room.and(share::check(apply, &name, true)?);
     if let Err(reject) = retention::make_room(apply, &name, Growth::Run(prost::Message::encoded_len(call) as u64))?
         .and(has_room)
