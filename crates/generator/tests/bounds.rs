@@ -72,3 +72,25 @@ fn a_job_takes_no_service_name_that_only_another_team_is_granted() {
     assert_eq!(["a", "b", "free"].map(|name| registers(NEWEST, name)), [true, false, true]);
     assert!(registers(7, "b"));
 }
+
+#[test]
+fn format_7_stores_no_field_that_released_members_drop() {
+    let digest = |format, disconnect_ms| {
+        let mut world = World::new(&[], format);
+        let task = Some(TaskSpec { command: vec!["true".into()], ..Default::default() });
+        let options = Some(TaskOptions { disconnect_ms, ..Default::default() });
+        world.execute(Kind::SubmitWith(cairn_model::proto::v1::SubmitWith {
+            spec: task.clone(),
+            options: options.clone(),
+            ..Default::default()
+        }));
+        let spec = JobSpec {
+            name: "job".into(),
+            steps: vec![JobStep { task, options, ..Default::default() }],
+            ..Default::default()
+        };
+        world.execute(Kind::PutJob(PutJob { spec: Some(spec), replaces: None }));
+        world.view().0.rows_digest
+    };
+    assert_eq!([7, NEWEST].map(|format| digest(format, 0) == digest(format, 1_000)), [true, false]);
+}

@@ -70,7 +70,8 @@ impl Checked {
 pub(crate) fn execute(apply: &mut Apply<'_>, encoded: &Bytes, meter: Option<&dyn Meter>) -> Result<Bytes, Fault> {
     let began = meter.map(Meter::begin);
     // The decoded command shares the entry's buffer, so any part that is retained must be copied.
-    let command = v1::Command::decode(encoded.clone()).context(|| "decode a command of the log".into())?;
+    let mut command = v1::Command::decode(encoded.clone()).context(|| "decode a command of the log".into())?;
+    format::drop_newer_fields(apply, &mut command);
     let reply = execute_decoded(apply, &command);
     meter.into_iter().zip(began).for_each(|(meter, began)| meter.end(began, &command, encoded.len()));
     reply

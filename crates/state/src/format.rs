@@ -67,3 +67,21 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })
 }
+
+/// Drops the fields of format 8 before that format, as released members do. A released leader cannot refuse them: it
+/// logs the bytes that a follower or a workflow host sends.
+pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
+    use v1::change_access::Change::{CreateNamespace, UpdateNamespace};
+    use v1::command::Kind;
+    let of_options = |options: &mut v1::TaskOptions| options.disconnect_ms = 0;
+    match command.kind.as_mut().filter(|_| !apply.has(CONTAINMENT)) {
+        Some(Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
+        Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
+            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options)
+        }
+        Some(Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateNamespace(row) | UpdateNamespace(row)) })) => {
+            row.store_quota = None
+        }
+        _ => {}
+    }
+}

@@ -109,7 +109,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<()
 pub(crate) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
     let Some(before) = find(&apply.rows, &row.name)? else { return Ok(Err(not_found(&row.name))) };
     // A released command line drops this field from the row that it has read.
-    let store_quota = row.store_quota.or(before.store_quota).filter(|_| apply.has(format::CONTAINMENT));
+    let store_quota = row.store_quota.or(before.store_quota);
     let row = Namespace { store_quota, ..row.clone() };
     apply.rows.put(Table::Namespaces, row.name.as_bytes(), &row.encode_to_vec()).map(Ok)
 }

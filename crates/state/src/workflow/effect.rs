@@ -221,7 +221,8 @@ pub(super) fn change(
     command: &Bytes,
     user: &str,
 ) -> Result<v1::Reply, Fault> {
-    let command = v1::Command::decode(command.clone()).unwrap_or_default();
+    let mut command = v1::Command::decode(command.clone()).unwrap_or_default();
+    crate::format::drop_newer_fields(apply, &mut command);
     let kind = match command.kind {
         Some(Command::ChangeRun(change)) if !matches!(change.change, Some(Change::Reset(_) | Change::Delete(_))) => {
             Command::ChangeRun(v1::ChangeRun {
