@@ -156,7 +156,7 @@ fn ended_runs_make_space_and_small_runs_pass_a_full_quota() {
     it.host(&team(), 1, "w").unwrap();
     for id in ["1", "2", "3"] {
         it.start("w", id, 3).unwrap();
-        it.record(id, "end", json!({"value": value(40_000)}));
+        it.record(id, "end", json!({"value": value(39_000)}));
     }
     assert_refused(it.start("w", "4", 3), "just ended");
     it.0.wait(cairn_model::limits::RUN_KEPT_MIN * 2);

@@ -123,7 +123,8 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
     let mut rows = 0;
     for is_call in [true, false] {
         let ended_at = |ms| Included(Tag::Charged.key(&[namespace.as_bytes(), &[0, is_call.into()], &number_key(ms)]));
-        while used.stored_bytes + used.ended_bytes > max
+        // An ended workflow still has its state, which must go before new state is refused at nine tenths.
+        while used.stored_bytes + used.ended_bytes > max / 10 * 8
             && rows < TURN_ENTRIES_MAX
             && let Some(row) = first_rows(&apply.rows, Table::RunIndexes, (ended_at(0), ended_at(latest)), 1)?.pop()
         {
