@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
-use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, EXIT_MESSAGE_BYTES_MAX, WORKER_LEASE};
+use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, EXIT_MESSAGE_BYTES_MAX, KEPT_LEASE};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Exit, Head, Task};
 use prost::Message;
@@ -62,14 +62,14 @@ pub(crate) fn on_registered(apply: &mut Apply<'_>, worker: NodeId) -> Result<(),
     Ok(())
 }
 
-/// Starts each wait again, with a whole lease before it: a worker may have renewed its lease after the backup.
+/// Starts each wait again, with the longest lease before it: a worker may have renewed its lease after the backup.
 pub(crate) fn on_restored(head: &Head, rows: &mut Rows<'_>) -> Result<(), Fault> {
     for worker in worker::all(rows)? {
         for id in task::ids_of_worker(rows, NodeId(worker.id))? {
             let Some(mut task) = task::find(rows, id)?.filter(|task| !task::disconnect(task).is_zero()) else {
                 continue;
             };
-            let from_ms = lost_from_ms(head, WORKER_LEASE + task::disconnect(&task));
+            let from_ms = lost_from_ms(head, KEPT_LEASE + task::disconnect(&task));
             task.attempts.last_mut().into_iter().for_each(|attempt| attempt.lost_from_ms = from_ms);
             rows.put(Table::Tasks, &number_key(id.0), &task.encode_to_vec())?;
         }

@@ -42,8 +42,6 @@ pub(crate) struct Wanted {
     pub(crate) kills: bool,
     /// It succeeds once its files are ready, and is not started.
     pub(crate) only_prepares: bool,
-    /// How long it may run beyond the lease.
-    pub(crate) disconnect: Duration,
 }
 
 /// The state that a round has observed.
@@ -73,8 +71,9 @@ type Answer = Option<Result<Vec<Snapshot>, String>>;
 pub(crate) enum Job {
     /// Reconciles the attempts with `goal`, and replies with the observed state.
     Round { goal: Goal, reply: oneshot::Sender<Observed> },
-    /// Shortens the deadlines of all running attempts to at most `deadline`, and replies whether that succeeded.
-    Hasten { deadline: Monotonic, reply: oneshot::Sender<bool> },
+    /// Shortens the deadlines of all running attempts to at most `deadline` plus their `disconnect`, and replies
+    /// whether that succeeded.
+    Hasten { deadline: Monotonic, disconnects: BTreeMap<Token, Duration>, reply: oneshot::Sender<bool> },
     /// Reads a piece of output; `None` if there is no such attempt here. With `holds`, the reader applies backpressure.
     Read { token: Token, offset: u64, holds: bool, reply: oneshot::Sender<Option<TimedPiece>> },
     /// Sends keystrokes to a VM's console, and replies whether that succeeded.
@@ -120,10 +119,11 @@ impl Executor {
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
         // Handle running attempts first, because launches are slow.
-        for Wanted { request, stop, kills, disconnect, .. } in wanted {
+        for Wanted { request, stop, kills, .. } in wanted {
             let token = request.launch.token;
+            let disconnect = Duration::from_millis(request.options.disconnect_ms);
             let running = found.get(&token).map(|found| found.exit.is_none());
-            match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline + *disconnect))) {
+            match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline + disconnect))) {
                 (Some(true), Some(reason), deadline) => {
                     let stopped = self.launcher.stop(token, *reason);
                     // Keep extending a stopping attempt: its grace period may outlast the lease. A past deadline kills
@@ -257,6 +257,11 @@ impl Executor {
         let now = self.clock.now();
         let requests: Vec<&LaunchRequest> = some.iter().map(|(request, _)| *request).collect();
         for (request, started) in requests.iter().zip(self.launcher.launch_requests(&requests, *deadline)) {
+            // The next round may come only after the lease has ended.
+            if let (Ok(()), millis @ 1..) = (&started, request.options.disconnect_ms) {
+                let token = request.launch.token;
+                note(token, "extend", self.launcher.extend(token, *deadline + Duration::from_millis(millis)));
+            }
             self.note_started(request.launch.token, now, started);
         }
     }
@@ -286,9 +291,11 @@ impl Executor {
         }
     }
 
-    fn hasten(&self, deadline: Monotonic) -> io::Result<()> {
+    fn hasten(&self, deadline: Monotonic, disconnects: &BTreeMap<Token, Duration>) -> io::Result<()> {
         let mut running = self.launcher.list()?.into_iter().filter(|found| found.exit.is_none());
-        running.try_for_each(|found| self.launcher.hasten(found.token, deadline))
+        running.try_for_each(|found| {
+            self.launcher.hasten(found.token, deadline + disconnects.get(&found.token).copied().unwrap_or_default())
+        })
     }
 
     fn note_not_started(&mut self, token: Token, reason: Reason, message: &str) {
@@ -332,8 +339,8 @@ impl Worker for Executor {
                     Ok(observed) => drop(reply.send(observed)),
                     Err(error) => tracing::error!(%error, "this worker's attempts cannot be listed"),
                 },
-                Job::Hasten { deadline, reply } => {
-                    let done = self.hasten(deadline);
+                Job::Hasten { deadline, disconnects, reply } => {
+                    let done = self.hasten(deadline, &disconnects);
                     if let Err(error) = &done {
                         tracing::error!(%error, "cannot shorten the deadlines of running attempts");
                     }

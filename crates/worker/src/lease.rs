@@ -77,7 +77,12 @@ impl Shared {
         }
         if before.is_none() && !self.hastened.load(Ordering::Relaxed) {
             let (reply, done) = oneshot::channel();
-            let _ = self.hands.0.send(Job::Hasten { deadline: clock.now() + WORKER_LEASE, reply }).await;
+            let tasks = self.desired.look().ok().flatten().map(|look| look.tasks).unwrap_or_default();
+            let disconnects = tasks
+                .iter()
+                .filter_map(|it| Some((cairn_model::ids::Token(task::current(it)?.token), task::disconnect(it))))
+                .collect();
+            let _ = self.hands.0.send(Job::Hasten { deadline: clock.now() + WORKER_LEASE, disconnects, reply }).await;
             if done.await != Ok(true) {
                 return Err(Refusal::Failed("what an earlier life has left cannot be looked after".into()));
             }
