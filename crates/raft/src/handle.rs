@@ -446,6 +446,13 @@ impl RaftHandle {
         (status.role == Role::Leader && status.term == clock.term).then(|| (clock.term, clock.at(self.clock.now())))
     }
 
+    /// As leader: for how long cluster time has run without a stop.
+    #[doc(hidden)]
+    pub fn time_runs_for(&self) -> std::time::Duration {
+        let clock = *self.shared.anchor.lock().expect("no code panics while it holds the anchor");
+        clock.map(|it| it.running_for(self.clock.now())).unwrap_or_default()
+    }
+
     /// The last published Raft status.
     pub fn status(&self) -> Arc<Status> {
         self.lock().clone()

@@ -97,18 +97,18 @@ impl Server {
         ))
     }
 
-    /// As a new leader, makes the caller retry until the calendar has caught up with the time without a leader: a command
+    /// As leader, makes the caller retry until the calendar has caught up with an election or a stall: a command
     /// may compute a deadline from it.
     pub(crate) fn check_calendar(&self) -> Result<(), Status> {
         let head = &self.reader.shared_view().map_err(internal)?.0;
         let is_right = |(_, now): (_, ClusterTime)| {
             // If the members' clocks disagree, the controllers leave the calendar as it is.
-            now.since(ClusterTime(head.term_began_ms)) > CALENDAR_PATIENCE
+            self.raft.time_runs_for() > CALENDAR_PATIENCE
                 || calendar::at(head, now + CALENDAR_LAG_MAX) >= Some(self.raft.wall())
         };
         match self.raft.leader_time().is_some_and(is_right) {
             true => Ok(()),
-            false => Err(not_done(Code::Unavailable, "not done: the new leader has not set the time yet".into())),
+            false => Err(not_done(Code::Unavailable, "not done: the leader has not set the time yet".into())),
         }
     }
 

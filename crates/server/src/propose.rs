@@ -135,7 +135,7 @@ impl Server {
             }
             let Some(permit) = self.admit(command, deadline).await? else { continue };
             self.check_space(traits.growth)?;
-            if matches!(command.kind(), Kind::RunExecutor(_)) {
+            if matches!(command.kind(), Kind::RunExecutor(_)) || crate::records::starts_timer(command.kind()) {
                 self.check_calendar()?;
             }
             let screened = self.screen_records(command)?;

@@ -35,6 +35,15 @@ fn calls_of(record: &RunRecord) -> impl Iterator<Item = &Call> {
     operations.iter().filter_map(|it| if let Some(operation::Kind::Call(call)) = &it.kind { Some(call) } else { None })
 }
 
+/// Whether a command has a record that starts a sleep.
+pub(crate) fn starts_timer(kind: &Kind) -> bool {
+    let Kind::RecordRuns(request) = kind else { return false };
+    request.records.iter().any(|record| match &record.kind {
+        Some(Said::Progress(it)) => it.operations.iter().any(|it| matches!(it.kind, Some(operation::Kind::Sleep(_)))),
+        said => matches!(said, Some(Said::Sleep(_))),
+    })
+}
+
 /// Whether a record stores data of its own, which no mark can defer.
 fn stores_data(record: &RunRecord) -> bool {
     match &record.kind {
