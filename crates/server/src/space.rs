@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use bytes::Bytes;
 use cairn_control::controller;
-use cairn_model::limits::REQUEST_BYTES_MAX;
+use cairn_model::limits::READ_BYTES_MAX;
 use cairn_model::proto::etcdserverpb::{TxnRequest, request_op::Request};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::kind::{Growth, traits};
@@ -48,24 +48,24 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// How many puts of a command store a value again that it does not carry.
-fn copies(kind: &Kind) -> usize {
-    fn of_txn(txn: &TxnRequest) -> usize {
+/// The keys whose values a command stores again without carrying them.
+fn copied(kind: &Kind) -> Vec<&Bytes> {
+    fn of_txn(txn: &TxnRequest) -> Vec<&Bytes> {
         txn.success
             .iter()
             .chain(&txn.failure)
-            .map(|operation| match &operation.request {
-                Some(Request::RequestPut(put)) => put.ignore_value.into(),
+            .flat_map(|operation| match &operation.request {
+                Some(Request::RequestPut(put)) if put.ignore_value => vec![&put.key],
                 Some(Request::RequestTxn(txn)) => of_txn(txn),
-                _ => 0,
+                _ => Vec::new(),
             })
-            .sum()
+            .collect()
     }
     match kind {
-        Kind::Put(put) => put.ignore_value.into(),
+        Kind::Put(put) if put.ignore_value => vec![&put.key],
         Kind::Txn(txn) => of_txn(txn),
-        Kind::Batch(batch) => batch.commands.iter().flat_map(|it| &it.kind).map(copies).sum(),
-        _ => 0,
+        Kind::Batch(batch) => batch.commands.iter().flat_map(|it| &it.kind).flat_map(copied).collect(),
+        _ => Vec::new(),
     }
 }
 
@@ -82,7 +82,7 @@ impl Server {
         if growth == Growth::None && !matches!(command.kind(), Kind::RecordRuns(_)) || self.is_short_of_space() {
             return Some(InFlight(keys, 0));
         }
-        let bytes = (command.encoded().len() + copies(command.kind()) * REQUEST_BYTES_MAX) as u64;
+        let bytes = command.encoded().len() as u64 + self.copied_bytes(command.kind());
         let own = InFlight(keys, if growth == Growth::Keys { bytes } else { 0 });
         let others = keys.fetch_add(own.1, Relaxed);
         // A command that cannot fit is refused, and need not wait.
@@ -94,6 +94,17 @@ impl Server {
             .fetch_update(Relaxed, Relaxed, |left| (left >= 0).then(|| left - bytes.cast_signed() * AMPLIFICATION))
             .ok()
             .map(|_| own)
+    }
+
+    /// Apply refuses a command that would copy more than it may read.
+    fn copied_bytes(&self, kind: &Kind) -> u64 {
+        let bytes_of = |key| {
+            self.reader.shared_view().map_or(0, |view| cairn_state::kv::Store::of(&view.0, &view.1).bytes_of(key))
+        };
+        copied(kind)
+            .into_iter()
+            .try_fold(0, |sum, key| (sum < READ_BYTES_MAX).then(|| sum + bytes_of(key)))
+            .unwrap_or(READ_BYTES_MAX)
     }
 
     /// Refuses a command that grows the state while disk space is low. Sessions are exempt, because an operator needs

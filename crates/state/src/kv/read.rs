@@ -62,6 +62,11 @@ pub struct Store<'a, R> {
 }
 
 impl<'a> Store<'a, View> {
+    /// About the bytes that a key's newest version takes; 0 if that cannot be read.
+    pub fn bytes_of(&self, key: &[u8]) -> u64 {
+        self.weigh((key, &[]), self.revision(), 1, u64::MAX).map_or(0, |weight| weight.bytes)
+    }
+
     /// Opens the store on a view. `head` must belong to that view.
     pub fn of(head: &v1::Head, view: &'a View) -> Self {
         Self { is_committed: true, ..Self::new(view, view.index(), head.revision, head.compacted) }
