@@ -24,6 +24,9 @@ const NANOS_PER_BYTE: u64 = 10;
 /// The load of a caller is that of the current period and the one before. An idle caller is then forgotten.
 const PERIOD: Duration = Duration::from_secs(10);
 
+/// A longer time may be a pause of the whole process.
+const SAMPLE_MAX: Duration = Duration::from_secs(1);
+
 /// Tokens, attempts and deployments count as their role, so that a team gets no further share with each.
 pub(super) fn caller(command: &Command) -> &str {
     match &*command.user {
@@ -159,7 +162,8 @@ impl Costs {
         let average =
             self.lock().callers.get(caller).and_then(|it| Some(it.averages.iter().find(|it| it.0 == shape.class)?.1));
         let reach = shape.class.reach;
-        (average.unwrap_or(reach.unmeasured()) * shape.operations).max(reach.least()) + shape.transfer()
+        let guess = (reach.unmeasured() * shape.operations).min(ADMISSION_WINDOW);
+        average.map_or(guess, |each| each * shape.operations).max(reach.least()) + shape.transfer()
     }
 
     /// Each caller's seconds of work for each second.
@@ -209,8 +213,9 @@ impl Meter for Costs {
             Some(caller) => caller,
             None => measured.callers.entry(name.into()).or_default(),
         };
-        caller.work[1] += now.since(began) + shape.transfer();
-        let each = now.since(began) / shape.operations;
+        let took = now.since(began).min(SAMPLE_MAX);
+        caller.work[1] += took + shape.transfer();
+        let each = took / shape.operations;
         match caller.averages.iter_mut().find(|it| it.0 == shape.class) {
             Some((_, average)) => *average = (*average * 15 + each) / 16,
             None => caller.averages.push((shape.class, each)),
