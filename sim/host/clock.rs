@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use madsim::time::TimeHandle;
 
 use crate::host::timer::sleep;
+use crate::host::work;
 
 /// A host's clock. It shows its reading at the last speed change, plus the time since then scaled by the current speed.
 #[derive(Clone)]
@@ -100,7 +101,7 @@ impl SimClock {
     }
 
     fn ran(&self) -> Duration {
-        self.0.pace.lock().unwrap().ran(self.0.time.elapsed())
+        self.0.pace.lock().unwrap().ran(self.0.time.elapsed() + work::ahead())
     }
 }
 

@@ -12,4 +12,5 @@ pub mod spawn;
 pub mod timer;
 mod vm;
 pub(crate) mod volumes;
+pub(crate) mod work;
 pub mod world;

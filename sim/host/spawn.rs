@@ -15,8 +15,10 @@ use cairn_simdisk::Files;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use madsim::runtime::NodeHandle;
+use madsim::time::TimeHandle;
 
 use crate::host::timer::{Sleep, sleep};
+use crate::host::work::Work;
 use crate::record::cost;
 
 /// The callback for a node's fail-stop.
@@ -101,6 +103,7 @@ pub struct SimSpawn {
     tasks: AtomicU64,
     fail_stop: FailStop,
     pending: Mutex<Vec<Pending>>,
+    work: Option<Work>,
 }
 
 /// A task that ignores panics while it is dropped. Killing a host drops its tasks and closes their databases, and a
@@ -151,7 +154,21 @@ fn delay(rng: &Rng, held_up: bool, lane: u64, counter: u64) -> Duration {
 impl SimSpawn {
     /// Spawns onto `node`. `fail_stop` is called on a fail-stop, and must take the host down.
     pub fn new(node: NodeHandle, rng: Rng, (stall, crowd): (Stall, Crowd), fail_stop: FailStop) -> Self {
-        Self { node, rng, stall, crowd, tasks: AtomicU64::new(0), fail_stop, pending: Mutex::new(Vec::new()) }
+        Self {
+            node,
+            rng,
+            stall,
+            crowd,
+            tasks: AtomicU64::new(0),
+            fail_stop,
+            pending: Mutex::new(Vec::new()),
+            work: None,
+        }
+    }
+
+    /// Has blocking jobs take time by their work, too.
+    pub(crate) fn with_work(self, work: Work) -> Self {
+        Self { work: Some(work), ..self }
     }
 
     /// Runs the blocking work that was under way, now: the caller has arranged for the disk to stop in the middle.
@@ -198,16 +215,26 @@ impl Spawn for SimSpawn {
             pending.len() as u64
         };
         let (rng, stall, fail_stop) = (self.rng.clone(), self.stall.clone(), self.fail_stop.clone());
+        let meter = self.work.clone();
         self.node.spawn(Guarded::new(async move {
+            let time = TimeHandle::current();
             let mut counter = 0;
+            let mut busy_until = Duration::ZERO;
             while work.ready().await {
                 counter += 1;
                 *slot.lock().unwrap() = Some(work);
-                sleep(delay(&rng, stall.holds_up(name), lane, counter)).await;
+                sleep(busy_until.saturating_sub(time.elapsed()) + delay(&rng, stall.holds_up(name), lane, counter))
+                    .await;
                 // Gone only if the host went down meanwhile, and then this task never runs again.
                 let Some(taken) = slot.lock().unwrap().take() else { return };
                 work = taken;
-                if let Err(panic) = cost::of(name, || std::panic::catch_unwind(AssertUnwindSafe(|| work.run()))) {
+                let mut job = || cost::of(name, || std::panic::catch_unwind(AssertUnwindSafe(|| work.run())));
+                let (result, takes) = match &meter {
+                    Some(meter) => meter.measure(job),
+                    None => (job(), Duration::ZERO),
+                };
+                busy_until = time.elapsed() + takes;
+                if let Err(panic) = result {
                     fail_stop(Fault::new(format!("the thread {name} panicked: {}", describe(&*panic))));
                     return;
                 }

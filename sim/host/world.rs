@@ -17,6 +17,7 @@ use crate::host::clock::SimClock;
 use crate::host::launcher::SimLauncher;
 use crate::host::network::{HostId, SimNetwork};
 use crate::host::spawn::{Crowd, SimSpawn, Stall};
+use crate::host::work::Work;
 use crate::oracle::attempts::Ledger;
 use crate::record::mark::{self, Marks, Trap};
 use crate::record::trace::{Note, Trace};
@@ -148,10 +149,12 @@ impl World {
         let clock = SimClock::draw(&mut rng.stream("clock"), 500);
         let shims = self.executor.create_node().name(format!("shims-{id}")).build();
         let (ledger, trace) = (self.ledger.clone(), self.trace.clone());
+        let disk = SimDisk::new(format!("disk of host {id}"));
         let host = Arc::new(Host {
             id,
             node: node.id(),
-            disk: SimDisk::new(format!("disk of host {id}")),
+            work: Work::new(disk.clone()),
+            disk,
             stall: Stall::default(),
             crowd: Crowd::default(),
             shims: shims.id(),
@@ -191,6 +194,7 @@ pub struct Host {
     pub crowd: Crowd,
     /// Its clock.
     pub clock: SimClock,
+    pub(crate) work: Work,
     rng: Rng,
     node: madsim::task::NodeId,
     shims: madsim::task::NodeId,
@@ -256,12 +260,9 @@ impl Host {
                 host.fail_stop(count, &fault);
             }
         });
-        let spawn = Arc::new(SimSpawn::new(
-            node.clone(),
-            rng.child("spawn"),
-            (self.stall.clone(), self.crowd.clone()),
-            fail_stop,
-        ));
+        let faults = (self.stall.clone(), self.crowd.clone());
+        let spawn =
+            Arc::new(SimSpawn::new(node.clone(), rng.child("spawn"), faults, fail_stop).with_work(self.work.clone()));
         boot.spawn = Some(spawn.clone());
         let io = Io {
             clock: Arc::new(self.clock.clone()),

@@ -106,6 +106,7 @@ struct State {
     capacity: u64,
     /// The next operation of this kind fails.
     failing: Option<DiskOp>,
+    bytes_written: u64,
     /// `counts.failed` at the last mount.
     failed_before: u64,
     /// `counts.rotten` when the disk was last wiped, or the node last verified its whole state.
@@ -323,6 +324,11 @@ impl SimDisk {
     /// The disk's counters.
     pub fn counts(&self) -> DiskCounts {
         self.state.lock().unwrap().counts
+    }
+
+    /// The bytes of all writes so far.
+    pub fn bytes_written(&self) -> u64 {
+        self.state.lock().unwrap().bytes_written
     }
 
     /// The faults that have hit the disk.

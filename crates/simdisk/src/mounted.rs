@@ -147,6 +147,7 @@ impl StorageBackend for Handle {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.operate(DiskOp::Write, |state| {
             state.counts.writes += 1;
+            state.bytes_written += data.len() as u64;
             state.admit_growth(state.files[&self.number].live.len(), offset + data.len() as u64)?;
             let file = state.file(self.number);
             file.touch(offset, data.len());

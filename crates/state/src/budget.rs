@@ -21,6 +21,11 @@ impl Budget {
         Self { most, spent: 0, vain: 0, own: 0 }
     }
 
+    /// The bytes that the entry's commands have read so far.
+    pub(crate) fn read(&self) -> u64 {
+        self.spent + self.vain
+    }
+
     /// The bytes that the current command could still read if it were alone in its entry.
     ///
     /// # Errors

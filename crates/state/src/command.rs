@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::damage;
 use crate::machine::Apply;
-use crate::meter::Meter;
+use crate::meter::{self, Meter};
 use crate::{
     access, actor, alarm, assign, audit, auth, calendar, credential, event, executor, format, job, kv, lease, network,
     service, session, task, tuple, volume, worker, workflow,
@@ -72,7 +72,9 @@ pub(crate) fn execute(apply: &mut Apply<'_>, encoded: &Bytes, meter: Option<&dyn
     // The decoded command shares the entry's buffer, so any part that is retained must be copied.
     let mut command = v1::Command::decode(encoded.clone()).context(|| "decode a command of the log".into())?;
     format::drop_newer_fields(apply, &mut command);
+    let read_before = apply.budget.read();
     let reply = execute_decoded(apply, &command);
+    meter::note_work(encoded.len() as u64 + apply.budget.read().saturating_sub(read_before));
     meter.into_iter().zip(began).for_each(|(meter, began)| meter.end(began, &command, encoded.len()));
     reply
 }
