@@ -13,7 +13,7 @@ use super::{Simulation, simulate};
 use crate::host::world::Host;
 
 impl Simulation {
-    async fn add_worker(&self) -> Arc<Host> {
+    pub(super) async fn add_worker(&self) -> Arc<Host> {
         let host = self.0.world.host();
         self.0.hosts.lock().unwrap().push(host.clone());
         let (io, node) = host.boot();
@@ -30,12 +30,12 @@ impl Simulation {
         self.0.members.iter().for_each(|member| self.cut_hosts(member.id, worker.id));
     }
 
-    async fn wait(&self, seconds: u64) {
+    pub(super) async fn wait(&self, seconds: u64) {
         self.sleep(Duration::from_secs(seconds)).await;
     }
 
     /// The fencing tokens of the programs that really run, in the order of their tasks.
-    fn running(&self) -> Vec<u64> {
+    pub(super) fn running(&self) -> Vec<u64> {
         let ledger = &self.0.world.ledger;
         assert!(ledger.violations.all().is_empty(), "{:?}", ledger.violations.all());
         ledger.live().iter().map(|(_, token, _)| token.0).collect()
@@ -46,12 +46,12 @@ fn endless() -> Option<TaskSpec> {
     Some(TaskSpec { command: ["sim", "9000000", "0"].map(String::from).into(), ..TaskSpec::default() })
 }
 
-async fn submit(client: &Client, disconnect_ms: u64) {
+pub(super) async fn submit(client: &Client, disconnect_ms: u64) {
     let options = Some(TaskOptions { disconnect_ms, ..TaskOptions::default() });
     client.execute(Kind::SubmitWith(SubmitWith { spec: endless(), options, ..SubmitWith::default() })).await.unwrap();
 }
 
-async fn put_service(client: &Client, disconnect_ms: u64) {
+pub(super) async fn put_service(client: &Client, disconnect_ms: u64) {
     let ports = vec![Port { name: "http".into(), number: 0 }];
     let step = JobStep {
         task: endless(),

@@ -6,7 +6,7 @@
 //! | `access` | checks and audit records of calls other than commands; the channel to a worker |
 //! | `prepare` | what the member fills into a command before it is proposed: random ids, secrets, password hashes |
 //! | `propose` | proposing a checked command, locally or through the leader |
-//! | `admission` | which command enters the log next, by its cost and its caller |
+//! | [`admission`] | which command enters the log next, by its cost and its caller |
 //! | `space` | the leader's checks of free disk space and of the keys' quota |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
 //! | [`forward`] | batched forwarding of commands from a follower to the leader |
@@ -33,7 +33,7 @@ extern crate cairn_model;
 
 pub(crate) mod access;
 mod actors;
-mod admission;
+pub mod admission;
 mod browse;
 pub mod budget;
 pub mod caller;

@@ -183,7 +183,7 @@ impl Server {
         }
     }
 
-    /// Waits until a command may go to the log. `None` if another term has begun meanwhile.
+    /// Waits until a command may go to the log, for at most half of its time. `None` if another term has begun meanwhile.
     async fn admit(&self, command: &Checked, deadline: Monotonic) -> Result<Option<Permit>, Status> {
         let term = self.raft.status().term;
         let is_root = || self.reader.auth().rights(&command.command().user).is_ok_and(|rights| rights.all().is_ok());
@@ -193,6 +193,9 @@ impl Server {
             Entry::Refused => None,
         };
         let clock = &self.io.clock;
+        // Under a lasting flood every command would otherwise be admitted just before its deadline. The cluster would
+        // do the work, and each caller would hear that the outcome is unknown.
+        let deadline = clock.now() + deadline.since(clock.now()) / 2;
         while let Some(granted) = granted.as_mut().filter(|_| clock.now() < deadline) {
             sometimes!("a command waited for admission");
             let permit = Box::pin(clock.deadline(deadline.min(clock.now() + CONTROL_PERIOD), granted)).await;

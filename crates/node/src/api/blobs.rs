@@ -15,6 +15,7 @@ use cairn_model::proto::v1::{
     FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, TaskOptions, files_server,
 };
 use cairn_model::proto::v1::{ReserveBlob, reply};
+use cairn_server::admission::Permit;
 use cairn_server::{Caller, Server, internal};
 use cairn_state::command::{self, Checked};
 use cairn_state::namespace::blobs;
@@ -31,6 +32,8 @@ use tonic::{Request, Response, Status, Streaming};
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How often a server looks for blobs that it lacks.
 const REPAIR_PERIOD: Duration = Duration::from_secs(30);
+
+type Pieces<'a> = BoxStream<'a, Result<FilePiece, Status>>;
 
 /// The gRPC service for blobs.
 pub struct FilesService(pub Arc<Server>);
@@ -79,6 +82,22 @@ impl FilesService {
             Some(reply::Kind::Rejection(it)) if let Some(reject) = command::reject(&it) => Err(refused(reject)),
             _ => Ok(()),
         }
+    }
+
+    /// Yields each piece of an upload in its turn, which lasts until the next one is asked for.
+    fn admitted<'a>(&'a self, user: &'a str, pieces: Pieces<'a>) -> Pieces<'a> {
+        let next = move |(mut pieces, permit): (Pieces<'a>, Option<Permit>)| async move {
+            let is_first = permit.is_none();
+            // A slow sender must not hold the lane's window.
+            drop(permit);
+            let Some(piece) = pieces.next().await.transpose()? else { return Ok(None) };
+            let Some(permit) = self.0.admission.admit_upload(user, piece.data.len(), is_first).await else {
+                return Err(Status::resource_exhausted("too many uploads of this user or role wait; try again later"));
+            };
+            self.check_floor()?;
+            Ok(Some((piece, (pieces, Some(permit)))))
+        };
+        futures_util::stream::try_unfold((pieces, None), next).boxed()
     }
 
     /// Fetches a blob from the other servers, unless this one has it.
@@ -187,8 +206,8 @@ impl files_server::Files for FilesService {
         let file = first.file.clone().unwrap_or_default();
         self.check_floor()?;
         self.reserve(&caller, &file).await?;
-        let pieces = futures_util::stream::iter([Ok(first)]).chain(pieces).map(|piece| self.check_floor().and(piece));
-        self.store()?.take(pieces, None).await?;
+        let pieces = futures_util::stream::iter([Ok(first)]).chain(pieces).boxed();
+        self.store()?.take(self.admitted(&caller.user, pieces), None).await?;
         let (name, hash) = (file.name.clone(), file.hash.clone());
         match self.check_majority(FindFile { hash, fetch: Some(file) }, REPLICATION_TIMEOUT).await? {
             Ok(()) => Ok(Response::new(SendFileReply {})),

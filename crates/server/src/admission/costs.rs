@@ -27,10 +27,14 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// A longer time may be a pause of the whole process.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
 
-/// Tokens, attempts and deployments count as their role, so that a team gets no further share with each.
 pub(super) fn caller(command: &Command) -> &str {
-    match &*command.user {
-        _ if command.kind.as_ref().is_some_and(|kind| traits(kind).sender.is_member()) => CLUSTER,
+    let is_clusters = command.kind.as_ref().is_some_and(|kind| traits(kind).sender.is_member());
+    if is_clusters { CLUSTER } else { of_user(&command.user) }
+}
+
+/// Tokens, attempts and deployments count as their role, so that a team gets no further share with each.
+pub(super) fn of_user(user: &str) -> &str {
+    match user {
         "" => "(anonymous)",
         user => Principal::of(user).map_or(user, |principal| principal.role().unwrap_or(CLUSTER)),
     }
@@ -47,7 +51,8 @@ pub(super) struct Shape {
 /// Commands of one caller whose operations are taken to cost alike.
 #[derive(Clone, Copy, PartialEq)]
 struct Class {
-    kind: Discriminant<Kind>,
+    /// `None` for the pieces of uploads.
+    kind: Option<Discriminant<Kind>>,
     reach: Reach,
     /// The order of magnitude of an operation's bytes.
     size: u32,
@@ -65,7 +70,7 @@ enum Reach {
 impl Shape {
     pub(super) fn of(kind: &Kind, bytes: usize) -> Self {
         let mut shape = Self {
-            class: Class { kind: discriminant(kind), reach: Reach::Key, size: 0 },
+            class: Class { kind: Some(discriminant(kind)), reach: Reach::Key, size: 0 },
             operations: 0,
             bytes: bytes as u64,
         };
@@ -73,6 +78,10 @@ impl Shape {
         shape.operations = shape.operations.max(1);
         shape.class.size = (shape.bytes / u64::from(shape.operations)).max(256).ilog(16);
         shape
+    }
+
+    pub(super) fn of_upload(bytes: usize) -> Self {
+        Self { class: Class { kind: None, reach: Reach::Key, size: 0 }, operations: 1, bytes: bytes as u64 }
     }
 
     fn add(&mut self, kind: &Kind) {
@@ -134,6 +143,13 @@ impl Reach {
     }
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct Estimate {
+    pub(super) cost: Duration,
+    /// Otherwise it is a guess from the command's shape.
+    pub(super) is_measured: bool,
+}
+
 pub(crate) struct Costs {
     clock: Arc<dyn Clock>,
     measured: Mutex<Measured>,
@@ -158,12 +174,17 @@ impl Costs {
         Self { clock, measured: Mutex::default() }
     }
 
-    pub(super) fn estimate(&self, caller: &str, shape: Shape) -> Duration {
+    pub(super) fn estimate(&self, caller: &str, shape: Shape) -> Estimate {
         let average =
             self.lock().callers.get(caller).and_then(|it| Some(it.averages.iter().find(|it| it.0 == shape.class)?.1));
         let reach = shape.class.reach;
         let guess = (reach.unmeasured() * shape.operations).min(ADMISSION_WINDOW);
-        average.map_or(guess, |each| each * shape.operations).max(reach.least()) + shape.transfer()
+        let cost = average.map_or(guess, |each| each * shape.operations).max(reach.least()) + shape.transfer();
+        Estimate { cost, is_measured: average.is_some() }
+    }
+
+    pub(super) fn note_upload(&self, caller: &str, shape: Shape) {
+        self.lock().of(caller, self.clock.now()).work[1] += shape.transfer();
     }
 
     /// Each caller's seconds of work for each second.
@@ -185,6 +206,14 @@ impl Costs {
 }
 
 impl Measured {
+    fn of(&mut self, caller: &str, now: Monotonic) -> &mut OfCaller {
+        self.advance(now);
+        if !self.callers.contains_key(caller) {
+            self.callers.insert(caller.into(), OfCaller::default());
+        }
+        self.callers.get_mut(caller).expect("it was just inserted")
+    }
+
     fn advance(&mut self, now: Monotonic) {
         let age = now.since(self.period_began);
         if age >= PERIOD {
@@ -206,13 +235,8 @@ impl Meter for Costs {
         let Some(kind) = &command.kind else { return };
         let now = self.clock.now();
         let shape = Shape::of(kind, bytes);
-        let name = caller(command);
         let mut measured = self.lock();
-        measured.advance(now);
-        let caller = match measured.callers.get_mut(name) {
-            Some(caller) => caller,
-            None => measured.callers.entry(name.into()).or_default(),
-        };
+        let caller = measured.of(caller(command), now);
         let took = now.since(began).min(SAMPLE_MAX);
         caller.work[1] += took + shape.transfer();
         let each = took / shape.operations;

@@ -7,6 +7,8 @@
 //! A follower admits what it forwards in the same way, so that no flood fills its calls to the leader. The leader's own
 //! commands need no admission.
 //!
+//! Uploads bypass the log, and share the blobs' thread. Their pieces wait in a lane of the same kind.
+//!
 //! | file | owns |
 //! |---|---|
 //! | this one | which lane a command takes, and its wait |
@@ -21,16 +23,19 @@ use std::time::Duration;
 
 use cairn_model::ids::Term;
 use cairn_model::io::Clock;
+use cairn_model::limits::ADMISSION_WINDOW;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{CallerLoad, ChangeActors, change_actors};
 use cairn_state::command::Checked;
 use tokio::sync::oneshot;
 
-use self::costs::{Costs, Shape};
+use self::costs::{Costs, Estimate, Shape};
 use self::queue::Queue;
 
 /// From this cost on, a command takes the costly lane.
 const COSTLY: Duration = Duration::from_millis(2);
+/// How many commands whose cost is a guess fill a window.
+const GUESSES_MAX: u32 = 8;
 /// How many callers are reported.
 const HEAVIEST: usize = 5;
 
@@ -42,14 +47,28 @@ pub(crate) enum Lane {
     Renewal,
     Cheap,
     Costly,
+    /// Pieces of blobs.
+    Upload,
 }
 
-pub(crate) const LANES: usize = 4;
+impl Lane {
+    /// A command's part of the window. A guess may be far too low, so few commands go until one has been measured. The
+    /// other lanes have no such commands, and a follower never applies, or measures, most renewals.
+    fn charge(self, Estimate { cost, is_measured }: Estimate) -> Duration {
+        match self {
+            Self::Cheap | Self::Costly if !is_measured => cost.max(ADMISSION_WINDOW / GUESSES_MAX),
+            _ => cost,
+        }
+    }
+}
+
+/// The lanes of commands, which come before that of uploads.
+pub(crate) const LANES: usize = Lane::Upload as usize;
 
 /// A member's admission.
 pub struct Admission {
     pub(crate) costs: Arc<Costs>,
-    lanes: [Mutex<Queue<Waiter>>; LANES],
+    lanes: [Mutex<Queue<Waiter>>; LANES + 1],
 }
 
 struct Waiter {
@@ -58,7 +77,7 @@ struct Waiter {
 }
 
 /// A command's part of its lane's window.
-pub(crate) struct Permit {
+pub struct Permit {
     admission: Option<Arc<Admission>>,
     pub(crate) lane: Lane,
     term: Term,
@@ -90,7 +109,7 @@ impl Admission {
     pub(crate) fn enter(self: &Arc<Self>, command: &Checked, term: Term, is_root: impl Fn() -> bool) -> Entry {
         let caller = costs::caller(command.command());
         let shape = Shape::of(command.kind(), command.encoded().len());
-        let cost = self.costs.estimate(caller, shape);
+        let estimate = self.costs.estimate(caller, shape);
         let lane = match command.kind() {
             _ if caller == costs::CLUSTER => Lane::Urgent,
             Kind::LeaseKeepAlive(_) | Kind::OpenSession(_) | Kind::KeepSession(_) | Kind::CloseSession(_) => {
@@ -108,16 +127,40 @@ impl Admission {
             {
                 Lane::Urgent
             }
-            _ if cost < COSTLY => Lane::Cheap,
+            _ if estimate.cost < COSTLY => Lane::Cheap,
             _ => Lane::Costly,
         };
+        self.lock(lane).note_term(term);
+        self.enter_lane(lane, caller, shape, estimate)
+    }
+
+    /// Waits for the turn of a piece that `user` uploads. The caller holds the permit while it stores the piece.
+    /// Without `is_first` it is never refused, so that an upload which has begun can end.
+    pub async fn admit_upload(self: &Arc<Self>, user: &str, bytes: usize, is_first: bool) -> Option<Permit> {
+        let (caller, shape) = (costs::of_user(user), Shape::of_upload(bytes));
+        if is_first && self.lock(Lane::Upload).is_full(caller, shape.bytes) {
+            return None;
+        }
+        self.costs.note_upload(caller, shape);
+        match self.enter_lane(Lane::Upload, caller, shape, self.costs.estimate(caller, shape)) {
+            Entry::Admitted(permit) => Some(permit),
+            Entry::Waits(granted) => granted.await.ok(),
+            Entry::Refused => None,
+        }
+    }
+
+    fn enter_lane(self: &Arc<Self>, lane: Lane, caller: &str, shape: Shape, estimate: Estimate) -> Entry {
+        let cost = lane.charge(estimate);
         let mut queue = self.lock(lane);
-        queue.note_term(term);
         if queue.try_pass(cost) {
             return Entry::Admitted(Permit { admission: Some(self.clone()), lane, term: queue.term, cost });
         }
         let (grant, granted) = oneshot::channel();
-        let is_queued = queue.push(caller, shape.bytes, Waiter { shape, grant }, |waiter| waiter.grant.is_closed());
+        queue.drop_abandoned(caller, |waiter| waiter.grant.is_closed());
+        let is_queued = lane == Lane::Upload || !queue.is_full(caller, shape.bytes);
+        if is_queued {
+            queue.push(caller, shape.bytes, Waiter { shape, grant });
+        }
         self.grant(lane, queue);
         if is_queued { Entry::Waits(granted) } else { Entry::Refused }
     }
@@ -125,7 +168,11 @@ impl Admission {
     /// Admits waiting commands while the window has space. Their costs may have been measured while they waited.
     fn grant<'a>(self: &'a Arc<Self>, lane: Lane, mut queue: MutexGuard<'a, Queue<Waiter>>) {
         let cost_of = |caller: &str, waiter: &Waiter| {
-            if waiter.grant.is_closed() { Duration::ZERO } else { self.costs.estimate(caller, waiter.shape) }
+            if waiter.grant.is_closed() {
+                Duration::ZERO
+            } else {
+                lane.charge(self.costs.estimate(caller, waiter.shape))
+            }
         };
         while let Some((waiter, cost)) = queue.pop(cost_of) {
             let term = queue.term;
@@ -149,7 +196,7 @@ impl Admission {
         let mut loads = self.costs.loads();
         loads.sort_by(|one, other| other.1.total_cmp(&one.1));
         let waiting = |name: &str| {
-            [Lane::Urgent, Lane::Renewal, Lane::Cheap, Lane::Costly]
+            [Lane::Urgent, Lane::Renewal, Lane::Cheap, Lane::Costly, Lane::Upload]
                 .map(|lane| self.lock(lane).waiting(name))
                 .iter()
                 .sum()

@@ -7,6 +7,9 @@ use std::time::Duration;
 use cairn_model::ids::Term;
 use cairn_model::limits::{ADMISSION_CALLER_BYTES, ADMISSION_LANE_BYTES, ADMISSION_WINDOW};
 
+/// The least that a waiting command counts.
+const WAITER_BYTES: u64 = 1024;
+
 pub(super) struct Queue<T> {
     pub(super) term: Term,
     admitted: Duration,
@@ -54,26 +57,28 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Queues a command, unless too many of its caller wait.
-    pub(super) fn push(&mut self, caller: &str, bytes: u64, item: T, is_abandoned: impl Fn(&T) -> bool) -> bool {
-        let bytes = bytes.max(1024);
-        let line = self.callers.entry(caller.into()).or_insert_with(|| Line {
-            turn: self.now,
-            bytes: 0,
-            waiting: VecDeque::new(),
-        });
+    /// Frees the space of a caller's oldest commands for which nothing waits any more.
+    pub(super) fn drop_abandoned(&mut self, caller: &str, is_abandoned: impl Fn(&T) -> bool) {
+        let Some(line) = self.callers.get_mut(caller) else { return };
         while let Some((freed, _)) = line.waiting.pop_front_if(|(_, item)| is_abandoned(item)) {
             line.bytes -= freed;
             self.bytes -= freed;
         }
-        if line.bytes > 0 && (line.bytes + bytes > ADMISSION_CALLER_BYTES || self.bytes + bytes > ADMISSION_LANE_BYTES)
-        {
-            return false;
-        }
+    }
+
+    /// Whether too many commands wait to queue this one. Each caller can queue one, whatever the others do.
+    pub(super) fn is_full(&self, caller: &str, bytes: u64) -> bool {
+        let own = self.callers.get(caller).map_or(0, |line| line.bytes);
+        own > 0 && (own + bytes > ADMISSION_CALLER_BYTES || self.bytes + bytes > ADMISSION_LANE_BYTES)
+    }
+
+    pub(super) fn push(&mut self, caller: &str, bytes: u64, item: T) {
+        let bytes = bytes.max(WAITER_BYTES);
+        let new = || Line { turn: self.now, bytes: 0, waiting: VecDeque::new() };
+        let line = self.callers.entry(caller.into()).or_insert_with(new);
         line.waiting.push_back((bytes, item));
         line.bytes += bytes;
         self.bytes += bytes;
-        true
     }
 
     /// Admits the next command, if the window has space.
@@ -110,13 +115,13 @@ mod tests {
         let callers = [("flood", 10, 500), ("costly", 400, 1), ("light", 1, 2)];
         let mut queue = Queue::default();
         for (at, (name, _, count)) in callers.into_iter().enumerate() {
-            assert!((0..count).all(|_| queue.push(name, 0, at, |_| false)));
+            (0..count).for_each(|_| queue.push(name, 0, at));
         }
         let mut got = [0_u64; 3];
         for _ in 0..10_000 {
             let (at, cost) = queue.pop(|_, at| Duration::from_millis(callers[*at].1)).unwrap();
             got[at] += callers[at].1;
-            queue.push(callers[at].0, 0, at, |_| false);
+            queue.push(callers[at].0, 0, at);
             queue.release(Term(0), cost);
         }
         assert!(got.iter().all(|time| time.abs_diff(got[2]) <= 400), "{got:?}");
@@ -126,7 +131,7 @@ mod tests {
     fn a_full_window_opens_with_a_new_term_and_not_with_a_late_release() {
         let mut queue = Queue::default();
         assert!(queue.try_pass(ADMISSION_WINDOW * 9) && !queue.try_pass(Duration::ZERO));
-        assert!((0..2).all(|_| queue.push("a", 0, (), |()| false)));
+        (0..2).for_each(|_| queue.push("a", 0, ()));
         queue.note_term(Term(1));
         assert!(!queue.try_pass(Duration::ZERO) && queue.pop(|_, ()| ADMISSION_WINDOW).is_some());
         queue.release(Term(0), ADMISSION_WINDOW * 9);
@@ -136,9 +141,13 @@ mod tests {
     #[test]
     fn a_flood_fills_only_its_own_line() {
         let mut queue = Queue::default();
-        let taken =
-            ["a", "b", "c"].map(|name| (0..1_000).filter(|_| queue.push(name, 1 << 20, (), |()| false)).count());
-        assert_eq!(taken, [128, 128, 1]);
-        assert!(queue.push("a", 1 << 20, (), |()| true));
+        for name in ["a", "b", "c"] {
+            while !queue.is_full(name, 1 << 20) {
+                queue.push(name, 1 << 20, ());
+            }
+        }
+        assert_eq!(["a", "b", "c"].map(|name| queue.waiting(name)), [128, 128, 1]);
+        queue.drop_abandoned("a", |()| true);
+        assert!(!queue.is_full("c", 1 << 20));
     }
 }
