@@ -21,7 +21,8 @@ pub struct Process {
 }
 
 impl Process {
-    fn start(mut command: Command) -> Self {
+    /// Starts a command without its output.
+    pub fn start(mut command: Command) -> Self {
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().unwrap_or_else(|error| panic!("start {command:?}: {error}"));
         Self { command, child }
@@ -104,11 +105,15 @@ impl Cluster {
 
     /// Starts a Cairn cluster.
     pub async fn cairn(dir: &Path, options: &[String]) -> Self {
+        Self::of_members(dir, |dir, listen, join| member(dir, listen, join, options)).await
+    }
+
+    /// Starts a Cairn cluster whose processes `start` makes, from the arguments of [`member`].
+    pub async fn of_members(dir: &Path, start: impl Fn(&Path, &str, Option<&str>) -> Process) -> Self {
         let mut cluster = Self { name: "cairn", endpoints: free(3), processes: Vec::new() };
         for number in 0..3 {
             let first = (number > 0).then(|| cluster.endpoints[0].clone());
-            let process =
-                member(&dir.join(format!("n{number}")), &cluster.endpoints[number], first.as_deref(), options);
+            let process = start(&dir.join(format!("n{number}")), &cluster.endpoints[number], first.as_deref());
             cluster.processes.push(process);
             until("a member answers", async || cluster.answers(number).await).await;
         }

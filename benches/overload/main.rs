@@ -8,6 +8,8 @@
 #[allow(dead_code)] // the benchmark of etcd uses the rest
 #[path = "../etcd/cluster.rs"]
 mod cluster;
+mod embedded;
+mod loads;
 #[path = "../../tests/foreign/peer.rs"]
 mod peer;
 #[allow(dead_code)] // the tests use the rest
@@ -17,14 +19,13 @@ mod running;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cairn::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use cairn::proto::etcdserverpb::StatusRequest;
 use cairn::proto::etcdserverpb::kv_client::KvClient;
 use cairn::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use cairn::proto::etcdserverpb::request_op::Request;
-use cairn::proto::etcdserverpb::{Compare, PutRequest, RequestOp, StatusRequest, TxnRequest};
-use clap::{Parser, ValueEnum};
+use clap::Parser;
 use cluster::Cluster;
 use futures_util::future::join_all;
+use loads::{Connection, Load, put, txn};
 use running::Running;
 use tokio::time::sleep;
 
@@ -32,7 +33,7 @@ use tokio::time::sleep;
 #[derive(Parser)]
 struct Options {
     /// The loads to run
-    #[arg(long, value_delimiter = ',', default_value = "small,large,comparisons")]
+    #[arg(long, value_delimiter = ',', default_value = "small,large,comparisons,runs,tuples,executors,uploads")]
     loads: Vec<Load>,
     /// Seconds of each flood
     #[arg(long, default_value_t = 20)]
@@ -40,60 +41,24 @@ struct Options {
     /// Leave etcd out; building it needs Go
     #[arg(long)]
     no_etcd: bool,
+    /// Be a member with an executor
+    #[arg(long, hide = true, num_args = 2..=3)]
+    member: Vec<String>,
     /// Passed by cargo
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-enum Load {
-    /// Values of 100 bytes
-    Small,
-    /// Values of 1 MB
-    Large,
-    /// Transactions that compare the values of 100,000 keys
-    Comparisons,
-}
-
-fn put(key: String, bytes: usize) -> RequestOp {
-    let put = PutRequest { key: key.into(), value: vec![b'x'; bytes].into(), ..Default::default() };
-    RequestOp { request: Some(Request::RequestPut(put)) }
-}
-
-fn txn(success: Vec<RequestOp>) -> TxnRequest {
-    TxnRequest { success, ..Default::default() }
-}
-
-impl Load {
-    /// How many callers saturate the cluster.
-    fn callers(self) -> usize {
-        if self == Self::Small { 200 } else { 12 }
-    }
-
-    fn request(self) -> TxnRequest {
-        let mut request = txn(vec![put("flood".into(), if self == Self::Large { 1_000_000 } else { 100 })]);
-        request.compare.extend((self == Self::Comparisons).then(|| Compare {
-            key: "fill/".into(),
-            range_end: "fill0".into(),
-            target: CompareTarget::Value.into(),
-            result: CompareResult::NotEqual.into(),
-            target_union: Some(TargetUnion::Value("y".into())),
-        }));
-        request
-    }
-}
-
 /// Returns the acknowledged requests a second.
 async fn flood(cluster: &Cluster, load: Load, callers: usize, span: Duration) -> f64 {
     let began = Instant::now();
-    let request = &load.request();
-    let channels: Vec<_> = (0..12).map(|number| cluster.channel(number)).collect();
-    let each = channels.iter().cycle().take(callers).map(async |channel| {
+    let connections: Vec<_> = (0..12).map(|number| Connection::to(cluster, number)).collect();
+    let each = connections.iter().cycle().take(callers).map(async |connection| {
         let mut done = 0;
         while began.elapsed() < span {
-            match KvClient::new(channel.clone()).txn(request.clone()).await {
-                Ok(_) => done += 1,
-                Err(_) => sleep(Duration::from_millis(50)).await,
+            match load.call(connection).await {
+                true => done += 1,
+                false => sleep(Duration::from_millis(50)).await,
             }
         }
         done
@@ -127,10 +92,7 @@ async fn term(cluster: &Cluster) -> u64 {
 
 /// Prints a row, and returns the elections.
 async fn measure(cluster: &Cluster, load: Load, span: Duration) -> u64 {
-    let mut client = KvClient::new(cluster.channel(0));
-    for batch in (0..1_000).filter(|_| load == Load::Comparisons) {
-        client.txn(txn((0..100).map(|key| put(format!("fill/{batch}/{key}"), 100)).collect())).await.unwrap();
-    }
+    load.prepare(&Connection::to(cluster, 0)).await;
     let before = term(cluster).await;
     let peak = flood(cluster, load, load.callers(), span / 4).await;
     let follower = cluster.endpoints[1].clone();
@@ -161,7 +123,10 @@ fn cairn(cluster: &Cluster, words: &[&str]) -> String {
 }
 
 async fn on_cairn(dir: &Path, load: Load, span: Duration) {
-    let cluster = Cluster::cairn(dir, &[]).await;
+    let cluster = match load {
+        Load::Executors => Cluster::of_members(dir, embedded::start).await,
+        _ => Cluster::cairn(dir, &[]).await,
+    };
     let _worker = Running::member(dir, "worker", "127.0.0.1:0", &["--role", "worker", "--join", &cluster.endpoints[2]]);
     let job = dir.join("web.toml");
     std::fs::write(
@@ -180,9 +145,13 @@ async fn on_cairn(dir: &Path, load: Load, span: Duration) {
     assert_eq!(work(), before, "the flood has cost a task or an address");
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() {
+fn main() {
     let options = Options::parse();
+    if options.member.is_empty() { measure_all(options) } else { embedded::run(&options.member) }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn measure_all(options: Options) {
     let span = Duration::from_secs(options.seconds);
     let directory = || tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     println!(
@@ -190,7 +159,7 @@ async fn main() {
     );
     for load in options.loads {
         on_cairn(directory().path(), load, span).await;
-        if !options.no_etcd {
+        if load.is_of_keys() && !options.no_etcd {
             measure(&Cluster::etcd(directory().path()).await, load, span).await;
         }
     }
