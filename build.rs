@@ -22,7 +22,7 @@ const STORED_AS_JSON: [&str; 10] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 24] = [
+const HASHED: [&str; 25] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
@@ -46,6 +46,7 @@ const HASHED: [&str; 24] = [
     "RunRecord",
     "RunRecord.kind",
     "SignalInvocation",
+    "WatchRequest",
     "Worker",
 ];
 

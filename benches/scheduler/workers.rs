@@ -1,7 +1,7 @@
 //! Workers that join, follow their assignments, renew their leases and report as real ones do, but start no processes.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn::limits::WORKER_RENEWAL;
@@ -66,6 +66,9 @@ struct Worker {
     /// The index of its connection, which advances when a server fails.
     turn: AtomicU64,
     epoch: AtomicU64,
+    /// For its next question, and whether the last answer has acknowledged one.
+    renewal: Mutex<Option<v1::RenewWorker>>,
+    is_renewed: AtomicBool,
     wants_answer: Notify,
     answered: Notify,
 }
@@ -88,9 +91,19 @@ impl Worker {
                 continue;
             };
             let v1::JoinReply { cluster_id, id, .. } = reply.into_inner();
-            let identity = v1::WatchRequest { cluster_id, worker: id, uuid: request.uuid, asked: 1 };
-            let (epoch, wants_answer, answered) = Default::default();
-            return Arc::new(Self { fleet, number, identity, turn: number.into(), epoch, wants_answer, answered });
+            let identity = v1::WatchRequest { cluster_id, worker: id, uuid: request.uuid, asked: 1, renewal: None };
+            let (epoch, renewal, is_renewed, wants_answer, answered) = Default::default();
+            return Arc::new(Self {
+                fleet,
+                number,
+                identity,
+                turn: number.into(),
+                epoch,
+                renewal,
+                is_renewed,
+                wants_answer,
+                answered,
+            });
         }
         panic!("worker {number} cannot join");
     }
@@ -132,13 +145,15 @@ impl Worker {
                 Some(watch_reply::Kind::End(end)) => {
                     (period, known_before) = (Duration::from_millis(end.period_ms.max(500).into()), *newest_token);
                     if end.answered >= asked {
+                        self.is_renewed.store(end.renewed == asked, Ordering::Relaxed);
                         self.answered.notify_waiters();
                     }
                 }
                 Some(watch_reply::Kind::Gone(_)) => {}
                 None => {
                     (asked, asked_at) = (asked + 1, Instant::now());
-                    let _ = questions.try_send(v1::WatchRequest { asked, ..v1::WatchRequest::default() });
+                    let renewal = self.renewal.lock().unwrap().take();
+                    let _ = questions.try_send(v1::WatchRequest { asked, renewal, ..v1::WatchRequest::default() });
                 }
             }
         }
@@ -163,7 +178,7 @@ impl Worker {
         token
     }
 
-    /// Before each renewal it has its view confirmed.
+    /// Renews on the stream, and by a command if that only confirms its view.
     async fn renew(&self) {
         let register = v1::RegisterWorker {
             worker: self.identity.worker,
@@ -175,16 +190,22 @@ impl Worker {
         };
         for number in 1.. {
             let (began, answered) = (Instant::now(), self.answered.notified());
-            self.wants_answer.notify_one();
             let kind = match self.epoch.load(Ordering::Relaxed) {
                 0 => Kind::RegisterWorker(register.clone()),
                 epoch => {
                     let (worker, registered) = (register.worker, Some(register.clone()));
-                    Kind::RenewWorker(v1::RenewWorker { worker, epoch, registered, keep_ms: 0, number })
+                    let renewal = v1::RenewWorker { worker, epoch, registered, keep_ms: 0, number };
+                    *self.renewal.lock().unwrap() = Some(renewal.clone());
+                    Kind::RenewWorker(renewal)
                 }
             };
+            self.wants_answer.notify_one();
             let renewed = async {
                 timeout(WORKER_RENEWAL, answered).await.ok()?;
+                if self.is_renewed.load(Ordering::Relaxed) {
+                    let epoch = self.epoch.load(Ordering::Relaxed);
+                    return Some(reply::Kind::WorkerLease(v1::WorkerLease { epoch, ..v1::WorkerLease::default() }));
+                }
                 timeout(WORKER_RENEWAL, self.execute(kind)).await.ok()?
             };
             match renewed.await {

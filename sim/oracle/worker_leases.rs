@@ -96,6 +96,16 @@ impl WorkerLeases {
                     worker.life = registered.life;
                 }
             }
+            (Some(command::Kind::RenewWorkers(all)), Some(reply::Kind::RenewWorkers(reply))) => {
+                for (renewal, _) in all.renewals.iter().zip(&reply.renewed).filter(|(_, renewed)| **renewed) {
+                    let worker = self.workers.entry(NodeId(renewal.worker)).or_default();
+                    if worker.epoch != renewal.epoch {
+                        let what = format!("{renewal:?} took effect in epoch {}", worker.epoch);
+                        violations.add("a renewal belongs to one epoch", what);
+                    }
+                    worker.renewed = now;
+                }
+            }
             (Some(command::Kind::RaiseFormat(_)), Some(reply::Kind::RaiseFormat(reply))) => self.format = reply.format,
             (Some(command::Kind::RenewWorker(renew)), _)
                 if matches!(refusal, Some(rejection::Kind::WorkerOffline(_))) =>

@@ -75,6 +75,7 @@ kinds! { |it|
     ReportAway (Work, 1) => work::away(it),
     RegisterWorker (Work, 4) => work::register(it),
     RenewWorker (Work, 3) => work::renew(it),
+    RenewWorkers (Work, 1) => work::renew_many(it),
     SetWorkerStatus (Work, 1) => work::status(it),
     ExpireWorkers (Work, 1) => v1::ExpireWorkers { workers: vec![1, 2, 3] },
     PutJob (Work, 8) => work::put_job(it),

@@ -116,6 +116,14 @@ pub(crate) fn renew(it: &Source<'_, '_>) -> RenewWorker {
     RenewWorker { worker, epoch, keep_ms: it.rarely(8, || 60_000), ..default() }
 }
 
+pub(crate) fn renew_many(it: &Source<'_, '_>) -> RenewWorkers {
+    let one = |_| {
+        let Worker { id: worker, epoch, .. } = worker(it);
+        renew_workers::Renewal { worker, epoch, number: it.below(4) }
+    };
+    RenewWorkers { renewals: (0..it.below(4)).map(one).collect() }
+}
+
 pub(crate) fn status(it: &Source<'_, '_>) -> SetWorkerStatus {
     let Worker { id: worker, life, .. } = worker(it);
     SetWorkerStatus {

@@ -25,7 +25,9 @@ use cairn_model::limits::{
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::work_client::WorkClient;
-use cairn_model::proto::v1::{LookEnd, NetworkPeers, Task, VolumeWork, WatchRequest, WhoAmIReply, reply, watch_reply};
+use cairn_model::proto::v1::{
+    LookEnd, NetworkPeers, RenewWorker, Task, VolumeWork, WatchRequest, WhoAmIReply, reply, watch_reply,
+};
 use cairn_model::time::Monotonic;
 use cairn_raft::log::Identity;
 use cairn_raft::transport::REMOVED;
@@ -75,6 +77,11 @@ struct Known {
     asked: u64,
     wanted: u64,
     answered: u64,
+    /// The current stream takes renewals, and the one for its next poll.
+    takes_renewals: bool,
+    renewal: Option<RenewWorker>,
+    /// The last poll whose renewal was committed.
+    renewed: u64,
     removed: bool,
     /// The last server that answered refused the worker's credential.
     is_refused: bool,
@@ -104,6 +111,9 @@ impl Remote {
             asked: 0,
             wanted: 0,
             answered: 0,
+            takes_renewals: false,
+            renewal: None,
+            renewed: 0,
             removed: false,
             is_refused: false,
         };
@@ -207,6 +217,8 @@ impl Remote {
                 let mut known = self.lock();
                 known.removed |= removed;
                 known.look.iter_mut().for_each(|look| look.live = false);
+                known.takes_renewals = false;
+                known.renewal = None;
                 let served = known.answered > looks_before;
                 known.is_refused = is_refused || known.is_refused && !served;
                 served
@@ -339,6 +351,8 @@ impl Remote {
             known.volumes = volumes;
             known.peers = peers;
             known.answered = known.answered.max(end.answered);
+            known.takes_renewals = end.takes_renewals;
+            known.renewed = end.renewed;
             (known.look, known.address) = (Some(look), Some(address));
         }
         self.changed.notify_waiters();
@@ -369,13 +383,14 @@ struct Question {
 impl Question {
     fn ask(remote: &Remote, asks: &mpsc::Sender<WatchRequest>) -> Self {
         let now = remote.io.clock.now();
-        let number = {
+        let (number, renewal) = {
             let mut known = remote.lock();
             known.asked += 1;
-            known.asked
+            (known.asked, known.renewal.take())
         };
         let Identity { cluster, id } = remote.identity;
-        let request = WatchRequest { cluster_id: cluster.0, worker: id.0, uuid: remote.uuid.clone(), asked: number };
+        let request =
+            WatchRequest { cluster_id: cluster.0, worker: id.0, uuid: remote.uuid.clone(), asked: number, renewal };
         // If the previous poll is still unsent, this one times out and the stream is abandoned.
         let _ = asks.try_send(request);
         Self { number, is_answered: false, due: now + WATCH_PATIENCE, sent: now }
@@ -412,6 +427,23 @@ impl Desired for Remote {
             let here = |known: &Known| known.address.as_ref() == Some(&self.address);
             self.wait(|known| (known.answered >= number && here(known)).then_some(())).await;
             Ok(())
+        })
+    }
+
+    fn renew_and_confirm(&self, renewal: RenewWorker) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let number = {
+                let mut known = self.lock();
+                if !known.takes_renewals || known.address.as_ref() != Some(&self.address) {
+                    return false;
+                }
+                known.renewal = Some(renewal);
+                known.wanted = known.asked + 1;
+                known.wanted
+            };
+            self.changed.notify_waiters();
+            self.wait(|known| (known.answered >= number || !known.takes_renewals).then_some(known.renewed == number))
+                .await
         })
     }
 

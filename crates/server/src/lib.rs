@@ -23,6 +23,7 @@
 //! | [`pool`] | threads for long work |
 //! | [`invoker`] | the host that calls deployments by Restate's protocol |
 //! | [`desired`] | the desired state of this member's own worker |
+//! | [`worker_renewals`] | gathering the renewals of worker-only nodes into shared commands |
 //!
 //! A [`Server`] decides nothing about commands by itself: [`rules::kind`](cairn_model::rules::kind) has the table.
 //!
@@ -52,6 +53,7 @@ pub mod read;
 mod records;
 mod space;
 mod startup;
+pub mod worker_renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;

@@ -131,7 +131,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::ChangeActors(_) | Kind::ChangeTuples(_) | Kind::ExpireTuples(_) => return Ok(None),
         Kind::OpenSession(_) | Kind::KeepSession(_) | Kind::CloseSession(_) => return Ok(None),
         // What the cluster and its workers do by themselves.
-        Kind::RegisterWorker(_) | Kind::RenewWorker(_) | Kind::SetWorkerStatus(_) => return Ok(None),
+        Kind::RegisterWorker(_) | Kind::SetWorkerStatus(_) => return Ok(None),
+        Kind::RenewWorker(_) | Kind::RenewWorkers(_) => return Ok(None),
         Kind::ReportAttempt(_) | Kind::ReportHealth(_) | Kind::ReportAway(_) | Kind::ReportVolumes(_) => {
             return Ok(None);
         }

@@ -251,6 +251,7 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ReportAttempt(report) => task::report(apply, report)?.map(reply::Kind::ReportAttempt),
         command::Kind::RegisterWorker(register) => worker::register(apply, register)?.map(reply::Kind::WorkerLease),
         command::Kind::RenewWorker(renew) => worker::renew(apply, renew)?.map(reply::Kind::WorkerLease),
+        command::Kind::RenewWorkers(renew) => Ok(reply::Kind::RenewWorkers(worker::renew_many(apply, renew)?)),
         command::Kind::SetWorkerStatus(set) => {
             worker::set_status(apply, set)?.map(|()| reply::Kind::SetWorkerStatus(v1::SetWorkerStatusReply {}))
         }

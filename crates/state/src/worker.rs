@@ -19,7 +19,7 @@ use std::time::Duration;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{KEPT_LEASE, WORKER_AWAY, WORKER_LEASE, WORKER_LEASE_MARGIN};
-use cairn_model::proto::v1::{self, Resources, Task, Worker, WorkerStatus};
+use cairn_model::proto::v1::{self, MemberRole, Resources, Task, Worker, WorkerStatus};
 pub use cairn_model::rules::worker::check_features;
 use cairn_model::table::{Read, Table};
 use cairn_model::time::ClusterTime;
@@ -28,7 +28,7 @@ use crate::disconnect;
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::table::number_key;
-use crate::{event, format, member, room, service, table, task, vm, volume};
+use crate::{credential, event, format, member, room, service, table, task, vm, volume};
 
 /// Whether a worker may go from one status to another. `None` is before it registered.
 pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
@@ -215,6 +215,36 @@ pub(crate) fn renew(
         }
         Err(reject) => Ok(Err(reject)),
     }
+}
+
+/// Applies renewals that a member has gathered. The command is that member's, so a credential that was revoked
+/// meanwhile is checked here.
+pub(crate) fn renew_many(apply: &mut Apply<'_>, request: &v1::RenewWorkers) -> Result<v1::RenewWorkersReply, Fault> {
+    let mut renewed = Vec::with_capacity(request.renewals.len());
+    for &v1::renew_workers::Renewal { worker, epoch, number } in &request.renewals {
+        let is_allowed = match member::find(&apply.rows, NodeId(worker))? {
+            Some(row) => row.role() != MemberRole::Removed && !credential::is_revoked(&apply.rows, &row)?,
+            None => false,
+        };
+        let one = v1::RenewWorker { worker, epoch, number, registered: None, keep_ms: 0 };
+        renewed.push(is_allowed && renew(apply, &one)?.is_ok());
+    }
+    Ok(v1::RenewWorkersReply { renewed })
+}
+
+/// Whether a renewal can go into `RenewWorkers`: it would store nothing but its time and number, and its reply would
+/// name no volume to discard.
+pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
+    let Some(v1::RegisterWorker { worker: _, capacity, features, life, understands, volumes, counted }) =
+        &renew.registered
+    else {
+        return false;
+    };
+    (renew.worker, renew.keep_ms) == (worker.id, 0)
+        && (capacity, life, understands) == (&worker.capacity, &worker.life, &worker.understands)
+        && (features, volumes, counted) == (&worker.features, &worker.volumes, &worker.counted)
+        && worker.discard.is_empty()
+        && (worker.understands >= task::VOLUMES || volumes.is_empty())
 }
 
 /// Stores the properties that a worker reports.

@@ -52,12 +52,53 @@ impl Shared {
     /// Registers, or renews the lease. It counts from before the request, so it ends before the cluster's record of it.
     async fn renew(&self, number: u64) -> Result<(), Refusal> {
         let clock = &self.io.clock;
-        // A worker that is behind, or cannot supervise its attempts, must get no new ones.
+        let renewal =
+            |epoch| RenewWorker { worker: self.id.0, epoch, registered: Some(self.registration()), keep_ms: 0, number };
+        let before = *self.lease();
+        if let Some(Lease { epoch, .. }) = before
+            && self.check_ready().is_ok()
+        {
+            let sent = clock.now();
+            if clock.timeout(WORKER_RENEWAL, self.desired.renew_and_confirm(renewal(epoch))).await == Ok(true) {
+                self.take_lease(Lease { epoch, ends: sent + WORKER_LEASE });
+                return Ok(());
+            }
+        }
+        // A worker that is behind must get no new attempts.
         match clock.timeout(WORKER_RENEWAL, self.desired.up_to_date()).await {
             Ok(Ok(())) => {}
             Ok(Err(why)) => return Err(Refusal::Failed(format!("this worker is not up to date: {why}"))),
             Err(_) => return Err(Refusal::Failed("this worker is not up to date".into())),
         }
+        self.check_ready()?;
+        let before = *self.lease();
+        if before.is_none() && self.draining.load(Ordering::Relaxed) {
+            return Err(Refusal::Failed("this worker is leaving".into()));
+        }
+        if before.is_none() && !self.hastened.load(Ordering::Relaxed) {
+            self.shorten_deadlines().await?;
+        }
+        let sent = clock.now();
+        let kind = match before {
+            Some(Lease { epoch, .. }) => Kind::RenewWorker(renewal(epoch)),
+            None => Kind::RegisterWorker(self.registration()),
+        };
+        match self.desired.execute(kind, WORKER_RENEWAL).await? {
+            reply::Kind::WorkerLease(lease) => {
+                if let Some(launcher) = &self.io.launcher {
+                    lease.discard.iter().for_each(|volume| launcher.discard(volume));
+                }
+                let span = Duration::from_millis(lease.lease_ms).min(WORKER_LEASE);
+                self.take_lease(Lease { epoch: lease.epoch, ends: sent + span });
+                Ok(())
+            }
+            other => Err(Refusal::Failed(format!("an answer of another kind: {other:?}"))),
+        }
+    }
+
+    /// A worker that cannot supervise its attempts must get no new ones.
+    fn check_ready(&self) -> Result<(), Refusal> {
+        let clock = &self.io.clock;
         let looked = *self.looked.lock().expect("no code panics while it holds the time");
         if looked.is_none_or(|at| clock.now().since(at) >= WORKER_LEASE / 2) {
             return Err(Refusal::Failed("this worker's attempts cannot be looked after".into()));
@@ -71,24 +112,27 @@ impl Shared {
         if self.io.launcher.as_ref().is_some_and(|launcher| !launcher.is_probed()) {
             return Err(Refusal::Failed("this worker is still trying its drivers".into()));
         }
-        let before = *self.lease();
-        if before.is_none() && self.draining.load(Ordering::Relaxed) {
-            return Err(Refusal::Failed("this worker is leaving".into()));
+        Ok(())
+    }
+
+    /// Cuts the deadlines that an earlier life has left to one lease.
+    async fn shorten_deadlines(&self) -> Result<(), Refusal> {
+        let clock = &self.io.clock;
+        let (reply, done) = oneshot::channel();
+        let tasks = self.desired.look().ok().flatten().map(|look| look.tasks).unwrap_or_default();
+        let disconnects = tasks
+            .iter()
+            .filter_map(|it| Some((cairn_model::ids::Token(task::current(it)?.token), task::disconnect(it))))
+            .collect();
+        let _ = self.hands.0.send(Job::Hasten { deadline: clock.now() + WORKER_LEASE, disconnects, reply }).await;
+        if done.await != Ok(true) {
+            return Err(Refusal::Failed("what an earlier life has left cannot be looked after".into()));
         }
-        if before.is_none() && !self.hastened.load(Ordering::Relaxed) {
-            let (reply, done) = oneshot::channel();
-            let tasks = self.desired.look().ok().flatten().map(|look| look.tasks).unwrap_or_default();
-            let disconnects = tasks
-                .iter()
-                .filter_map(|it| Some((cairn_model::ids::Token(task::current(it)?.token), task::disconnect(it))))
-                .collect();
-            let _ = self.hands.0.send(Job::Hasten { deadline: clock.now() + WORKER_LEASE, disconnects, reply }).await;
-            if done.await != Ok(true) {
-                return Err(Refusal::Failed("what an earlier life has left cannot be looked after".into()));
-            }
-            self.hastened.store(true, Ordering::Relaxed);
-        }
-        let sent = clock.now();
+        self.hastened.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn registration(&self) -> RegisterWorker {
         let worker = self.id.0;
         let (launcher, mut features) = (self.io.launcher.as_ref(), self.config.features.clone());
         let found = launcher.map(|launcher| launcher.features()).unwrap_or_default();
@@ -98,29 +142,14 @@ impl Shared {
         let machine = launcher.map(|launcher| launcher.resources()).unwrap_or_default();
         let (capacity, life) = (Some(self.offer.capacity(self.config.capacity, machine)), self.life);
         let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
-        let register =
-            RegisterWorker { worker, capacity, features, life, understands, volumes, counted: self.offer.counted() };
-        let kind = match before {
-            Some(Lease { epoch, .. }) => {
-                Kind::RenewWorker(RenewWorker { worker, epoch, registered: Some(register), keep_ms: 0, number })
-            }
-            None => Kind::RegisterWorker(register),
-        };
-        match self.desired.execute(kind, WORKER_RENEWAL).await? {
-            reply::Kind::WorkerLease(lease) => {
-                if let Some(launcher) = launcher {
-                    lease.discard.iter().for_each(|volume| launcher.discard(volume));
-                }
-                let span = Duration::from_millis(lease.lease_ms).min(WORKER_LEASE);
-                let (epoch, ends) = (lease.epoch, sent + span);
-                let mut lease = self.lease();
-                // A lease that was extended for a restart ends later.
-                if lease.is_none_or(|before| before.epoch != epoch || before.ends < ends) {
-                    *lease = Some(Lease { epoch, ends });
-                }
-                Ok(())
-            }
-            other => Err(Refusal::Failed(format!("an answer of another kind: {other:?}"))),
+        RegisterWorker { worker, capacity, features, life, understands, volumes, counted: self.offer.counted() }
+    }
+
+    fn take_lease(&self, new: Lease) {
+        let mut lease = self.lease();
+        // A lease that was extended for a restart ends later.
+        if lease.is_none_or(|before| before.epoch != new.epoch || before.ends < new.ends) {
+            *lease = Some(new);
         }
     }
 

@@ -13,7 +13,7 @@
 //!    valid.
 //! 2. An attempt's deadline is the end of the lease, so attempts end in time even if the worker is partitioned or
 //!    frozen. A task's `disconnect` is added to that. Instances with `TaskOptions.lasts` outlive the lease.
-//! 3. It brings its view up to date before it requests a lease.
+//! 3. It takes a lease only with a view that was confirmed since it began to ask for that lease.
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
@@ -49,7 +49,9 @@ use cairn_model::ids::{Address, Index, NodeId, Token};
 use cairn_model::io::{Channel, Io, Overlay, TaskHandle};
 use cairn_model::limits::{REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_PAUSE};
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{NetworkPeers, Reply, SetWorkerStatus, Task, VolumeWork, WorkerStatus, reply};
+use cairn_model::proto::v1::{
+    NetworkPeers, RenewWorker, Reply, SetWorkerStatus, Task, VolumeWork, WorkerStatus, reply,
+};
 use cairn_model::rules::{command, service, task};
 use cairn_model::time::Monotonic;
 use futures_util::future::BoxFuture;
@@ -148,6 +150,12 @@ pub trait Desired: Send + Sync + 'static {
     /// # Errors
     /// The reason why the view cannot be confirmed now.
     fn up_to_date(&self) -> BoxFuture<'_, Result<(), String>>;
+
+    /// Renews the lease and brings the view up to date in one exchange. After `false` the worker calls
+    /// [`Self::up_to_date`] and [`Self::execute`] instead. Call it with a timeout.
+    fn renew_and_confirm(&self, _renewal: RenewWorker) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
 
     /// The servers from which this worker can fetch missing blobs.
     fn servers(&self) -> Vec<Address> {

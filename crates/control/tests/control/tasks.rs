@@ -572,3 +572,24 @@ fn a_renewal_that_was_overtaken_does_not_extend_the_lease() {
     driver.apply(register(&[]));
     assert!(extends(&mut driver, 1));
 }
+
+#[test]
+fn renewals_that_share_a_command_keep_their_own_epochs_and_numbers() {
+    let mut driver = Driver::new();
+    driver.apply(Kind::RaiseFormat(v1::RaiseFormat { to: 8, members: vec![1, 2, 3] }));
+    driver.apply(register(&[]));
+    let renew = |driver: &mut Driver, renewals: &[(u64, u64, u64)]| {
+        driver.time += 100;
+        let one = |&(worker, epoch, number)| v1::renew_workers::Renewal { worker, epoch, number };
+        match driver.apply(Kind::RenewWorkers(v1::RenewWorkers { renewals: renewals.iter().map(one).collect() })).kind {
+            Some(reply::Kind::RenewWorkers(reply)) => {
+                (reply.renewed, driver.seen().workers[&1].renewed_ms == driver.time)
+            }
+            other => panic!("{other:?}"),
+        }
+    };
+    // No such member; no lease; a lease.
+    assert_eq!(renew(&mut driver, &[(9, 1, 1), (2, 1, 1), (1, 1, 5)]), (vec![false, false, true], true));
+    // Overtaken; another epoch.
+    assert_eq!(renew(&mut driver, &[(1, 1, 4), (1, 2, 6)]), (vec![false, false], false));
+}

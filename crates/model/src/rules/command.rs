@@ -54,6 +54,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::SubmitWith(submit) => task::check_with(submit),
         command::Kind::RegisterWorker(register) => worker::check_offer(register),
         command::Kind::RenewWorker(renew) => renew.registered.as_ref().map_or(Ok(()), worker::check_offer),
+        command::Kind::RenewWorkers(renew) => worker::check_renewals(renew),
         command::Kind::ReportAttempt(report) => task::check_exit(report.exit.as_ref()),
         command::Kind::PutJob(put) => job::check_put(put),
         command::Kind::RaiseFormat(_)

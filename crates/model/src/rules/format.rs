@@ -40,6 +40,8 @@ pub const CLUSTER_EVENTS: u32 = 7;
 pub const CONTAINMENT: u32 = 8;
 /// The first format in which a task may outlive its worker's lease, and reserves of leases are short.
 pub const DISCONNECT: u32 = 8;
+/// The first format in which workers' renewals share a command.
+pub const SHARED_RENEWALS: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

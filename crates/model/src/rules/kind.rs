@@ -162,6 +162,7 @@ use self::Visibility::Visible;
         Kind::SetWorkerStatus(_) => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
         Kind::RegisterWorker(_)  => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::RenewWorker(it)    => row(Member,                                    Growth::None,  Applied, Single,  has_no_volumes(it), Hidden, 1),
+        Kind::RenewWorkers(_)    => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Visible, 8),
         Kind::ReportAttempt(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  1),
         Kind::AssignTasks(_)     => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::SweepVersions(_)   => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),

@@ -1,8 +1,8 @@
-//! Validates what a worker offers.
+//! Validates workers' offers and renewals.
 
 use super::scheduling;
 use crate::error::Reject;
-use crate::limits::{FEATURE_BYTES_MAX, FEATURES_MAX};
+use crate::limits::{BATCHER_ITEMS_MAX, FEATURE_BYTES_MAX, FEATURES_MAX};
 use crate::proto::v1;
 
 /// Checks the names of features.
@@ -27,4 +27,13 @@ pub fn check_features(features: &[String]) -> Result<(), Reject> {
 pub(super) fn check_offer(register: &v1::RegisterWorker) -> Result<(), Reject> {
     check_features(&register.features)?;
     scheduling::check_counted(&register.counted)
+}
+
+pub(super) fn check_renewals(request: &v1::RenewWorkers) -> Result<(), Reject> {
+    match request.renewals.len() {
+        0..=BATCHER_ITEMS_MAX => Ok(()),
+        count => {
+            Err(Reject::Invalid { field: "renewals".into(), why: format!("{count}; at most {BATCHER_ITEMS_MAX}") })
+        }
+    }
 }

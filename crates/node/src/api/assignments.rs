@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   question ──► one confirmed read ──► look ──► what has changed since the look before, and its end
+//!   one with a renewal ──► its commit ─► look ──► the same, and that the lease is renewed
 //!   a change of this worker's rows ───► look ──► the same, if anything differs
 //! ```
 //!
@@ -21,9 +22,11 @@ use cairn_model::ids::{ClusterId, Index, NodeId, TaskId};
 use cairn_model::io::CREDENTIAL_INVALID;
 use cairn_model::limits::{WATCH_PATIENCE, WATCH_PERIOD, WATCH_PERIOD_MAX, WATCH_SILENCE, WATCHES_MAX};
 use cairn_model::proto::v1::watch_reply::Kind;
-use cairn_model::proto::v1::{self, LookEnd, MemberRole, WatchReply, WatchRequest};
+use cairn_model::proto::v1::{self, LookEnd, MemberRole, RenewWorker, WatchReply, WatchRequest};
+use cairn_model::rules::format::SHARED_RENEWALS;
 use cairn_model::time::Monotonic;
 use cairn_raft::transport::REMOVED;
+use cairn_server::worker_renewals::WorkerRenewals;
 use cairn_server::{Caller, Server, desired, internal};
 use cairn_state::feed::Subscription;
 use cairn_state::{credential, member, network, task, volume, worker};
@@ -42,12 +45,13 @@ const GATHER_MAX: Duration = Duration::from_millis(100);
 pub struct WorkService {
     server: Arc<Server>,
     watches: Arc<AtomicUsize>,
+    renewals: WorkerRenewals,
 }
 
 impl WorkService {
     /// Creates the service for a member.
     pub fn new(server: Arc<Server>) -> Self {
-        Self { watches: server.metrics.streams.worker.clone(), server }
+        Self { watches: server.metrics.streams.worker.clone(), renewals: WorkerRenewals::new(server.clone()), server }
     }
 
     /// Takes a slot for one more stream, or fails at the limit.
@@ -69,6 +73,7 @@ impl v1::work_server::Work for WorkService {
         let (server, now) = (self.server.clone(), self.server.io.clock.now());
         let watching = Watching {
             server,
+            renewals: self.renewals.clone(),
             caller: Caller::of(&request),
             asks: request.into_inner(),
             worker: None,
@@ -78,6 +83,7 @@ impl v1::work_server::Work for WorkService {
             volatile: BTreeSet::new(),
             networked: BTreeSet::new(),
             has_orders: false,
+            row: None,
             end: LookEnd::default(),
             parts: VecDeque::new(),
             heard: now,
@@ -98,6 +104,7 @@ impl v1::work_server::Work for WorkService {
 /// A stream to one worker.
 struct Watching {
     server: Arc<Server>,
+    renewals: WorkerRenewals,
     caller: Caller,
     asks: Streaming<WatchRequest>,
     /// The worker's id and uuid; `None` before its first request.
@@ -114,6 +121,8 @@ struct Watching {
     networked: BTreeSet<TaskId>,
     /// Its volumes have orders, which other workers' reports advance.
     has_orders: bool,
+    /// The worker's row in the last look.
+    row: Option<v1::Worker>,
     /// The end marker of the last look that was sent.
     end: LookEnd,
     /// The unsent messages of the current look.
@@ -146,12 +155,15 @@ impl Watching {
             }
         };
         match asked {
-            Some(asked) => {
+            Some(mut asked) => {
                 self.heard = clock.now();
-                let number = asked.asked;
+                let (number, renewal) = (asked.asked, asked.renewal.take());
                 self.gather().await?;
                 self.greet(asked)?;
-                self.confirm().await?;
+                match renewal.filter(|renewal| self.can_share(renewal)) {
+                    Some(renewal) => self.renew(&renewal, number).await?,
+                    None => self.confirm().await?,
+                }
                 self.look(Some(number))?;
             }
             None => self.look(None)?,
@@ -182,7 +194,7 @@ impl Watching {
     }
 
     /// Delays a request until the next multiple of a period that grows with the cluster. Requests then share read
-    /// barriers, and the lease renewals that follow share commits.
+    /// barriers, and their renewals share commands.
     async fn gather(&mut self) -> Result<(), Status> {
         let workers = self.server.reader.shared_view().map_err(internal)?.0.workers_live;
         let period = Duration::from_millis(workers / GATHER_WORKERS_A_MILLISECOND).min(GATHER_MAX);
@@ -191,6 +203,21 @@ impl Watching {
         // A new assignment does not wait for this delay.
         let Some(changes) = &self.changes else { return Ok(()) };
         let _ = clock.deadline(until, desired::changed(&self.server, changes, None)).await;
+        Ok(())
+    }
+
+    /// An earlier look has checked the worker's identity, so this is false for a stream's first request.
+    fn can_share(&self, renewal: &RenewWorker) -> bool {
+        self.end.takes_renewals && self.row.as_ref().is_some_and(|row| worker::is_plain_renewal(row, renewal))
+    }
+
+    /// Commits the renewal of request `number`, which also serves as its read barrier.
+    async fn renew(&mut self, renewal: &RenewWorker, number: u64) -> Result<(), Status> {
+        match self.renewals.renew(renewal).await {
+            Some(true) => self.end.renewed = number,
+            Some(false) => {}
+            None => self.confirm().await?,
+        }
         Ok(())
     }
 
@@ -258,9 +285,10 @@ impl Watching {
         let work = volume::work(head, rows, id).map_err(internal)?;
         self.has_orders = work.as_ref().is_some_and(|work| !work.volumes.is_empty());
         let peers = (!self.networked.is_empty()).then(|| network::peers(rows, id)).transpose().map_err(internal)?;
+        self.row = worker::find(rows, id).map_err(internal)?;
         let end = LookEnd {
             applied_index: index.0,
-            epoch: worker::find(rows, id).map_err(internal)?.map_or(0, |worker| worker.epoch),
+            epoch: self.row.as_ref().map_or(0, |worker| worker.epoch),
             answered: asked.unwrap_or(self.end.answered),
             tasks: self.sent.len() as u64,
             address,
@@ -268,6 +296,8 @@ impl Watching {
             volumes: work.map(|work| work.encode_to_vec().into()),
             peers: peers.unwrap_or_default().encode_to_vec().into(),
             period_ms: period(head.workers_live).as_millis() as u32,
+            takes_renewals: head.format >= SHARED_RENEWALS,
+            renewed: self.end.renewed,
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);
