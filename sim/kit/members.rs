@@ -24,11 +24,14 @@ pub(super) type Configure = Arc<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync
 pub(super) struct Agreement {
     digests: Mutex<Digests>,
     violations: Violations,
+    /// The entries that were applied since a test has set this.
+    pub(super) recorded: Mutex<Option<Vec<Entry>>>,
 }
 
 impl Observer for Agreement {
     fn on_applied(&self, (member, _): (NodeId, Incarnation), entry: &Entry, outcome: &Outcome) {
         self.digests.lock().unwrap().compare(member, entry.index, outcome.digest, &self.violations);
+        self.recorded.lock().unwrap().iter_mut().for_each(|entries| entries.push(entry.clone()));
     }
 }
 

@@ -28,6 +28,8 @@ mod floods;
 mod members;
 #[cfg(test)]
 mod outages;
+#[cfg(test)]
+mod renewals;
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -14,6 +14,12 @@ use crate::host::world::Host;
 
 impl Simulation {
     pub(super) async fn add_worker(&self) -> Arc<Host> {
+        let host = self.start_worker();
+        self.wait(5).await;
+        host
+    }
+
+    pub(super) fn start_worker(&self) -> Arc<Host> {
         let host = self.0.world.host();
         self.0.hosts.lock().unwrap().push(host.clone());
         let (io, node) = host.boot();
@@ -22,7 +28,6 @@ impl Simulation {
             let _node = builder.role(Role::Worker).start().await.unwrap();
             std::future::pending::<()>().await;
         });
-        self.wait(5).await;
         host
     }
 

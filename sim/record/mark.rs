@@ -210,7 +210,6 @@ pub const MARKS: &[&str] = &[
     "much was changed while a state was written anew",
     "proposals waited for the first entry of the term",
     "proposals waited while leadership was handed over",
-    "renewals of workers shared a command",
     "something was read under a lease",
     "something written was about to be synced",
     "the credential of an ended attempt was tried",

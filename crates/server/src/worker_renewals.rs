@@ -39,7 +39,6 @@ impl WorkerRenewals {
 }
 
 async fn propose(server: Arc<Server>, waiting: Vec<(Renewal, Monotonic)>) -> Vec<bool> {
-    sometimes!(waiting.len() > 1, "renewals of workers shared a command");
     let renewals = waiting.into_iter().map(|(renewal, _)| renewal).collect();
     match Desired::execute(&*server, Kind::RenewWorkers(RenewWorkers { renewals }), WATCH_PATIENCE).await {
         Ok(reply::Kind::RenewWorkers(reply)) => reply.renewed,
