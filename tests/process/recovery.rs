@@ -91,6 +91,34 @@ fn a_member_names_the_command_that_ends_it_and_a_salvage_skips_only_that() {
 }
 
 #[test]
+fn a_salvage_uses_the_file_that_is_whole_and_loses_nothing_unasked() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut node = Running::member(dir, "n1", "127.0.0.1:0", &["--bootstrap", "--role", "server"]);
+    let log = dir.join("n1").join(cairn_model::consensus::LOG_FILE);
+    let early_log = fs::read(&log).unwrap();
+    assert!(node.kv(&["put", "kept", "yes"]).status.success());
+    node.signal("-TERM");
+    node.child.wait().unwrap();
+    let serves = |backup: &str| {
+        exits(Some(0), dir, &format!("snapshot restore {backup} --data-dir {backup}.dir"));
+        assert_serves(&start(dir, &format!("{backup}.dir")));
+    };
+    let state = dir.join("n1/state-0.redb");
+    let whole_state = fs::read(&state).unwrap();
+    fs::write(&state, vec![7; whole_state.len()]).unwrap();
+    assert!(exits(Some(0), dir, "snapshot salvage --data-dir n1 by-log").contains("applying the whole log"));
+    serves("by-log");
+    fs::write(&state, whole_state).unwrap();
+    for (name, bytes) in [("short", early_log), ("garbage", vec![7; 100_000])] {
+        fs::write(&log, bytes).unwrap();
+        assert!(exits(Some(1), dir, &format!("snapshot salvage --data-dir n1 {name}")).contains("--state-only"));
+        exits(Some(0), dir, &format!("snapshot salvage --data-dir n1 {name} --state-only"));
+        serves(name);
+    }
+}
+
+#[test]
 fn a_damaged_job_is_named_and_deleted_while_all_else_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -15,7 +15,7 @@ use cairn_model::rules::auth::principal;
 use cairn_model::time::ClusterTime;
 use cairn_raft::log::Log;
 use cairn_state::check::{self, Report};
-use cairn_state::machine::{State, without_keys};
+use cairn_state::machine::{State, index_of_file, without_keys};
 use cairn_state::progress::Position;
 use cairn_state::{backup, format, snapshot};
 use prost::Message as _;
@@ -59,24 +59,51 @@ pub struct Salvage {
     entries: Vec<Entry>,
 }
 
+/// Why a member's files cannot be salvaged whole.
+pub enum Unusable {
+    /// The state may still be whole: see [`Salvage::of_state`].
+    Log(Fault),
+    /// The state is damaged, and the log cannot replace it; or the member is no server.
+    State(Fault),
+}
+
 impl Salvage {
-    /// Opens a copy of a member's log and state, which it changes.
+    /// Opens a copy of a member's log and state, which it changes. A damaged state is built anew if the log still has
+    /// all entries, and its fault is then returned beside it.
     ///
     /// # Errors
     /// The files are damaged, or are not those of a server.
-    pub fn open(copy: &Arc<dyn Disk>) -> Result<Self, Fault> {
-        let mut log = Log::open(&**copy)?;
-        let joined = log.joined()?.filter(|joined| joined.role() != MemberRole::Worker);
-        let cluster =
-            ClusterId(joined.ok_or_else(|| Fault::new("it holds no member that keeps the state"))?.cluster_id);
-        let recovered = log.recover()?;
-        let state = open_state(copy, &log, format::NEWEST)?;
-        let (applied, first) = (state.applied().0, recovered.compacted.0.next());
-        if first > applied.next() {
-            return Err(Fault::new(format!("its state ends at entry {applied}, and its log begins at entry {first}")));
+    pub fn open(copy: &Arc<dyn Disk>) -> Result<(Self, Option<Fault>), Unusable> {
+        let (mut log, cluster) = open_log(copy)?;
+        let recovered = log.recover().map_err(Unusable::Log)?;
+        let first = recovered.compacted.0.next();
+        let (state, replaced) = match open_state(copy, &log, format::NEWEST) {
+            Ok(state) => (state, None),
+            Err(fault) if first == Index(1) => (empty_state(copy).map_err(Unusable::State)?, Some(fault)),
+            Err(fault) => return Err(Unusable::State(fault)),
+        };
+        let applied = state.applied().0;
+        let last = recovered.entries.last().map_or(recovered.compacted.0, |entry| Index(entry.index));
+        if first > applied.next() || last < applied {
+            let text = format!("its state ends at entry {applied}, but its log has the entries {first} to {last}");
+            return Err(Unusable::Log(Fault::new(text)));
         }
         let entries = recovered.entries.into_iter().filter(|entry| entry.index > applied.0);
-        Ok(Self { cluster, state, entries: entries.map(decode).collect::<Result<_, _>>()? })
+        let entries = entries.map(decode).collect::<Result<_, _>>().map_err(Unusable::Log)?;
+        Ok((Self { cluster, state, entries }, replaced))
+    }
+
+    /// Opens the copy's last checkpoint, without the entries after it. The cluster's id is 0 if the log has lost it.
+    ///
+    /// # Errors
+    /// There is no state, or it is damaged.
+    pub fn of_state(copy: &Arc<dyn Disk>) -> Result<Self, Fault> {
+        let names = copy.list().context(|| format!("list {}", copy.describe()))?;
+        // A later file is that of an interrupted install, which may be partial.
+        let installed = names.iter().filter_map(|name| index_of_file(name)).min();
+        let state = State::open(copy.clone(), installed.ok_or_else(|| Fault::new("it has no state file"))?)?;
+        let cluster = open_log(copy).map_or(ClusterId(0), |(_, cluster)| cluster);
+        Ok(Self { cluster, state, entries: Vec::new() })
     }
 
     /// Describes the commands at a position, one in each text.
@@ -106,11 +133,11 @@ impl Salvage {
         }
     }
 
-    /// Applies the log without the `skipped` commands. Returns the term of its last entry.
+    /// Applies the log without the `skipped` commands.
     ///
     /// # Errors
     /// A command faults. The error has its position.
-    pub fn replay(&mut self, skipped: &[Position]) -> Result<Term, Fault> {
+    pub fn replay(&mut self, skipped: &[Position]) -> Result<(), Fault> {
         // A command without an effect takes the place, so that the others keep their numbers.
         let nothing =
             v1::Command { kind: Some(v1::command::Kind::ExpireSessions(Default::default())), ..Default::default() };
@@ -124,7 +151,7 @@ impl Salvage {
             }
             self.state.apply(&[entry])?;
         }
-        Ok(self.state.applied().1)
+        Ok(())
     }
 
     /// Whether the state passes its check.
@@ -160,6 +187,23 @@ impl Salvage {
         })?;
         write(&writer.end())
     }
+}
+
+fn open_log(copy: &Arc<dyn Disk>) -> Result<(Log, ClusterId), Unusable> {
+    let log = Log::open(&**copy).map_err(Unusable::Log)?;
+    match log.joined().map_err(Unusable::Log)? {
+        Some(joined) if joined.role() != MemberRole::Worker => Ok((log, ClusterId(joined.cluster_id))),
+        Some(_) => Err(Unusable::State(Fault::new("it is a worker's, which keeps no state"))),
+        None => Err(Unusable::Log(Fault::new("it has no log of a member"))),
+    }
+}
+
+fn empty_state(copy: &Arc<dyn Disk>) -> Result<State, Fault> {
+    let what = || format!("replace the state in {}", copy.describe());
+    for name in copy.list().context(what)?.iter().filter(|name| index_of_file(name).is_some()) {
+        copy.remove(name).context(what)?;
+    }
+    State::open(copy.clone(), Index(0))
 }
 
 fn decode(entry: raft::eraftpb::Entry) -> Result<Entry, Fault> {

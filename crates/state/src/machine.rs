@@ -53,6 +53,11 @@ pub fn file_name(index: Index) -> String {
     format!("{STATE_PREFIX}{index}.redb")
 }
 
+/// The inverse of [`file_name`].
+pub fn index_of_file(name: &str) -> Option<Index> {
+    name.strip_prefix(STATE_PREFIX)?.strip_suffix(".redb")?.parse().ok().map(Index)
+}
+
 /// The total size of the state files, in bytes.
 ///
 /// # Errors

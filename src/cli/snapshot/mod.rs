@@ -1,15 +1,16 @@
 //! `cairn snapshot`.
 
+mod file;
 mod offline;
 
 use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
-use age::x25519::{Identity, Recipient};
+use age::x25519::Identity;
 use cairn_cli::units::{bytes_text, whole};
 use cairn_cli::{Connection, Failure, Output, output, tell};
-use cairn_drivers::storage::encrypted::{self, Encrypting, open_plain};
-use cairn_drivers::storage::user_files::{NewFile, open_seekable};
+use cairn_drivers::storage::encrypted::{self, open_plain};
+use cairn_drivers::storage::user_files::open_seekable;
 use cairn_model::error::{Context, Fault, ImportError};
 use cairn_model::ids::{Address, ClusterId};
 use cairn_model::limits::{KEYS_QUOTA, REVISIONS_SKIPPED_MAX};
@@ -19,6 +20,7 @@ use cairn_state::etcd::{self, Contents, bolt};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use self::file::{BackupFile, Encryption};
 use crate::os;
 
 /// Bytes between two progress reports.
@@ -41,9 +43,8 @@ pub enum Snapshot {
         /// Save the replica of the member that answers, without a majority; the latest changes may be missing
         #[arg(long)]
         serializable: bool,
-        /// Encrypt the file to this public key of age (age1…); repeatable, and each private key can decrypt it
-        #[arg(long, value_name = "PUBLIC KEY")]
-        encrypt_to: Vec<String>,
+        #[command(flatten)]
+        encryption: Encryption,
     },
     /// Verify a backup or a snapshot of etcd, and print its revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
@@ -152,6 +153,7 @@ struct Checked {
     cluster: ClusterId,
     revision: u64,
     index: u64,
+    term: u64,
     rows: u64,
     bytes: u64,
     version: String,
@@ -183,6 +185,7 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         cluster: ClusterId(head.cluster_id),
         revision: head.revision,
         index: head.applied_index,
+        term: head.applied_term,
         rows,
         bytes,
         version: head.version.clone(),
@@ -191,13 +194,13 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
 }
 
 fn print(file: &Path, checked: &Checked, output: Output) {
-    let Checked { cluster, revision, index, rows, bytes, version, executors } = checked;
+    let Checked { cluster, revision, index, term, rows, bytes, version, executors } = checked;
     let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
     let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
     let (file, cluster) = (file.display().to_string(), cluster.hex());
     let document = json!({
         "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
-        "version": version, "executors": executors,
+        "version": version, "executors": executors, "term": term,
     });
     let numbers = [revision, index, rows, bytes].map(u64::to_string);
     let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();
@@ -226,39 +229,11 @@ fn print_etcd(file: &Path, contents: Contents, output: Output) {
     output::told(output, &document, &row, words);
 }
 
-/// Downloads a backup. The file gets its name only once it is verified.
-async fn save(
-    connection: &Connection,
-    path: &Path,
-    serializable: bool,
-    recipients: &[Recipient],
-) -> Result<Checked, Failure> {
-    let what = || format!("write {}", path.display());
-    let mut file = NewFile::create(path).context(what)?;
-    let checked = if recipients.is_empty() {
-        download(connection, serializable, |piece| file.write(piece).context(what)).await?;
-        check(path, file.sync().context(what)?)
-    } else {
-        let name = path.to_owned();
-        let mut encrypting = Encrypting::new(file, recipients, move |plain| check(&name, plain)).context(what)?;
-        download(connection, serializable, |piece| encrypting.write(piece).context(what)).await?;
-        let checked;
-        (file, checked) = encrypting.close().context(what)?;
-        checked
-    }?;
-    file.finish().context(what)?;
-    Ok(checked)
-}
-
-async fn download(
-    connection: &Connection,
-    serializable: bool,
-    mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
-) -> Result<(), Failure> {
+async fn download(connection: &Connection, serializable: bool, file: &mut BackupFile<'_>) -> Result<(), Failure> {
     let mut backup = connection.client()?.backup(serializable).await?;
     let (mut bytes, mut told) = (0, 0);
     while let Some((piece, after)) = backup.next().await? {
-        write(&piece)?;
+        file.write(&piece)?;
         bytes += piece.len() as u64;
         if bytes - told >= PROGRESS_BYTES {
             told = bytes;
@@ -271,11 +246,10 @@ async fn download(
 impl Snapshot {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         match self {
-            Self::Save { file, serializable, encrypt_to } => {
-                let parse = |key: &String| encrypted::recipient(key).map_err(|why| format!("--encrypt-to: {why}"));
-                let recipients: Vec<_> =
-                    encrypt_to.iter().map(parse).collect::<Result<_, _>>().map_err(Failure::usage)?;
-                print(file, &save(connection, file, *serializable, &recipients).await?, connection.output);
+            Self::Save { file, serializable, encryption } => {
+                let mut backup = BackupFile::create(file, &encryption.recipients()?)?;
+                download(connection, *serializable, &mut backup).await?;
+                print(file, &backup.finish()?, connection.output);
             }
             Self::Check { source } => offline::check(source, connection.output)?,
             Self::Salvage(salvage) => salvage.run(connection.output)?,

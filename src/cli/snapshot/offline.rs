@@ -6,15 +6,15 @@ use std::sync::Arc;
 use cairn_cli::{Failure, Output, output, say, tell};
 use cairn_drivers::DataDir;
 use cairn_drivers::FreshDir;
-use cairn_drivers::storage::user_files::NewFile;
-use cairn_model::error::Context as _;
+use cairn_model::error::{Context as _, Fault};
 use cairn_model::io::Disk;
-use cairn_node::salvage;
+use cairn_node::salvage::{self, Unusable};
 use cairn_state::check::Report;
 use cairn_state::progress::Position;
 use clap::Args;
 use serde_json::json;
 
+use super::file::{BackupFile, Encryption};
 use super::{Source, Verified};
 
 const REMEDY: &str =
@@ -53,19 +53,24 @@ pub struct Salvage {
     /// has acknowledged it
     #[arg(long, value_name = "INDEX[:NUMBER]")]
     skip: Vec<Position>,
+    /// Use the last checkpoint alone, if the log is damaged. All later changes are lost
+    #[arg(long, conflicts_with = "skip")]
+    state_only: bool,
+    #[command(flatten)]
+    encryption: Encryption,
 }
 
 impl Salvage {
     pub(super) fn run(&self, output: Output) -> Result<(), Failure> {
         let what = || format!("salvage {}", self.data_dir.display());
-        let writing = || format!("write {}", self.file.display());
+        let recipients = self.encryption.recipients()?;
         // Fail early, but leave no partial file if the replay ends the process.
-        drop(NewFile::create(&self.file).context(writing)?);
+        drop(BackupFile::create(&self.file, &[])?);
         let scratch = FreshDir::new()?;
-        let copy = DataDir::open(scratch.path())?;
+        let mut copy = DataDir::open(scratch.path())?;
         copy.copy_member(&self.data_dir).context(what)?;
         let copy: Arc<dyn Disk> = Arc::new(copy);
-        let mut member = salvage::Salvage::open(&copy).context(what)?;
+        let mut member = self.open(&copy).context(what)?;
         let describe =
             |skip: &Position| member.describe(*skip).map_err(|why| Failure::usage(format!("--skip {skip}: {why}")));
         for command in self.skip.iter().map(describe).collect::<Result<Vec<_>, _>>()?.concat() {
@@ -78,16 +83,34 @@ impl Salvage {
             tell!("warning: the member ended while it applied {}", commands.join(", "));
             tell!("if this command ends there too, delete {}, and add: --skip {position}", scratch.path().display());
         }
-        let term = member.replay(&self.skip).context(what)?;
-        let mut file = NewFile::create(&self.file).context(writing)?;
-        member.save(&mut |bytes| file.write(bytes).context(writing))?;
-        let checked = super::check(&self.file, file.sync().context(writing)?)?;
-        file.finish().context(writing)?;
+        member.replay(&self.skip).context(what)?;
+        let mut file = BackupFile::create(&self.file, &recipients)?;
+        member.save(&mut |bytes| file.write(bytes))?;
+        let checked = file.finish()?;
         super::print(&self.file, &checked, output);
+        let term = checked.term;
         tell!("its last entry has term {term}; among members, choose the highest term, and then the highest entry");
         if !member.is_consistent() {
             tell!("warning: its state is inconsistent; see: cairn snapshot check {}", self.file.display());
         }
         Ok(())
+    }
+
+    fn open(&self, copy: &Arc<dyn Disk>) -> Result<salvage::Salvage, Fault> {
+        if self.state_only {
+            return salvage::Salvage::of_state(copy);
+        }
+        match salvage::Salvage::open(copy) {
+            Ok((member, replaced)) => {
+                if let Some(fault) = replaced {
+                    tell!("warning: applying the whole log, because the state is unusable: {fault}");
+                }
+                Ok(member)
+            }
+            Err(Unusable::Log(fault)) => Err(Fault::new(format!(
+                "{fault}. Salvage another member, or give up the changes since the last checkpoint with --state-only"
+            ))),
+            Err(Unusable::State(fault)) => Err(fault),
+        }
     }
 }

@@ -28,6 +28,8 @@ const OWNERS_FILE: u32 = 0o600;
 /// A node's data directory, locked for this process.
 pub struct DataDir {
     dir: PathBuf,
+    /// What errors call it.
+    label: String,
     /// Shared with every open file, so that the directory stays locked until the last one is closed.
     lock: Arc<File>,
     note: OnceLock<io::Result<File>>,
@@ -50,7 +52,12 @@ impl DataDir {
         make_durably(dir).context(|| say("make"))?;
         let lock = writable().open(dir.join(LOCK)).context(|| say("write to"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { dir: dir.to_owned(), lock: Arc::new(lock), note: OnceLock::new() }),
+            Ok(()) => Ok(Self {
+                dir: dir.to_owned(),
+                label: dir.display().to_string(),
+                lock: Arc::new(lock),
+                note: OnceLock::new(),
+            }),
             Err(fs::TryLockError::WouldBlock) => Err(Fault::new(format!(
                 "the data directory {} is in use by another node; stop that one, or choose another with --data-dir",
                 dir.display()
@@ -62,14 +69,14 @@ impl DataDir {
     /// Copies the log and the state of a stopped member here. It only reads `from`.
     ///
     /// # Errors
-    /// A node uses `from`, it has no log, or a copy failed.
+    /// A node uses `from`, or a copy failed.
     #[doc(hidden)]
-    pub fn copy_member(&self, from: &Path) -> io::Result<()> {
+    pub fn copy_member(&mut self, from: &Path) -> io::Result<()> {
         let lock = File::open(from.join(LOCK));
         if lock.as_ref().is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock))) {
             return Err(io::Error::other("a node is using it; stop that node, or run `cairn snapshot save`"));
         }
-        fs::metadata(from.join(LOG_FILE)).map_err(at(&from.join(LOG_FILE)))?;
+        self.label = format!("the copy of {}", from.display());
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name().into_string().unwrap_or_default();
             if [LOG_FILE, NOTE].contains(&&*name) || name.starts_with("state-") {
@@ -188,6 +195,6 @@ impl Disk for DataDir {
     }
 
     fn describe(&self) -> String {
-        self.dir.display().to_string()
+        self.label.clone()
     }
 }
