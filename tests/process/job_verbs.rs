@@ -96,6 +96,25 @@ fn each_verb_changes_what_runs() {
 }
 
 #[test]
+fn a_rollback_and_a_lower_count_pass_the_disk_floor() {
+    let mut it = Setup::new();
+    it.write_service("a", 0);
+    it.job(0, "run FILE");
+    it.write_service("b", 1);
+    it.job(0, "run FILE");
+    let address = it.node.address.clone();
+    it.node.kill();
+    it.node = Running::member(it.dir.path(), "n1", &address, &["--free-space-floor", "1000Ti"]);
+    let put = || it.node.kv(&["put", "k", "v", "--command-timeout", "0.5"]);
+    until("the floor is in force", || text(&put().stderr).contains("the floor is"));
+    assert!(it.job(3, "scale s 3 --command-timeout 1").contains("the floor is"));
+    it.job(0, "revert s");
+    it.await_running("aa");
+    it.job(0, "scale s 1");
+    it.await_running("a");
+}
+
+#[test]
 fn likely_mistakes_get_a_warning() {
     let it = Setup::new();
     for (lines, warning) in [

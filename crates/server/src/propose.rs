@@ -134,13 +134,14 @@ impl Server {
                 checked => checked?,
             }
             let Some(permit) = self.admit(command, deadline).await? else { continue };
-            self.check_space(traits.growth)?;
+            let growth = self.growth_of(command.kind())?;
+            self.check_space(growth)?;
             if matches!(command.kind(), Kind::RunExecutor(_)) || crate::records::starts_timer(command.kind()) {
                 self.check_calendar()?;
             }
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
-            let Some(_in_flight) = self.take_space(command, traits.growth) else {
+            let Some(_in_flight) = self.take_space(command, growth) else {
                 drop(permit);
                 if self.io.clock.now() + TICK >= deadline {
                     return Err(not_done(

@@ -10,12 +10,13 @@ use bytes::Bytes;
 use cairn_control::controller;
 use cairn_model::limits::READ_BYTES_MAX;
 use cairn_model::proto::etcdserverpb::{TxnRequest, request_op::Request};
+use cairn_model::proto::v1::PutJob;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::kind::{Growth, traits};
 use cairn_model::time::Monotonic;
 use cairn_raft::handle::ProposeError;
-use cairn_state::auth;
 use cairn_state::command::Checked;
+use cairn_state::{auth, service};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -74,6 +75,16 @@ impl Server {
     pub fn note_free_space(&self, free: u64) {
         let headroom = free.saturating_sub(self.bounds.free_space_floor);
         self.unmeasured.headroom.store(headroom.try_into().unwrap_or(i64::MAX), Relaxed);
+    }
+
+    /// What a command grows in the present state. An operator can roll back and scale down while space is short.
+    pub(crate) fn growth_of(&self, kind: &Kind) -> Result<Growth, Status> {
+        if let Kind::PutJob(PutJob { spec: Some(spec), .. }) = kind
+            && service::is_retreat(&self.reader.view().map_err(internal)?.1, spec).map_err(internal)?
+        {
+            return Ok(Growth::None);
+        }
+        Ok(traits(kind).growth)
     }
 
     /// Counts the bytes that a command will store. `None` if it must wait for the measures.

@@ -45,6 +45,7 @@ pub use self::reports::{is_awaited, silent_from};
 pub(crate) use self::reports::{on_heard, report_away, report_health};
 pub(crate) use self::reserve::release as release_reserves;
 pub use self::rollout::hook;
+pub use self::rollout::is_retreat;
 pub(crate) use self::rollout::{drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started, rollback_target};
 use crate::damage::Subject;
 use crate::event::job_prefix;

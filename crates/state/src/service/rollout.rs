@@ -192,6 +192,20 @@ pub(crate) fn rollback_target(rows: &impl Read, job: &Job, from: &JobSpec) -> Re
     Ok(spec)
 }
 
+/// Whether putting `spec` only rolls back the update under way, or lowers the count of a running service.
+///
+/// # Errors
+/// The database failed.
+pub fn is_retreat(rows: &impl Read, spec: &JobSpec) -> Result<bool, Fault> {
+    let Some(job) = job::find(rows, &spec.name)?.filter(|job| !job.stopped) else { return Ok(false) };
+    let mut current = job::spec(rows, &job)?;
+    if job.good_version != job.version && rollback_target(rows, &job, &current)?.as_ref() == Some(spec) {
+        return Ok(true);
+    }
+    let Some((has, wanted)) = current.service.as_mut().zip(spec.service.as_ref()) else { return Ok(false) };
+    Ok(std::mem::replace(&mut has.count, wanted.count) > wanted.count && current == *spec)
+}
+
 /// Puts the last good version again, as a new one.
 pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Result<(), Fault> {
     let from = job::spec(&apply.rows, &job)?;
