@@ -168,7 +168,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: warning, job: quota_near }
-            exp_annotations: { summary: "Keys take more than 80% of their quota." }
+            exp_annotations: { summary: "Keys, or a namespace's runs or stored bytes, take more than 80% of their quota." }
       - alertname: CairnExecutorWaits
         eval_time: 20m
         exp_alerts:

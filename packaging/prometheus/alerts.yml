@@ -30,7 +30,7 @@ groups:
         expr: max by (job) (cairn_problem{kind="quota_near"})
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "Keys take more than 80% of their quota." }
+        annotations: { summary: "Keys, or a namespace's runs or stored bytes, take more than 80% of their quota." }
       - alert: CairnExecutorWaits
         expr: max by (job) (cairn_problem{kind="executor_waits"})
         for: 15m

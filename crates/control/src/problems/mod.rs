@@ -5,6 +5,7 @@
 pub mod applications;
 mod damage;
 mod jobs;
+mod namespaces;
 mod runs;
 mod workers;
 
@@ -37,6 +38,7 @@ impl Findings {
     pub fn of_state(head: &Head, rows: &View, now: ClusterTime) -> Result<Self, Fault> {
         let mut findings = Self::default();
         damage::examine(head, rows, &mut findings)?;
+        namespaces::examine(rows, &mut findings)?;
         workers::examine(head, rows, &mut findings)?;
         jobs::examine(head, rows, now, &mut findings)?;
         runs::examine(head, rows, now, &mut findings)?;

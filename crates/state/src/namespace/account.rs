@@ -160,15 +160,22 @@ pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Resu
         return Ok(Err(exceeded(&namespace, "live runs", "runs", used.runs + 1, max)));
     }
     let Some(max) = quota.stored_bytes else { return Ok(Ok(())) };
-    let (more, what, max) = match growth {
+    let (more, bound) = match growth {
         Growth::Run(more) if more <= SMALL_RUN_BYTES / 2 => return Ok(Ok(())),
-        Growth::Journal(more) | Growth::Signal(more @ ..=SMALL_RUN_BYTES) => (more, "stored bytes", max),
-        Growth::Run(more) | Growth::Signal(more) | Growth::State(more) => {
-            (more, "stored bytes that are not reserved for running work", max / 10 * 9)
-        }
+        // A run that waits for a signal must be able to end, too.
+        Growth::Signal(more @ ..=SMALL_RUN_BYTES) => (more, max.saturating_add(used.runs * SMALL_RUN_BYTES)),
+        Growth::Journal(more) => (more, max),
+        Growth::Run(more) | Growth::Signal(more) | Growth::State(more) => (more, max / 10 * 9),
     };
     let wanted = used.stored_bytes + more;
-    Ok(if wanted > max { Err(exceeded(&namespace, what, "stored", wanted, max)) } else { Ok(()) })
+    if wanted <= bound {
+        return Ok(Ok(()));
+    }
+    let what = match bound < max {
+        true => format!("stored bytes for new work, nine tenths of the quota of {max},"),
+        false => "stored bytes".into(),
+    };
+    Ok(Err(exceeded(&namespace, &what, "stored", wanted, bound.min(max))))
 }
 
 /// All accounts, as they follow from the other tables.

@@ -66,6 +66,32 @@ fn all(rows: &impl Read) -> Result<Vec<Namespace>, Fault> {
     Ok(find(rows, DEFAULT)?.into_iter().chain(others.filter(|row| row.name != DEFAULT)).collect())
 }
 
+/// A namespace's quota that fills without a deployer's command.
+pub struct Fill {
+    /// The namespace's name.
+    pub namespace: String,
+    /// The option of `cairn namespace update` that sets it.
+    pub option: &'static str,
+    /// The usage, in the quota's unit.
+    pub used: u64,
+    /// The quota.
+    pub max: u64,
+}
+
+/// The quotas on live runs and on stored bytes. Ended runs do not count, because they are evicted.
+pub fn fills(rows: &impl Read) -> Result<Vec<Fill>, Fault> {
+    let mut fills = Vec::new();
+    for row in all(rows)? {
+        let (quota, account) = (row.store_quota.unwrap_or_default(), account::of_namespace(rows, &row.name)?);
+        for (option, used, max) in
+            [("runs", account.runs, quota.runs), ("stored", account.stored_bytes, quota.stored_bytes)]
+        {
+            fills.extend(max.map(|max| Fill { namespace: row.name.clone(), option, used, max }));
+        }
+    }
+    Ok(fills)
+}
+
 /// The namespaces that a caller may view.
 pub fn list(head: &Head, rows: &impl Read, auth: &Auth, rights: Rights<'_>) -> Result<ListNamespacesReply, Fault> {
     let mut usage = quota::usage(head, rows, None)?;
