@@ -2,14 +2,17 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cairn_control::problems::Findings;
 use cairn_generator::World;
 use cairn_model::limits::{BLOB_RESERVATION, REPLIES_BYTES_MAX, RUN_BYTES_CEILING};
+use cairn_model::problems::Kind;
 use cairn_model::proto::descriptors;
 use cairn_model::proto::v1::{Run, RunState, reply};
 use cairn_model::rules::auth::Principal;
 use cairn_model::rules::namespace::quota::STORE_DEFAULT;
+use cairn_model::time::ClusterTime;
 use cairn_state::format::NEWEST;
-use cairn_state::{command, job, namespace, workflow};
+use cairn_state::{command, job, namespace, service, workflow};
 use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 
@@ -130,6 +133,19 @@ fn jobs_volumes_inputs_and_hosts_are_bounded() {
 }
 
 #[test]
+fn a_repeated_submission_must_have_the_same_options() {
+    for (format, differs) in [(7, false), (NEWEST, true)] {
+        let mut it = Cluster::new(format, json!({}));
+        let mut submit = |options: Value| {
+            it.root(json!({"submit_with": {"spec": {"name": "t", "command": ["true"]}, "options": options}}))
+        };
+        submit(json!({"no_rerun": true})).unwrap();
+        submit(json!({"no_rerun": true})).unwrap();
+        assert_eq!(submit(json!({})).is_err(), differs);
+    }
+}
+
+#[test]
 fn runs_count_against_the_namespace_of_their_host() {
     let mut it = Cluster::bounded(json!({"runs": 2, "stored_bytes": 100_000}));
     it.host(&team(), 1, "w").unwrap();
@@ -168,6 +184,37 @@ fn ended_runs_make_space_and_small_runs_pass_a_full_quota() {
     it.start("w", "5", 3).unwrap();
     assert_eq!(it.record("5", "step", json!({"value": value(300)})), RunState::Running);
     assert_eq!(it.0.findings(), [""; 0]);
+}
+
+#[test]
+fn a_full_quota_is_a_problem_and_takes_a_few_small_signals() {
+    let mut it = Cluster::bounded(json!({"stored_bytes": 10_000}));
+    let problems = |it: &Cluster| {
+        let (head, rows) = it.0.view();
+        let all = Findings::of_state(&head, &rows, ClusterTime(head.cluster_time_ms)).unwrap().problems;
+        all.into_iter().filter(|it| it.kind == Kind::QuotaNear).count()
+    };
+    it.host(&team(), 1, "w").unwrap();
+    assert_eq!(problems(&it), 0);
+    (0..12).for_each(|id| it.start("w", &id.to_string(), 900).unwrap());
+    assert_eq!(problems(&it), 1);
+    let signal = json!({"change_run": {"workflow": "w", "id": "0", "signal": {"name": "go", "value": value(900)}}});
+    let taken = (0..100).take_while(|_| it.root(signal.clone()).is_ok()).count();
+    assert!((12..40).contains(&taken), "{taken}");
+}
+
+#[test]
+fn a_lower_count_is_a_retreat_and_an_untried_version_is_none() {
+    let mut it = Cluster::bounded(json!({}));
+    let is_retreat = |it: &Cluster, version: u64, count: u32| {
+        let mut spec = job::version(&it.0.view().1, "web", version).unwrap().unwrap();
+        spec.service.as_mut().unwrap().count = count;
+        service::is_retreat(&it.0.view().1, &spec).unwrap()
+    };
+    it.put("web", 2, 1, json!({})).unwrap();
+    assert_eq!([1, 2, 3].map(|count| is_retreat(&it, 1, count)), [true, false, false]);
+    it.put("web", 2, 2, json!({})).unwrap();
+    assert!(!is_retreat(&it, 1, 2), "it was never good");
 }
 
 #[test]

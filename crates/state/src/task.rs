@@ -338,14 +338,16 @@ fn submit_spec(
             spec.env.retain(|variable| variable.name != SUBMITTED_IN || !apply.has(format::TRACED));
             spec
         };
-        if live.spec.map(untraced) == Some(untraced(spec.clone())) {
-            return Ok(Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false }));
-        }
-        let text = format!(
-            "the name {:?} belongs to task {}, which has another specification and has not ended; stop it, or choose \
-             another name",
-            spec.name, live.id
-        );
+        // Earlier formats compare no options, and count a stopping task as the submitted one.
+        let is_strict = apply.has(format::DISCONNECT);
+        let why = match live.spec.map(untraced) == Some(untraced(spec.clone())) {
+            _ if is_strict && live.stop_wanted => "is stopping; wait for its end",
+            true if !is_strict || live.options == options => {
+                return Ok(Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false }));
+            }
+            _ => "has another specification and has not ended; stop it",
+        };
+        let text = format!("the name {:?} belongs to task {}, which {why}, or choose another name", spec.name, live.id);
         return Ok(Err(Reject::Conflict(text)));
     }
     if !may_create(&apply.head) {
