@@ -1,6 +1,7 @@
 //! Displays services for `cairn job`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cairn_model::limits::SERVICE_LASTS;
 use cairn_model::problems;
@@ -8,7 +9,7 @@ use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Service, Task, TaskPhase};
 use cairn_model::rules::publish::healthy_places;
 use cairn_model::rules::service::wanted;
-use cairn_model::rules::task::{current, is_ended, progress};
+use cairn_model::rules::task::{current, disconnect, is_ended, progress};
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
@@ -226,11 +227,14 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
 pub(crate) async fn tell_silent(client: &Client, name: &str) -> Result<(), Failure> {
     let silent = client.get_job(name).await?.instances.into_iter().filter(|task| health(task) == "silent");
     for (task, attempt) in silent.filter_map(|task| Some((task.clone(), current(&task)?.clone()))) {
-        let hours = SERVICE_LASTS.as_secs() / 3600;
+        let longest = match disconnect(&task) {
+            Duration::ZERO => format!("{} hours", SERVICE_LASTS.as_secs() / 3600),
+            span => format!("{span:?}"),
+        };
         let (name, worker) = (task::name(&task), attempt.worker);
         tell!(
             "{name} may keep running on the unreachable worker {worker} until it reconnects, for \
-             {hours} hours at most"
+             {longest} at most"
         );
     }
     Ok(())

@@ -411,6 +411,11 @@ fn describe(task: &Task, waiting_for: &str) {
             disconnect(task)
         );
     }
+    if let Some(attempt) = current(task).filter(|_| is_disconnected(task)) {
+        // Cluster time stands still without a leader, so the end may be later.
+        let due = task.submitted_at_ms + attempt.lost_from_ms.saturating_sub(task.submitted_ms);
+        say!("disconnected: unless worker {} returns, it is held until {} at least", attempt.worker, time_text(due));
+    }
     say!(
         "failed exits: {} of {} before it is given up  lost workers: {}",
         task.failures,

@@ -1,5 +1,7 @@
 //! Worker-only nodes that are offline. There may be thousands, so their leases decide, and none is called.
 
+use std::collections::BTreeSet;
+
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
@@ -7,13 +9,14 @@ use cairn_model::problems::{Kind, Problem, Scope, Subject};
 use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
-use cairn_state::{member, worker};
+use cairn_state::{member, task, worker};
 
 use super::Findings;
 
 pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Result<(), Fault> {
     // Leases stand still without a leader.
     let now = ClusterTime(head.cluster_time_ms);
+    let mut listed = BTreeSet::new();
     for row in member::all(rows)? {
         let worker = worker::find(rows, NodeId(row.id))?;
         let is_worker_only = row.role() == MemberRole::Worker;
@@ -30,8 +33,23 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
             Some(_) => continue,
         };
         let Member { id, address, .. } = row;
+        listed.insert(NodeId(id));
         let text = format!("Worker {id} at {address} {what}. Start it, or remove it: cairn cluster remove {id}");
         findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
+    }
+    // A removed or drained worker is a problem only while an attempt with `disconnect` may still run there.
+    for worker in worker::all(rows)?.into_iter().filter(|it| it.status() == WorkerStatus::Offline) {
+        let id = NodeId(worker.id);
+        if !listed.contains(&id)
+            && let Some(task) = task::of_worker(rows, id)?.into_iter().find(task::is_disconnected)
+        {
+            let left = task::current(&task).map_or(0, |it| it.lost_from_ms.saturating_sub(now.0)).div_ceil(60_000);
+            let text = format!(
+                "Worker {id} is offline. Task {} may still run there, and keeps its name for {left} more minutes",
+                task.id
+            );
+            findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
+        }
     }
     Ok(())
 }
