@@ -76,7 +76,7 @@ impl Connection {
     pub fn connect(&self, io: Io, login: Option<&(String, String)>) -> Client {
         let namespace = self.namespace.as_deref().unwrap_or_default();
         let client = connection::client(io, &self.endpoints, self.command_timeout, namespace, login)
-            .with_notice(|why| tell!("no member answers yet; still trying: {why}"));
+            .with_notice(|why| tell!("no member has served the request yet; still trying: {why}"));
         *latest_client() = Some(client.clone());
         client
     }

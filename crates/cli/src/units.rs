@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 /// An amount in a file: a text as on the command line, or a bare number.
 #[derive(Clone, Debug, Deserialize, PartialEq)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "write a number, or a text with a unit, such as \"30s\" or \"64Mi\"")]
 pub enum Amount {
     /// `2`
     Whole(u64),

@@ -58,7 +58,10 @@ pub fn reveal(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fault> {
         }
         match found.map(|row| String::from_utf8(row.value.into())) {
             Some(Ok(value)) if !value.contains('\0') => task.secrets.push(EnvVar { name: secret.variable, value }),
-            Some(_) => task.missing_key = format!("{} with text as its value", secret.key),
+            Some(_) => {
+                task.obstacle = format!("the key {}, a secret, has a NUL or is not UTF-8", secret.key);
+                task.missing_key = format!("{} with text as its value", secret.key);
+            }
             None => task.missing_key = secret.key,
         }
     }

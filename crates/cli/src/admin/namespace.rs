@@ -116,6 +116,14 @@ enum Permission {
 }
 
 impl Settings {
+    fn is_empty(&self) -> bool {
+        let Self { cpu, memory, disk, instances, vms, jobs, runs, stored, blobs, share, .. } = self;
+        [cpu, memory, disk, instances, vms, jobs, runs, stored, blobs, share].iter().all(|it| it.is_none())
+            && self.drivers.is_none()
+            && self.unix_users.is_none()
+            && self.priority_max.is_none()
+    }
+
     fn over(&self, mut row: Namespace) -> Namespace {
         let quota = row.quota.get_or_insert_default();
         for (given, max) in [
@@ -163,6 +171,11 @@ impl Grant {
 impl NamespaceCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
+        if let Self::Create(settings) | Self::Update(settings) = self
+            && matches!(settings.cpu, Some(Limit(Some(0))))
+        {
+            tell!("warning: --cpu counts thousandths of a CPU, and is 0: the namespace can start nothing");
+        }
         let change = match self {
             Self::List => {
                 list(connection.output, &client.list_namespaces().await?);
@@ -176,6 +189,9 @@ impl NamespaceCommand {
                 let mut rows = client.list_namespaces().await?.into_iter().filter_map(|status| status.namespace);
                 // The cluster says why there is none.
                 let row = rows.find(|row| row.name == settings.name).unwrap_or_else(|| Namespace::new(&settings.name));
+                if settings.is_empty() {
+                    tell!("warning: no setting is given, so nothing changes; see: cairn namespace update --help");
+                }
                 Change::UpdateNamespace(settings.over(row))
             }
             Self::Delete { name } => Change::DeleteNamespace(name.clone()),

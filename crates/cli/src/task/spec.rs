@@ -291,6 +291,9 @@ impl Spec {
             true => (file.command, file.beside.as_deref()),
             false => (self.command.clone(), None),
         };
+        for (name, _) in self.env.iter().filter(|(_, value)| value.contains("{key:")) {
+            tell!("warning: --env {name} keeps {{key:…}} as text; only the env of a task or job file reads keys");
+        }
         let own = self.env.iter().cloned().map(Ok);
         let of_file = file.env.iter().map(|(name, value)| Ok((name.clone(), env::text(name, value)?)));
         let env: BTreeMap<String, String> = of_file.chain(own).collect::<Result<_, Fault>>()?;

@@ -214,7 +214,7 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     if u128::from(options.disconnect_ms) > DISCONNECT_MAX.as_millis() {
         return invalid(
             "disconnect",
-            format!("{} ms; at most {} hours", options.disconnect_ms, DISCONNECT_MAX.as_secs() / 3_600),
+            format!("{} hours; at most {}", options.disconnect_ms as f64 / 3.6e6, DISCONNECT_MAX.as_secs() / 3_600),
         );
     }
     template::check(&options.templates)?;
