@@ -20,13 +20,18 @@ impl Simulation {
     }
 
     pub(super) fn start_worker(&self) -> Arc<Host> {
+        self.start_worker_until(std::future::pending())
+    }
+
+    fn start_worker_until(&self, stop: impl Future<Output = ()> + Send + 'static) -> Arc<Host> {
         let host = self.0.world.host();
         self.0.hosts.lock().unwrap().push(host.clone());
         let (io, node) = host.boot();
         let builder = NodeBuilder::new(io, host.address(0)).origin(Origin::Join(vec![self.0.members[0].address(0)]));
         node.spawn(async move {
-            let _node = builder.role(Role::Worker).start().await.unwrap();
-            std::future::pending::<()>().await;
+            let node = builder.role(Role::Worker).start().await.unwrap();
+            stop.await;
+            node.stop().await;
         });
         host
     }
@@ -126,6 +131,27 @@ fn a_disconnected_attempt_is_replaced_only_after_its_end() {
             assert_eq!(sim.running(), first);
             sim.wait(40).await;
             assert!(matches!(sim.running()[..], [task, instance] if task.min(instance) > 3), "{:?}", sim.running());
+        })
+    });
+}
+
+#[test]
+fn a_graceful_stop_leaves_no_disconnected_attempt() {
+    simulate(0..3, |sim| {
+        sim.clone().run(|client| async move {
+            let (stop, stopped) = tokio::sync::oneshot::channel();
+            sim.start_worker_until(async { stopped.await.unwrap() });
+            let command = ["sim", "9000000", "0", "stubborn"].map(String::from).into();
+            let spec = Some(TaskSpec { command, kill_grace_ms: 60_000, ..TaskSpec::default() });
+            let options = Some(TaskOptions { disconnect_ms: 3_600_000, ..TaskOptions::default() });
+            sim.wait(5).await;
+            client.execute(Kind::SubmitWith(SubmitWith { spec, options, ..SubmitWith::default() })).await.unwrap();
+            sim.wait(5).await;
+            sim.add_worker().await;
+            let first = sim.running();
+            stop.send(()).unwrap();
+            sim.wait(20).await;
+            assert!(matches!(sim.running()[..], [next] if next > first[0]), "{:?}", sim.running());
         })
     });
 }

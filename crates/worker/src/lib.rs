@@ -47,7 +47,7 @@ use cairn_metrics::tracer::Tracer;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{Address, Index, NodeId, Token};
 use cairn_model::io::{Channel, Io, Overlay, TaskHandle};
-use cairn_model::limits::{REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_PAUSE};
+use cairn_model::limits::{REQUEST_TIMEOUT, TICK, WORKER_AWAY, WORKER_PAUSE, WORKER_RENEWAL};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
     NetworkPeers, RenewWorker, Reply, SetWorkerStatus, Task, VolumeWork, WorkerStatus, reply,
@@ -194,6 +194,8 @@ struct Shared {
     has_reported: AtomicBool,
     /// A watchdog reports its instances while it is stopped.
     is_watched: AtomicBool,
+    /// The patience of a drain has run out.
+    is_overdue: AtomicBool,
     /// The id of this incarnation.
     life: u64,
     files: Option<BlobStore>,
@@ -254,6 +256,7 @@ impl Worker {
             hastened,
             has_reported,
             is_watched,
+            is_overdue: AtomicBool::new(false),
             life,
             files,
             downloads,
@@ -308,7 +311,7 @@ impl Worker {
     }
 
     /// Stops accepting tasks, stops the attempts that do not outlive the node, and goes offline, all within `patience`.
-    /// Those that have not stopped by then end with the lease. If the node was `removed`, the worker does not report
+    /// Those that have not stopped by then end with the lease, or at once if they have `disconnect`. If the node was `removed`, the worker does not report
     /// its status.
     pub async fn drain(self, patience: Duration, removed: bool) {
         let Self { shared, lease, _rounds, networks } = self;
@@ -343,7 +346,10 @@ impl Worker {
         match clock.timeout(patience, empty).await {
             Ok(Ok(())) => {}
             Ok(Err(fault)) => tracing::error!(%fault, "the worker could not be drained"),
-            Err(_) => tracing::warn!(?patience, "the worker's tasks have not ended; they end with its lease"),
+            Err(_) => {
+                tracing::warn!(?patience, "the worker's tasks have not ended; they end with its lease");
+                let _ = clock.timeout(WORKER_RENEWAL, shared.kill_disconnectable()).await;
+            }
         }
         drop(networks);
         let _ = clock.timeout(REQUEST_TIMEOUT, networks::clean_up(&shared, removed)).await;
@@ -367,6 +373,16 @@ impl Shared {
             tracing::info!(?refusal, ?status, "the worker's status was not set");
         }
         done.map(|_| ())
+    }
+
+    /// Kills the attempts with `disconnect`, and waits until that is recorded. They would outlive the lease, and the
+    /// cluster would hold their names meanwhile.
+    async fn kill_disconnectable(&self) -> Result<(), Fault> {
+        self.is_overdue.store(true, Ordering::Relaxed);
+        while self.desired.look()?.is_some_and(|look| look.tasks.iter().any(|it| !task::disconnect(it).is_zero())) {
+            self.io.clock.sleep(WORKER_PAUSE).await;
+        }
+        Ok(())
     }
 
     fn lease(&self) -> std::sync::MutexGuard<'_, Option<Lease>> {

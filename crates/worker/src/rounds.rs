@@ -121,7 +121,9 @@ impl Shared {
             let request = LaunchRequest::new(launch, options, placement, task.inputs.clone(), interface);
             let begun = task.phase() == TaskPhase::Running;
             let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
-            Some(Wanted { request, lacks, begun, stop, kills: task.kill_wanted, only_prepares })
+            let kills =
+                task.kill_wanted || self.is_overdue.load(Ordering::Relaxed) && !task::disconnect(task).is_zero();
+            Some(Wanted { request, lacks, begun, stop, kills, only_prepares })
         });
         let (reply, found) = oneshot::channel();
         let unfetched = self.downloads().failures();
