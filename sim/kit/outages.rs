@@ -155,3 +155,26 @@ fn a_graceful_stop_leaves_no_disconnected_attempt() {
         })
     });
 }
+
+#[test]
+fn a_held_lease_outlasts_a_frozen_leader() {
+    simulate(0..24, |sim| {
+        sim.clone().run(|client| async move {
+            let mut lease = client.hold_lease(Duration::from_secs(10)).await.unwrap();
+            let freezes = async {
+                for _ in 0..6 {
+                    let member = &sim.0.members[sim.random(0..3) as usize];
+                    sim.sleep(Duration::from_millis(sim.random(3_000..7_000))).await;
+                    member.pause();
+                    sim.wait(10).await;
+                    member.resume();
+                }
+            };
+            tokio::select! {
+                biased;
+                lost = lease.keep() => panic!("{lost}"),
+                () = freezes => {}
+            }
+        })
+    });
+}

@@ -11,6 +11,8 @@ use cairn_model::proto::etcdserverpb::{
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{query_reply, query_request, reply};
 use cairn_model::time::Monotonic;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 
 use super::{Client, ClientError, unexpected};
 
@@ -38,23 +40,38 @@ impl HeldLease {
     /// when none has succeeded and only a quarter of the TTL remains.
     pub async fn keep(&mut self) -> ClientError {
         let clock = self.client.io.clock.clone();
-        let mut last = ClientError::Unavailable("the lease was not renewed in time".into());
         loop {
-            let (renew, late) = (self.ends - self.ttl * 2 / 3, self.ends - self.ttl / 4);
-            clock.sleep(renew.min(late).since(clock.now())).await;
-            let asked = clock.now();
-            let left = late.since(asked);
-            if left.is_zero() {
-                return last;
-            }
-            // A short timeout leaves time to retry a renewal that hangs.
-            let client = self.client.with_timeout(left.min(self.ttl / 4));
-            match client.keep_lease_alive(self.id).await {
-                Ok(ttl) => self.ends = asked.lease_end(ttl),
-                Err(error @ (ClientError::Rejected(_) | ClientError::Invalid(_))) => return error,
-                Err(error) => last = error,
+            clock.sleep((self.ends - self.ttl * 2 / 3).since(clock.now())).await;
+            match self.renew(self.ends - self.ttl / 4).await {
+                Ok(ends) => self.ends = ends,
+                Err(error) => return error,
             }
         }
+    }
+
+    /// Returns the lease's new end. A frozen member answers nothing and a busy one late, so the next member is asked
+    /// beside a slow one, not in its place.
+    async fn renew(&self, deadline: Monotonic) -> Result<Monotonic, ClientError> {
+        let clock = &self.client.io.clock;
+        let mut last = ClientError::Unavailable("the lease was not renewed in time".into());
+        let mut calls = FuturesUnordered::new();
+        while clock.now() < deadline {
+            let asked = clock.now();
+            if !calls.is_empty() {
+                self.client.lock().preferred += 1;
+            }
+            let client = self.client.with_timeout(deadline.since(asked));
+            calls.push(async move { client.keep_lease_alive(self.id).await.map(|ttl| asked.lease_end(ttl)) });
+            let next = deadline.min(asked + self.ttl / 12);
+            while let Ok(Some(renewed)) = clock.deadline(next, calls.next()).await {
+                match renewed {
+                    Ok(_) | Err(ClientError::Rejected(_) | ClientError::Invalid(_)) => return renewed,
+                    Err(error) => last = error,
+                }
+            }
+            clock.sleep(next.since(clock.now())).await;
+        }
+        Err(last)
     }
 
     /// Waits until the lease expires by the local clock, without renewing it.
