@@ -205,7 +205,7 @@ impl Remote {
         loop {
             let server = {
                 let known = self.lock();
-                let all: Vec<&Address> = known.servers.iter().chain(&self.seeds).collect();
+                let all = candidates(&known.servers, &self.seeds);
                 all[turn % all.len()].clone()
             };
             let looks_before = self.lock().answered;
@@ -365,10 +365,13 @@ fn late() -> Status {
 }
 
 /// A client for the commands of a worker.
+/// Each address once, because trying a dead server twice would use up the lease.
+fn candidates(servers: &[Address], seeds: &[Address]) -> Vec<Address> {
+    servers.iter().chain(seeds.iter().filter(|seed| !servers.contains(seed))).cloned().collect()
+}
+
 fn client(io: &Io, servers: &[Address], seeds: &[Address]) -> Client {
-    let all: Vec<Address> =
-        servers.iter().chain(seeds.iter().filter(|seed| !servers.contains(seed))).cloned().collect();
-    Client::new(io.clone(), &all, REQUEST_TIMEOUT).with_attempt_timeout(WORKER_ATTEMPT)
+    Client::new(io.clone(), &candidates(servers, seeds), REQUEST_TIMEOUT).with_attempt_timeout(WORKER_ATTEMPT)
 }
 
 /// A poll sent on the stream, which asks for a confirmed view.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cairn_model::batcher::Batcher;
-use cairn_model::limits::WATCH_PATIENCE;
+use cairn_model::limits::{TICK, WATCH_PATIENCE};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::renew_workers::Renewal;
 use cairn_model::proto::v1::{RenewWorker, RenewWorkers, reply};
@@ -39,9 +39,25 @@ impl WorkerRenewals {
 }
 
 async fn propose(server: Arc<Server>, waiting: Vec<(Renewal, Monotonic)>) -> Vec<bool> {
+    // The next batch gathers meanwhile. Without the pause each would have a few renewals, and cost a sync.
+    server.io.clock.sleep(TICK).await;
     let renewals = waiting.into_iter().map(|(renewal, _)| renewal).collect();
-    match Desired::execute(&*server, Kind::RenewWorkers(RenewWorkers { renewals }), WATCH_PATIENCE).await {
-        Ok(reply::Kind::RenewWorkers(reply)) => reply.renewed,
-        _ => Vec::new(),
+    let kind = Kind::RenewWorkers(RenewWorkers { renewals });
+    let deadline = server.io.clock.now() + WATCH_PATIENCE;
+    // A renewal may be repeated, so it does not wait for a leader that has been replaced.
+    loop {
+        let replaced = async {
+            match server.raft.status().leader {
+                Some(leader) => server.raft.other_leader(leader).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            done = Desired::execute(&*server, kind.clone(), deadline.since(server.io.clock.now())) => {
+                return if let Ok(reply::Kind::RenewWorkers(reply)) = done { reply.renewed } else { Vec::new() };
+            }
+            () = replaced => {}
+        }
     }
 }
