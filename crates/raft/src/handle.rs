@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::consensus::{Role, Status};
@@ -133,6 +134,8 @@ pub struct Heard {
     introduced: bool,
     /// The peer's last reported wall clock, and when it arrived.
     wall: Option<(WallTime, Monotonic)>,
+    /// How far its state machine was behind its log.
+    apply_lag: Duration,
 }
 
 /// A guard for an open stream from a peer. The peer's supported format counts as known while its incarnation has one.
@@ -306,7 +309,15 @@ impl RaftHandle {
             }
         }
         let life = (*incarnation, *format);
-        let new = || Heard { frames: 0, address: address.clone(), life, streams: 0, introduced: false, wall: None };
+        let new = || Heard {
+            frames: 0,
+            address: address.clone(),
+            life,
+            streams: 0,
+            introduced: false,
+            wall: None,
+            apply_lag: Duration::ZERO,
+        };
         let of = heard.entry(*from).or_insert_with(new);
         // A late stream from an earlier incarnation carries stale information.
         let is_late = *incarnation < of.life.0;
@@ -335,6 +346,21 @@ impl RaftHandle {
                 of.introduced = self.introduce(*from, address.clone());
             }
         }
+    }
+
+    /// Records how long committed entries wait for a peer's state machine.
+    #[doc(hidden)]
+    pub fn note_apply_lag(&self, from: NodeId, lag: Duration) {
+        if let Some(of) = self.heard_mut().get_mut(&from) {
+            of.apply_lag = lag;
+        }
+    }
+
+    /// As leader: whether the state machine of an active peer lags by a time within `range`.
+    #[doc(hidden)]
+    pub fn has_follower_lagging(&self, range: std::ops::Range<Duration>) -> bool {
+        let (status, heard) = (self.status(), self.heard_mut());
+        status.active.iter().filter_map(|id| heard.get(id)).any(|it| range.contains(&it.apply_lag))
     }
 
     /// What this member has received from a peer since it started.

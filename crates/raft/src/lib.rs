@@ -24,6 +24,7 @@
 #[macro_use(sometimes)]
 extern crate cairn_model;
 
+mod apply_lag;
 pub mod codec;
 pub mod core;
 pub mod effects;

@@ -23,6 +23,7 @@ use futures_util::future::BoxFuture;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::apply_lag::ApplyLag;
 use crate::core::{Announced, Compaction, Core, CoreConfig, Effects, Flow, Refused};
 use crate::handle::{Held, Proposal, ProposeError, RaftHandle, Reply, Request, Shared};
 use crate::leader_clock::LeaderClock;
@@ -175,6 +176,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         writing: 0,
         backlog: VecDeque::new(),
         backlog_bytes: 0,
+        apply_lag: ApplyLag::default(),
         snapshots: snapshots.clone(),
         take: false,
         take_after: Monotonic::default(),
@@ -240,6 +242,7 @@ struct Manager {
     /// Jobs queued because the apply thread is behind, and their total bytes.
     backlog: VecDeque<(u64, ApplyJob)>,
     backlog_bytes: u64,
+    apply_lag: ApplyLag,
     snapshots: mpsc::Sender<SnapshotJob>,
     /// A snapshot is wanted, and waits for space in the snapshot thread's queue.
     take: bool,
@@ -874,6 +877,7 @@ impl Manager {
 
     fn publish(&mut self) {
         let status = self.core.status();
+        self.transport.set_apply_lag(self.apply_lag.note(status.commit, status.applied, self.io.clock.now()));
         if status == self.status {
             return;
         }

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
 use cairn_model::error::Repeats;
@@ -97,6 +100,8 @@ pub struct Transport {
     introduced: BTreeMap<NodeId, Address>,
     links: BTreeMap<NodeId, Link>,
     news: mpsc::Sender<News>,
+    /// Sent with every frame.
+    apply_lag_ms: Arc<AtomicU64>,
 }
 
 /// An event that the transport reports to the manager.
@@ -127,8 +132,12 @@ impl Transport {
         (address, format): (Address, u32),
         news: mpsc::Sender<News>,
     ) -> Self {
-        let (known, introduced, links) = Default::default();
-        Self { io, identity, incarnation, address, format, known, introduced, links, news }
+        let (known, introduced, links, apply_lag_ms) = Default::default();
+        Self { io, identity, incarnation, address, format, known, introduced, links, news, apply_lag_ms }
+    }
+
+    pub(crate) fn set_apply_lag(&self, lag: Duration) {
+        self.apply_lag_ms.store(lag.as_millis() as u64, Relaxed);
     }
 
     /// Updates the peers from the state: opens streams to new members, and closes those to members that left or moved.
@@ -190,7 +199,8 @@ impl Transport {
     fn open(&self, to: NodeId, addresses: Vec<Address>) -> Link {
         let (sender, queue) = mpsc::channel(PEER_QUEUE_MAX);
         let hello = self.hello(to);
-        let task = run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone());
+        let task =
+            run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone(), self.apply_lag_ms.clone());
         Link { addresses, queue: sender, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
     }
 
@@ -207,6 +217,7 @@ async fn run_link(
     addresses: Vec<Address>,
     mut queue: mpsc::Receiver<Message>,
     news: mpsc::Sender<News>,
+    apply_lag_ms: Arc<AtomicU64>,
 ) {
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
     let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
@@ -220,7 +231,7 @@ async fn run_link(
         let mut client = PeerClient::new(io.network.connect(address));
         {
             let call = std::pin::pin!(client.raft(request));
-            let feed = std::pin::pin!(feed(&*io.clock, &mut queue, frames));
+            let feed = std::pin::pin!(feed(&*io.clock, &apply_lag_ms, &mut queue, frames));
             match select(call, feed).await {
                 Either::Left((Err(status), _)) => {
                     if status.metadata().contains_key(REMOVED) {
@@ -255,7 +266,12 @@ enum Feed {
 
 /// Packs queued messages into frames. They leave at once while the connection keeps up, and in batches when it does
 /// not.
-async fn feed(clock: &dyn Clock, queue: &mut mpsc::Receiver<Message>, frames: mpsc::Sender<v1::RaftFrame>) -> Feed {
+async fn feed(
+    clock: &dyn Clock,
+    apply_lag_ms: &AtomicU64,
+    queue: &mut mpsc::Receiver<Message>,
+    frames: mpsc::Sender<v1::RaftFrame>,
+) -> Feed {
     let mut messages = Vec::new();
     loop {
         // Reserve capacity first, so that the messages queued in the meantime share a frame.
@@ -268,7 +284,11 @@ async fn feed(clock: &dyn Clock, queue: &mut mpsc::Receiver<Message>, frames: mp
             bytes += size(&message);
             messages.push(codec::message_to_wire(&message));
         }
-        room.send(v1::RaftFrame { messages: std::mem::take(&mut messages), wall_ms: clock.wall().0 });
+        room.send(v1::RaftFrame {
+            messages: std::mem::take(&mut messages),
+            wall_ms: clock.wall().0,
+            apply_lag_ms: apply_lag_ms.load(Relaxed),
+        });
     }
 }
 

@@ -134,6 +134,9 @@ impl Server {
                 checked => checked?,
             }
             let Some(permit) = self.admit(command, deadline).await? else { continue };
+            if self.raft.has_follower_lagging(permit.holding_lags()) {
+                Box::pin(self.await_followers(&permit, deadline)).await;
+            }
             let growth = self.growth_of(command.kind())?;
             self.check_space(growth)?;
             if matches!(command.kind(), Kind::RunExecutor(_)) || crate::records::starts_timer(command.kind()) {
@@ -211,6 +214,16 @@ impl Server {
             Code::ResourceExhausted,
             "not done: the cluster is busy with earlier commands; `cairn top` names the heaviest callers".into(),
         ))
+    }
+
+    /// Slows a flood to the pace of slower followers, whose clients and workers wait for their state machines. The wait
+    /// is bounded, so a follower can take away at most four fifths of the throughput.
+    async fn await_followers(&self, permit: &Permit, deadline: Monotonic) {
+        let clock = &self.io.clock;
+        let end = clock.now() + (permit.work() * 4).min(deadline.since(clock.now()) / 2);
+        while clock.now() < end && self.raft.has_follower_lagging(permit.holding_lags()) {
+            clock.sleep(TICK / 10).await;
+        }
     }
 
     /// Waits until this member has applied `index`, so that a client reads its own write at the member that

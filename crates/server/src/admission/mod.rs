@@ -18,6 +18,7 @@
 mod costs;
 mod queue;
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ use self::queue::Queue;
 const COSTLY: Duration = Duration::from_millis(2);
 /// How many commands whose cost is a guess fill a window.
 const GUESSES_MAX: u32 = 8;
+/// A follower that lags more is faulty or catching up, and slows nothing down.
+const FOLLOWER_LAG_MAX: Duration = Duration::from_secs(5);
 /// How many callers are reported.
 const HEAVIEST: usize = 5;
 
@@ -82,6 +85,24 @@ pub struct Permit {
     pub(crate) lane: Lane,
     term: Term,
     cost: Duration,
+    has_waited: bool,
+}
+
+impl Permit {
+    /// About how much work its lane has in the log while it is full.
+    pub(crate) fn work(&self) -> Duration {
+        self.cost.max(ADMISSION_WINDOW)
+    }
+
+    /// The lags of a follower's state machine for which the leader holds this command back. It is empty unless the
+    /// command is costly or part of a flood.
+    pub(crate) fn holding_lags(&self) -> Range<Duration> {
+        match self.lane {
+            Lane::Cheap if !self.has_waited => Range::default(),
+            Lane::Cheap | Lane::Costly => ADMISSION_WINDOW + self.work()..FOLLOWER_LAG_MAX,
+            Lane::Urgent | Lane::Renewal | Lane::Upload => Range::default(),
+        }
+    }
 }
 
 impl Drop for Permit {
@@ -153,7 +174,13 @@ impl Admission {
         let cost = lane.charge(estimate);
         let mut queue = self.lock(lane);
         if queue.try_pass(cost) {
-            return Entry::Admitted(Permit { admission: Some(self.clone()), lane, term: queue.term, cost });
+            return Entry::Admitted(Permit {
+                admission: Some(self.clone()),
+                lane,
+                term: queue.term,
+                cost,
+                has_waited: false,
+            });
         }
         let (grant, granted) = oneshot::channel();
         queue.drop_abandoned(caller, |waiter| waiter.grant.is_closed());
@@ -178,7 +205,8 @@ impl Admission {
             let term = queue.term;
             // A permit may be dropped during the send, and then takes the lock.
             drop(queue);
-            let unwanted = waiter.grant.send(Permit { admission: Some(self.clone()), lane, term, cost });
+            let unwanted =
+                waiter.grant.send(Permit { admission: Some(self.clone()), lane, term, cost, has_waited: true });
             queue = self.lock(lane);
             if let Err(mut permit) = unwanted {
                 permit.admission = None;
