@@ -671,8 +671,10 @@ impl Client {
                 Failure::Unknown(why) => {
                     *unsure = true;
                     let why = format!("{address}: {why}");
-                    // Keep the earlier error: it says more than an attempt that the deadline cut short.
-                    match clock.now() >= deadline {
+                    // Keep an earlier error that says more: the deadline cut this attempt short, or a TLS server closed
+                    // the connection before its alert was read.
+                    let is_tls = self.lock().outage == Some(Outage::Connection(cairn_sys::ConnectionFailure::NotPlain));
+                    match clock.now() >= deadline || is_tls {
                         true => drop(said.entry(turn).or_insert(why)),
                         false => drop(said.insert(turn, why)),
                     }
