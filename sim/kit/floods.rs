@@ -15,7 +15,7 @@ use cairn_state::executor::{Abort, CommandExecutor, Rows};
 use futures_util::future::join_all;
 
 use super::outages::{put_service, submit};
-use super::{Simulation, simulate, simulate_with};
+use super::{Simulation, simulate_with};
 use crate::host::work::Speed;
 
 const SLOW: Speed =
@@ -175,27 +175,37 @@ fn a_flood_of_executors() {
     costs_no_task_and_no_address(Api::Executors);
 }
 
-#[test]
-fn a_flood_does_not_leave_slower_followers_behind() {
-    simulate(0..2, |sim| {
-        sim.clone().run(|client| async move {
+/// During a flood, the leader becomes twice as fast as its followers.
+fn leaves_no_follower_behind(api: Api, clients: usize, applied_byte: Duration) {
+    let test = move |sim: Simulation| {
+        sim.clone().run(move |client| async move {
             let status = client.status().await.unwrap();
             let leader = status.members.iter().flat_map(|it| &it.member).find(|it| it.id == status.leader).unwrap();
             let (leaders, followers): (Vec<_>, Vec<_>) =
                 sim.0.members.iter().partition(|host| host.address(0).as_str() == leader.address);
-            leaders[0].work.set_speed(SLOW);
-            followers.iter().for_each(|it| it.work.set_speed(Speed { applied_byte: SLOW.applied_byte * 2, ..SLOW }));
-            let flood = sim.start_flood(Api::Keys, 10);
-            // The first eight commands are admitted before their cost is known.
-            sim.wait(8).await;
+            sim.0.members.iter().for_each(|it| it.work.set_speed(Speed { applied_byte: applied_byte * 2, ..SLOW }));
+            let flood = sim.start_flood(api, clients);
+            sim.sleep(SPAN).await;
             let before = flood.acknowledged.load(Relaxed);
+            leaders[0].work.set_speed(Speed { applied_byte, ..SLOW });
             let (io, node) = sim.0.world.host().boot();
             let light = Client::new(io, &[followers[0].address(0)], SPAN);
             let slowest = node.spawn(async move { sim.slowest_put(&light, SPAN).await }).await.unwrap();
-            // A client's batch takes a follower 400 ms.
+            // A client's batch of keys takes a follower 400 ms.
             assert!(slowest < Duration::from_millis(1_600), "a light put took {slowest:?}");
             let acknowledged = flood.acknowledged.load(Relaxed) - before;
-            assert!(acknowledged > 250, "only {acknowledged} commands, of the 370 that a follower can apply");
+            assert!(acknowledged * 3 > before * 2, "{acknowledged} commands, and {before} with a leader as slow");
         })
-    });
+    };
+    simulate_with([0], |member| member.executor(Note), test);
+}
+
+#[test]
+fn a_flood_slows_to_the_pace_of_slower_followers() {
+    leaves_no_follower_behind(Api::Keys, 10, SLOW.applied_byte);
+}
+
+#[test]
+fn cheap_commands_slow_down_too_although_they_fill_no_window() {
+    leaves_no_follower_behind(Api::Executors, 2, SLOW.applied_byte / 30);
 }

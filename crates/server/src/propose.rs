@@ -217,12 +217,12 @@ impl Server {
     }
 
     /// Slows a flood to the pace of slower followers, whose clients and workers wait for their state machines. The wait
-    /// is bounded, so a follower can take away at most four fifths of the throughput.
+    /// is at most four times the lane's work, so a light load hardly waits, and a flood keeps a fifth of its throughput.
     async fn await_followers(&self, permit: &Permit, deadline: Monotonic) {
         let clock = &self.io.clock;
-        let end = clock.now() + (permit.work() * 4).min(deadline.since(clock.now()) / 2);
+        let end = clock.now() + (permit.lane_work * 4).min(deadline.since(clock.now()) / 2);
         while clock.now() < end && self.raft.has_follower_lagging(permit.holding_lags()) {
-            clock.sleep(TICK / 10).await;
+            clock.sleep_until(end.min(clock.now() + TICK / 10)).await;
         }
     }
 

@@ -85,21 +85,15 @@ pub struct Permit {
     pub(crate) lane: Lane,
     term: Term,
     cost: Duration,
-    has_waited: bool,
+    /// The lane's admitted work at that time, with this command.
+    pub(crate) lane_work: Duration,
 }
 
 impl Permit {
-    /// About how much work its lane has in the log while it is full.
-    pub(crate) fn work(&self) -> Duration {
-        self.cost.max(ADMISSION_WINDOW)
-    }
-
-    /// The lags of a follower's state machine for which the leader holds this command back. It is empty unless the
-    /// command is costly or part of a flood.
+    /// The lags of a follower's state machine for which the leader holds this command back.
     pub(crate) fn holding_lags(&self) -> Range<Duration> {
         match self.lane {
-            Lane::Cheap if !self.has_waited => Range::default(),
-            Lane::Cheap | Lane::Costly => ADMISSION_WINDOW + self.work()..FOLLOWER_LAG_MAX,
+            Lane::Cheap | Lane::Costly => ADMISSION_WINDOW + self.cost.max(ADMISSION_WINDOW)..FOLLOWER_LAG_MAX,
             Lane::Urgent | Lane::Renewal | Lane::Upload => Range::default(),
         }
     }
@@ -179,7 +173,7 @@ impl Admission {
                 lane,
                 term: queue.term,
                 cost,
-                has_waited: false,
+                lane_work: queue.admitted(),
             });
         }
         let (grant, granted) = oneshot::channel();
@@ -202,11 +196,10 @@ impl Admission {
             }
         };
         while let Some((waiter, cost)) = queue.pop(cost_of) {
-            let term = queue.term;
+            let (term, lane_work) = (queue.term, queue.admitted());
             // A permit may be dropped during the send, and then takes the lock.
             drop(queue);
-            let unwanted =
-                waiter.grant.send(Permit { admission: Some(self.clone()), lane, term, cost, has_waited: true });
+            let unwanted = waiter.grant.send(Permit { admission: Some(self.clone()), lane, term, cost, lane_work });
             queue = self.lock(lane);
             if let Err(mut permit) = unwanted {
                 permit.admission = None;

@@ -41,6 +41,10 @@ impl<T> Queue<T> {
         }
     }
 
+    pub(super) fn admitted(&self) -> Duration {
+        self.admitted
+    }
+
     /// Admits a command if none waits and the window has space.
     pub(super) fn try_pass(&mut self, cost: Duration) -> bool {
         let passes = self.bytes == 0 && self.admitted < ADMISSION_WINDOW;
