@@ -101,8 +101,19 @@ impl Forwarder {
     ///
     /// # Errors
     /// The leader's refusal; `ABORTED` if the outcome is unknown.
-    /// A command without a lane gets a call of its own.
-    pub(crate) async fn pass_on(
+    pub async fn pass_on(
+        &self,
+        leader: NodeId,
+        channel: impl FnOnce() -> Result<Option<Channel>, Status>,
+        (command, is_brief): (Bytes, bool),
+        deadline: Monotonic,
+        moved: impl Future<Output = ()> + Send,
+    ) -> Result<Option<Done>, Status> {
+        self.pass_in_lane(leader, channel, (command, is_brief.then_some(Lane::Cheap)), deadline, moved).await
+    }
+
+    /// Like [`Self::pass_on`]. The commands of a lane share calls, and one without a lane gets its own.
+    pub(crate) async fn pass_in_lane(
         &self,
         leader: NodeId,
         channel: impl FnOnce() -> Result<Option<Channel>, Status>,

@@ -106,7 +106,7 @@ impl Server {
                 let shares_call =
                     (traits.has_short_reply && !first && permit.lane != Lane::Costly).then_some(permit.lane);
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
-                let answer = Box::pin(self.forwarder.pass_on(leader, channel, passed, deadline, moved)).await?;
+                let answer = Box::pin(self.forwarder.pass_in_lane(leader, channel, passed, deadline, moved)).await?;
                 drop(permit);
                 match answer {
                     // Forward a postponed command again on its own, so that the rest of the batch does not wait for it.

@@ -655,6 +655,10 @@ pub struct StateReader {
     meter: Arc<OnceLock<Arc<dyn Meter>>>,
 }
 
+// The released type has these, and a meter affects no state.
+impl std::panic::UnwindSafe for StateReader {}
+impl std::panic::RefUnwindSafe for StateReader {}
+
 impl StateReader {
     /// Has all further commands measured. A state keeps its first meter.
     #[doc(hidden)]

@@ -10,7 +10,8 @@ use std::sync::{Arc, OnceLock, RwLock};
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Wanted;
-pub use cairn_model::table::{EachRow, KeyRange, Read, TABLES, Table, prefix_range};
+use cairn_model::table::TABLES as EVERY_TABLE;
+pub use cairn_model::table::{EachRow, KeyRange, Read, Table, prefix_range};
 use prost::Message;
 use redb::{ReadOnlyTable, ReadTransaction, ReadableTable, WriteTransaction};
 use xxhash_rust::xxh3::Xxh3;
@@ -19,6 +20,9 @@ use crate::auth::Auth;
 use crate::defragment::Changes;
 use crate::feed::Feed;
 use crate::kv::KeyIndex;
+
+/// The tables of format 7, in the order of their numbers. Its length is part of the released type.
+pub const TABLES: [Table; 52] = *EVERY_TABLE.first_chunk().expect("tables are only added");
 
 /// The message in a row, if the row exists.
 ///
@@ -108,7 +112,7 @@ fn scan_rows(
 /// The rows as of one committed point, and the index of keys that belongs to them.
 pub struct View {
     txn: ReadTransaction,
-    tables: [OnceLock<ReadOnlyTable<&'static [u8], &'static [u8]>>; TABLES.len()],
+    tables: [OnceLock<ReadOnlyTable<&'static [u8], &'static [u8]>>; EVERY_TABLE.len()],
     index: Arc<RwLock<KeyIndex>>,
     auth: Arc<Auth>,
     feed: Option<Arc<Feed>>,
@@ -118,7 +122,7 @@ pub struct View {
 impl View {
     pub(crate) fn new(txn: ReadTransaction, index: Arc<RwLock<KeyIndex>>) -> Self {
         let (auth, wanted) = Default::default();
-        Self { txn, tables: [const { OnceLock::new() }; TABLES.len()], index, auth, feed: None, wanted }
+        Self { txn, tables: [const { OnceLock::new() }; EVERY_TABLE.len()], index, auth, feed: None, wanted }
     }
 
     pub(crate) fn with_feed(self, feed: Arc<Feed>) -> Self {
@@ -183,7 +187,7 @@ type Opened<'txn> = redb::Table<'txn, &'static [u8], &'static [u8]>;
 /// The rows inside a write transaction. A table is opened when it is first needed: most transactions need few.
 pub struct Rows<'txn> {
     txn: &'txn WriteTransaction,
-    tables: [OnceCell<Opened<'txn>>; TABLES.len()],
+    tables: [OnceCell<Opened<'txn>>; EVERY_TABLE.len()],
     digest: u64,
     /// The changed rows, if tracking is on.
     changed: Option<Changes>,
@@ -192,7 +196,7 @@ pub struct Rows<'txn> {
 impl<'txn> Rows<'txn> {
     /// Wraps a write transaction. `digest` is the digest of the existing rows.
     pub(crate) fn new(txn: &'txn WriteTransaction, digest: u64) -> Self {
-        Self { txn, tables: [const { OnceCell::new() }; TABLES.len()], digest, changed: None }
+        Self { txn, tables: [const { OnceCell::new() }; EVERY_TABLE.len()], digest, changed: None }
     }
 
     /// Turns on change tracking if `wanted`.
@@ -213,7 +217,7 @@ impl<'txn> Rows<'txn> {
 
     /// Creates any missing tables, because readers expect all of them to exist.
     pub(crate) fn make_tables(&self) -> Result<(), Fault> {
-        TABLES.into_iter().try_for_each(|table| self.table(table).map(|_| ()))
+        EVERY_TABLE.into_iter().try_for_each(|table| self.table(table).map(|_| ()))
     }
 
     fn table(&self, table: Table) -> Result<&Opened<'txn>, Fault> {
@@ -294,7 +298,7 @@ pub fn row_digest(table: Table, key: &[u8], value: &[u8]) -> u64 {
 /// The database failed.
 pub fn full_digest(rows: &impl Read) -> Result<u64, Fault> {
     let mut sum = 0u64;
-    for table in TABLES {
+    for table in EVERY_TABLE {
         rows.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
             sum = sum.wrapping_add(row_digest(table, key, value));
             Ok(ControlFlow::Continue(()))

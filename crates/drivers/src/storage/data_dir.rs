@@ -32,7 +32,7 @@ pub struct DataDir {
     label: String,
     /// Shared with every open file, so that the directory stays locked until the last one is closed.
     lock: Arc<File>,
-    note: OnceLock<io::Result<File>>,
+    note: OnceLock<Option<File>>,
 }
 
 impl DataDir {
@@ -185,7 +185,7 @@ impl Disk for DataDir {
     }
 
     fn set_note(&self, note: [u8; 16]) {
-        if let Ok(file) = self.note.get_or_init(|| writable().open(self.path(NOTE))) {
+        if let Some(file) = self.note.get_or_init(|| writable().open(self.path(NOTE)).ok()) {
             let _ = file.write_all_at(&note, 0);
         }
     }
