@@ -115,6 +115,11 @@ impl Tls {
             .map_err(|why| refused(&why))
     }
 
+    /// Whether it was made from these authorities.
+    pub(crate) fn trusts(&self, authorities: &str) -> bool {
+        self.settings().authorities == authorities
+    }
+
     fn of(settings: Settings) -> Self {
         Self(Arc::new(RwLock::new(Arc::new(settings))))
     }
