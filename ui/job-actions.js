@@ -66,6 +66,8 @@ export function jobActions(job, spec, overview) {
 export function revertButton(job, { version, spec }, overview) {
   const { service, schedule } = spec;
   const count = service && !service.on_all_workers && ` It has ${counted(service.count ?? 0, "instance")}.`;
+  // Only a service has a rollout.
+  const isRelease = service && job.rollout && (overview.reports[0]?.status.format ?? 0) >= 8;
   return button("Revert", {
     obstacle: obstacleOf(job, overview),
     question: `Put version ${version} of ${job.name} in force again?${count || (service || schedule ? "" : " That starts a run.")}`,
@@ -74,7 +76,9 @@ export function revertButton(job, { version, spec }, overview) {
       for (const file of version === job.good_version ? [] : filesOf(spec))
         if (!(await hasFile(file)))
           throw new Error(`The servers do not have ${file.name} any more. Run the job from its file.`);
-      return put(job, spec);
+      if (!isRelease) return put(job, spec);
+      const reverted = await change(job, { revert_job: { name: job.name, version, replaces: job.version } });
+      return `Version ${reverted.put_job.version} of ${job.name} is in force.`;
     },
   });
 }

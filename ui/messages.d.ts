@@ -11,6 +11,7 @@ interface Status {
   cluster_id: string;
   role: string;
   version: string;
+  format?: number;
   leader?: string;
   term?: string;
   commit_index?: string;

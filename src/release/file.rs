@@ -61,7 +61,8 @@ pub(super) struct App {
 pub(super) type Environment = BTreeMap<String, String>;
 
 pub(super) fn parse(text: &str, environment: &Environment) -> Result<File, String> {
-    let mut table: Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
+    let mut table: Table =
+        cairn_sys::text::with_unix_line_ends(text).parse().map_err(|error: toml::de::Error| error.to_string())?;
     let mut overridden = Vec::new();
     for (name, value) in overrides(environment) {
         let (path, mut keys) = (name[PREFIX.len()..].split("__").collect::<Vec<_>>(), Vec::new());

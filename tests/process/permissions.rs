@@ -266,6 +266,8 @@ fn each_principal_may_do_what_the_table_says() {
             _ if allowed == "ALL" && !call.contains("/ui") => "ALL",
             _ => "",
         };
+        // HTTP/2 closes a connection on which a thousand requests went on after their refusal.
+        let (server, worker) = (Target::new(&server.address), Target::new(&worker.address));
         let routes = Method::all().filter(|method| method.call == call).map(|method| format!("POST {}", method.path));
         let ways = routes.map(|route| (&server, route, allowed));
         for (target, call, allowed) in ways.chain([(&server, call.into(), allowed), (&worker, call.into(), on_worker)])

@@ -82,7 +82,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
     let permission = match (command, verb) {
         ("kv", "compact")
         | ("network", "create" | "delete" | "release")
-        | ("volume", "adopt" | "discard")
+        | ("volume", "adopt" | "discard" | "import")
         | ("deployment", "add" | "remove")
         | ("object", "delete") => {
             return "This needs the role root".into();

@@ -79,6 +79,7 @@ kinds! { |it|
     SetWorkerStatus (Work, 1) => work::status(it),
     ExpireWorkers (Work, 1) => v1::ExpireWorkers { workers: vec![1, 2, 3] },
     PutJob (Work, 8) => work::put_job(it),
+    RevertJob (Work, 2) => work::revert_job(it),
     StopJob (Work, 2) => work::stop_job(it),
     ControlJob (Work, 2) => work::control_job(it),
     StartJobRun (Work, 1) => work::start_run(it),

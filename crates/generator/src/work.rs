@@ -108,6 +108,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         understands: u32::MAX,
         volumes: it.rarely(3, || vec![volume(it).name]),
         counted: gpus(2),
+        is_disk_full: it.one_in(12),
     }
 }
 
@@ -133,6 +134,7 @@ pub(crate) fn status(it: &Source<'_, '_>) -> SetWorkerStatus {
         wish: it.one_in(2),
         away_ms: 5_000,
         is_watched: it.one_in(2),
+        moves_volumes: it.one_in(2),
     }
 }
 
@@ -207,6 +209,10 @@ pub(crate) fn stop_job(it: &Source<'_, '_>) -> StopJob {
     StopJob { name: name(it), remove: it.one_in(2), suspend: it.one_in(4) }
 }
 
+pub(crate) fn revert_job(it: &Source<'_, '_>) -> RevertJob {
+    RevertJob { name: name(it), version: it.below(2) * it.below(4), migrates: it.one_in(3), replaces: None }
+}
+
 pub(crate) fn control_job(it: &Source<'_, '_>) -> ControlJob {
     ControlJob { name: name(it), verb: 1 + it.below(6) as i32 }
 }
@@ -230,10 +236,10 @@ fn volume(it: &Source<'_, '_>) -> Volume {
 }
 
 pub(crate) fn order(it: &Source<'_, '_>) -> OrderVolume {
-    let verb = 1 + it.below(6) as i32;
+    let verb = it.pick(&[1, 2, 3, 4, 5, 6, 6, 6, 8]);
     let snapshot = if verb <= volume_order::Verb::Forget.into() { it.text(&["s", "t"]) } else { default() };
     OrderVolume {
-        job: volume(it).job,
+        job: volume(it).owner(),
         order: Some(VolumeOrder { id: 1 + it.below(200), verb, snapshot, to: it.below(4), ..default() }),
     }
 }

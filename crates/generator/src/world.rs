@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use cairn_control::controller::{self, Schedules};
+use cairn_control::controller::{self, Schedules, Services};
 use cairn_control::problems::Findings;
 use cairn_model::entry::{Body, Entry};
 use cairn_model::ids::{Index, NodeId, Term};
@@ -97,6 +97,8 @@ impl<'a> World<'a> {
                 due.extend(controller::assign(&head, &rows).unwrap());
                 due.extend(controller::turn_runs(&head, &rows, self.now).unwrap());
                 due.extend(Schedules::default().due(&head, &rows, self.now).unwrap());
+                let drains = Services::default().due(&head, &rows, self.now).unwrap();
+                due.extend(drains.into_iter().filter(|it| matches!(it.kind, Some(Kind::OrderVolume(_)))));
                 due
             }
             _ => {

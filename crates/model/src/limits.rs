@@ -354,6 +354,9 @@ pub const WORKER_PERIOD: Duration = Duration::from_millis(100);
 pub const WORKER_JOBS_MAX: usize = 64;
 /// Ended attempts whose output a worker keeps: this many successful ones, and as many others.
 pub const OUTPUTS_KEPT: usize = 200;
+/// Further attempts whose output a worker keeps, because each is the last of its job that has failed or was stopped.
+#[doc(hidden)]
+pub const LAST_FAILURES_KEPT: usize = 1_000;
 /// Output of all ended attempts that a worker keeps, in bytes.
 pub const OUTPUTS_BYTES_KEPT: u64 = 2 * 1024 * 1024 * 1024;
 /// Output of one attempt that is kept, in bytes: the newest.
@@ -439,7 +442,7 @@ pub const JOB_NAME_BYTES_MAX: usize = 63;
 pub const JOB_STEPS_MAX: usize = 32;
 /// Size of a job's specification, in bytes.
 pub const JOB_SPEC_BYTES_MAX: usize = 256 * 1024;
-/// Versions of a job's specification that are kept.
+/// Versions of a job's specification that are kept; and releases of a service, however often it was scaled since.
 pub const JOB_VERSIONS_KEPT: u64 = 10;
 /// Runs of a job that are kept, with their tasks. Also the limit on its concurrent runs.
 pub const JOB_RUNS_KEPT: u64 = 100;
@@ -474,6 +477,9 @@ pub const WATCHDOG_SILENCE: Duration = Duration::from_secs(10);
 /// How long an instance of a new version must stay healthy by default.
 #[doc(hidden)]
 pub const MIN_HEALTHY: Duration = Duration::from_secs(10);
+/// How long changed templates restart no instance while a service that they read lacks addresses.
+#[doc(hidden)]
+pub const DEPENDENCY_PATIENCE: Duration = Duration::from_secs(60);
 /// How long a process that has been healthy may be unhealthy by default before it is restarted.
 #[doc(hidden)]
 pub const RESTART_AFTER: Duration = Duration::from_secs(20);
@@ -595,6 +601,9 @@ pub const VOLUME_REPORTS_MAX: usize = 16;
 /// A move that makes no progress for this long is abandoned.
 #[doc(hidden)]
 pub const MOVE_PATIENCE: Duration = Duration::from_secs(60);
+/// Size of the list of a service's files when its volume is moved, exported or imported, in bytes.
+#[doc(hidden)]
+pub const TREE_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Size of cloud-init's user data, in bytes.
 #[doc(hidden)]
 pub const USER_DATA_BYTES_MAX: usize = 64 * 1024;

@@ -102,6 +102,7 @@ impl Server {
                     told(self.read(options, caller, Within(query.namespace, list)).await?, Answer::ListTasks)
                 }
                 Kind::ListWorkers(list) => told(self.read(options, caller, list).await?, Answer::ListWorkers),
+                Kind::GetVolume(get) => told(self.read(options, caller, get).await?, Answer::GetVolume),
                 Kind::GetJob(get) => told(self.read(options, caller, get).await?, Answer::GetJob),
                 Kind::PlanJob(plan) => told(self.read(options, caller, plan).await?, Answer::PlanJob),
                 Kind::ListJobs(list) => {
@@ -286,7 +287,10 @@ impl Query for v1::GetTask {
             Some(By::Id(id)) => task::find(rows, TaskId(*id))?,
             Some(By::Name(name)) => {
                 rights.in_namespace(Some(namespace::of(name)), Permission::View)?;
-                task::find_name(rows, name)?
+                match cairn_state::service::find_live(head, rows, name)? {
+                    None => task::find_name(rows, name)?,
+                    live => live,
+                }
             }
             None => None,
         };
@@ -328,6 +332,15 @@ impl Query for v1::GetJob {
     fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetJobReply, NoAnswer> {
         rights.in_namespace(Some(namespace::of(&self.name)), Permission::View)?;
         Ok(job::get(rows, &self.name)?)
+    }
+}
+
+impl Query for v1::GetVolume {
+    type Answer = v1::GetVolumeReply;
+
+    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetVolumeReply, NoAnswer> {
+        rights.in_namespace(Some(namespace::of(&self.owner)), Permission::View)?;
+        Ok(v1::GetVolumeReply { volume: cairn_state::volume::of_owner(rows, &self.owner)? })
     }
 }
 

@@ -49,7 +49,7 @@ impl Scratch {
             Entry::Vacant(entry) => worker::find(&apply.rows, NodeId(id))?.map(|row| entry.insert(row)),
         };
         Ok(row.filter(|row| {
-            worker::is_available(row, ClusterTime(apply.head.cluster_time_ms))
+            worker::takes(row, task, ClusterTime(apply.head.cluster_time_ms))
                 && worker::missing_features(row, task).is_empty()
                 && row.understands >= task::understanding(task.options.as_ref())
                 && vm::is_at_home(task, row)

@@ -64,6 +64,10 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             let count = spec.service.as_ref().filter(|it| !it.on_all_workers).map(|it| format!(", count {}", it.count));
             entry(action, &spec.name, format!("version {}{}", put.version, count.unwrap_or_default()))
         }
+        Kind::RevertJob(revert) => {
+            let reply::Kind::PutJob(put) = reply else { return Ok(None) };
+            entry("job revert", &revert.name, format!("version {}", put.version))
+        }
         Kind::StopJob(stop) if stop.remove => entry("job remove", &stop.name, ""),
         Kind::StopJob(stop) => entry("job stop", &stop.name, if stop.suspend { "suspend" } else { "" }),
         Kind::ControlJob(it) => entry(&format!("job {}", words(it.verb().as_str_name(), "VERB_")), &it.name, ""),
@@ -77,6 +81,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             let task = task::find(rows, TaskId(stop.id))?.unwrap_or_default();
             entry("task stop", task::name(&task), format!("task {}", stop.id))
         }
+        // The drain itself has a record.
+        Kind::OrderVolume(it) if it.order.as_ref().is_some_and(|order| order.is_of_drain) => return Ok(None),
         Kind::OrderVolume(v1::OrderVolume { job, order }) => {
             let order = order.clone().unwrap_or_default();
             let detail = match order.verb() {
@@ -84,7 +90,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
                 v1::volume_order::Verb::Move => format!("to worker {}", order.to),
                 _ => order.snapshot.clone(),
             };
-            entry(&format!("vm {}", words(order.verb().as_str_name(), "VERB_")), job, detail)
+            let noun = if job.contains('/') { "volume" } else { "vm" };
+            entry(&format!("{noun} {}", words(order.verb().as_str_name(), "VERB_")), job, detail)
         }
         Kind::ChangeNetwork(request) => match &request.change {
             Some(v1::change_network::Change::Create(spec)) => entry("network create", &spec.name, &spec.range),
@@ -101,7 +108,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             entry(action, copy.clone().unwrap_or_default().name, format!("on worker {worker}"))
         }
         Kind::SetWorkerStatus(set) if set.wish => {
-            entry("worker status", set.worker, words(set.status().as_str_name(), "WORKER_STATUS_"))
+            let moves = if set.moves_volumes { ", and moves its volumes" } else { "" };
+            entry("worker status", set.worker, words(set.status().as_str_name(), "WORKER_STATUS_") + moves)
         }
         Kind::ChangeAuth(change) => return Ok(change.change.as_ref().map(of_users)),
         Kind::ChangeAccess(change) => return Ok(change.change.as_ref().map(|change| of_access(change, reply))),

@@ -188,6 +188,7 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
             Ok(reply::Kind::SetCalendar(reply))
         }
         command::Kind::PutJob(put) => job::put(apply, put)?.map(reply::Kind::PutJob),
+        command::Kind::RevertJob(revert) => job::revert(apply, revert)?.map(reply::Kind::PutJob),
         command::Kind::StopJob(stop) => job::stop(apply, stop)?.map(reply::Kind::StopJob),
         command::Kind::StartJobRun(start) => {
             Ok(reply::Kind::StartJobRun(v1::StartJobRunReply { run: job::start_run(apply, start)? }))

@@ -99,7 +99,8 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
         Kind::ControlJob(it) => Subject::Job(it.name.clone()),
         Kind::StartJobRun(it) => Subject::Job(it.name.clone()),
         Kind::ChangeInstances(it) => Subject::Job(it.job.clone()),
-        Kind::OrderVolume(it) => Subject::Job(it.job.clone()),
+        Kind::RevertJob(it) => Subject::Job(it.name.clone()),
+        Kind::OrderVolume(it) => Subject::Job(it.job.split('/').next().unwrap_or_default().into()),
         Kind::ChangeRun(it) => Subject::Run(it.workflow.clone(), it.id.clone()),
         _ => return Ok(None),
     };

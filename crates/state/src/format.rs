@@ -14,7 +14,7 @@
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
-//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command |
+//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -27,8 +27,8 @@ use cairn_model::error::Fault;
 pub use cairn_model::limits::FORMAT_FIRST as FIRST;
 use cairn_model::proto::v1;
 pub use cairn_model::rules::format::{
-    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, NEWEST, ROLLOUTS, SCHEDULING,
-    SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
+    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, MOVES, NEWEST, RELEASES, ROLLOUTS,
+    SCHEDULING, SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
 };
 pub(crate) use cairn_model::rules::format::{ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, UNIQUE_DISKS, check};
 
@@ -73,11 +73,22 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
 pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::change_access::Change::{CreateNamespace, UpdateNamespace};
     use v1::command::Kind;
-    let of_options = |options: &mut v1::TaskOptions| options.disconnect_ms = 0;
+    let of_options = |options: &mut v1::TaskOptions| (options.disconnect_ms, options.volumes_of) = Default::default();
     match command.kind.as_mut().filter(|_| !apply.has(CONTAINMENT)) {
         Some(Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
-            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options)
+            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
+            let guests = spec.steps.iter_mut().flat_map(|step| &mut step.options).flat_map(|it| &mut it.guest);
+            guests.flat_map(|guest| &mut guest.imported).for_each(|manifest| manifest.owner.clear());
+            spec.service.iter_mut().flat_map(|it| &mut it.update).for_each(|update| update.before_timeout_ms = 0);
+        }
+        Some(Kind::SetWorkerStatus(set)) => set.moves_volumes = false,
+        Some(
+            Kind::RegisterWorker(register) | Kind::RenewWorker(v1::RenewWorker { registered: Some(register), .. }),
+        ) => register.is_disk_full = false,
+        Some(Kind::OrderVolume(request)) => request.order.iter_mut().for_each(|order| order.is_of_drain = false),
+        Some(Kind::ReportVolumes(report)) => {
+            report.volumes.iter_mut().flat_map(|it| &mut it.manifest).for_each(|manifest| manifest.owner.clear())
         }
         Some(Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateNamespace(row) | UpdateNamespace(row)) })) => {
             row.store_quota = None

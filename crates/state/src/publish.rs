@@ -7,17 +7,18 @@ use cairn_model::ids::NodeId;
 use cairn_model::proto::etcdserverpb::RangeRequest;
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::Port;
-use cairn_model::proto::v1::{Head, JobSpec, Service, Task};
+use cairn_model::proto::v1::{Head, Job, JobSpec, Service, Task};
 use cairn_model::rules::kv::NoAnswer;
 pub(crate) use cairn_model::rules::publish::prefix;
 use cairn_model::rules::publish::{DNS, TRAEFIK};
 pub use cairn_model::rules::publish::{healthy_places, is_fit};
+use cairn_model::rules::service::has_old_files;
 use cairn_model::table::Read;
 
 use crate::kv::Store;
 use crate::machine::Apply;
 use crate::table::View;
-use crate::{kv, member, namespace, task};
+use crate::{format, kv, member, namespace, task};
 
 /// Where an instance can be reached.
 struct Address {
@@ -153,11 +154,11 @@ fn http_url(host: &str, port: u32) -> String {
 pub fn is_intact<'a>(
     head: &Head,
     rows: &View,
-    spec: &JobSpec,
+    (job, spec): (&Job, &JobSpec),
     places: impl Iterator<Item = impl Iterator<Item = &'a Task>>,
 ) -> Result<bool, Fault> {
     let store = Store::of(head, rows);
-    for task in places.filter_map(best) {
+    for task in places.filter_map(|tasks| best(head, job, tasks)) {
         let (Some(address), Some(instance)) = (address(rows, task)?, &task.instance) else { continue };
         for (key, value) in keys(spec, instance.place, Some(&address), false) {
             let is_right = |row: &KeyValue| Some(&row.value) == value.as_ref() && row.lease == 0;
@@ -171,10 +172,14 @@ pub fn is_intact<'a>(
     Ok(true)
 }
 
-/// The instance of a place that is published: the oldest of the newest version.
-fn best<'a>(tasks: impl Iterator<Item = &'a Task>) -> Option<&'a Task> {
-    let version = |task: &Task| task.instance.as_ref().map_or(0, |instance| instance.version);
-    tasks.filter(|task| is_fit(task)).max_by_key(|task| (version(task), std::cmp::Reverse(task.id)))
+/// The instance of a place that is published: the oldest of the newest version. From format 8 on, one that a restart
+/// replaces gives the address to its successor, as in an update.
+pub(crate) fn best<'a>(head: &Head, job: &Job, tasks: impl Iterator<Item = &'a Task>) -> Option<&'a Task> {
+    tasks.filter(|task| is_fit(task)).max_by_key(|task| {
+        let version = task.instance.as_ref().map_or(0, |instance| instance.version);
+        let is_replaced = head.format >= format::RELEASES && (task.id <= job.restart_up_to || has_old_files(task));
+        (version, !is_replaced, if is_replaced { task.id } else { u64::MAX - task.id })
+    })
 }
 
 /// The keys of a place and those of its whole job, with the values that they are to have.
@@ -190,12 +195,12 @@ fn keys(spec: &JobSpec, place: u32, address: Option<&Address>, has_others: bool)
 /// Writes the keys of a place, and returns whether it has an address. `others` counts the other published places.
 pub(crate) fn sync(
     apply: &mut Apply<'_>,
-    spec: &JobSpec,
+    (job, spec): (&Job, &JobSpec),
     place: u32,
     tasks: &[Task],
     others: u64,
 ) -> Result<bool, Fault> {
-    let address = best(tasks.iter()).map(|task| address(&apply.rows, task)).transpose()?.flatten();
+    let address = best(&apply.head, job, tasks.iter()).map(|task| address(&apply.rows, task)).transpose()?.flatten();
     kv::set_keys(apply, &keys(spec, place, address.as_ref(), others > 0))?;
     Ok(address.is_some())
 }

@@ -47,7 +47,10 @@ fn holds<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a Hol
 }
 
 fn foreign_reserves<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a RollbackReserve> {
-    worker.rollback_reserves.iter().filter(|reserve| reserve.job != task.job)
+    worker.rollback_reserves.iter().filter(|reserve| match &*reserve.volume {
+        "" => reserve.job != task.job,
+        volume => task.instance.as_ref().is_none_or(|instance| instance.volume != volume),
+    })
 }
 
 /// What no attempt has reserved. Holds are not subtracted.
@@ -197,7 +200,7 @@ pub(crate) fn release(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<
 pub(crate) fn hold(apply: &mut Apply<'_>, id: NodeId, new: &Task, old: Option<&Task>) -> Result<bool, Fault> {
     let now = ClusterTime(apply.head.cluster_time_ms);
     // A running instance is given up only for a worker that can take its successor now.
-    let is_usable = |row: &Worker| old.is_none() || worker::is_available(row, now);
+    let is_usable = |row: &Worker| old.is_none() || worker::takes(row, new, now);
     let Some(mut row) = worker::find(&apply.rows, id)?.filter(is_usable) else { return Ok(false) };
     let neighbour = old.filter(|old| task::current(old).is_some_and(|attempt| attempt.worker == id.0));
     let mut afterwards = row.clone();

@@ -16,7 +16,7 @@ use crate::table::View;
 use crate::{job, namespace, publish};
 
 /// The services whose addresses restart a service's instances when they change.
-fn restarted_by(spec: &JobSpec) -> Vec<String> {
+pub fn restarted_by(spec: &JobSpec) -> Vec<String> {
     let options = spec.steps.iter().filter(|_| spec.service.is_some()).filter_map(|step| step.options.as_ref());
     let templates = options.flat_map(|options| &options.templates).filter(|it| it.on_change() == OnChange::Restart);
     let qualified = |service: &String| namespace::qualify(namespace::of(&spec.name), service);

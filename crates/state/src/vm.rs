@@ -53,6 +53,9 @@ pub(crate) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
 
 /// Whether a worker has the disk that a task needs, or may create it.
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
+    if let Some(borrowed) = &task.borrowed {
+        return borrowed.waits_for.is_empty() && borrowed.home == worker.id;
+    }
     let Some(instance) = &task.instance else { return [0, worker.id].contains(&task.prepares_on) };
     if ![0, worker.id].contains(&instance.pinned_to) {
         return false;

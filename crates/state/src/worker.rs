@@ -98,6 +98,12 @@ pub fn is_available(worker: &Worker, now: ClusterTime) -> bool {
     worker.status() == WorkerStatus::Online && since_renewal(worker, now) < WORKER_LEASE
 }
 
+/// Whether a worker can be assigned this task. An instance keeps running beside its volume until a drain has moved that.
+pub fn takes(worker: &Worker, task: &Task, now: ClusterTime) -> bool {
+    let is_draining = worker.status() == WorkerStatus::Draining && since_renewal(worker, now) < WORKER_LEASE;
+    is_available(worker, now) || is_draining && volume::drain::holds(worker, task)
+}
+
 /// A worker's unreserved resources.
 pub fn remaining(worker: &Worker) -> Resources {
     room::remaining_for(worker, &Task::default())
@@ -235,7 +241,7 @@ pub(crate) fn renew_many(apply: &mut Apply<'_>, request: &v1::RenewWorkers) -> R
 /// Whether a renewal can go into `RenewWorkers`: it would store nothing but its time and number, and its reply would
 /// name no volume to discard.
 pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
-    let Some(v1::RegisterWorker { worker: _, capacity, features, life, understands, volumes, counted }) =
+    let Some(v1::RegisterWorker { worker: _, capacity, features, life, understands, volumes, counted, is_disk_full }) =
         &renew.registered
     else {
         return false;
@@ -243,6 +249,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
     (renew.worker, renew.keep_ms) == (worker.id, 0)
         && (capacity, life, understands) == (&worker.capacity, &worker.life, &worker.understands)
         && (features, volumes, counted) == (&worker.features, &worker.volumes, &worker.counted)
+        && *is_disk_full == worker.is_disk_full
         && worker.discard.is_empty()
         && (worker.understands >= task::VOLUMES || volumes.is_empty())
 }
@@ -251,6 +258,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
 fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     worker.capacity = register.capacity;
     worker.features = register.features.clone();
+    worker.is_disk_full = register.is_disk_full;
     if apply.has(format::BOUNDED) {
         worker.life = register.life;
     }
@@ -267,6 +275,9 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
 
 pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {
     let id = NodeId(request.worker);
+    if request.wish && apply.has(format::MOVES) && request.status() != WorkerStatus::Offline {
+        return wish(apply, request);
+    }
     let mut worker = match under_lease(apply, id, None)? {
         Ok(worker) => worker,
         Err(reject) => return Ok(Err(reject)),
@@ -296,6 +307,33 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
         worker.drain_wanted = to == WorkerStatus::Draining;
     }
     go(apply, &mut worker, Some(from), to)?;
+    Ok(Ok(()))
+}
+
+/// Drains or resumes a worker. One that is offline has that status when it registers again.
+fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {
+    let (id, to) = (NodeId(request.worker), request.status());
+    let is_member = member::is_live(&apply.rows, id)?;
+    let Some(mut worker) = find(&apply.rows, id)?.filter(|it| is_member || it.status() != WorkerStatus::Offline) else {
+        return Ok(Err(Reject::WorkerOffline(id)));
+    };
+    if to == WorkerStatus::Unspecified {
+        let why = format!("{}: a worker is online, draining or offline", request.status);
+        return Ok(Err(Reject::Invalid { field: "status".into(), why }));
+    }
+    worker.drain_wanted = to == WorkerStatus::Draining;
+    if !worker.drain_wanted {
+        worker.drain_id = 0;
+    } else if request.moves_volumes {
+        worker.drain_id = volume::drain::draw_id(apply);
+    }
+    match worker.status() {
+        WorkerStatus::Offline => write(apply, &worker)?,
+        from => go(apply, &mut worker, Some(from), to)?,
+    }
+    if !worker.drain_wanted {
+        volume::drain::on_resumed(apply, id)?;
+    }
     Ok(Ok(()))
 }
 

@@ -16,6 +16,12 @@ pub fn read_text(path: &Path) -> std::io::Result<String> {
     text_of(&bytes)
 }
 
+/// A TOML document with Unix line ends. The parser would keep those of Windows in multi-line strings, where a shell
+/// takes them for part of a word. An escaped `\r` stays.
+pub fn with_unix_line_ends(toml: &str) -> String {
+    toml.replace("\r\n", "\n")
+}
+
 fn text_of(bytes: &[u8]) -> std::io::Result<String> {
     let invalid = |why: &str| std::io::Error::new(std::io::ErrorKind::InvalidData, why.to_owned());
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {

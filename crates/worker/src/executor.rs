@@ -9,8 +9,7 @@ use bytes::Bytes;
 use cairn_model::ids::Token;
 use cairn_model::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, Readiness, SnapshotOrder, Worker};
 use cairn_model::limits::{
-    EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_PIECE_BYTES, OUTPUTS_BYTES_KEPT, OUTPUTS_KEPT,
-    SERVICE_LASTS,
+    EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_PIECE_BYTES, SERVICE_LASTS,
 };
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Exit, File, Snapshot, TemplateStatus};
@@ -18,6 +17,7 @@ use cairn_model::rules::task;
 use cairn_model::time::Monotonic;
 use tokio::sync::oneshot;
 
+use crate::retention::{self, Ended};
 use crate::template::Follower;
 
 /// The time budget for launches in one round. However slow the disk is, running attempts must be extended again well
@@ -101,12 +101,14 @@ pub(crate) struct Executor {
     not_started: BTreeMap<Token, Found>,
     /// Running instances that have templates.
     followers: BTreeMap<Token, Follower>,
+    /// The names of the tasks of ended attempts.
+    names: BTreeMap<Token, Option<String>>,
 }
 
 impl Executor {
     pub(crate) fn new(launcher: Arc<dyn Launcher>, clock: Arc<dyn Clock>) -> Self {
-        let (started, failing, not_started, followers) = Default::default();
-        Self { launcher, clock, started, failing, not_started, followers }
+        let (started, failing, not_started, followers, names) = Default::default();
+        Self { launcher, clock, started, failing, not_started, followers, names }
     }
 
     fn round(&mut self, goal: &Goal) -> io::Result<Observed> {
@@ -221,26 +223,16 @@ impl Executor {
         }
     }
 
-    /// Selects the ended attempts whose output to delete, oldest first. Over the byte limit, successful attempts go
-    /// first.
-    fn outdated(&self, over: &[&Found]) -> Vec<Token> {
-        let is_well = |found: &&Found| found.exit.as_ref().is_some_and(|exit| exit.code == Some(0));
-        let [well, other] = [true, false].map(|wanted| {
-            let of_kind = over.iter().filter(|found| is_well(found) == wanted);
-            of_kind.map(|found| found.token).collect::<Vec<_>>()
+    /// Selects the ended attempts whose output to delete.
+    fn outdated(&mut self, over: &[&Found]) -> Vec<Token> {
+        let mut names = std::mem::take(&mut self.names);
+        let named = |token| (token, names.remove(&token).unwrap_or_else(|| self.launcher.task_name(token)));
+        self.names = over.iter().map(|found| found.token).map(named).collect();
+        let ended = over.iter().filter_map(|Found { token, exit, .. }| {
+            let (name, bytes) = (self.names[token].as_deref(), self.launcher.output_bytes(*token));
+            Some(Ended { token: *token, exit: exit.as_ref()?, name, bytes })
         });
-        let excess = [&well, &other].map(|tokens| tokens.len().saturating_sub(OUTPUTS_KEPT));
-        let mut outdated = [&well[..excess[0]], &other[..excess[1]]].concat();
-        let kept = || well[excess[0]..].iter().chain(&other[excess[1]..]);
-        let mut bytes: u64 = kept().map(|token| self.launcher.output_bytes(*token)).sum();
-        for token in kept() {
-            if bytes <= OUTPUTS_BYTES_KEPT {
-                break;
-            }
-            bytes -= self.launcher.output_bytes(*token);
-            outdated.push(*token);
-        }
-        outdated
+        retention::outdated(&ended.collect::<Vec<_>>())
     }
 
     /// An attempt's deadline, given the end of the worker's lease.

@@ -27,6 +27,7 @@ pub(crate) fn launch(task: &Task) -> Option<Launch> {
     let defaults: Vec<_> =
         defaults.into_iter().filter(is_wanted).map(|(name, value)| (name.to_owned(), value)).collect();
     let token = (!task.credential.is_empty()).then(|| (TOKEN_VARIABLE.to_owned(), task.credential.clone()));
+    let borrowed = task.borrowed.as_ref().map(|borrowed| borrowed.volume.clone());
     Some(Launch {
         token: Token(attempt.token),
         task: TaskId(task.id),
@@ -47,6 +48,6 @@ pub(crate) fn launch(task: &Task) -> Option<Launch> {
         lasts: options.lasts,
         limits: options.limits,
         guest: options.guest,
-        volume: task.instance.as_ref().map(|instance| instance.volume.clone()).unwrap_or_default(),
+        volume: task.instance.as_ref().map(|instance| instance.volume.clone()).or(borrowed).unwrap_or_default(),
     })
 }

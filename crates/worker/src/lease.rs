@@ -142,7 +142,8 @@ impl Shared {
         let machine = launcher.map(|launcher| launcher.resources()).unwrap_or_default();
         let (capacity, life) = (Some(self.offer.capacity(self.config.capacity, machine)), self.life);
         let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
-        RegisterWorker { worker, capacity, features, life, understands, volumes, counted: self.offer.counted() }
+        let (counted, is_disk_full) = (self.offer.counted(), launcher.is_some_and(|launcher| launcher.is_disk_full()));
+        RegisterWorker { worker, capacity, features, life, understands, volumes, counted, is_disk_full }
     }
 
     fn take_lease(&self, new: Lease) {

@@ -32,6 +32,7 @@ mod offer;
 pub mod offload;
 mod outputs;
 pub mod resolve;
+mod retention;
 mod rounds;
 pub mod supervisor;
 pub mod template;
@@ -367,6 +368,7 @@ impl Shared {
             life: self.life,
             away_ms,
             is_watched,
+            moves_volumes: false,
         };
         let done = self.desired.execute(Kind::SetWorkerStatus(set), REQUEST_TIMEOUT).await;
         if let Err(refusal) = &done {

@@ -1,4 +1,5 @@
-//! Sends a volume's files, and receives them: between two workers in a move, and to a client in an export.
+//! Sends a volume's files, and receives them: between two workers in a move, to a client in an export, and from one
+//! in an import.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -8,8 +9,10 @@ use cairn_model::ids::NodeId;
 use cairn_model::io::{Channel, Io, Position, Volumes, as_member};
 use cairn_model::limits::{FILE_PIECE_BYTES, MESSAGE_BYTES_MAX};
 use cairn_model::proto::v1::volumes_client::VolumesClient;
+use cairn_model::proto::v1::write_volume::{Piece, Step};
 use cairn_model::proto::v1::{
     CopyRole, DescribeVolume, Manifest, Progress, ReadVolume, VolumeContents, VolumeCopy, VolumeFile, VolumePiece,
+    WriteVolume,
 };
 use cairn_model::transfer::{PIECE_TIMEOUT, checksum, next_piece};
 use futures_util::stream::{self, BoxStream};
@@ -44,7 +47,8 @@ pub fn open_store(io: &Io) -> Option<VolumeStore> {
 fn status(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::NotFound => Status::not_found("the volume is not on this worker"),
-        io::ErrorKind::WouldBlock => Status::failed_precondition("the volume is in use; stop or suspend its VM"),
+        io::ErrorKind::WouldBlock => Status::failed_precondition("the volume is in use; stop its VM or service"),
+        io::ErrorKind::InvalidData => Status::invalid_argument(format!("cannot read the volume: {error}")),
         _ => Status::unavailable(format!("cannot read the volume: {error}")),
     }
 }
@@ -79,6 +83,27 @@ pub fn pieces(store: VolumeStore, request: ReadVolume) -> BoxStream<'static, Res
     }))
 }
 
+/// Does one step of an import. The result is a copy that belongs to nothing, until an operator adopts it.
+pub async fn write(store: &VolumeStore, request: WriteVolume) -> Result<(), Status> {
+    let name = request.name;
+    let written = store.ask(move |volumes| match (request.step, volumes.manifest(&name)?) {
+        // The answer to an earlier commit was lost.
+        (Some(Step::Commit(manifest)), Some(found)) if found.generation == manifest.generation => Ok(()),
+        (_, Some(_)) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "this worker has a volume of that name")),
+        (Some(Step::Begin(contents)), None) => volumes.begin_receive(&name, &contents).map(drop),
+        (Some(Step::Write(Piece { file: Some(file), piece: Some(piece) })), None)
+            if piece.sha256 == checksum(piece.offset, &piece.data)
+                && piece.offset.saturating_add(piece.data.len() as u64) <= file.bytes =>
+        {
+            volumes.receive(&name, &file, piece.offset, &piece.data)
+        }
+        (Some(Step::Commit(manifest)), None) => volumes.commit(&name, &manifest),
+        (Some(Step::Write(_)) | None, None) => Err(io::Error::other("a piece is corrupt")),
+    });
+    // A retry could not tell what a failed write has left.
+    written.await.map_err(|error| Status::failed_precondition(error.to_string()))
+}
+
 /// The target's half of a move.
 pub(crate) struct Pull {
     pub(crate) io: Io,
@@ -93,22 +118,24 @@ pub(crate) struct Pull {
 }
 
 /// Why a pull has stopped.
-pub(crate) enum PullError {
-    /// Another try may succeed, and starts at the last checkpoint.
-    Transient(String),
-    Fatal(String),
+pub(crate) struct PullError {
+    /// The source has failed, and not this worker.
+    pub(crate) is_remote: bool,
+    /// Otherwise another try may succeed, and starts at the last checkpoint.
+    pub(crate) is_fatal: bool,
+    pub(crate) why: String,
 }
 
 impl From<Status> for PullError {
     fn from(status: Status) -> Self {
-        Self::Transient(format!("the source: {}", status.message()))
+        Self { is_remote: true, is_fatal: status.code() == tonic::Code::InvalidArgument, why: status.message().into() }
     }
 }
 
 impl From<io::Error> for PullError {
     fn from(error: io::Error) -> Self {
-        let why = format!("the target: {error}");
-        if error.kind() == io::ErrorKind::StorageFull { Self::Fatal(why) } else { Self::Transient(why) }
+        let is_fatal = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::InvalidData);
+        Self { is_remote: false, is_fatal, why: error.to_string() }
     }
 }
 
@@ -135,7 +162,11 @@ impl Pull {
                 return Ok(());
             }
             if !copy.is_of_move() || found.generation > self.generation {
-                return Err(PullError::Fatal("the target has another copy; see: cairn volume list".into()));
+                return Err(PullError {
+                    is_remote: false,
+                    is_fatal: true,
+                    why: "it has another copy; see: cairn volume list".into(),
+                });
             }
             self.local(move |volumes, _| volumes.remove(&copy)).await?;
         }

@@ -44,6 +44,8 @@ struct Keeper {
 }
 
 struct Pulling {
+    /// The address of the source.
+    home: String,
     progress: Arc<Mutex<Progress>>,
     result: Arc<Mutex<Option<String>>>,
     _task: TaskHandle,
@@ -225,28 +227,32 @@ impl Keeper {
         executed.await
     }
 
-    /// The pull of a move, which starts with the first call.
+    /// The pull of a move, which starts with the first call, and again if its source has another address.
     fn pull(&mut self, volume: &Volume, generation: u64, home: &str) -> &Pulling {
+        self.pulls.retain(|token, pulling| *token != generation || pulling.home == home);
         let (source, desired) = ((volume.home, home.to_owned()), self.shared.desired.clone());
         let (io, store, name) = (self.shared.io.clone(), self.store.clone(), volume.name.clone());
+        let own = self.shared.id;
         self.pulls.entry(generation).or_insert_with(|| {
             let pull = Pull { io: io.clone(), store, name, generation, source, desired, progress: Arc::default() };
             let (progress, result) = (pull.progress.clone(), Arc::<Mutex<Option<String>>>::default());
             let ended = result.clone();
             let pulls = async move {
                 let error = loop {
-                    match pull.run().await {
-                        Ok(()) => break String::new(),
-                        Err(PullError::Fatal(why)) => break why,
-                        Err(PullError::Transient(why)) => {
-                            pull.progress.lock().expect("no code panics while it holds it").trouble = cut(&why);
-                        }
+                    let Err(PullError { is_remote, is_fatal, why }) = pull.run().await else { break String::new() };
+                    let why = match is_remote {
+                        true => format!("the source, worker {}: {why}", pull.source.0),
+                        false => format!("the target, worker {own}: {why}"),
+                    };
+                    if is_fatal {
+                        break why;
                     }
+                    pull.progress.lock().expect("no code panics while it holds it").trouble = cut(&why);
                     pull.io.clock.sleep(IDLE_PERIOD).await;
                 };
                 *ended.lock().expect("no code panics while it holds it") = Some(error);
             };
-            Pulling { progress, result, _task: io.spawn.spawn("pull", Box::pin(pulls)) }
+            Pulling { home: home.into(), progress, result, _task: io.spawn.spawn("pull", Box::pin(pulls)) }
         })
     }
 }

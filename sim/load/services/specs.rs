@@ -118,7 +118,7 @@ pub(super) fn draw(rng: &mut RngStream, name: &str) -> JobSpec {
         canary: u32::from(rng.chance(300)),
         min_healthy_ms: *rng.pick(&[None, Some(0), Some(3_000)]),
         deadline_ms: *rng.pick(&[0, 12_000]),
-        before: Vec::new(),
+        ..Update::default()
     });
     if rng.chance(300) {
         add_migration(&mut spec, rng.pick::<&str>(&["sim 500 0", "sim 6000 0", "sim 500 1"]), rng.bits());

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod cluster;
 pub(crate) mod debug;
+mod drain;
 pub(crate) mod namespace;
 mod status;
 pub(crate) mod token;

@@ -42,7 +42,7 @@ pub enum JobCommand {
     ///
     /// A job with a schedule first runs at its next scheduled time. A job without one runs each time you give this
     /// command. For a service, the command waits until all instances are healthy; the exit status is 1 if the service
-    /// rolled back to its last good version. Ctrl-C stops waiting and leaves the job running.
+    /// rolled back to its last good version, or has made no progress within its deadline. Ctrl-C stops waiting and leaves the job running.
     Run {
         #[command(flatten)]
         file: JobFile,
@@ -86,13 +86,20 @@ pub enum JobCommand {
         #[arg(value_parser = whole::<u32>("number of instances", 0..=INSTANCES_MAX.into()))]
         count: u32,
     },
-    /// Roll a job back to an earlier version
+    /// Return a job to its previous release
+    ///
+    /// A service keeps its present count. The revert has no canaries, does not run update.before, and is never rolled
+    /// back: if the release fails, the remaining instances stay, and the exit status is 1. A second revert goes one
+    /// release further back. Any other job gets its previous version.
     Revert {
         /// Name of the job
         job: String,
-        /// Number of the version, as `history` shows it [default: the last good version before the current one]
+        /// Return to this version, with its count; `history` shows the numbers
         #[arg(long, value_parser = whole::<u64>("version number", 1..=u64::MAX))]
         version: Option<u64>,
+        /// Run that release's update.before first
+        #[arg(long)]
+        migrate: bool,
     },
     /// Replace all instances of a service, as an update does
     Restart {
@@ -164,7 +171,7 @@ impl JobCommand {
             }
             Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0).await?,
             Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
-            Self::Revert { job, version } => return verbs::revert(connection, job, *version).await,
+            Self::Revert { job, version, migrate } => return verbs::revert(connection, job, *version, *migrate).await,
             Self::Start { job } => return start(connection, &connection.client()?, job).await,
             Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,
             Self::Rebalance { job } => return verbs::control(connection, job, Verb::Rebalance).await,
@@ -259,16 +266,13 @@ pub(crate) async fn run(
         return Err(Failure::Refused(placed.refusal));
     }
     upload::send(&client, sources).await?;
-    plan::warn(&client, &spec).await?;
+    let before = client.get_job(&spec.name).await?;
+    plan::warn(&client, &spec, &before).await?;
     let after = rollout::newest_event(&client, &spec.name).await?;
-    let was_stopped = client.get_job(&spec.name).await?.job.is_some_and(|job| job.stopped);
+    let was_stopped = before.job.is_some_and(|job| job.stopped);
     let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
     if spec.service.is_some() {
-        let goal = match (changed, was_stopped) {
-            (true, _) => Goal::Update,
-            (false, true) => Goal::Start,
-            (false, false) => Goal::Unchanged,
-        };
+        let goal = Goal::of_put(changed, was_stopped);
         let status = rollout::wait(connection, &client, &spec.name, (version, goal), after).await?;
         if status == 0 && vm::of(&spec).is_some() {
             crate::vm::status::warn_if_exposed(&client, &spec.name).await?;

@@ -1,14 +1,15 @@
 //! `cairn job plan`, and the warnings that `run` shares with it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use cairn_model::error::Reject;
 use cairn_model::proto::descriptors;
 use cairn_model::proto::v1::PutJob;
 use cairn_model::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, PlannedTask, Unplaceable};
-use cairn_model::rules::job;
 use cairn_model::rules::service::{check_change, hook_command, is_alike};
 use cairn_model::rules::task::is_ended;
+use cairn_model::rules::{job, vm};
 use cairn_sdk::client::{Client, ClientError};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, SerializeOptions};
@@ -37,8 +38,51 @@ fn unplaceable_lines(job: &str, unplaceable: &[Unplaceable]) -> Vec<String> {
     unplaceable.chunk_by(|one, other| one.why == other.why).map(line).collect()
 }
 
-/// Warns of names that the cluster does not know, which are probably mistyped.
-pub(super) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure> {
+/// What kind of job a specification is, with its article.
+fn kind(spec: &JobSpec) -> &'static str {
+    match () {
+        () if vm::of(spec).is_some() => "a VM",
+        () if spec.service.is_some() => "a service",
+        () if spec.schedule.is_empty() => "a job that runs once",
+        () => "a scheduled job",
+    }
+}
+
+/// Warns of settings that would end a job's instances or its schedule.
+fn warn_of_harm(spec: &JobSpec, reply: &GetJobReply) {
+    let (name, before) = (&spec.name, newest(reply));
+    let is_in_force = reply.job.as_ref().is_some_and(|job| !job.stopped);
+    let loss = match () {
+        () if before.service.is_some() => Some("all its instances are stopped"),
+        () => (!before.schedule.is_empty()).then_some("its schedule ends"),
+    };
+    if let Some(loss) = loss.filter(|_| is_in_force && kind(&before) != kind(spec)) {
+        tell!(
+            "warning: {name} is {}, and this makes it {}, so {loss}. If that is a mistake, use another name; to undo \
+             it: cairn job revert {name}",
+            kind(&before),
+            kind(spec)
+        );
+    }
+    let timeout = spec.steps.iter().flat_map(|step| &step.task).map(|task| task.timeout_ms).find(|millis| *millis > 0);
+    if let Some(millis) = timeout.filter(|_| spec.service.is_some()) {
+        let instead =
+            if hook_command(spec).is_empty() { "" } else { "; to limit only update.before, use update.before_timeout" };
+        tell!(
+            "warning: timeout ends every instance after {:?}, healthy or not, and so all at once{instead}",
+            Duration::from_millis(millis)
+        );
+    }
+}
+
+/// Warns of what would do harm, and of names that the cluster does not know, which are probably mistyped.
+pub(super) async fn warn(client: &Client, spec: &JobSpec, reply: &GetJobReply) -> Result<(), Failure> {
+    warn_of_harm(spec, reply);
+    for options in spec.steps.iter().flat_map(|step| &step.options).filter(|it| !it.volumes_of.is_empty()) {
+        if client.get_volume(&options.volumes_of).await.is_ok_and(|volume| volume.is_none()) {
+            tell!("warning: {} has no volume, so the job's runs wait; see: cairn volume list", options.volumes_of);
+        }
+    }
     if let Some(label) = spec.service.as_ref().map(|service| &service.spread).filter(|label| !label.is_empty()) {
         let workers = client.list_workers().await?;
         let mut labels = workers.iter().flat_map(|worker| &worker.features).filter_map(|it| it.split_once('='));
@@ -124,7 +168,7 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
         let is_live = reply.instances.iter().any(|task| !is_ended(task));
         check_change(before, spec, is_live).map_err(|reject| Failure::Refused(reject.to_string()))?;
     }
-    warn(&client, spec).await?;
+    warn(&client, spec, &reply).await?;
     let placed = placement(&client, spec).await?;
     if let Some(placed) = placed.as_ref().filter(|placed| !placed.refusal.is_empty()) {
         return Err(Failure::Refused(placed.refusal.clone()));
@@ -213,6 +257,9 @@ fn effect(before: Option<&JobSpec>, spec: &JobSpec, reply: &GetJobReply, placed:
     let Some(before) = before else { return format!("job {} is new", spec.name) };
     match () {
         () if is_stopped => format!("job {} is stopped, and begins again", spec.name),
+        () if before.service.is_some() && spec.service.is_none() => {
+            format!("all instances are stopped, and it becomes {}", kind(spec))
+        }
         () if before == spec && spec.service.is_some() => "nothing changes".into(),
         () if spec.service.is_none() && spec.schedule.is_empty() => "it runs again".into(),
         () if before == spec => "nothing changes".into(),

@@ -29,6 +29,16 @@ pub(super) enum Goal {
     Rebalance,
 }
 
+impl Goal {
+    pub(super) fn of_put(has_changed: bool, was_stopped: bool) -> Self {
+        match (has_changed, was_stopped) {
+            (true, _) => Self::Update,
+            (false, true) => Self::Start,
+            (false, false) => Self::Unchanged,
+        }
+    }
+}
+
 /// How the wait has ended.
 struct Outcome {
     result: &'static str,
@@ -153,7 +163,7 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
     let has_old = live().any(|task| !is_new(&task) && health(task) == "healthy");
     let is_complete = healthy >= wanted(job, &spec).max(1) && !has_old;
     let is_complete = is_complete && (goal != Goal::Rebalance || job.rebalance_up_to == 0);
-    if job.good_version == version && (is_complete || goal == Goal::Update && healthy > 0) {
+    if job.good_version == version && (is_complete || goal == Goal::Update && healthy > 0 && job.asked_ms == 0) {
         return match goal {
             Goal::Update | Goal::Start => success("is healthy", String::new()),
             Goal::Unchanged => success("is healthy, and was in force already", String::new()),
@@ -161,11 +171,18 @@ fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before:
             Goal::Rebalance => success("is rebalanced", String::new()),
         };
     }
-    if job.paused && (job.good_version != version || matches!(goal, Goal::Restart | Goal::Rebalance)) {
+    if job.paused
+        && (job.good_version != version || job.asked_ms > 0 || matches!(goal, Goal::Restart | Goal::Rebalance))
+    {
         return failure("is paused", &format!("cairn job resume {name}"));
     }
     if is_held(job, reply) {
         return success("waits for promotion", format!("cairn job promote {name}, or: cairn job revert {name}"));
+    }
+    if let Some(status) = job.status.as_ref().filter(|status| !status.halted.is_empty()) {
+        let result =
+            if job.good_version == version && healthy > 0 { "is not healthy in all places" } else { "has halted" };
+        return failure(result, &format!("{}. It goes on when it can; see: cairn job status {name}", status.halted));
     }
     // With a good version that runs something else, the cluster ends a failing update by itself.
     let good = reply.versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.as_ref());

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_model::limits::SERVICE_LASTS;
 use cairn_model::problems;
 use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Service, Task, TaskPhase};
 use cairn_model::rules::publish::healthy_places;
 use cairn_model::rules::service::wanted;
@@ -81,6 +82,7 @@ fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
     let is_hook_live = reply.hook.as_ref().is_some_and(|hook| !is_ended(hook)) && job.good_version != job.version;
     let hook_error = job.rollout.as_ref().map_or("", |rollout| &rollout.hook_error);
     let good = job.good_version;
+    let is_revert = job.rollout.as_ref().is_some_and(|rollout| rollout.origin() == Origin::Revert);
     let state = match () {
         () if job.stopped => return "stopped".into(),
         () if !hook_error.is_empty() => format!("failed: {hook_error}"),
@@ -88,8 +90,10 @@ fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
             format!("waits for update.before, which has not started; see: cairn task why {}/before", job.name)
         }
         () if is_hook_live => "waits for update.before".into(),
+        () if job.status.as_ref().is_some_and(|it| !it.halted.is_empty()) && good != job.version => "halted".into(),
         () if wanted == 0 && spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "no worker matches".into(),
         () if wanted == 0 => "scaled to 0".into(),
+        () if is_revert && good != job.version => "a revert".into(),
         () if good == 0 => "starting".into(),
         () if is_held(job, reply) => format!("waits for promotion; the last good version is {good}"),
         () if good != job.version => format!("an update; the last good version is {good}"),
@@ -114,6 +118,7 @@ pub(super) async fn status(
         changed.max(current(task).map_or(task.submitted_at_ms, |attempt| attempt.started_at_ms))
     };
     let blocked = job.status.as_ref().map_or("", |status| &status.blocked);
+    let halted = job.status.as_ref().map_or("", |status| &status.halted);
     let worker = |task: &Task| current(task).map(|attempt| attempt.worker);
     if connection.output == Output::Json {
         let one = |task: &&Task| {
@@ -137,6 +142,7 @@ pub(super) async fn status(
         document["healthy"] = json!(healthy_places(&reply.instances));
         document["wanted"] = json!(wanted(job, spec));
         document["blocked"] = json!(blocked);
+        document["halted"] = json!(halted);
         document["instances"] = live.iter().map(one).collect();
         output::json(&document);
         return Ok(());
@@ -151,6 +157,9 @@ pub(super) async fn status(
         for role in spec.steps.iter().filter_map(super::role) {
             say!("role: {role}");
         }
+        for options in spec.steps.iter().flat_map(|step| &step.options).filter(|it| it.disconnect_ms > 0) {
+            say!("disconnect: {:?}", Duration::from_millis(options.disconnect_ms));
+        }
         say!("instances: {}", wanted(job, spec));
         for it in &job.deployments {
             say!("deployment {}: version {}", it.id, it.version);
@@ -160,6 +169,9 @@ pub(super) async fn status(
         }
         if !blocked.is_empty() {
             say!("blocked: {blocked}");
+        }
+        if !halted.is_empty() {
+            say!("halted: {halted}");
         }
         say!("");
     }
@@ -201,13 +213,18 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
                 "count": count(version),
                 "command": command(version),
                 "is_last_good": version.version == good,
+                "was_reverted": version.was_reverted,
                 "why": version.why,
             })
         };
         return output::json(&reply.versions.iter().map(one).collect());
     }
     let row = |version: &JobVersion| {
-        let note = if version.version == good && version.why.is_empty() { "last good version" } else { &version.why };
+        let note = match &*version.why {
+            "" if version.was_reverted => "left by a revert",
+            "" if version.version == good => "last good version",
+            why => why,
+        };
         vec![
             version.version.to_string(),
             time_text(version.put_ms),

@@ -1,8 +1,11 @@
 //! `cairn job restart`, `rebalance`, `trigger`, `pause`, `resume`, `promote`, `revert` and `scale`.
 
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Task};
+use cairn_model::proto::v1::{JobSpec, RevertJob, Task};
+use cairn_model::rules::format;
 use cairn_model::rules::publish::is_fit;
+use cairn_model::rules::service::hook_command;
+use cairn_model::rules::service::release::{Target, revert_target};
 use serde_json::json;
 
 use super::rollout::Goal;
@@ -37,37 +40,54 @@ pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> 
     Ok(0)
 }
 
-/// Puts an earlier version again.
-pub(super) async fn revert(connection: &Connection, name: &str, version: Option<u64>) -> Result<i32, Failure> {
-    let (job, reply) = find(&connection.client()?, name).await?;
-    let see = format!("see: cairn job history {name}");
-    let none = || Failure::Refused(format!("job {name} has no earlier good version; name one with --version; {see}"));
-    let wanted = version.or_else(|| previous(&job, &reply)).ok_or_else(none)?;
-    if version.is_none() && wanted == job.version {
-        tell!("job {name} has gone back by itself already; for an earlier version use --version");
+/// Returns a job to an earlier version.
+pub(super) async fn revert(
+    connection: &Connection,
+    name: &str,
+    version: Option<u64>,
+    migrates: bool,
+) -> Result<i32, Failure> {
+    let client = connection.client()?;
+    let (job, reply) = find(&client, name).await?;
+    let current = newest(&reply);
+    let wanted = version.unwrap_or(if current.service.is_some() { 0 } else { job.version - 1 });
+    if wanted == 0 && current.service.is_none() {
+        return Err(Failure::Refused(format!(
+            "version 0 of job {name} is not in its history; see: cairn job history {name}"
+        )));
     }
-    let is_known = reply.versions.iter().any(|version| version.version == wanted);
-    if is_known && wanted != job.version {
+    let Target { version: wanted, spec, .. } =
+        revert_target(&job, &reply.versions, wanted).map_err(Failure::Refused)?;
+    let is_service = current.service.is_some() && spec.service.is_some();
+    let is_in_apply = is_service && !client.is_before(format::RELEASES).await?;
+    if wanted != job.version {
         tell!("putting version {wanted} of job {name} again");
+        tell_consequences(&current, &spec, !is_in_apply || migrates);
+    } else if version.is_none() {
+        tell!("job {name} has gone back already; for another version use --version");
     }
-    let scaled_to = scaled_to(&job, &newest(&reply)).filter(|_| version.is_none());
-    let spec = reply.versions.into_iter().find(|version| version.version == wanted).and_then(|one| one.spec);
-    let missing = || Failure::Refused(format!("version {wanted} of job {name} is not in its history; {see}"));
-    let mut spec = spec.ok_or_else(missing)?;
     // The workers of an update under way still have the good version.
     if wanted != job.good_version && wanted != job.version {
-        crate::package::check_stored(&connection.client()?, &spec).await?;
+        crate::package::check_stored(&client, &spec).await?;
     }
-    if let Some((service, count)) = spec.service.as_mut().filter(|it| !it.on_all_workers).zip(scaled_to) {
-        service.count = count;
+    if !is_in_apply {
+        return run(connection, spec, Some(job.version), &Vec::new()).await;
     }
-    run(connection, spec, Some(job.version), &Vec::new()).await
+    let after = rollout::newest_event(&client, name).await?;
+    let revert = RevertJob { name: name.into(), version: version.unwrap_or(0), migrates, replaces: Some(job.version) };
+    let done = client.revert_job(revert).await?;
+    rollout::wait(connection, &client, name, (done.version, Goal::of_put(done.changed, job.stopped)), after).await
 }
 
-/// The count that was set during the update under way. It stays, as in an automatic rollback.
-fn scaled_to(job: &Job, spec: &JobSpec) -> Option<u32> {
-    let (count, rollout) = (spec.service.as_ref()?.count, job.rollout.as_ref()?);
-    (job.good_version != job.version && rollout.count != count).then_some(count)
+/// Says what a revert does to a service's count, and with its migration.
+fn tell_consequences(current: &JobSpec, spec: &JobSpec, migrates: bool) {
+    let Some((present, then)) = current.service.as_ref().zip(spec.service.as_ref()) else { return };
+    if then.count < present.count {
+        tell!("warning: the count goes from {} down to {}", present.count, then.count);
+    }
+    if !migrates && !hook_command(spec).is_empty() {
+        tell!("its update.before does not run; to run it, add --migrate");
+    }
 }
 
 /// Puts the newest version with another count.
@@ -86,24 +106,4 @@ pub(super) async fn scale(connection: &Connection, name: &str, count: u32) -> Re
     }
     service.count = count;
     run(connection, spec, Some(job.version), &Vec::new()).await
-}
-
-/// The version that `revert` means.
-fn previous(job: &Job, reply: &GetJobReply) -> Option<u64> {
-    let current = newest(reply);
-    if current.service.is_none() {
-        return Some(job.version.saturating_sub(1));
-    }
-    if job.gone_back_from > 0 {
-        return Some(job.version);
-    }
-    if job.good_version != job.version {
-        return (job.good_version > 0).then_some(job.good_version);
-    }
-    // Formats before 7 mark no version as good. There, all count that were not rolled back.
-    let is_marked = reply.versions.iter().any(|version| version.was_good);
-    let was_rolled_back =
-        |number: u64| reply.versions.iter().any(|next| next.version == number + 1 && !next.why.is_empty());
-    let was_good = |version: &&JobVersion| if is_marked { version.was_good } else { !was_rolled_back(version.version) };
-    reply.versions.iter().rev().filter(was_good).find(|it| it.spec.as_ref() != Some(&current)).map(|it| it.version)
 }

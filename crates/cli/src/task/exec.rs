@@ -4,8 +4,7 @@ use std::io::Write as _;
 
 use cairn_model::error::Context;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{ExecInput, ExecOutput, ExecStart, Exit, Task, TaskPhase};
-use cairn_model::rules::publish::is_fit;
+use cairn_model::proto::v1::{ExecInput, ExecOutput, ExecStart, Exit, TaskPhase};
 use cairn_model::rules::task::current;
 use cairn_sdk::client::Client;
 use cairn_sys::terminal::console::{self, Keys};
@@ -30,7 +29,7 @@ pub struct Exec {
 
 impl Exec {
     pub(super) async fn run(&self, client: &Client) -> Result<i32, Failure> {
-        let task = self.target(client).await?;
+        let (task, _) = find(client, &self.task).await?;
         let Some(attempt) = current(&task).filter(|_| task.phase() == TaskPhase::Running) else {
             return Err(Failure::Refused(format!("{0} is not running; see: cairn task status {0}", name(&task))));
         };
@@ -78,17 +77,6 @@ impl Exec {
                 Ok(LOST)
             }
         }
-    }
-
-    /// Resolves the task's name. During an update it picks the serving instance, not its successor.
-    async fn target(&self, client: &Client) -> Result<Task, Failure> {
-        let (task, _) = find(client, &self.task).await?;
-        if task.instance.is_none() || is_fit(&task) || self.task.parse::<u64>().is_ok() {
-            return Ok(task);
-        }
-        let mut others = client.get_job(&task.job).await?.instances;
-        others.retain(|other| name(other) == name(&task) && other.phase() == TaskPhase::Running);
-        Ok(others.into_iter().max_by_key(is_fit).unwrap_or(task))
     }
 }
 

@@ -19,6 +19,7 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec};
 use cairn_model::rules::namespace;
+use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::scheduling;
 use cairn_model::rules::task::{current, is_ended};
 use cairn_model::rules::task::{disconnect, is_disconnected};
@@ -110,10 +111,13 @@ pub struct List {
 }
 
 impl List {
-    fn wants(&self, task: &Task, now: u64) -> bool {
+    fn wants(&self, client: &Client, task: &Task, now: u64) -> bool {
         let has_failed = matches!(task.phase(), TaskPhase::Failed | TaskPhase::Lost);
         let is_shown = if self.failed { has_failed } else { self.all || self.since.is_some() || !is_ended(task) };
-        let is_named = self.name.as_ref().is_none_or(|pattern| matches_name(pattern, name(task)));
+        let is_named = self
+            .name
+            .as_ref()
+            .is_none_or(|pattern| [pattern, &client.qualified(pattern)].iter().any(|it| matches_name(it, name(task))));
         let age = u128::from(now.saturating_sub(task.submitted_at_ms));
         is_shown && is_named && self.since.is_none_or(|since| age <= since.as_millis())
     }
@@ -163,6 +167,13 @@ fn by(text: &str) -> By {
 async fn find(client: &Client, text: &str) -> Result<(Task, String), Failure> {
     let reply = client.get_task(by(text)).await?;
     let Some(task) = reply.found else { return Err(missing(client, text).await) };
+    // A released server gives the newest instance of a name, and not the one that serves.
+    if task.instance.is_some() && !is_fit(&task) && matches!(by(text), By::Name(_)) {
+        let others = client.get_job(&task.job).await?.instances;
+        if let Some(serving) = others.iter().find(|other| name(other) == name(&task) && is_fit(other)) {
+            return Ok((client.get_task(By::Id(serving.id)).await?.found.unwrap_or(task), String::new()));
+        }
+    }
     Ok((task, reply.waiting_for))
 }
 
@@ -200,7 +211,7 @@ impl TaskCommand {
             Self::List(wanted) => {
                 let mut tasks = list(&client).await?;
                 let now = cairn_sys::wall_ms();
-                tasks.retain(|task| wanted.wants(task, now));
+                tasks.retain(|task| wanted.wants(&client, task, now));
                 match as_json {
                     true => output::json(&tasks.iter().map(task_json).collect()),
                     false if connection.output == Output::Simple => {
@@ -241,7 +252,13 @@ impl TaskCommand {
                 show(&client, TaskId(task.id), None, (true, *tail)).await?;
             }
             Self::Logs { task, attempt, tail, .. } => {
-                let (task, waiting_for) = find(&client, task).await?;
+                let (mut task, waiting_for) = find(&client, task).await?;
+                let has_it = |task: &Task| task.attempts.iter().any(|it| Some(it.token) == *attempt);
+                // The attempt may be of an earlier instance with this name.
+                if attempt.is_some() && !has_it(&task) && task.instance.is_some() {
+                    let mut others = client.get_job(&task.job).await?.instances.into_iter();
+                    task = others.find(|other| name(other) == name(&task) && has_it(other)).unwrap_or(task);
+                }
                 let attempt = match attempt {
                     Some(token) => task.attempts.iter().find(|attempt| attempt.token == *token),
                     None => task.attempts.last(),
@@ -256,13 +273,12 @@ impl TaskCommand {
             Self::Wait { tasks } => {
                 let mut status = 0;
                 for wanted in tasks {
-                    let task = loop {
-                        let (task, _) = find(&client, wanted).await?;
-                        if is_ended(&task) {
-                            break task;
-                        }
+                    let (mut task, _) = find(&client, wanted).await?;
+                    // The name may pass to a successor.
+                    while !is_ended(&task) {
                         client.pause(WAIT).await;
-                    };
+                        (task, _) = find(&client, &task.id.to_string()).await?;
+                    }
                     status = if status == 0 { status_of(&task) } else { status };
                 }
                 return Ok(status);
@@ -314,7 +330,7 @@ pub(crate) fn status_of(task: &Task) -> i32 {
     }
 }
 
-async fn list(client: &Client) -> Result<Vec<Task>, Failure> {
+pub(crate) async fn list(client: &Client) -> Result<Vec<Task>, Failure> {
     let mut tasks: Vec<Task> = Vec::new();
     loop {
         let page = client.list_tasks(TaskId(tasks.last().map_or(0, |task| task.id))).await?;

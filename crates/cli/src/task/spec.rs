@@ -231,7 +231,7 @@ fn read_file(path: &Path) -> Result<SpecFile, Fault> {
     // Standard input has no file extension, but TOML never starts with a brace.
     let file: SpecFile = match is_json || text.trim_start().starts_with('{') {
         true => serde_json::from_str(&text).context(what)?,
-        false => toml::from_str(&text).context(what)?,
+        false => toml::from_str(&cairn_sys::text::with_unix_line_ends(&text)).context(what)?,
     };
     env::warn_of_numbers(&text);
     env::warn_of_placeholders(&file.command, &[], None);

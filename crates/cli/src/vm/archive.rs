@@ -173,7 +173,7 @@ pub(super) async fn export(client: &Client, vm: &str, path: &Path) -> Result<u64
 }
 
 /// Reads a file of a volume. A broken stream goes on where it was.
-async fn download(
+pub(crate) async fn download(
     client: &Client,
     mut request: ReadVolume,
     file: &VolumeFile,

@@ -1,6 +1,6 @@
 //! `cairn vm`: jobs that are virtual machines.
 
-mod archive;
+pub(crate) mod archive;
 mod create;
 pub(crate) mod network;
 pub(crate) mod orders;
@@ -120,6 +120,9 @@ pub enum VmCommand {
         /// Suspend a running VM instead of powering it off; both workers need the same CPU model
         #[arg(long)]
         suspend: bool,
+        /// Cancel the move that is under way; the VM starts where it was
+        #[arg(long, conflicts_with_all = ["to", "suspend"])]
+        cancel: bool,
     },
     /// Write a stopped or suspended virtual machine to a file, with its disk and snapshots
     Export {
@@ -216,11 +219,9 @@ impl VmCommand {
                 find(&client, vm).await?;
                 return job::start(connection, &client, vm).await;
             }
-            Self::Move { vm, to, suspend } => {
+            Self::Move { vm, to, suspend, cancel } => {
                 find(&client, vm).await?;
-                let home = orders::move_volume(&client, vm, to.map_or(0, |to| to.0), *suspend).await?;
-                let words = format_args!("the volume of {vm} is on worker {home}");
-                output::told(connection.output, &json!({ "name": vm, "home": home }), &[vm, &home.to_string()], words);
+                orders::move_or_cancel(connection, &client, vm, (*to, *suspend), *cancel).await?;
             }
             Self::Export { vm, file } => {
                 let bytes = archive::export(&client, vm, file).await?;

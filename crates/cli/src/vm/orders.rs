@@ -1,16 +1,18 @@
-//! Gives a VM's volume an order, and shows what it waits for.
+//! Gives the volume of a VM or an instance an order, and shows what it waits for.
 
 use std::time::Duration;
 
+use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{GetJobReply, Snapshot, SnapshotsRequest, Volume, VolumeOrder, snapshots_request};
 use cairn_model::rules::task::current;
 use cairn_sdk::client::Client;
 use cairn_sys::terminal::progress::Bar;
+use serde_json::json;
 
 use super::POLL_INTERVAL;
 use super::status::Seen;
-use crate::{Failure, output};
+use crate::{Connection, Failure, output};
 
 /// Polls after which a slow order says what it waits for: about five seconds.
 const QUIET_POLLS: u32 = 50;
@@ -60,25 +62,50 @@ pub(crate) async fn await_suspend(client: &Client, vm: &str) -> Result<(), Failu
 }
 
 /// What the first order of a volume waits for.
-pub(super) fn pending(volume: &Volume) -> Option<String> {
+pub(crate) fn pending(volume: &Volume) -> Option<String> {
     let order = volume.orders.first()?;
     let progress = order.progress.clone().unwrap_or_default();
     let trouble =
         if progress.trouble.is_empty() { String::new() } else { format!("; retrying after: {}", progress.trouble) };
     Some(match order.verb() {
+        Verb::Move if volume.attempt > 0 && volume.place.is_some() => {
+            format!("stopping, to move to worker {}", order.to)
+        }
         Verb::Move if volume.attempt > 0 => format!("powering off, to move to worker {}", order.to),
         Verb::Move if volume.is_outgoing() => {
-            let percent = progress.done_bytes * 100 / progress.total_bytes.max(1);
+            // Before format 8 the total is lost when the target restarts.
+            let percent =
+                (u128::from(progress.done_bytes) * 100).checked_div(progress.total_bytes.into()).unwrap_or(0).min(100);
             format!("worker {} is copying the volume: {percent} %{trouble}", order.to)
         }
         _ => format!("worker {} has yet to {}{trouble}", volume.home, order.describe()),
     })
 }
 
-/// Moves a VM's volume, and returns its new home.
+/// Moves a volume to a worker, with or without suspending its VM; or cancels that. Prints where it is then.
+pub(crate) async fn move_or_cancel(
+    connection: &Connection,
+    client: &Client,
+    owner: &str,
+    (to, suspends): (Option<NodeId>, bool),
+    cancels: bool,
+) -> Result<(), Failure> {
+    let home = match cancels {
+        true => {
+            execute(client, owner, order(Verb::CancelMove)).await?;
+            client.get_volume(owner).await?.map_or(0, |volume| volume.home)
+        }
+        false => move_volume(client, owner, to.map_or(0, |to| to.0), suspends).await?,
+    };
+    let words = format_args!("the volume of {owner} {} on worker {home}", if cancels { "stays" } else { "is" });
+    output::told(connection.output, &json!({ "name": owner, "home": home }), &[owner, &home.to_string()], words);
+    Ok(())
+}
+
+/// Moves a volume, and returns its new home.
 pub(crate) async fn move_volume(client: &Client, vm: &str, to: u64, suspends: bool) -> Result<u64, Failure> {
     execute(client, vm, VolumeOrder { to, suspends, ..order(Verb::Move) }).await?;
-    Ok(client.get_job(vm).await?.volume.map_or(to, |volume| volume.home))
+    Ok(client.get_volume(vm).await?.map_or(to, |volume| volume.home))
 }
 
 /// Takes, restores or removes a snapshot.

@@ -151,6 +151,8 @@ impl Rules<'_> {
         }
         if let Some(status) = job.status.as_ref().filter(|status| !status.blocked.is_empty()) {
             found.push((Kind::ServiceBlocked, format!("is blocked: {}", status.blocked)));
+        } else if let Some(status) = job.status.as_ref().filter(|status| !status.halted.is_empty()) {
+            found.push((Kind::ServiceBlocked, format!("has halted: {}", status.halted)));
         }
         found.extend(instances.iter().find_map(impairment).map(|text| (Kind::ServiceImpaired, text)));
         if job.gone_back_from > 0

@@ -1,4 +1,5 @@
-//! Worker-only nodes that are offline. There may be thousands, so their leases decide, and none is called.
+//! Workers that are offline or full, and drains that are stuck. There may be thousands of workers, so their rows
+//! decide, and none is called.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use cairn_model::problems::{Kind, Problem, Scope, Subject};
 use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
-use cairn_state::{member, task, worker};
+use cairn_state::{member, namespace, task, volume, worker};
 
 use super::Findings;
 
@@ -36,6 +37,24 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         listed.insert(NodeId(id));
         let text = format!("Worker {id} at {address} {what}. Start it, or remove it: cairn cluster remove {id}");
         findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
+    }
+    for worker in worker::of_members(rows)?.into_iter().filter(|it| it.status() != WorkerStatus::Offline) {
+        if worker.is_disk_full {
+            let text = format!(
+                "Worker {} has a full disk, and gets no new tasks. Free space in its data directory.",
+                worker.id
+            );
+            findings.problems.push(Problem::new(Kind::DiskShort, Subject::Worker, worker.id, text));
+        }
+        for volume in if worker.drain_id > 0 { volume::drain::stuck(rows, worker.id)? } else { Vec::new() } {
+            let why = volume.departure.as_ref().map_or("", |departure| &departure.why);
+            let text = format!("The drain of worker {} cannot move the volume of {}: {why}", worker.id, volume.owner());
+            let subject = if volume.place.is_some() { Subject::Job } else { Subject::Vm };
+            let scope = Scope::Namespace(namespace::of(&volume.job).into());
+            findings
+                .problems
+                .push(Problem::new(Kind::ServiceBlocked, subject, &volume.job, text).within(scope, &volume.name));
+        }
     }
     // A removed or drained worker is a problem only while an attempt with `disconnect` may still run there.
     for worker in worker::all(rows)?.into_iter().filter(|it| it.status() == WorkerStatus::Offline) {

@@ -13,7 +13,7 @@ use cairn_state::scheduling::Violation;
 use cairn_state::service::silent_from;
 use cairn_state::task::wanted;
 use cairn_state::vm::is_at_home;
-use cairn_state::worker::is_available;
+use cairn_state::worker::takes;
 use cairn_state::{network, room, scheduling, worker};
 
 /// A resource that a worker can be short of.
@@ -163,6 +163,8 @@ pub(crate) enum Obstacle {
     },
     /// The worker has capacity, but reserves it for this pending task.
     Kept(u64),
+    /// The worker's disk has too little space left.
+    DiskFull,
 }
 
 impl fmt::Display for Obstacle {
@@ -177,6 +179,7 @@ impl fmt::Display for Obstacle {
             }
             Self::Counted { name, by } => write!(f, "{name} short by {by}"),
             Self::Kept(task) => write!(f, "its room is kept for task {task}"),
+            Self::DiskFull => f.write_str("its disk is full"),
         }
     }
 }
@@ -209,6 +212,7 @@ impl Obstacle {
             }
             Self::Counted { name, .. } => format!("ask for less {name}, or stop something on worker {worker}"),
             Self::Kept(task) => format!("wait until task {task} has run, or use a priority above that task's"),
+            Self::DiskFull => format!("free space in the data directory of worker {worker}"),
         }
     }
 
@@ -237,6 +241,15 @@ impl From<Obstacle> for Unfit {
     }
 }
 
+/// The only worker that may run a task, if there is one.
+pub(super) fn pinned_to(task: &Task) -> Option<u64> {
+    let instance = task.instance.as_ref();
+    let home = instance.filter(|instance| instance.placement.is_some()).map_or(0, |instance| instance.home);
+    let borrowed = task.borrowed.as_ref().map_or(0, |borrowed| borrowed.home);
+    let pins = [scheduling::of(task).worker, task.prepares_on, instance.map_or(0, |it| it.pinned_to), home, borrowed];
+    pins.into_iter().find(|id| *id > 0)
+}
+
 /// Why a worker cannot take a task at `now`, whatever runs on other workers.
 pub(crate) fn obstacle(task: &Task, worker: &Worker, now: ClusterTime) -> Option<Obstacle> {
     refusal(task, worker, now).or_else(|| lack_of_room(task, worker))
@@ -245,11 +258,14 @@ pub(crate) fn obstacle(task: &Task, worker: &Worker, now: ClusterTime) -> Option
 /// Why a worker could not take a task at `now` even if it were empty, its size aside.
 pub(super) fn refusal(task: &Task, worker: &Worker, now: ClusterTime) -> Option<Obstacle> {
     match worker.status() {
-        WorkerStatus::Draining => Some(Obstacle::Unfit(Unfit::Draining)),
-        _ if !is_available(worker, now) => Some(Obstacle::Unfit(Unfit::Offline)),
+        WorkerStatus::Draining if !takes(worker, task, now) => Some(Obstacle::Unfit(Unfit::Draining)),
+        _ if !takes(worker, task, now) => Some(Obstacle::Unfit(Unfit::Offline)),
         // Its instances are being replaced.
         _ if task.instance.is_some() && now >= silent_from(worker) => Some(Obstacle::Unfit(Unfit::Offline)),
-        _ => mismatch(task, worker),
+        // A task that can run nowhere else may be the one that frees the space.
+        _ => {
+            mismatch(task, worker).or((worker.is_disk_full && pinned_to(task).is_none()).then_some(Obstacle::DiskFull))
+        }
     }
 }
 
@@ -272,7 +288,8 @@ fn mismatch(task: &Task, worker: &Worker) -> Option<Obstacle> {
     if !missing.is_empty() {
         return Some(Obstacle::Unfit(Unfit::Features(missing)));
     }
-    let home = task.instance.as_ref().map_or(task.prepares_on, |instance| instance.home.max(instance.pinned_to));
+    let other = task.borrowed.as_ref().map_or(task.prepares_on, |borrowed| borrowed.home);
+    let home = task.instance.as_ref().map_or(other, |instance| instance.home.max(instance.pinned_to));
     (!is_at_home(task, worker)).then_some(Obstacle::Unfit(Unfit::Disk(home)))
 }
 

@@ -11,7 +11,7 @@ use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 use cairn_state::room;
 use cairn_state::scheduling::{Near, held_on};
-use cairn_state::{job, namespace, scheduling, task};
+use cairn_state::{job, namespace, scheduling, service, task};
 
 use super::fit::{Obstacle, obstacle};
 
@@ -109,6 +109,11 @@ fn staying_place(task: &Task) -> Option<u32> {
     task.instance.as_ref().filter(|instance| instance.retired_ms == 0 && !task.stop_wanted).map(|it| it.place)
 }
 
+/// Whether an instance is on a silent worker, and another may take its place. It then attracts and repels nothing.
+fn is_replaceable(task: &Task) -> bool {
+    task.instance.as_ref().is_some_and(|instance| instance.silent) && !service::is_single(task)
+}
+
 fn job_of(task: &Task, rule: &Affinity) -> String {
     namespace::qualify(namespace::of_task(task), &rule.job)
 }
@@ -135,6 +140,7 @@ impl Neighbours {
             let mut job = JobTasks::default();
             for task in job::live_tasks(rows, &name)? {
                 match (task::current(&task), held_on(&task)) {
+                    (Some(_), _) if is_replaceable(&task) => {}
                     (Some(attempt), _) => job.add(&task, attempt.worker, true),
                     (None, 0) => drop(staying_place(&task).map(|place| job.places.remove(&place))),
                     (None, worker) => job.add(&task, worker, false),

@@ -8,11 +8,11 @@ use cairn_model::proto::v1::{Choice, Task, Victim, Worker};
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 use cairn_state::room::Share;
-use cairn_state::{room, task};
+use cairn_state::{publish, room, service, task};
 
 use super::fit::{Obstacle, summary};
 use super::rank::{Neighbours, Ranker, Score};
-use super::victims::{Preemption, Resident};
+use super::victims::{Preemption, Resident, Serving};
 use super::{Crowds, victims};
 
 /// The chosen worker and its runners-up.
@@ -28,13 +28,15 @@ pub(crate) struct Scene<'a> {
     neighbours: Neighbours,
     /// The attempts of the workers on which victims were sought.
     residents: BTreeMap<u64, Vec<Resident>>,
+    /// The tasks that were chosen as victims.
+    preempted: Vec<u64>,
 }
 
 impl<'a> Scene<'a> {
     /// `workers` are sorted by id.
     pub(crate) fn new(workers: &'a [Worker], now: ClusterTime) -> Self {
-        let (changed, neighbours, residents) = Default::default();
-        Self { base: workers, now, changed, neighbours, residents }
+        let (changed, neighbours, residents, preempted) = Default::default();
+        Self { base: workers, now, changed, neighbours, residents, preempted }
     }
 
     pub(super) fn among(self, crowds: Crowds) -> Self {
@@ -158,7 +160,16 @@ impl<'a> Scene<'a> {
                 self.residents.insert(*id, residents);
             }
         }
-        let each = possible.iter().filter_map(|id| victims::on_worker(&ranker, self.worker(*id)?, &self.residents[id]));
+        let mut serving = Serving::new();
+        for job in self.residents.values().flatten().filter_map(Resident::serves) {
+            if !serving.contains_key(job) {
+                let is_left = |it: &&Task| publish::is_fit(it) && !self.preempted.contains(&it.id);
+                serving.insert(job.into(), service::instances(rows, job)?.iter().filter(is_left).count() as u64);
+            }
+        }
+        let each = possible
+            .iter()
+            .filter_map(|id| victims::on_worker(&ranker, self.worker(*id)?, &self.residents[id], &serving));
         Ok(each.min_by_key(|found| found.cost))
     }
 
@@ -173,6 +184,7 @@ impl<'a> Scene<'a> {
         self.add(task, cost.worker);
         let mut choice = Choice { claimed_on: cost.worker, ..Choice::default() };
         for victim in victims {
+            self.preempted.push(victim.share.task);
             choice.victims.extend(task::find(rows, TaskId(victim.share.task))?.as_ref().map(Victim::of));
         }
         Ok(Some(choice))

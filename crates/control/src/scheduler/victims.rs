@@ -1,13 +1,17 @@
 //! Which attempts must end so that a task fits on a worker.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::limits::VICTIMS_MAX;
 use cairn_model::proto::v1::{Task, Worker};
 use cairn_state::room::Share;
-use cairn_state::{namespace, room, scheduling, task};
+use cairn_state::{namespace, publish, room, scheduling, task};
 
 use super::rank::{Ranker, Standing, amounts};
+
+/// How many instances serve, by the name of their job.
+pub(super) type Serving = BTreeMap<Box<str>, u64>;
 
 /// An attempt, as far as it concerns other tasks.
 #[derive(Clone, Debug)]
@@ -22,6 +26,8 @@ pub(super) struct Resident {
     pub(super) is_ending: bool,
     pub(super) is_batch: bool,
     pub(super) has_timeout: bool,
+    /// The job of a healthy instance.
+    pub(super) service: Option<Box<str>>,
 }
 
 impl Resident {
@@ -36,7 +42,13 @@ impl Resident {
             is_ending: task::is_ending(task),
             is_batch: task.is_batch(),
             has_timeout: task.spec.as_ref().is_some_and(|spec| spec.timeout_ms > 0),
+            service: publish::is_fit(task).then(|| task.job.as_str().into()),
         }
+    }
+
+    /// The service that loses a healthy instance if this attempt is stopped.
+    pub(super) fn serves(&self) -> Option<&str> {
+        self.service.as_deref().filter(|_| !self.is_ending)
     }
 
     /// The attempt that a task has under way, with its worker.
@@ -67,6 +79,8 @@ pub(super) fn without<'a>(worker: &Worker, gone: impl IntoIterator<Item = &'a Re
 pub(super) struct Cost {
     /// The highest priority among the victims; `None` without any.
     pub(super) highest: Option<i32>,
+    /// The services that lose their last healthy instance.
+    pub(super) emptied: usize,
     pub(super) victims: usize,
     pub(super) priorities: i32,
     pub(super) standing: Standing,
@@ -80,7 +94,12 @@ pub(super) struct Preemption {
 }
 
 /// The cheapest preemption that is found on one worker. There is none on a worker without a possible victim.
-pub(super) fn on_worker(ranker: &Ranker<'_>, worker: &Worker, residents: &[Resident]) -> Option<Preemption> {
+pub(super) fn on_worker(
+    ranker: &Ranker<'_>,
+    worker: &Worker,
+    residents: &[Resident],
+    serving: &Serving,
+) -> Option<Preemption> {
     let task = ranker.task;
     let is_lower = |it: &&Resident| it.is_preemptible && it.priority < scheduling::priority(task);
     if !residents.iter().any(|it| is_lower(&it)) || !may_claim(task, worker) || !ranker.accepts(worker) {
@@ -97,6 +116,14 @@ pub(super) fn on_worker(ranker: &Ranker<'_>, worker: &Worker, residents: &[Resid
         |count: &usize| *count == 0 || possible.get(*count).is_none_or(|it| it.priority > possible[count - 1].priority);
     let enough = (0..=possible.len()).filter(is_level).find(|count| fits(&possible[..*count]))?;
     possible.truncate(enough);
+    // Each service keeps its oldest instance if the others make enough room.
+    for job in emptied(&possible, serving) {
+        let kept = possible.iter().filter(|it| it.serves() == Some(job)).map(|it| it.token).min();
+        let others: Vec<&Resident> = possible.iter().copied().filter(|it| Some(it.token) != kept).collect();
+        if fits(&others) {
+            possible = others;
+        }
+    }
 
     // The fewest victims are a covering problem. The greedy choice finds a single victim whenever one suffices.
     let (mut row, mut victims) = (soon.clone(), Vec::new());
@@ -114,8 +141,17 @@ pub(super) fn on_worker(ranker: &Ranker<'_>, worker: &Worker, residents: &[Resid
     }
     let priorities = || victims.iter().map(|it| it.priority);
     let (highest, standing) = (priorities().max(), ranker.standing(worker));
-    let cost = Cost { highest, victims: victims.len(), priorities: priorities().sum(), standing, worker: worker.id };
+    let emptied = emptied(&victims, serving).len();
+    let cost =
+        Cost { highest, emptied, victims: victims.len(), priorities: priorities().sum(), standing, worker: worker.id };
     (victims.len() <= VICTIMS_MAX).then(|| Preemption { cost, victims: victims.into_iter().cloned().collect() })
+}
+
+/// The services that have no healthy instance besides these attempts.
+fn emptied<'a>(gone: &[&'a Resident], serving: &Serving) -> BTreeSet<&'a str> {
+    let is_all =
+        |job: &&str| Some(&(gone.iter().filter(|it| it.serves() == Some(job)).count() as u64)) >= serving.get(*job);
+    gone.iter().filter_map(|it| it.serves()).filter(is_all).collect()
 }
 
 /// An instance has at most one hold on a worker.

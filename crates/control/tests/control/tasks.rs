@@ -303,6 +303,7 @@ impl Driver {
                 Step::Register { worker, cpu, memory, feature } => {
                     let (capacity, features) = (resources(*cpu, *memory), features(*feature));
                     self.apply(Kind::RegisterWorker(v1::RegisterWorker {
+                        is_disk_full: false,
                         worker: *worker,
                         capacity,
                         features,
@@ -424,6 +425,7 @@ fn register(features: &[&str]) -> Kind {
     let capacity = Some(Resources { cpu_milli: 1000, memory_bytes: 1 << 30, disk_bytes: 0 });
     let features = features.iter().map(|name| (*name).to_string()).collect();
     Kind::RegisterWorker(v1::RegisterWorker {
+        is_disk_full: false,
         worker: 1,
         capacity,
         features,

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cairn_model::io::Rendered;
 
@@ -22,12 +22,22 @@ pub(crate) fn create(dir: &Path, rendered: &Rendered) -> io::Result<()> {
 pub(crate) fn replace(dir: &Path, rendered: &Rendered) -> io::Result<()> {
     for (name, text) in &rendered.replaceable {
         // A program that watches a file must not be woken for another's change.
-        let mark = dir.join(format!("file-{name}"));
-        if fs::read_to_string(&mark).ok() != Some(hash(text)) {
+        if fs::read_to_string(mark(dir, name)).ok() != Some(hash(text)) {
             write(dir, name, text)?;
         }
     }
     overwrite(&dir.join(HASH), &encode_number(rendered.signalled_hash))
+}
+
+/// Replaces a file that the attempt has got with another text.
+pub(crate) fn update(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let is_outdated = fs::read_to_string(mark(dir, name)).is_ok_and(|written| written != hash(text));
+    if is_outdated { write(dir, name, text) } else { Ok(()) }
+}
+
+/// Holds the hash of the text that a file was written with.
+fn mark(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("file-{name}"))
 }
 
 /// `None` without templates, and for a torn read.
@@ -48,5 +58,5 @@ pub(crate) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
         fchown(&file, Some(work.uid()), Some(work.gid()))?;
     }
     fs::rename(dir.join(NEXT), dir.join(WORK).join(name))?;
-    fs::write(dir.join(format!("file-{name}")), hash(text))
+    fs::write(mark(dir, name), hash(text))
 }

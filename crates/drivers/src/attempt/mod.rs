@@ -131,6 +131,9 @@ pub(crate) struct DirectoryVolume {
     pub(crate) dir: PathBuf,
     pub(crate) names: Vec<String>,
     pub(crate) placement: Option<Placement>,
+    /// The attempt is a step of another job, beside the instance.
+    #[serde(default)]
+    pub(crate) is_borrowed: bool,
 }
 
 #[derive(Serialize, Deserialize)]

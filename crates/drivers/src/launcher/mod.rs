@@ -1,6 +1,7 @@
 //! The node's side of attempts: creates their [directories](crate::attempt), starts their shims, and reads what these
 //! report.
 
+mod authority;
 mod exits;
 mod meters;
 mod orphans;
@@ -37,6 +38,7 @@ use cairn_worker::resolve::{Directories, resolve};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
+use self::authority::Authority;
 use self::exits::Exits;
 use self::ports::Ports;
 use self::users::{Chosen, Users};
@@ -57,8 +59,6 @@ use crate::{FirecrackerConfig, attempt, driver};
 
 /// The extension of a directory that is being removed.
 const REMOVED: &str = "removed";
-/// The variable that names [`AUTHORITY_FILE`].
-const AUTHORITY_VARIABLE: &str = "CAIRN_TLS_CA";
 
 /// The real [`Launcher`]: runs each attempt under a shim process.
 pub struct Shims {
@@ -67,8 +67,7 @@ pub struct Shims {
     /// Overrides `binary`.
     installed: Option<PathBuf>,
     users: Users,
-    /// The file with the certificates that the node trusts.
-    authority: Option<PathBuf>,
+    authority: Option<Authority>,
     blobs: Arc<BlobDir>,
     prepared: Arc<PreparedDir>,
     volumes: Arc<VolumeDir>,
@@ -162,10 +161,10 @@ impl Shims {
         Ok(Self { users: users.map_err(io::Error::other)?, ..self })
     }
 
-    /// Gives attempts with a role a copy of this PEM file, so that they can reach servers that use TLS.
+    /// Gives attempts with a role a copy of this PEM file, kept up to date, so that they can reach servers that use TLS.
     #[must_use]
     pub fn with_authority(self, file: PathBuf) -> Self {
-        Self { authority: Some(file), ..self }
+        Self { authority: Some(Authority::new(file)), ..self }
     }
 
     /// Sets the files of the Firecracker driver.
@@ -207,9 +206,9 @@ impl Shims {
         let launch = &request.launch;
         let dir = self.dir_of(launch.token);
         let options = &request.options;
-        let is_unset = || launch.env.iter().chain(&launch.secrets).all(|(name, _)| name != AUTHORITY_VARIABLE);
+        let is_unset = || launch.env.iter().chain(&launch.secrets).all(|(name, _)| name != authority::VARIABLE);
         let authority = self.authority.as_ref().filter(|_| options.is_client() && is_unset());
-        let authority = authority.map(fs::read_to_string).transpose()?;
+        let authority = authority.map(Authority::read).transpose()?;
         let needs_directories = !options.volumes.is_empty() || !options.templates.is_empty() || authority.is_some();
         let user = self.users.choose(request, needs_directories || options.package.is_some());
         // Before secrets are joined into longer values.
@@ -222,7 +221,7 @@ impl Shims {
             Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
         let (mut request, rendered) = resolve(request, ports, &directories, &|job| self.render_isolated(job))?;
         let named = templates.join(AUTHORITY_FILE).display().to_string();
-        request.launch.env.extend(authority.as_ref().map(|_| (AUTHORITY_VARIABLE.into(), named)));
+        request.launch.env.extend(authority.as_ref().map(|_| (authority::VARIABLE.into(), named)));
         let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
         fs::create_dir(&dir).map_err(at)?;
         let started = self.fill(&dir, &request, &rendered, &user, deadline).and_then(|file| {
@@ -277,6 +276,7 @@ impl Shims {
                 dir: self.volumes.0.join(&launch.volume),
                 names: options.volumes.clone(),
                 placement: request.placement.clone(),
+                is_borrowed: !options.volumes_of.is_empty(),
             }),
             has_mounts: owner.is_some(),
             secrets: launch.secrets.iter().map(|(name, _)| name.clone()).collect(),
@@ -384,6 +384,15 @@ impl Shims {
 impl Launcher for Shims {
     fn resources(&self) -> Resources {
         resources::measure(&self.dir)
+    }
+
+    fn is_disk_full(&self) -> bool {
+        resources::is_full(&self.dir)
+    }
+
+    fn task_name(&self, token: Token) -> Option<String> {
+        let env = read_launch(&self.dir_of(token)).ok()?.env;
+        env.into_iter().rfind(|(name, _)| name == "CAIRN_TASK_NAME").map(|(_, value)| value)
     }
 
     fn read_meters(&self) -> io::Result<WorkerReading> {
@@ -506,6 +515,9 @@ impl Launcher for Shims {
             all.push(self.observe(inner, token));
         }
         all.sort_by_key(|found| found.token);
+        if let Some(authority) = &self.authority {
+            authority.follow(all.iter().filter(|found| found.exit.is_none()).map(|found| self.dir_of(found.token)));
+        }
         Ok(all)
     }
 

@@ -19,6 +19,17 @@ pub(super) fn measure(dir: &Path) -> Resources {
     Resources { cpu_milli: cores * 1000, memory_bytes, disk_bytes }
 }
 
+/// Whether the file system of `dir` has less than 256 MiB and less than 2 % of its space left, or hardly an inode.
+#[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
+pub(super) fn is_full(dir: &Path) -> bool {
+    nix::sys::statvfs::statvfs(dir).is_ok_and(|stat| {
+        let [free, all] =
+            [stat.blocks_available(), stat.blocks()].map(|blocks| blocks as u64 * stat.fragment_size() as u64);
+        // Some file systems count no inodes.
+        free < (all / 50).min(256 << 20) || stat.files() > 0 && stat.files_available() < 100
+    })
+}
+
 /// The lowest memory limit among this process's cgroups.
 fn memory_granted() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;

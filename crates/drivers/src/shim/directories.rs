@@ -15,15 +15,24 @@ use nix::sched::{CloneFlags, unshare};
 use crate::attempt::user::ACCOUNT_FILES;
 use crate::attempt::{DirectoryVolume, MOUNT_POINT, MOUNTED_PROGRAM, MOUNTED_VOLUMES, WORK};
 use crate::driver::{Attempt, container};
-use crate::storage::volumes::{DATA, NEW, create_parent, publish, read_manifest, store_manifest, sync_dir};
+use crate::storage::volumes::{
+    ARRIVED, DATA, NEW, create_parent, optional, publish, read_manifest, store_manifest, sync_dir,
+};
 
-/// Creates the volume if it is new, and claims it for the attempt. Returns its directory, locked.
+/// Creates the volume if it is new, and claims it for the attempt. Returns its directory, locked unless the attempt
+/// only borrows it.
 ///
 /// # Errors
 /// `InvalidInput` if this copy must not be used.
 pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<File> {
-    let DirectoryVolume { dir, names, placement } = volume;
+    let DirectoryVolume { dir, names, placement, is_borrowed } = volume;
     let refused = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+    if *is_borrowed {
+        return match names.iter().find(|name| !dir.join(DATA).join(name).is_dir()) {
+            Some(name) => Err(refused(format!("the volume that it uses has no directory {name:?}"))),
+            None => File::open(dir),
+        };
+    }
     if !dir.try_exists()? {
         check_create(placement.as_ref()).map_err(refused)?;
         // A worker reports no more than these, and would never delete the others.
@@ -40,8 +49,15 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
     }
     let mut manifest = read_manifest(dir).map_err(|error| refused(format!("read its volume: {error}")))?;
     manifest.open(attempt.token().parse().unwrap_or(0), placement.as_ref(), Shape::default()).map_err(refused)?;
-    store_manifest(dir, &manifest)?;
     let owner = fs::metadata(attempt.dir.join(WORK))?;
+    // A container's users are its image's, on every machine.
+    if dir.join(ARRIVED).exists() && attempt.driver.name() != CONTAINER {
+        let ids = manifest.owner.split_once(':').and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
+        ids.into_iter().try_for_each(|ids| change_owner(&dir.join(DATA), ids, (owner.uid(), owner.gid())))?;
+    }
+    manifest.owner = format!("{}:{}", owner.uid(), owner.gid());
+    store_manifest(dir, &manifest)?;
+    optional(fs::remove_file(dir.join(ARRIVED)))?;
     for path in names.iter().map(|name| dir.join(DATA).join(name)) {
         // PostgreSQL refuses a directory that others can read.
         DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
@@ -53,6 +69,21 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
         }
     }
     sync_dir(&dir.join(DATA)).map(|()| lock)
+}
+
+/// Gives the files of the instance's user on another machine to its user on this one. Other owners stay.
+fn change_owner(data: &Path, from: (u32, u32), to: (u32, u32)) -> io::Result<()> {
+    let mut rest = Vec::from_iter((from != to).then(|| data.to_owned()));
+    while let Some(dir) = rest.pop() {
+        for entry in fs::read_dir(dir)? {
+            let (found, path) = entry.and_then(|entry| Ok((entry.metadata()?, entry.path())))?;
+            if found.uid() == from.0 {
+                lchown(&path, Some(to.0), (found.gid() == from.1).then_some(to.1))?;
+            }
+            rest.extend(found.is_dir().then_some(path));
+        }
+    }
+    Ok(())
 }
 
 fn create(dir: &Path) -> io::Result<()> {

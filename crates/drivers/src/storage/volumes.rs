@@ -4,6 +4,7 @@
 //!   volumes/<name>/disk.qcow2      the disk of a VM, with its snapshots
 //!   volumes/<name>/disk.raw        instead, a raw disk; see `raw.rs`
 //!   volumes/<name>/data/           instead, the directories of a service's instance
+//!   volumes/<name>/arrived         no attempt has used those since they came from another machine
 //!   volumes/<name>/manifest.json   missing if only a released version has used the volume
 //!   volumes/<name>/suspended       the tag of suspended memory; released versions read and write it, too
 //!   volumes/<name>/<sha-256>       its kernel or initial ramdisk, linked so that it restarts without a server
@@ -18,18 +19,23 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::io::{BoxError, Position, Volumes};
+use cairn_model::limits::TREE_BYTES_MAX;
 use cairn_model::proto::v1::{CopyRole, Manifest, VolumeContents, VolumeCopy, VolumeFile};
+use cairn_model::rules::volume::tree;
 use nix::unistd::{Whence, lseek};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::atomic::replace;
 use super::blobs::{check_space, plain};
+use super::listings::Listings;
 use super::raw::{RAW_DISK, RawVolume, is_snapshot_file};
+use super::tree::{Layout, source, target};
 use crate::driver::qemu::image;
 use crate::storage::removal::remove_all;
 
@@ -37,6 +43,8 @@ use crate::storage::removal::remove_all;
 pub const DISK: &str = "disk.qcow2";
 /// The directories of a service's instance, in its volume.
 pub(crate) const DATA: &str = "data";
+/// In a service's volume that has come from another machine, whose ids of users may differ.
+pub(crate) const ARRIVED: &str = "arrived";
 const MANIFEST: &str = "manifest.json";
 const MARKER: &str = "suspended";
 /// Reserves space for the next manifest, so that a snapshot can be forgotten on a full disk.
@@ -56,10 +64,13 @@ const LOCK_DELAY: Duration = Duration::from_secs(2);
 struct Checkpoint {
     generation: u64,
     position: Position,
+    /// Of a service's volume: the name of its index.
+    #[serde(default)]
+    index: Option<String>,
 }
 
 /// The directory of volumes, which is created on first use.
-pub(crate) struct VolumeDir(pub(crate) PathBuf);
+pub(crate) struct VolumeDir(pub(crate) PathBuf, Listings);
 
 /// Whether a file of a volume is a kernel or an initial ramdisk.
 pub(crate) fn is_blob(name: &str) -> bool {
@@ -70,7 +81,9 @@ pub(crate) fn is_blob(name: &str) -> bool {
 fn data_file(name: &str) -> io::Result<&str> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, format!("a volume has no file {name:?}"));
     Some(name)
-        .filter(|name| [DISK, RAW_DISK].contains(name) || is_blob(name) || is_snapshot_file(name))
+        .filter(|name| {
+            [DISK, RAW_DISK].contains(name) || is_blob(name) || is_snapshot_file(name) || tree::is_index(name)
+        })
         .ok_or_else(invalid)
 }
 
@@ -205,7 +218,7 @@ fn remove_in_background(dir: &Path) -> io::Result<()> {
 impl VolumeDir {
     /// Opens the volumes under a data directory.
     pub(crate) fn new(data_dir: &Path) -> Self {
-        let volumes = Self(data_dir.join("volumes"));
+        let volumes = Self(data_dir.join("volumes"), Listings::default());
         for interrupted in volumes.with_extension(REMOVED) {
             let _ = std::thread::Builder::new().spawn(move || remove_all(&interrupted));
         }
@@ -249,6 +262,33 @@ impl VolumeDir {
         let _ = self.dir(name).and_then(|dir| remove_in_background(&dir));
     }
 
+    /// The layout of a service's volume that has this file.
+    fn listing(&self, dir: &Path, file: &str) -> io::Result<Arc<Layout>> {
+        let has_it = |layout: &Layout| layout.files.iter().any(|it| it.name == file);
+        let layout = self.1.get(dir, has_it, || source::list(&dir.join(DATA)))?;
+        if has_it(&layout) {
+            Ok(layout)
+        } else {
+            Err(io::Error::other("its files have changed since they were listed"))
+        }
+    }
+
+    /// The layout of a partial copy whose index has arrived. Its directories exist.
+    fn received(&self, partial: &Path) -> io::Result<Arc<Layout>> {
+        self.1.get(
+            partial,
+            |_| true,
+            || {
+                let name = read_checkpoint(partial).index.unwrap_or_default();
+                let layout = Layout::decode(fs::read(partial.join(data_file(&name)?))?.into())?;
+                if layout.files[0].name != name {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, "the list of its files is incomplete"));
+                }
+                target::prepare(&partial.join(DATA), &layout).map(|()| layout)
+            },
+        )
+    }
+
     /// A complete copy with its stamp. One whose manifest cannot be read is foreign, so that nothing trusts it.
     fn describe(&self, name: String, own_id: &str) -> (VolumeCopy, u64) {
         let dir = self.0.join(&name);
@@ -280,9 +320,17 @@ fn read_checkpoint(partial: &Path) -> Checkpoint {
     fs::read(partial.join(CHECKPOINT)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
 
+/// A service's volume may have millions of files, so this syncs its whole file system.
+fn sync_tree(dir: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(dir)?)?)
+}
+
 /// Syncs a partial copy, and then records how far it is.
 fn write_checkpoint(partial: &Path, checkpoint: &Checkpoint) -> io::Result<()> {
-    let synced = fs::read_dir(partial)?.try_for_each(|entry| File::open(entry?.path())?.sync_all());
+    let synced = match checkpoint.index {
+        Some(_) => sync_tree(partial),
+        None => fs::read_dir(partial)?.try_for_each(|entry| File::open(entry?.path())?.sync_all()),
+    };
     // After a failed sync the page cache may show data that the disk lacks, and the next sync would not say so.
     synced.inspect_err(|_| drop(remove_all(partial)))?;
     replace(partial, CHECKPOINT, &serde_json::to_vec(checkpoint)?, true)
@@ -320,6 +368,7 @@ impl Volumes for VolumeDir {
         if change(&mut manifest) {
             store_manifest(&dir, &manifest)?;
             if is_directory(&dir) {
+                self.1.forget(&dir);
                 return Ok(manifest);
             }
             // The next attempt prunes what is left.
@@ -333,6 +382,14 @@ impl Volumes for VolumeDir {
     fn contents(&self, name: &str) -> io::Result<VolumeContents> {
         let dir = self.dir(name)?;
         let _lock = try_lock(&dir)?;
+        if is_directory(&dir) {
+            // Nothing changes the source of a move, and a listing may take longer than its target waits for one answer.
+            let manifest = read_manifest(&dir)?;
+            let is_fixed = manifest.role() == CopyRole::Outgoing;
+            let layout = self.1.get(&dir, |_| is_fixed, || source::list(&dir.join(DATA)))?;
+            let manifest = Some(Manifest { used_bytes: layout.used_bytes(), ..manifest });
+            return Ok(VolumeContents { manifest, files: layout.files.to_vec() });
+        }
         let mut files = Vec::new();
         for entry in fs::read_dir(&dir)? {
             let entry = entry?;
@@ -345,7 +402,17 @@ impl Volumes for VolumeDir {
     }
 
     fn read(&self, name: &str, file: &str, offset: u64, bytes: usize) -> io::Result<Option<(u64, Bytes)>> {
-        let file = File::open(self.dir(name)?.join(data_file(file)?))?;
+        let dir = self.dir(name)?;
+        if tree::is_index(file) || tree::is_stream(file) {
+            let layout = self.listing(&dir, file)?;
+            let rest = || layout.index.slice(layout.index.len().min(offset as usize)..);
+            let data = match tree::is_index(file) {
+                true => rest().slice(..bytes.min(rest().len())),
+                false => source::read(&dir.join(DATA), &layout, offset, bytes)?,
+            };
+            return Ok((!data.is_empty()).then_some((offset, data)));
+        }
+        let file = File::open(dir.join(data_file(file)?))?;
         let start = match lseek(&file, i64::try_from(offset).map_err(io::Error::other)?, Whence::SeekData) {
             Err(nix::Error::ENXIO) => return Ok(None),
             start => start?,
@@ -359,22 +426,33 @@ impl Volumes for VolumeDir {
     fn begin_receive(&self, name: &str, contents: &VolumeContents) -> io::Result<Position> {
         let (partial, manifest) = (self.partial(name)?, contents.manifest.clone().unwrap_or_default());
         let checkpoint = read_checkpoint(&partial);
-        if checkpoint.generation == manifest.generation {
+        let index = contents.files.first().filter(|file| tree::is_index(&file.name));
+        if index.is_some_and(|file| file.bytes > TREE_BYTES_MAX) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the list of its files is too large"));
+        }
+        let index = index.map(|file| file.name.clone());
+        if (checkpoint.generation, &checkpoint.index) == (manifest.generation, &index) {
             return Ok(checkpoint.position);
         }
+        self.1.forget(&partial);
         optional(remove_all(&partial))?;
         create_parent(&self.0)?;
         check_space(&self.0, manifest.used_bytes)?;
         fs::create_dir(&partial)?;
-        for file in &contents.files {
+        for file in contents.files.iter().filter(|file| !tree::is_stream(&file.name)) {
             File::create(partial.join(data_file(&file.name)?))?.set_len(file.bytes)?;
         }
-        write_checkpoint(&partial, &Checkpoint { generation: manifest.generation, position: (0, 0) }).map(|()| (0, 0))
+        write_checkpoint(&partial, &Checkpoint { generation: manifest.generation, position: (0, 0), index })
+            .map(|()| (0, 0))
     }
 
     fn receive(&self, name: &str, file: &VolumeFile, offset: u64, data: &[u8]) -> io::Result<()> {
         check_space(&self.0, data.len() as u64)?;
-        File::options().write(true).open(self.partial(name)?.join(data_file(&file.name)?))?.write_all_at(data, offset)
+        let partial = self.partial(name)?;
+        if tree::is_stream(&file.name) {
+            return target::write(&partial.join(DATA), &*self.received(&partial)?, offset, data);
+        }
+        File::options().write(true).open(partial.join(data_file(&file.name)?))?.write_all_at(data, offset)
     }
 
     fn checkpoint(&self, name: &str, position: Position) -> io::Result<()> {
@@ -383,14 +461,25 @@ impl Volumes for VolumeDir {
     }
 
     fn commit(&self, name: &str, manifest: &Manifest) -> io::Result<()> {
-        publish(&self.partial(name)?, manifest)?;
-        fs::remove_file(self.dir(name)?.join(CHECKPOINT))
+        let (partial, dir) = (self.partial(name)?, self.dir(name)?);
+        let Some(index) = read_checkpoint(&partial).index else {
+            publish(&partial, manifest)?;
+            return fs::remove_file(dir.join(CHECKPOINT));
+        };
+        target::finish(&partial.join(DATA), &*self.received(&partial)?)?;
+        fs::write(partial.join(ARRIVED), "")?;
+        sync_tree(&partial).inspect_err(|_| drop(remove_all(&partial)))?;
+        self.1.forget(&partial);
+        // The space that it takes would be out of date from the next attempt on.
+        publish(&partial, &Manifest { used_bytes: 0, ..manifest.clone() })?;
+        [CHECKPOINT, &index].iter().try_for_each(|name| fs::remove_file(dir.join(name)))
     }
 
     fn remove(&self, copy: &VolumeCopy) -> io::Result<()> {
         let is_partial = copy.role() == CopyRole::Partial;
         let dir = if is_partial { self.partial(&copy.name)? } else { self.dir(&copy.name)? };
         let Some(_lock) = optional(try_lock(&dir))? else { return Ok(()) };
+        self.1.forget(&dir);
         let generation = match read_stored(&dir) {
             _ if is_partial => read_checkpoint(&dir).generation,
             Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),

@@ -281,6 +281,16 @@ pub trait Launcher: Send + Sync + 'static {
     /// The machine's detected resources.
     fn resources(&self) -> Resources;
 
+    /// Whether the disk of attempts has so little space left that new ones would fail.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
+    /// The name of an attempt's task, if that is known. A worker keeps the output of each job's last failure by it.
+    fn task_name(&self, _token: Token) -> Option<String> {
+        None
+    }
+
     /// Measures the CPU time and memory of the machine and of each running attempt.
     ///
     /// # Errors

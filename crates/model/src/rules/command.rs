@@ -87,6 +87,9 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ChangeActors(change) => actor::check(change),
         command::Kind::ChangeTuples(change) => tuple::check(change),
         command::Kind::RunExecutor(request) => executor::check(request),
+        command::Kind::OrderVolume(it) if it.order.as_ref().is_some_and(|order| order.is_of_drain) => {
+            Err(Reject::Invalid { field: "is_of_drain".into(), why: "only the leader sets this".into() })
+        }
         command::Kind::OrderVolume(order) => volume::check_order(order),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
@@ -94,6 +97,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ReserveBlob(blob) => super::namespace::quota::check_blob(blob),
         command::Kind::ChangeNetwork(change) => network::check(change),
         command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) | command::Kind::ControlJob(_) => Ok(()),
+        command::Kind::RevertJob(_) => Ok(()),
     }
 }
 

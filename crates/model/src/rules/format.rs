@@ -42,6 +42,10 @@ pub const CONTAINMENT: u32 = 8;
 pub const DISCONNECT: u32 = 8;
 /// The first format in which workers' renewals share a command.
 pub const SHARED_RENEWALS: u32 = 8;
+/// The first format with reverts, with rollouts that halt, and with quotas for eligible workers only.
+pub const RELEASES: u32 = 8;
+/// The first format in which the cluster runs a drain's moves, and the volumes of services move.
+pub const MOVES: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

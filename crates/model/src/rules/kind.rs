@@ -18,9 +18,9 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeAccess, ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, PutJob, RecordRuns,
-    RenewWorker, RunRecord, SignalInvocation, SubmitWith, TaskSpec, change_actors, change_run, change_tuples,
-    control_job,
+    ChangeAccess, ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, OrderVolume, PutJob,
+    RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation, SubmitWith, TaskSpec, change_actors,
+    change_run, change_tuples, control_job, volume_order,
 };
 
 /// Who may send a command.
@@ -159,7 +159,7 @@ use self::Visibility::Visible;
         Kind::SubmitTask(it)     => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_task(it.spec.as_ref())),
         Kind::SubmitWith(it)     => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_options(it)),
         Kind::StopTask(_)        => row(User,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
-        Kind::SetWorkerStatus(_) => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 1),
+        Kind::SetWorkerStatus(it) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, of_status(it)),
         Kind::RegisterWorker(_)  => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::RenewWorker(it)    => row(Member,                                    Growth::None,  Applied, Single,  has_no_volumes(it), Hidden, 1),
         Kind::RenewWorkers(_)    => row(Member,                                    Growth::None,  Applied, Single,  LONG,            Visible, 8),
@@ -172,11 +172,12 @@ use self::Visibility::Visible;
         Kind::RaiseFormat(_)     => row(Leader,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::SetCalendar(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::PutJob(put)        => row(User,                                      of_put(put),   Applied, Single,  SHORT,           Visible, of_job(put)),
+        Kind::RevertJob(_)       => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 8),
         Kind::StopJob(_)         => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 4),
         Kind::StartJobRun(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::ReportHealth(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
-        Kind::OrderVolume(_)     => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::OrderVolume(it)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, of_order(it)),
         Kind::DecideCopy(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::ChangeNetwork(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::DeleteVolume(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
@@ -221,10 +222,21 @@ fn of_job(put: &PutJob) -> u32 {
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
         () if options().any(|it| it.disconnect_ms > 0) => format::DISCONNECT,
+        () if options().any(|it| !it.volumes_of.is_empty()) => format::MOVES,
+        () if spec.service.iter().flat_map(|it| &it.update).any(|it| it.before_timeout_ms > 0) => format::RELEASES,
         () if is_newest => format::ROLLOUTS,
         () if service::is_needed(spec) => format::SERVICES,
         () => format::CALENDAR,
     }
+}
+
+fn of_status(set: &SetWorkerStatus) -> u32 {
+    if set.moves_volumes { format::MOVES } else { format::FIRST }
+}
+
+fn of_order(request: &OrderVolume) -> u32 {
+    let cancels = request.order.as_ref().is_some_and(|order| order.verb() == volume_order::Verb::CancelMove);
+    if cancels || request.job.contains('/') { format::MOVES } else { format::VOLUMES }
 }
 
 /// Earlier formats have no names with a namespace.

@@ -32,12 +32,14 @@ pub const SERVICES: u32 = 2;
 pub const VOLUMES: u32 = 3;
 /// The capability level for the options of format 8.
 pub const DISCONNECT: u32 = 4;
+/// The capability level for sending and receiving the volume of a service.
+pub const TREES: u32 = 4;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
-        Some(options) if options.disconnect_ms > 0 => DISCONNECT,
+        Some(options) if options.disconnect_ms > 0 || !options.volumes_of.is_empty() => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
         Some(v1::TaskOptions { secrets, ports, health: None, lasts: false, guest: None, limits: None, .. })
             if secrets.is_empty() && ports.is_empty() =>
@@ -168,7 +170,7 @@ pub fn check_with(submit: &v1::SubmitWith) -> Result<(), Reject> {
     if submit.options.as_ref().is_some_and(|options| options.guest.is_some()) {
         return invalid("vm", "a virtual machine is a job: cairn vm create".into());
     }
-    if submit.options.as_ref().is_some_and(|options| !options.volumes.is_empty()) {
+    if submit.options.as_ref().is_some_and(|options| !options.volumes.is_empty() || !options.volumes_of.is_empty()) {
         return invalid("volumes", "only a service has volumes".into());
     }
     match submit.once.len() {

@@ -1,4 +1,4 @@
-//! Reads of a volume, for the target of a move and for an export.
+//! Reads of a volume, for the target of a move and for an export; and the writes of an import.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::volumes_client::VolumesClient;
 use cairn_model::proto::v1::{
-    DescribeVolume, Head, NamespacePermission, ReadVolume, VolumeContents, VolumePiece, volumes_server,
+    DescribeVolume, Head, NamespacePermission, ReadVolume, VolumeContents, VolumePiece, WriteVolume, WriteVolumeReply,
+    volumes_server,
 };
 use cairn_model::rules::kv::NoAnswer;
 use cairn_server::{Caller, Server, internal};
@@ -37,7 +38,13 @@ enum Place<'a> {
 
 impl VolumesService {
     /// Checks a call about a worker's copy of a volume, and finds out where it goes.
-    async fn place<T: Sync>(&self, request: &Request<T>, worker: u64, name: &str) -> Result<Place<'_>, Status> {
+    async fn place<T: Sync>(
+        &self,
+        request: &Request<T>,
+        worker: u64,
+        name: &str,
+        is_import: bool,
+    ) -> Result<Place<'_>, Status> {
         let mut access = self.server.as_ref().map(|server| (server, Access::of(server, request)));
         if let Some((server, access)) = access.as_ref().filter(|(_, access)| !access.is_forwarded) {
             let rights = access.caller.rights(&server.reader.auth()).and_then(|rights| rights.all());
@@ -48,8 +55,13 @@ impl VolumesService {
             if access.caller.worker().is_none() && server.raft.status().leader.is_some() {
                 let found =
                     server.reader.shared_view().and_then(|view| volume::find(&view.1, name)).map_err(internal)?;
-                let vm = found.map(|volume| volume.job).unwrap_or_default();
-                access.audit_once(audit::entry("vm export", vm, format!("volume {name}"))).await?;
+                let action = match &found {
+                    _ if is_import => "volume import",
+                    Some(volume) if volume.place.is_some() => "volume export",
+                    _ => "vm export",
+                };
+                let owner = found.map(|volume| volume.owner()).unwrap_or_default();
+                access.audit_once(audit::entry(action, owner, format!("volume {name}"))).await?;
             }
         }
         if worker == self.id.0 {
@@ -80,16 +92,29 @@ impl volumes_server::Volumes for VolumesService {
     type ReadStream = BoxStream<'static, Result<VolumePiece, Status>>;
 
     async fn describe(&self, request: Request<DescribeVolume>) -> Result<Response<VolumeContents>, Status> {
-        match self.place(&request, request.get_ref().worker, &request.get_ref().name).await? {
+        match self.place(&request, request.get_ref().worker, &request.get_ref().name, false).await? {
             Place::Here(store) => transfer::describe(store, request.into_inner().name).await.map(Response::new),
             Place::Elsewhere(mut worker) => worker.describe(as_member(request.into_inner())).await,
         }
     }
 
+    async fn write(&self, request: Request<WriteVolume>) -> Result<Response<WriteVolumeReply>, Status> {
+        match self.place(&request, request.get_ref().worker, &request.get_ref().name, true).await? {
+            Place::Here(store) => {
+                transfer::write(store, request.into_inner()).await.map(|()| Response::new(WriteVolumeReply {}))
+            }
+            Place::Elsewhere(mut worker) => worker.write(as_member(request.into_inner())).await,
+        }
+    }
+
     async fn read(&self, request: Request<ReadVolume>) -> Result<Response<Self::ReadStream>, Status> {
-        Ok(Response::new(match self.place(&request, request.get_ref().worker, &request.get_ref().name).await? {
-            Place::Here(store) => transfer::pieces(store.clone(), request.into_inner()),
-            Place::Elsewhere(mut worker) => worker.read(as_member(request.into_inner())).await?.into_inner().boxed(),
-        }))
+        Ok(Response::new(
+            match self.place(&request, request.get_ref().worker, &request.get_ref().name, false).await? {
+                Place::Here(store) => transfer::pieces(store.clone(), request.into_inner()),
+                Place::Elsewhere(mut worker) => {
+                    worker.read(as_member(request.into_inner())).await?.into_inner().boxed()
+                }
+            },
+        ))
     }
 }

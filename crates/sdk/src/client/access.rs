@@ -31,6 +31,7 @@ impl Client {
             Kind::SubmitTask(v1::SubmitTask { spec: Some(spec) }) => &mut spec.name,
             Kind::SubmitWith(v1::SubmitWith { spec: Some(spec), .. }) => &mut spec.name,
             Kind::StopJob(v1::StopJob { name, .. }) | Kind::ControlJob(v1::ControlJob { name, .. }) => name,
+            Kind::RevertJob(revert) => &mut revert.name,
             Kind::OrderVolume(order) => &mut order.job,
             _ => return,
         };
@@ -41,6 +42,7 @@ impl Client {
         use query_request::Kind;
         let name = match kind {
             Kind::GetJob(v1::GetJob { name }) | Kind::GetTask(v1::GetTask { by: Some(By::Name(name)), .. }) => name,
+            Kind::GetVolume(get) => &mut get.owner,
             Kind::PlanJob(v1::PlanJob { spec: Some(spec) }) => &mut spec.name,
             Kind::ListEvents(list) if !list.job.is_empty() => &mut list.job,
             _ => return,

@@ -6,7 +6,7 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::{
     ControlJob, ControlJobReply, Event, GetJob, GetJobReply, JobSpec, ListEvents, ListJobs, ListJobsReply, PlanJob,
-    PlanJobReply, PutJob, PutJobReply, StopJob, StopJobReply, query_reply, query_request, reply,
+    PlanJobReply, PutJob, PutJobReply, RevertJob, StopJob, StopJobReply, query_reply, query_request, reply,
 };
 use cairn_model::rules::format;
 use cairn_model::rules::kind::traits;
@@ -26,6 +26,27 @@ impl Client {
             reply::Kind::PutJob(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Returns a service to its previous release at the present count, or to [`RevertJob::version`].
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A conflict if there is no such release. `Invalid` before the cluster has reached format 8.
+    pub async fn revert_job(&self, revert: RevertJob) -> Result<PutJobReply, ClientError> {
+        let revert = Kind::RevertJob(revert);
+        self.check_understood(&revert).await?;
+        match self.execute(revert).await? {
+            reply::Kind::PutJob(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Whether the cluster is known to be in an earlier format than this one.
+    #[doc(hidden)]
+    pub async fn is_before(&self, format: u32) -> Result<bool, ClientError> {
+        let status = self.status_of(StatusRequest { servers_only: true }).await?;
+        // A worker-only node knows no format.
+        Ok(status.format < format && (status.format > 0 || status.role != "worker"))
     }
 
     /// Refuses a command with settings of format 7 if the server is older, because it would silently drop them.

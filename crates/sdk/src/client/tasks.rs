@@ -186,6 +186,18 @@ impl Client {
         }
     }
 
+    /// Drains a worker, and has the cluster move its volumes to others, one at a time, until it is resumed.
+    /// [`Self::list_volumes`] shows how far that is.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` before the cluster has reached format 8.
+    pub async fn drain_with_volumes(&self, id: NodeId) -> Result<(), ClientError> {
+        let status = WorkerStatus::Draining.into();
+        let set = SetWorkerStatus { worker: id.0, status, wish: true, moves_volumes: true, ..Default::default() };
+        self.check_understood(&Kind::SetWorkerStatus(set)).await?;
+        self.execute(Kind::SetWorkerStatus(set)).await.map(drop)
+    }
+
     /// Sends keystrokes to a VM's console.
     ///
     /// # Errors

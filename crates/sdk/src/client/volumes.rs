@@ -7,9 +7,11 @@ use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::volumes_client::VolumesClient;
 use cairn_model::proto::v1::{
-    DecideCopy, DeleteVolume, DescribeVolume, ListVolumes, ListVolumesReply, OrderVolume, ReadVolume, Volume,
-    VolumeContents, VolumeFile, VolumeOrder, VolumePiece, query_reply, query_request, reply,
+    DecideCopy, DeleteVolume, DescribeVolume, GetVolume, ListVolumes, ListVolumesReply, OrderVolume, ReadVolume,
+    Volume, VolumeContents, VolumeFile, VolumeOrder, VolumePiece, WriteVolume, query_reply, query_request, reply,
 };
+use cairn_model::rules::format;
+use cairn_model::rules::kind::traits;
 use cairn_model::transfer::next_piece;
 use tonic::{Request, Streaming};
 
@@ -20,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Gives a VM's volume an order, such as a snapshot or a move, and waits until it is done. `watch` sees the volume
-    /// each time that the order is found pending. Dropping the future does not withdraw the order.
+    /// each time that the order is found pending. Dropping the future does not withdraw the order. From format 8 on, `vm`
+    /// may be an instance such as `db/0`, whose volume is to move.
     ///
     /// The caller chooses a random [`VolumeOrder::id`]. Another call with the same id has no second effect, and gets the
     /// same result, for as long as the order is among the volume's last 32.
@@ -35,14 +38,18 @@ impl Client {
         mut watch: impl FnMut(&Volume) + Send,
     ) -> Result<(), ClientError> {
         let id = order.id;
-        match self.execute(Kind::OrderVolume(OrderVolume { job: vm.into(), order: Some(order) })).await? {
+        let command = Kind::OrderVolume(OrderVolume { job: vm.into(), order: Some(order) });
+        if traits(&command).format > format::VOLUMES {
+            self.check_understood(&command).await?;
+        }
+        match self.execute(command).await? {
             reply::Kind::OrderVolume(reply) if reply.is_queued => {}
             reply::Kind::OrderVolume(_) => return Ok(()),
             other => return Err(unexpected(&other)),
         }
         loop {
-            let volume = match self.get_job(vm).await {
-                Ok(reply) => reply.volume.unwrap_or_default(),
+            let volume = match self.get_volume(vm).await {
+                Ok(volume) => volume.unwrap_or_default(),
                 Err(error) => return Err(ClientError::Unknown(format!("the order is in the log, but: {error}"))),
             };
             if let Some(VolumeOrder { error, is_unknown, .. }) = volume.finished.iter().find(|order| order.id == id) {
@@ -58,6 +65,30 @@ impl Client {
             watch(&volume);
             self.pause(POLL_INTERVAL).await;
         }
+    }
+
+    /// Reads the volume of a VM, or of an instance such as `db/0`, linearizably.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. For an instance, `Invalid` from a server of a version before 0.4.
+    pub async fn get_volume(&self, owner: &str) -> Result<Option<Volume>, ClientError> {
+        if !owner.contains('/') {
+            return Ok(self.get_job(owner).await?.volume);
+        }
+        match self.query(query_request::Kind::GetVolume(GetVolume { owner: owner.into() })).await? {
+            query_reply::Kind::GetVolume(reply) => Ok(reply.volume),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// One step of an import.
+    #[doc(hidden)]
+    pub async fn write_volume(&self, request: WriteVolume) -> Result<(), ClientError> {
+        let written = self.attempts(|channel, _| {
+            let request = Request::new(request.clone());
+            Box::pin(async move { VolumesClient::new(channel).write(request).await })
+        });
+        written.await.map(drop)
     }
 
     /// Lists the volumes of all VMs, and all copies that workers have, linearizably.

@@ -151,7 +151,11 @@ fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<
         reserved.units.into_iter().map(|(name, numbers)| Units { name, numbers: Vec::from_iter(numbers) }).collect();
     row.holds.retain(|hold| reserved.held.contains(&hold.task));
     for reserve in std::mem::take(&mut row.rollback_reserves) {
-        if job::find(&check.rows, &reserve.job)?.is_some_and(|job| job.reserves_on.contains(&row.id)) {
+        let reserves_on = match &*reserve.volume {
+            "" => job::find(&check.rows, &reserve.job)?.map(|job| job.reserves_on),
+            name => crate::volume::find(&check.rows, name)?.map(|volume| volume.reserves_on),
+        };
+        if reserves_on.is_some_and(|workers| workers.contains(&row.id)) {
             row.rollback_reserves.push(reserve);
         }
     }

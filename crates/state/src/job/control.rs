@@ -3,7 +3,9 @@
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::JOB_RUNS_KEPT;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{ControlJob, ControlJobReply, Job, JobSpec};
+use cairn_model::proto::v1::rollout::Origin;
+use cairn_model::proto::v1::{ControlJob, ControlJobReply, Job, JobSpec, Rollout};
+use cairn_model::rules::service::rollout;
 
 use super::{find, note, runs, spec, write};
 use crate::feed::Change;
@@ -14,6 +16,10 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
     let name = &request.name;
     let Some(mut job) = find(&apply.rows, name)? else { return Ok(Err(Reject::NotFound(format!("job {name}")))) };
     let spec = spec(&apply.rows, &job)?;
+    // A revert has no canaries. In earlier formats it has, so scripts promote it.
+    if request.verb() == Verb::Promote && is_reverted_past_canaries(&job, &spec) {
+        return Ok(Ok(ControlJobReply { version: job.version, run: 0 }));
+    }
     if let Err(reject) = admit(&job, &spec, request) {
         return Ok(Err(reject));
     }
@@ -50,11 +56,21 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
         }
         Verb::Pause | Verb::Resume | Verb::Unspecified => return Ok(Ok(reply)),
     };
+    let is_resumed = request.verb() == Verb::Resume && rollout::is_open(&job);
+    if spec.service.is_some() && (is_resumed || matches!(request.verb(), Verb::Restart | Verb::Promote)) {
+        service::ask(apply, &mut job);
+    }
     job.changes += 1;
     apply.changes.push(Change::Service);
     write(apply, &job)?;
     note(apply, name, kind, text)?;
     Ok(Ok(reply))
+}
+
+fn is_reverted_past_canaries(job: &Job, spec: &JobSpec) -> bool {
+    let is_revert = |it: &Rollout| matches!(it.origin(), Origin::Revert | Origin::Reverted);
+    let has_canaries = spec.service.iter().flat_map(|it| &it.update).any(|update| update.canary > 0);
+    has_canaries && !job.stopped && job.rollout.as_ref().is_some_and(is_revert)
 }
 
 /// Refuses a verb that means nothing for this job now.

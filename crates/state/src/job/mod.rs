@@ -14,6 +14,7 @@
 pub(crate) mod check;
 mod control;
 pub mod past;
+mod revert;
 mod runs;
 
 use cairn_model::error::{Fault, Reject};
@@ -24,10 +25,12 @@ pub(crate) use cairn_model::rules::job::check_name;
 pub use cairn_model::rules::job::check_put;
 use cairn_model::rules::job::check_spec;
 use cairn_model::rules::schedule::Schedule;
+use cairn_model::rules::service::release;
 use cairn_model::table::{Read, Table};
 use prost::Message as _;
 
 pub(crate) use self::control::control;
+pub(crate) use self::revert::{revert, revert_target};
 use self::runs::{as_now, live, run_of};
 pub(crate) use self::runs::{go_back, live as live_runs, on_task_ended, on_workflow_ended, start_run};
 use crate::damage::Subject;
@@ -89,7 +92,7 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
 }
 
 /// The versions that may start again without being put from a file: the newest, those that runs and deployments use,
-/// and the last two good ones, between which `job revert` goes.
+/// the last two good ones, and the one that `job revert` would return to.
 pub fn current_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault> {
     let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, &job.name)?;
     let good = versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.clone());
@@ -97,6 +100,7 @@ pub fn current_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault>
         |it: &&JobVersion| it.spec.as_ref().zip(good.as_ref()).is_some_and(|(a, b)| !service::is_alike(a, b));
     let earlier = versions.iter().rev().filter(|it| it.was_good).find(is_other);
     let mut numbers = vec![job.version, job.good_version, earlier.map_or(job.version - 1, |it| it.version)];
+    numbers.extend(release::previous(job, &versions, &spec(rows, job)?));
     numbers.extend(live(rows, &job.name)?.iter().map(|run| run.version));
     numbers.extend(job.deployments.iter().map(|deployment| deployment.version));
     Ok(versions.into_iter().filter(|it| numbers.contains(&it.version)).filter_map(|it| it.spec).collect())
@@ -165,6 +169,11 @@ pub(crate) fn note(apply: &mut Apply<'_>, job: &str, kind: &str, text: String) -
 }
 
 pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
+    put_because(apply, put, "")
+}
+
+/// Like [`put`], with a note for the job's history.
+fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
     let spec = match check_spec(put.spec.as_ref()) {
         Ok(spec) => spec,
         Err(reject) => return Ok(Err(reject)),
@@ -250,7 +259,7 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     }
     if !is_same {
         job.gone_back_from = 0;
-        add_version(apply, &mut job, spec, "")?;
+        add_version(apply, &mut job, spec, why)?;
     }
     if !is_same || was_stopped {
         if let Some(before) = before.filter(|before| before.service.is_some() || spec.service.is_some()) {
@@ -265,6 +274,7 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     apply.changes.extend(spec.service.is_some().then_some(Change::Service));
     write(apply, &job)?;
     volume::on_put(apply, &mut job, spec)?;
+    volume::update_reserves(apply, &job)?;
     let run = if runs_now { runs::begin(apply, &mut job, spec, 0)? } else { Some(0) };
     let Some(run) = run else {
         let text = format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name);
@@ -295,7 +305,8 @@ pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     let put_ms = calendar::now(&apply.head).unwrap_or_default().0;
     job.version += 1;
     job.updated_ms = put_ms;
-    let row = JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), was_good: false };
+    let row =
+        JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), ..JobVersion::default() };
     apply.rows.put(Table::JobVersions, &job_key(&job.name, job.version), &row.encode_to_vec())?;
     let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
     in_use.push(job.good_version);
@@ -303,6 +314,10 @@ pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     let instances = service::instances(&apply.rows, &job.name)?;
     let instances = instances.iter().filter(|task| !task::is_ended(task));
     in_use.extend(instances.filter_map(|task| Some(task.instance.as_ref()?.version)));
+    if apply.has(format::RELEASES) && spec.service.is_some() && job.version > JOB_VERSIONS_KEPT {
+        let versions = all_of(&apply.rows, Table::JobVersions, &job.name)?;
+        in_use.extend(release::last(&versions, JOB_VERSIONS_KEPT as usize));
+    }
     for old in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
         if old + JOB_VERSIONS_KEPT <= job.version && !in_use.contains(&old) {
             apply.rows.remove(Table::JobVersions, &job_key(&job.name, old))?;
@@ -361,7 +376,9 @@ pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         job.suspended = stop.suspend;
     }
     job.changes += u64::from(job.rollout.is_some() || service::is_live(&apply.rows, &job.name)?);
+    job.asked_ms = 0;
     write(apply, &job)?;
+    volume::update_reserves(apply, &job)?;
     let runs = live(&apply.rows, &job.name)?;
     for run in &runs {
         runs::stop(apply, &job.name, run)?;

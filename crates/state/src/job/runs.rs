@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::JOB_RUNS_KEPT;
+use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{self, EnvVar, Job, JobRun, JobSpec, RunPhase, RunStep, Task, TaskPhase, TaskSpec};
 use cairn_model::table::{Read, Table};
 use cairn_model::time::ClusterTime;
@@ -209,6 +210,12 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
         let begun = run.steps.iter().filter(|step| step.task > 0 && outcome(step).is_none());
         let tasks: Vec<_> = begun.map(|step| task::find(&apply.rows, TaskId(step.task))).collect::<Result<_, _>>()?;
         let has_workflow = run.steps.iter().any(|step| !step.workflow_run.is_empty() && outcome(step).is_none());
+        // A step that has run may have had an effect, which the later steps complete or undo.
+        let has_run = |step: &RunStep| has_begun(step) && (step.task == 0 || outcome(step).is_some());
+        let has_effect = run.steps.iter().any(has_run) || tasks.iter().flatten().any(may_have_started);
+        if apply.has(format::RELEASES) && has_effect {
+            continue;
+        }
         if !has_workflow && tasks.iter().flatten().all(is_unplaceable) {
             sometimes!("a run that fitted nowhere gave way to a newer version");
             let text = format!("run {} of version {} was still waiting for a worker", run.run, run.version);
@@ -217,6 +224,10 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
         }
     }
     Ok(())
+}
+
+fn may_have_started(task: &Task) -> bool {
+    task.attempts.iter().any(|attempt| attempt.exit.as_ref().is_none_or(|exit| exit.reason() != Reason::NotStarted))
 }
 
 /// The phase of the newest run that has succeeded or failed.

@@ -72,6 +72,10 @@ impl<R: Read> Deployer<'_, R> {
             Kind::SubmitWith(submit) => {
                 self.task(submit.spec.as_ref(), submit.options.as_ref(), &submit.once, submit.input.len() as u64)
             }
+            Kind::RevertJob(revert) => {
+                self.may_deploy(Some(&revert.name))?;
+                self.job(&job::revert_target(self.rows, revert)??.spec)
+            }
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),
             Kind::StopTask(stop) => self.may_deploy(task::find(self.rows, TaskId(stop.id))?.as_ref().map(task::name)),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::Head;
-use cairn_model::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage};
+use cairn_model::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage, Worker};
 use cairn_model::rules::namespace;
 use cairn_model::rules::namespace::DEFAULT;
 use cairn_model::rules::namespace::invalid;
@@ -15,7 +15,7 @@ use cairn_model::table::{Read, Table};
 use prost::Message as _;
 
 use crate::machine::Apply;
-use crate::{format, job, service, table, task, vm, volume, worker};
+use crate::{format, job, scheduling, service, table, task, vm, volume, worker};
 
 /// An amount in each of [`DIMENSIONS`].
 #[derive(Clone, Copy, Default)]
@@ -72,10 +72,24 @@ fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &Job
     }
 }
 
+/// The workers that could run an instance of a service if they were online and empty. Earlier formats count all.
+fn eligible_workers(head: &Head, rows: &impl Read, spec: &JobSpec) -> Result<u64, Fault> {
+    let task = service::unplaced(spec);
+    let is_eligible = |worker: &Worker| {
+        // Free disk space changes all the time.
+        let size = Resources { disk_bytes: u64::MAX, ..worker.capacity.unwrap_or_default() };
+        worker::missing_features(worker, &task).is_empty()
+            && scheduling::violated(&task, worker).is_none()
+            && worker::fits(&task::wanted(&task), &size)
+    };
+    let workers = worker::of_members(rows)?;
+    Ok(workers.iter().filter(|it| head.format < format::RELEASES || is_eligible(it)).count() as u64)
+}
+
 /// What all instances of a service reserve, or all steps of one run.
-fn of_spec(rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fault> {
+fn of_spec(head: &Head, rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fault> {
     let count = match &spec.service {
-        Some(service) if service.on_all_workers => worker::of_members(rows)?.len().max(1) as u64,
+        Some(service) if service.on_all_workers => eligible_workers(head, rows, spec)?.max(1),
         Some(service) => service.count.into(),
         None => 1,
     };
@@ -89,7 +103,7 @@ fn of_spec(rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fault> {
 fn of_job(head: &Head, rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
     let spec = job::spec(rows, job)?;
     let of_version =
-        |number| job::version(rows, &job.name, number)?.map_or(Ok(Amounts::default()), |it| of_spec(rows, &it));
+        |number| job::version(rows, &job.name, number)?.map_or(Ok(Amounts::default()), |it| of_spec(head, rows, &it));
     let mut running = Amounts::default();
     for run in job::live_runs(rows, &job.name)? {
         running = running.plus(of_version(run.version)?);
@@ -106,10 +120,10 @@ fn of_job(head: &Head, rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
     Ok(match (job.stopped, spec.service.is_some()) {
         // An update may roll back.
         (false, true) => running
-            .max(of_spec(rows, &spec)?)
+            .max(of_spec(head, rows, &spec)?)
             .max(of_version(job.good_version)?)
             .max(of_rollback(head, rows, job, &spec)?),
-        (false, false) if !spec.schedule.is_empty() => running.max(of_spec(rows, &spec)?),
+        (false, false) if !spec.schedule.is_empty() => running.max(of_spec(head, rows, &spec)?),
         _ => running,
     })
 }
@@ -119,7 +133,7 @@ fn of_rollback(head: &Head, rows: &impl Read, job: &Job, spec: &JobSpec) -> Resu
     if head.format < format::CONTAINMENT || !service::is_alike(&job::spec(rows, job)?, spec) {
         return Ok(Amounts::default());
     }
-    service::rollback_target(rows, job, spec)?.map_or(Ok(Amounts::default()), |good| of_spec(rows, &good))
+    service::rollback_target(rows, job, spec)?.map_or(Ok(Amounts::default()), |good| of_spec(head, rows, &good))
 }
 
 fn amounts(head: &Head, rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
@@ -271,7 +285,7 @@ pub(super) fn check_job(
         .map(|job| of_rollback(head, rows, job, spec))
         .transpose()?
         .unwrap_or_default();
-    let wanted = of_spec(rows, spec)?;
+    let wanted = of_spec(head, rows, spec)?;
     Ok(check(head, rows, namespace, wanted.max(rollback).with(had, u64::saturating_sub))?.map_err(
         |reject| match reject {
             Reject::Conflict(why) if before.is_some_and(is_further) => Reject::Conflict(format!(

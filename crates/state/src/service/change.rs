@@ -4,6 +4,7 @@ use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::EXIT_MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::{self, Instance, Job, JobSpec, ServiceStatus, Task, TaskOptions, TaskPhase, TaskSpec};
+use cairn_model::rules::service::rollout::is_open;
 use cairn_model::rules::service::{program_of, volume_names};
 use cairn_model::rules::task::name;
 use cairn_model::table::Read;
@@ -30,6 +31,13 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
     let instance = Instance { place, version, spread, volume, home, pinned_to, program, ..Instance::default() };
     let options = (options != TaskOptions::default()).then_some(options);
     Ok(Task { spec: Some(task), options, job: job.name.clone(), instance: Some(instance), ..Task::default() })
+}
+
+/// What every instance of a version asks of its worker.
+pub(crate) fn unplaced(spec: &JobSpec) -> Task {
+    let step = spec.steps.first().cloned().unwrap_or_default();
+    let task = step.task.map(|task| TaskSpec { name: spec.name.clone(), ..task });
+    Task { spec: task, options: step.options, ..Task::default() }
 }
 
 /// A new instance of the newest or the last good version; `None` if there can be none.
@@ -117,6 +125,10 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
     if change.is_good && job.good_version != job.version {
         rollout::mark_good(apply, &mut job)?;
     }
+    if change.is_fulfilled {
+        job.asked_ms = 0;
+        job::write(apply, &job)?;
+    }
     if !change.go_back.is_empty() {
         rollout::roll_back(apply, job, &change.go_back)?;
     }
@@ -203,7 +215,15 @@ fn inherit_room(apply: &mut Apply<'_>, new: &mut Task, place: u32) -> Result<(),
 }
 
 fn set_status(apply: &mut Apply<'_>, job: &mut Job, status: &ServiceStatus) -> Result<(), Fault> {
-    let status = ServiceStatus { blocked: task::cut(&status.blocked, EXIT_MESSAGE_BYTES_MAX).into(), ..status.clone() };
+    let [blocked, halted] =
+        [&status.blocked, &status.halted].map(|text| task::cut(text, EXIT_MESSAGE_BYTES_MAX).into());
+    let status = ServiceStatus { blocked, halted, ..status.clone() };
+    match (job.status.as_ref().is_some_and(|before| !before.halted.is_empty()), !status.halted.is_empty()) {
+        (false, true) => job::note(apply, &job.name, "halted", status.halted.clone())?,
+        // The rollout goes on with a new deadline.
+        (true, false) if is_open(job) => job.asked_ms = apply.head.cluster_time_ms,
+        _ => {}
+    }
     if !status.blocked.is_empty() && job.status.as_ref().is_none_or(|before| before.blocked.is_empty()) {
         job::note(apply, &job.name, "blocked", status.blocked.clone())?;
     }

@@ -35,18 +35,21 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{self, Event, Exit, Job, JobSpec, Task, TaskPhase};
 pub(crate) use cairn_model::rules::service::spec::{check_change, volume_names};
 pub use cairn_model::rules::service::spec::{is_alike, is_needed, program_of, restart_after};
-pub use cairn_model::rules::service::{PORT_TAKEN, awaits_promotion, lasts, wanted};
+pub use cairn_model::rules::service::{PORT_TAKEN, awaits_promotion, instance_of, lasts, wanted};
 use cairn_model::rules::task::name;
 use cairn_model::table::{Read, Table};
 
 pub(crate) use self::change::change;
 pub use self::change::prototype;
+pub(crate) use self::change::unplaced;
 pub use self::reports::{is_awaited, silent_from};
 pub(crate) use self::reports::{on_heard, report_away, report_health};
 pub(crate) use self::reserve::release as release_reserves;
 pub use self::rollout::hook;
 pub use self::rollout::is_retreat;
-pub(crate) use self::rollout::{drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started, rollback_target};
+pub(crate) use self::rollout::{
+    ask, drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started, rollback_target, unguarded,
+};
 use crate::damage::Subject;
 use crate::event::job_prefix;
 use crate::machine::Apply;
@@ -133,6 +136,19 @@ pub fn outline(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
     Ok(tasks)
 }
 
+/// The instance that a name such as `web/0` means: the one with the address, or else the one that is nearest to
+/// having it. `None` if all in that place have ended.
+pub fn find_live(head: &v1::Head, rows: &impl Read, name: &str) -> Result<Option<Task>, Fault> {
+    let Some((job, place)) = instance_of(name) else { return Ok(None) };
+    let Some(row) = job::find(rows, job)? else { return Ok(None) };
+    let live = in_place(rows, job, place)?.into_iter().filter(|task| !task::is_ended(task)).collect::<Vec<_>>();
+    let rank = |task: &&Task| {
+        let instance = task.instance.clone().unwrap_or_default();
+        (!instance.silent, instance.retired_ms == 0 && !task.stop_wanted, task.phase() == TaskPhase::Running, task.id)
+    };
+    Ok(publish::best(head, &row, live.iter()).or_else(|| live.iter().max_by_key(rank)).cloned())
+}
+
 /// Whether any instance of a job has not ended.
 pub(crate) fn is_live(rows: &impl Read, job: &str) -> Result<bool, Fault> {
     Ok(instances(rows, job)?.iter().any(|task| !task::is_ended(task)))
@@ -177,10 +193,12 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
         job.volume.clone_from(&instance.volume);
     }
     let is_pending = |other: &Task| other.phase() == TaskPhase::Pending;
-    if let Some(rollout) = job.rollout.as_mut().filter(|_| task::is_ended(task) && instance.retired_ms > 0)
-        && in_place(&apply.rows, &task.job, instance.place)?.iter().any(is_pending)
+    if let Some(rollout) = job.rollout.as_mut().filter(|_| task::is_ended(task))
+        && (apply.has(format::RELEASES)
+            || instance.retired_ms > 0 && in_place(&apply.rows, &task.job, instance.place)?.iter().any(is_pending))
     {
-        // The time that a successor has waited for this end does not count against it.
+        // The time that a successor has waited for this end does not count against it. Before format 8 that holds only
+        // for one that exists already.
         rollout.progress_ms = apply.head.cluster_time_ms;
     }
     let spec = job::spec(&apply.rows, &job)?;
@@ -203,8 +221,11 @@ fn sync(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, place: u32) -> Res
     let was = published(&apply.rows, &job.name, place)?;
     let mut others = job.published;
     apply.found.subtract(&mut others, was.into(), Subject::Job(job.name.clone()));
-    let is = publish::sync(apply, spec, place, &there, others)?;
+    let is = publish::sync(apply, (job, spec), place, &there, others)?;
     if was != is {
+        if apply.has(format::RELEASES) {
+            job.published_ms = apply.head.cluster_time_ms;
+        }
         let row = place_prefix(&job.name, place);
         match is {
             true => apply.rows.put(Table::Instances, &row, &[])?,

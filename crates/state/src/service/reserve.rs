@@ -26,10 +26,17 @@ pub(super) fn keep(apply: &mut Apply<'_>, old: &Task, new: &Task, next: u64) -> 
         task::fixed_ports(&good).filter(|port| !task::fixed_ports(stays).any(|kept| kept == *port)).collect();
     let counted = room::counted_minus(scheduling::counted(&good), scheduling::counted(stays));
     let before = row.rollback_reserves.clone();
-    row.rollback_reserves.retain(|other| other.job != job.name || other.place != place);
+    row.rollback_reserves.retain(|other| other.job != job.name || other.place != place || !other.volume.is_empty());
     if resources != Resources::default() || !ports.is_empty() || !counted.is_empty() {
         let resources = Some(resources);
-        row.rollback_reserves.push(RollbackReserve { job: job.name.clone(), place, resources, ports, counted });
+        row.rollback_reserves.push(RollbackReserve {
+            job: job.name.clone(),
+            place,
+            resources,
+            ports,
+            counted,
+            volume: String::new(),
+        });
         if let Err(at) = job.reserves_on.binary_search(&id) {
             job.reserves_on.insert(at, id);
             job::write(apply, &job)?;
@@ -42,7 +49,7 @@ pub(super) fn keep(apply: &mut Apply<'_>, old: &Task, new: &Task, next: u64) -> 
 pub(crate) fn release(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
     for id in std::mem::take(&mut job.reserves_on) {
         if let Some(mut row) = worker::find(&apply.rows, NodeId(id))? {
-            row.rollback_reserves.retain(|reserve| reserve.job != job.name);
+            row.rollback_reserves.retain(|reserve| reserve.job != job.name || !reserve.volume.is_empty());
             worker::write(apply, &row)?;
         }
     }

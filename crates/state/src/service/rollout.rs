@@ -1,16 +1,14 @@
 //! The state of a service's update: its hook, its promotion, and how it ends.
-//!
-//! ```text
-//!   (put) ──► hook ──► canaries ──(promote)──► all instances ──(stayed healthy)──► good
-//!              └───────────┴────────────────────────┴──(failed, or no progress)──► the last good version, put again
-//! ```
+//! [`cairn_model::rules::service::rollout`] has its phases.
 
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{
     Exit, Job, JobSpec, JobVersion, Port, Resources, Rollout, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec,
 };
-use cairn_model::rules::service::{hook_command, is_alike};
+use cairn_model::rules::service::rollout::is_open;
+use cairn_model::rules::service::{hook_command, is_alike, release};
 use cairn_model::table::{Read, Table};
 use prost::Message as _;
 
@@ -29,7 +27,7 @@ pub fn hook(rows: &impl Read, job: &Job) -> Result<Option<Task>, Fault> {
 }
 
 /// A rollout without gates.
-fn unguarded(apply: &Apply<'_>, spec: &JobSpec) -> Rollout {
+pub(crate) fn unguarded(apply: &Apply<'_>, spec: &JobSpec) -> Rollout {
     Rollout {
         progress_ms: apply.head.cluster_time_ms,
         count: spec.service.as_ref().map_or(0, |service| service.count),
@@ -53,12 +51,13 @@ pub(crate) fn on_started(
         reserve::release(apply, job)?;
     }
     if spec.service.is_none() {
-        job.rollout = None;
-        job.status = None;
+        (job.rollout, job.status, job.asked_ms) = (None, None, 0);
         return Ok(());
     }
+    ask(apply, job);
     let is_cold = instances(&apply.rows, &job.name)?.iter().all(|task| task::is_ended(task) || task.stop_wanted);
-    let is_good = job::version(&apply.rows, &job.name, job.good_version)?.is_some_and(|good| is_alike(&good, spec));
+    let good = job::version(&apply.rows, &job.name, job.good_version)?;
+    let is_good = good.as_ref().is_some_and(|good| is_alike(good, spec));
     let is_continued = before.is_some_and(|before| is_alike(before, spec));
     let now = apply.head.cluster_time_ms;
     let rollout = match job.rollout.clone().filter(|_| is_continued) {
@@ -75,15 +74,37 @@ pub(crate) fn on_started(
         }
         None => {
             let hook_succeeded = hook_command(spec).is_empty();
-            Rollout { is_promoted: false, hook_succeeded, is_cold, ..unguarded(apply, spec) }
+            // The last good version lacks a count that was set since, until all of that has been healthy.
+            let counted = before.zip(good.as_ref()).filter(|_| apply.has(format::RELEASES));
+            let count_before = counted.and_then(|(before, good)| match is_alike(before, good) {
+                true => before.service.as_ref().map(|service| service.count),
+                false => Some(release::rollback_count(job, before, good)),
+            });
+            Rollout { is_promoted: false, hook_succeeded, is_cold, count_before, ..unguarded(apply, spec) }
         }
     };
     let rollout = Rollout { deployment_error: String::new(), is_deployment_refused: false, ..rollout };
+    let origin = if before.is_some_and(|before| release::is_same(before, spec)) { rollout.origin } else { 0 };
+    let rollout = Rollout { origin, ..rollout };
     if job.rollout.as_ref() != Some(&rollout) {
         job.rollout = Some(rollout);
         job.changes += 1;
     }
     Ok(())
+}
+
+/// Notes that an operator waits for the service. Asking again does not extend the deadline of a rollout under way,
+/// unless that has halted.
+pub(crate) fn ask(apply: &Apply<'_>, job: &mut Job) {
+    if !apply.has(format::RELEASES) {
+        return;
+    }
+    let was_halted = job.status.as_mut().is_some_and(|status| !std::mem::take(&mut status.halted).is_empty());
+    if was_halted || !is_open(job) {
+        job.asked_ms = apply.head.cluster_time_ms;
+    }
+    job.asked_ms = job.asked_ms.max(1);
+    job.changes += 1;
 }
 
 /// Submits the task of `update.before`. It is like an instance, without volumes, fixed ports or a health check.
@@ -103,8 +124,9 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
         memory_bytes: wanted.memory_bytes.min(HOOK_RESOURCES.memory_bytes),
         ..HOOK_RESOURCES
     });
-    let task =
-        TaskSpec { name: format!("{}/before", job.name), command: hook_command(&spec).into(), resources, ..task };
+    let own_timeout = spec.service.iter().flat_map(|it| &it.update).map(|it| it.before_timeout_ms).find(|it| *it > 0);
+    let (name, timeout_ms) = (format!("{}/before", job.name), own_timeout.unwrap_or(task.timeout_ms));
+    let task = TaskSpec { name, command: hook_command(&spec).into(), resources, timeout_ms, ..task };
     let ports = options.ports.iter().map(|port| Port { number: 0, ..port.clone() }).collect();
     let mut package = options.package.clone();
     package.iter_mut().for_each(|package| package.mounts.retain(|mount| !options.volumes.contains(&mount.name)));
@@ -169,7 +191,12 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
                 apply.rows.put(Table::JobVersions, &key, &JobVersion { was_good: true, ..row }.encode_to_vec())?;
             }
         }
-        job.rollout.iter_mut().for_each(|rollout| rollout.is_promoted = true);
+        if let Some(rollout) = &mut job.rollout {
+            rollout.is_promoted = true;
+            if matches!(rollout.origin(), Origin::Abort | Origin::Revert) {
+                rollout.set_origin(Origin::Reverted);
+            }
+        }
     }
     reserve::release(apply, job)?;
     job.good_version = job.version;
@@ -181,15 +208,10 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
 
 /// The last good version. A count that was changed during the update to `from` stays.
 pub(crate) fn rollback_target(rows: &impl Read, job: &Job, from: &JobSpec) -> Result<Option<JobSpec>, Fault> {
-    let mut spec = job::version(rows, &job.name, job.good_version)?;
-    let count = from.service.as_ref().map_or(0, |service| service.count);
-    let was_scaled = job.rollout.as_ref().is_some_and(|rollout| rollout.count != count);
-    if let Some(service) =
-        spec.as_mut().and_then(|it| it.service.as_mut()).filter(|service| was_scaled && !service.on_all_workers)
-    {
-        service.count = count;
-    }
-    Ok(spec)
+    let Some(mut spec) = job::version(rows, &job.name, job.good_version)? else { return Ok(None) };
+    let count = release::rollback_count(job, from, &spec);
+    spec.service.iter_mut().for_each(|service| service.count = count);
+    Ok(Some(spec))
 }
 
 /// Whether putting `spec` only rolls back the update under way, or lowers the count of a running service.
@@ -212,8 +234,10 @@ pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Resul
     let Some(spec) = rollback_target(&apply.rows, &job, &from)? else { return Ok(()) };
     sometimes!("a job went back to its last good version");
     if apply.has(format::ROLLOUTS) {
-        job.rollout = Some(unguarded(apply, &spec));
+        let origin = if apply.has(format::RELEASES) { Origin::Rollback } else { Origin::Put };
+        job.rollout = Some(Rollout { origin: origin.into(), ..unguarded(apply, &spec) });
     }
+    ask(apply, &mut job);
     job.gone_back_from = job.version;
     let why = format!("went back from version {} to {}: {why}", job.version, job.good_version);
     job::add_version(apply, &mut job, &spec, &why)?;

@@ -19,7 +19,7 @@ use cairn_model::rules::volume::copies::{check_report, inventory_hash};
 use cairn_model::table::{Read, Table};
 use prost::Message;
 
-use super::{all, find, find_any, is_stranded, orders, places, settle};
+use super::{all, borrow, drain, find, find_any, is_stranded, orders, places, settle};
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::table::{key_number, number_key};
@@ -59,7 +59,9 @@ pub fn list(rows: &impl Read, is_visible: &dyn Fn(&str) -> bool) -> Result<ListV
     let copies: Vec<_> = copies.take(COPIES_LISTED_MAX).collect();
     let names: BTreeSet<&String> = copies.iter().map(|(_, copy)| &copy.name).collect();
     let is_listed = |volume: &&Volume| is_shown(&volume.name) && (!volume.is_deleted || names.contains(&volume.name));
-    let volumes = volumes.iter().filter(is_listed).cloned().map(outline).collect();
+    let mut volumes: Vec<Volume> = volumes.iter().filter(is_listed).cloned().collect();
+    drain::annotate(rows, &mut volumes)?;
+    let volumes = volumes.into_iter().map(outline).collect();
     Ok(ListVolumesReply {
         volumes,
         copies: copies.into_iter().map(|(worker, copy)| WorkerCopy { worker, copy: Some(copy) }).collect(),
@@ -233,6 +235,7 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
         },
         (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
         (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
+        (Some(volume), true) if let Some(why) = borrow::in_use(&apply.rows, &volume)? => return conflict(why),
         (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(format!("{job} is running; stop it first")),
         (Some(mut volume), true) => {
             let is_whole = |copy: &VolumeCopy| copy.generation >= volume.generation;

@@ -11,15 +11,23 @@
 //! |---|---|
 //! | this one | the row, and how it follows its job and its attempts |
 //! | `orders` | the queue of orders, and moves |
+//! | `target` | which worker a move goes to |
+//! | `reserves` | the room that is kept for the instance of a volume that moves |
+//! | [`drain`] | which volume a drain moves next |
+//! | `borrow` | the steps of other jobs that use a service's volume |
 //! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
 //! | `places` | the volumes of services, which outlive their job |
 //! | [`manifest`](cairn_model::rules::volume::manifest) | what a copy says about itself |
 //!
 //! Generations and order tokens come from the counter of fencing tokens, which a restore raises.
 
+mod borrow;
 mod copies;
+pub mod drain;
 mod orders;
 mod places;
+mod reserves;
+mod target;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
@@ -35,6 +43,7 @@ pub use self::copies::{list, work};
 pub(crate) use self::orders::order;
 pub use self::places::is_full;
 pub(crate) use self::places::{delete, ensure, of_place};
+pub(crate) use self::reserves::update as update_reserves;
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::table::Rows;
@@ -43,6 +52,14 @@ use crate::{format, job, member, service, table, task, vm, worker};
 /// A volume, unless it is deleted or the state is older than format 7.
 pub fn find(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
     Ok(find_any(rows, name)?.filter(|volume| !volume.is_deleted))
+}
+
+/// The volume of a VM, or of an instance such as `db/0`.
+pub fn of_owner(rows: &impl Read, owner: &str) -> Result<Option<Volume>, Fault> {
+    match service::instance_of(owner) {
+        Some((job, place)) => of_place(rows, job, place),
+        None => find(rows, &job::find(rows, owner)?.unwrap_or_default().volume),
+    }
 }
 
 fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
@@ -66,31 +83,40 @@ fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
     Ok((volume.home > 0 || volume.is_made) && !member::is_live(rows, NodeId(volume.home))?)
 }
 
-/// Gives a pending instance the present state of its volume, by which it is placed.
+/// Gives a pending task the present state of its volume, by which it is placed.
 pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+    borrow::attach(rows, task)?;
     let (Some(volume), Some(instance)) = (of_task(rows, task)?, task.instance.as_mut()) else { return Ok(()) };
-    let waits_for = match volume.orders.first() {
-        _ if is_stranded(rows, &volume)? => format!(
+    let waits_for = obstacle(rows, &volume)?;
+    instance.home = volume.home;
+    instance.placement = Some(Placement { generation: volume.generation, is_made: volume.is_made, waits_for });
+    Ok(())
+}
+
+/// Why no attempt can use a volume now; empty if one can.
+fn obstacle(rows: &impl Read, volume: &Volume) -> Result<String, Fault> {
+    Ok(match volume.orders.first() {
+        _ if is_stranded(rows, volume)? => format!(
             "its volume {} is on no worker of this cluster; bring that worker back, or see: cairn volume list",
             volume.name
         ),
         Some(order) if order.verb() == Verb::Move => format!("its volume is being moved to worker {}", order.to),
         Some(order) => format!("worker {} has yet to {}", volume.home, order.describe()),
         None => String::new(),
-    };
-    instance.home = volume.home;
-    instance.placement = Some(Placement { generation: volume.generation, is_made: volume.is_made, waits_for });
-    Ok(())
+    })
 }
 
 /// Why the volume of an [attached](attach) task lets no attempt start.
 pub fn waits_for(task: &Task) -> Option<&str> {
-    Some(&*task.instance.as_ref()?.placement.as_ref()?.waits_for).filter(|cause| !cause.is_empty())
+    let own = || Some(&*task.instance.as_ref()?.placement.as_ref()?.waits_for);
+    task.borrowed.as_ref().map(|borrowed| &*borrowed.waits_for).or_else(own).filter(|cause| !cause.is_empty())
 }
 
 /// Stores a row, and updates the job and the workers' work by it.
 fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
     let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
+    let reserves_on = reserves::keep(apply, volume, &before.reserves_on)?;
+    let volume = &Volume { reserves_on, ..volume.clone() };
     apply.rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
     apply.changes.push(Change::Volume);
     let job = job::find(&apply.rows, &volume.job)?.filter(|job| job.volume == volume.name && job.home != volume.home);
@@ -237,6 +263,7 @@ fn bury(apply: &mut Apply<'_>, Volume { name, job, place, deletes_up_to, .. }: V
 /// The task's newest attempt uses the volume. Its worker is the home from now on, because the guest may write before
 /// any report arrives.
 pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    borrow::note(apply, task)?;
     let (Some(volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
     let takes_orders = copies::understands(&apply.rows, attempt.worker)?;
     write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..volume })
@@ -251,6 +278,7 @@ pub(crate) fn on_not_created(apply: &mut Apply<'_>, task: &Task) -> Result<(), F
 }
 
 pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    borrow::note(apply, task)?;
     let Some(mut volume) = of_task(&apply.rows, task)? else { return Ok(()) };
     volume.attempt = 0;
     // A move counts its time without progress from the power-off.

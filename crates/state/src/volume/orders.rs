@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   (suspend) ─► the VM ends ─► source: outgoing ─► target: incoming ─► home switches ─► target: active ─► discard
-//!                                     └────────(failed or stalled)────────► source: active ──────────────► discard
+//!                                     └───(failed, stalled, cancelled)───► source: active ──────────────► discard
 //! ```
 
 use std::time::Duration;
@@ -15,36 +15,56 @@ use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{MOVE_PATIENCE, ORDERS_KEPT, ORDERS_MAX};
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{
-    JobSpec, OrderVolume, OrderVolumeReply, Progress, Resources, StopJob, Task, TaskSpec, Volume, VolumeOrder,
-    VolumeReport, Worker, WorkerStatus,
+    OrderVolume, OrderVolumeReply, Progress, StopJob, Task, Volume, VolumeOrder, VolumeReport, WorkerStatus,
 };
+use cairn_model::rules::volume::invalid;
 use cairn_model::rules::volume::orders::check_order;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
-use super::{all, copies, draw_token, find, is_stranded, settle};
+use super::target::{self, At};
+use super::{borrow, drain, draw_token, is_stranded, of_owner, settle};
 use crate::machine::Apply;
 use crate::network::allocation;
-use crate::scheduling::Near;
-use crate::{job, room, scheduling, service, task, worker};
+use crate::{format, job, service, task, worker};
 
-/// Queues a client's order.
+/// Queues an order of a client, or of a drain.
 pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Result<OrderVolumeReply, Reject>, Fault> {
     if let Err(reject) = check_order(request) {
         return Ok(Err(reject));
     }
-    let VolumeOrder { id, verb, snapshot, disk_only, to, suspends, .. } = request.order.clone().unwrap_or_default();
-    let mut order = VolumeOrder { id, verb, snapshot, disk_only, to, suspends, ..VolumeOrder::default() };
-    let name = &request.job;
-    let job = job::find(&apply.rows, name)?.unwrap_or_default();
-    let Some(mut volume) = find(&apply.rows, &job.volume)? else {
-        return Ok(Err(Reject::NotFound(format!("virtual machine {name}"))));
+    let VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, .. } =
+        request.order.clone().unwrap_or_default();
+    let mut order = VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, ..VolumeOrder::default() };
+    let (name, has_moves) = (&request.job, apply.has(format::MOVES));
+    if order.verb() == Verb::CancelMove && !has_moves {
+        return Ok(invalid("verb", format!("{verb}; a client cannot order that")));
+    }
+    let is_instance = has_moves && name.contains('/');
+    let Some(mut volume) = of_owner(&apply.rows, name)?.filter(|volume| volume.place.is_some() == is_instance) else {
+        return Ok(Err(Reject::NotFound(format!(
+            "{} {name}",
+            if is_instance { "volume of" } else { "virtual machine" }
+        ))));
     };
     if volume.orders.iter().chain(&volume.finished).any(|known| known.id == id) {
         return Ok(Ok(OrderVolumeReply { is_queued: true }));
     }
-    if let Err(why) = admit(apply, &volume, &job::spec(&apply.rows, &job)?, &mut order)? {
-        return Ok(Err(Reject::Conflict(format!("{name}: {why}"))));
+    let refuse = |why: String| Ok(Err(Reject::Conflict(format!("{name}: {why}"))));
+    if order.verb() == Verb::CancelMove {
+        if !cancel_moves(apply, &mut volume, |_| true, "it was cancelled")? {
+            return refuse(format!("no move is under way; its volume is on worker {}", volume.home));
+        }
+        volume.finished.push(order);
+        settle(apply, volume)?;
+        return Ok(Ok(OrderVolumeReply { is_queued: true }));
+    }
+    let at = At { rows: &apply.rows, now: ClusterTime(apply.head.cluster_time_ms), has_moves };
+    if is_of_drain && !drain::is_next(&at, &volume, id)? {
+        return refuse("it is not the turn of this volume".into());
+    }
+    if let Err(why) = admit(&at, &volume, &mut order)? {
+        return refuse(why);
     }
     if order.verb() == Verb::PowerOff {
         if let Some(task) = running(&apply.rows, &volume)? {
@@ -61,108 +81,60 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
 }
 
 /// Checks that an order can be executed, and chooses the target of a move that names none.
-fn admit(
-    apply: &Apply<'_>,
+pub(super) fn admit(
+    at: &At<'_, impl Read>,
     volume: &Volume,
-    spec: &JobSpec,
     order: &mut VolumeOrder,
 ) -> Result<Result<(), String>, Fault> {
-    let home = volume.home;
-    let status = worker::find(&apply.rows, NodeId(home))?.map(|worker| worker.status());
+    let (home, row) = (volume.home, worker::find(at.rows, NodeId(volume.home))?);
     let needs_shim = volume.attempt > 0 && (order.is_for_shim() || order.suspends);
     let why = if volume.deletes_up_to.is_some() {
         "it is being deleted".into()
-    } else if is_stranded(&apply.rows, volume)? {
+    } else if volume.place.is_some() && (order.verb() != Verb::Move || order.suspends) {
+        "only a VM has snapshots and saved memory".into()
+    } else if is_stranded(at.rows, volume)? {
         "its volume is on no worker of this cluster; see: cairn volume list".into()
+    } else if !volume.is_made && volume.place.is_some() {
+        "its volume has not been created yet; see: cairn job status".into()
     } else if !volume.is_made && order.verb() != Verb::PowerOff {
         "it has no disk yet; see: cairn vm status".into()
-    } else if home > 0 && status == Some(WorkerStatus::Offline) {
+    } else if home > 0 && row.as_ref().is_some_and(|row| row.status() == WorkerStatus::Offline) {
         format!("its volume is on worker {home}, which is offline")
-    } else if home > 0 && !copies::understands(&apply.rows, home)? {
+    } else if home > 0 && row.is_none_or(|row| row.understands < target::level(volume)) {
         format!("its volume is on worker {home}, which must be upgraded for this")
     } else if needs_shim && !volume.takes_orders {
         "it was started by an older version; stop and start it first".into()
     } else if volume.orders.len() >= ORDERS_MAX {
         format!("{} orders are waiting; at most {ORDERS_MAX}", volume.orders.len())
+    } else if let Some(why) = borrow::in_use(at.rows, volume)? {
+        why
     } else if order.verb() == Verb::Move && order.to != home {
-        return Ok(choose_target(apply, volume, spec, order.to)?.map(|to| order.to = to));
+        return Ok(target::choose(at, volume, order.to)?.map(|to| order.to = to));
     } else {
         return Ok(Ok(()));
     };
     Ok(Err(why))
 }
 
-/// The worker `wanted` if the VM fits there, or for 0 the one that fits with the most free memory.
-fn choose_target(
-    apply: &Apply<'_>,
-    volume: &Volume,
-    spec: &JobSpec,
-    wanted: u64,
-) -> Result<Result<u64, String>, Fault> {
-    let task = task_of(spec);
-    let now = ClusterTime(apply.head.cluster_time_ms);
-    let copies = copies::of_volume(&apply.rows, &volume.name)?;
-    let used = volume.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes);
-    let mut workers = worker::of_members(&apply.rows)?;
-    let neighbours = scheduling::required_neighbours(&apply.rows, &task, &spec.name, &workers)?;
-    let lacks = |worker: &Worker| {
-        let free = worker.capacity.unwrap_or_default().disk_bytes;
-        let has_copy = copies.iter().any(|(id, copy)| *id == worker.id && !copy.is_of_move());
-        if !worker::is_available(worker, now) {
-            Some("is offline or draining".to_owned())
-        } else if worker.understands < task::VOLUMES {
-            Some("must be upgraded for this".into())
-        } else if let Some(feature) = worker::missing_features(worker, &task).first() {
-            Some(format!("lacks the feature {feature}"))
-        } else if let Some(rule) = scheduling::violated(&task, worker) {
-            Some(format!("is {rule}"))
-        } else if let Some(Near { rule, .. }) = neighbours.iter().find(|near| !near.is_satisfied(worker)) {
-            Some(format!("is excluded by the {} to the job {}", rule.key(), rule.job))
-        } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
-            Some("has too little CPU or memory left".into())
-        } else if let Some((name, _)) = room::short_of_counted(worker, &task) {
-            Some(format!("has too few units of {name} left"))
-        } else if let Some(port) = room::taken_port(worker, &task) {
-            Some(format!("has another task on port {port}"))
-        } else if free < used {
-            Some(format!("has {} MiB of disk space, and the volume takes {} MiB", free >> 20, used >> 20))
-        } else {
-            has_copy.then(|| "has another copy of the volume; see: cairn volume list".into())
-        }
-    };
-    workers.retain(|worker| worker.id != volume.home && [0, worker.id].contains(&wanted));
-    reserve_for_others(&apply.rows, volume, &mut workers)?;
-    let fitting = workers.iter().filter(|worker| lacks(worker).is_none());
-    Ok(match (fitting.max_by_key(|worker| worker::remaining(worker).memory_bytes), workers.first()) {
-        (Some(best), _) => Ok(best.id),
-        (None, Some(first)) => Err(format!("worker {} {}", first.id, lacks(first).unwrap_or_default())),
-        (None, None) if wanted == 0 => Err("there is no other worker".into()),
-        (None, None) => Err(format!("there is no worker {wanted}; see: cairn worker list")),
-    })
-}
-
-fn task_of(spec: &JobSpec) -> Task {
-    let step = spec.steps.first().cloned().unwrap_or_default();
-    Task {
-        spec: step.task.map(|task| TaskSpec { name: spec.name.clone(), ..task }),
-        options: step.options,
-        ..Task::default()
+/// Ends some of a volume's moves with an error, and returns whether there was any. The caller settles the volume.
+pub(super) fn cancel_moves(
+    apply: &mut Apply<'_>,
+    volume: &mut Volume,
+    is_meant: impl Fn(&VolumeOrder) -> bool,
+    why: &str,
+) -> Result<bool, Fault> {
+    let mut found = false;
+    // A queued one ends when it is its turn: a suspend before it may be its first step.
+    for order in
+        volume.orders.iter_mut().filter(|order| order.verb() == Verb::Move && order.error.is_empty() && is_meant(order))
+    {
+        order.error = why.into();
+        found = true;
     }
-}
-
-/// Counts as used what other VMs will need of these workers: those that are moving there, or are about to start there.
-fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker]) -> Result<(), Fault> {
-    for other in all(rows)?.into_iter().filter(|other| !other.is_deleted && other.name != volume.name) {
-        let target = other.orders.iter().rfind(|order| order.verb() == Verb::Move).map(|order| order.to);
-        let starts_on = target.or((other.attempt == 0).then_some(other.home));
-        let Some(worker) = workers.iter_mut().find(|worker| Some(worker.id) == starts_on) else { continue };
-        let Some(job) = job::find(rows, &other.job)?.filter(|job| !job.stopped) else { continue };
-        let Resources { cpu_milli, memory_bytes, .. } = task::wanted(&task_of(&job::spec(rows, &job)?));
-        let used = worker.used.get_or_insert_default();
-        used.cpu_milli = used.cpu_milli.saturating_add(cpu_milli);
-        used.memory_bytes = used.memory_bytes.saturating_add(memory_bytes);
+    if volume.orders.first().is_some_and(|order| order.token > 0 && !order.error.is_empty()) {
+        finish(apply, volume, why.into())?;
     }
-    Ok(())
+    Ok(found)
 }
 
 /// The task whose attempt uses the volume.
@@ -184,8 +156,8 @@ fn stop_job(apply: &mut Apply<'_>, volume: &Volume, suspend: bool) -> Result<(),
 pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), Fault> {
     while let Some(order) = volume.orders.first().filter(|order| order.token == 0 && volume.deletes_up_to.is_none()) {
         let is_move = order.verb() == Verb::Move;
-        if is_move && order.to == volume.home {
-            pop(apply, volume, String::new(), false)?;
+        if is_move && (order.to == volume.home || !order.error.is_empty()) {
+            pop(apply, volume, order.error.clone(), false)?;
             continue;
         }
         if is_move && order.suspends && volume.attempt > 0 {
@@ -214,7 +186,9 @@ fn pop(apply: &mut Apply<'_>, volume: &mut Volume, error: String, is_unknown: bo
             "" => ("order done", String::new()),
             error => ("order failed", format!(": {error}")),
         };
-        job::note(apply, &volume.job, kind, format!("{}{why}", order.describe()))?;
+        let whose =
+            if volume.place.is_some() && order.id > 0 { format!("{}: ", volume.owner()) } else { String::new() };
+        job::note(apply, &volume.job, kind, format!("{whose}{}{why}", order.describe()))?;
         volume.finished.push(order.clone());
         volume.finished.drain(..volume.finished.len().saturating_sub(ORDERS_KEPT));
     }
@@ -239,7 +213,7 @@ fn finish(apply: &mut Apply<'_>, volume: &mut Volume, error: String) -> Result<(
             push_activation(volume);
         }
         Verb::Snapshot | Verb::Restore | Verb::Forget | Verb::Suspend | Verb::PowerOff => {}
-        Verb::Activate | Verb::Unspecified => {}
+        Verb::Activate | Verb::CancelMove | Verb::Unspecified => {}
     }
     Ok(())
 }
@@ -276,11 +250,20 @@ pub(super) fn on_report(
     };
     if let Some(progress) = &report.progress {
         // A copy that keeps falling back to its checkpoint makes no progress.
-        let before = order.progress.as_ref().map_or(0, |before| before.done_bytes);
-        if progress.done_bytes > before {
+        let before = order.progress.take().unwrap_or_default();
+        let most = before.done_bytes.max(order.most_bytes);
+        if progress.done_bytes > most {
             order.progress_ms = apply.head.cluster_time_ms;
         }
-        order.progress = Some(Progress { done_bytes: progress.done_bytes.max(before), ..progress.clone() });
+        order.progress = Some(match progress.total_bytes {
+            _ if !apply.has(format::MOVES) => {
+                Progress { done_bytes: progress.done_bytes.max(most), ..progress.clone() }
+            }
+            // A target that was restarted knows the size only once it has reached the source.
+            0 => Progress { trouble: progress.trouble.clone(), ..before },
+            _ => progress.clone(),
+        });
+        order.most_bytes = if apply.has(format::MOVES) { most.max(progress.done_bytes) } else { 0 };
     }
     match &report.result {
         // The source's success is only the first half of a move.

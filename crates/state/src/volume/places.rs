@@ -10,7 +10,7 @@ use cairn_model::limits::SERVICE_VOLUMES_MAX;
 use cairn_model::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
 use cairn_model::table::{Read, Table};
 
-use super::{all, bury, draw_token, find, write};
+use super::{all, borrow, bury, draw_token, find, write};
 use crate::machine::Apply;
 use crate::{calendar, job, namespace, service, table, task};
 
@@ -24,6 +24,14 @@ pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
+}
+
+/// The volumes of all places of a service.
+pub(super) fn of_job(rows: &impl Read, job: &str) -> Result<Vec<Volume>, Fault> {
+    let range = table::prefix_range(format!("{}-", namespace::flat(job)).as_bytes());
+    let mut volumes: Vec<Volume> = table::collect(rows, Table::Volumes, range)?;
+    volumes.retain(|volume| !volume.is_deleted && volume.job == job);
+    Ok(volumes)
 }
 
 /// How the names of a place's volumes begin. A number follows.
@@ -100,6 +108,9 @@ pub(crate) fn delete(
     }
     if volume.attempt > 0 {
         return conflict(format!("{job}/{place} uses it; stop the job or scale it down first, and wait for the end"));
+    }
+    if let Some(why) = borrow::in_use(&apply.rows, &volume)? {
+        return conflict(why);
     }
     if !users.is_empty() && !request.force {
         return conflict(format!("{job}/{place} waits to start on it; with --force it starts with an empty one"));

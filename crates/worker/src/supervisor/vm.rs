@@ -422,7 +422,9 @@ impl Sequencer {
                 steps.extend(self.save_memory(OnError::FailOrder, Some("")));
                 return Ok(steps.into_iter().chain([Step::Answer(Ok(()))]).chain(QUIT).collect());
             }
-            Verb::PowerOff | Verb::Move | Verb::Activate => return Err("this order needs the VM to be off".into()),
+            Verb::PowerOff | Verb::Move | Verb::CancelMove | Verb::Activate => {
+                return Err("this order needs the VM to be off".into());
+            }
         }
         steps.push(Step::Answer(Ok(())));
         Ok(steps)

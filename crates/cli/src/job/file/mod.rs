@@ -80,7 +80,7 @@ fn beside(path: &Path) -> &Path {
 }
 
 /// The keys that a job has beside those of a task.
-const JOB_KEYS: &str = "`run`, `count`, `ports`, `health`, `volumes`, `update`, `template`, `spread`, `exclusive`, \
+const JOB_KEYS: &str = "`run`, `count`, `ports`, `health`, `volumes`, `volumes_of`, `update`, `template`, `spread`, `exclusive`, \
     `publish`, `rule`, `deployment`, `timezone`, `missed`, `overlap`, `step`, `var`, `vm`, `workflow`";
 
 fn read_step(name: &str, mut table: Table, path: &Path, vars: &mut Vars, local: &mut Local) -> Result<JobStep, Fault> {
@@ -93,6 +93,7 @@ fn read_step(name: &str, mut table: Table, path: &Path, vars: &mut Vars, local: 
     let ports = take_ports(&mut table, &mut forwards)?;
     let health = take_health(&mut table)?;
     let volumes = take(&mut table, "volumes")?.unwrap_or_default();
+    let volumes_of = take(&mut table, "volumes_of")?.unwrap_or_default();
     let templates = template::take_all(&mut table, beside(path), vars)?;
     let machine = take::<VmSpec>(&mut table, "vm")?;
     if machine.is_some() && !table.contains_key("memory") {
@@ -108,7 +109,8 @@ fn read_step(name: &str, mut table: Table, path: &Path, vars: &mut Vars, local: 
         "" => "read what the job runs".into(),
         step => format!("read the step {step:?}"),
     })?;
-    let options = TaskOptions { ports, health, volumes, templates, ..file.take_options()?.unwrap_or_default() };
+    let options =
+        TaskOptions { ports, health, volumes, volumes_of, templates, ..file.take_options()?.unwrap_or_default() };
     let mut file = file.read_from(path);
     let package = file.take_package();
     let (mut options, mut task) = (options, Spec::default().over(file, &package)?);
@@ -156,7 +158,8 @@ fn json_of(value: toml::Value) -> Result<serde_json::Value, Fault> {
 /// Parses a job's specification from `text`, which was read from `path`.
 fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobSpec, Local), Fault> {
     let mut local = Local::default();
-    let mut table: Table = toml::from_str(text).context(|| "read it as TOML".into())?;
+    let mut table: Table =
+        toml::from_str(&cairn_sys::text::with_unix_line_ends(text)).context(|| "read it as TOML".into())?;
     env::warn_of_numbers(text);
     let mut vars = Vars::new(take(&mut table, "var")?.unwrap_or_default(), given)?;
     vars.fill_table(&mut table)?;
@@ -282,6 +285,12 @@ mod tests {
         assert_eq!([&template.keys, &template.optional_keys, &template.services], [&["/a"], &["/b"], &["web"]]);
         let unused = read_job(text, Path::new("-"), &[("flg".into(), String::new())]).unwrap_err().to_string();
         assert!(unused.contains("--var flg"), "{unused}");
+    }
+
+    #[test]
+    fn line_ends_of_windows_do_not_reach_a_script() {
+        let job = read("name = 'a'\r\ncommand = ['sh', '''\r\none\r\ntwo\r\n''', \"\\r\\n\"]\r\n").unwrap();
+        assert_eq!(job.steps[0].task.as_ref().unwrap().command, ["sh", "one\ntwo\n", "\r\n"]);
     }
 
     #[test]

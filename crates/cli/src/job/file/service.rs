@@ -113,6 +113,7 @@ struct UpdateFile {
     min_healthy: Option<Amount>,
     deadline: Option<Amount>,
     before: Option<Vec<String>>,
+    before_timeout: Option<Amount>,
 }
 
 fn instances(text: &str, least: u32) -> Result<u32, String> {
@@ -131,6 +132,7 @@ fn take_update(table: &mut Table) -> Result<Option<Update>, Fault> {
         min_healthy_ms: millis("update.min_healthy", file.min_healthy, span_or_off)?,
         deadline_ms: millis("update.deadline", file.deadline, span)?.unwrap_or(0),
         before: file.before.unwrap_or_default(),
+        before_timeout_ms: millis("update.before_timeout", file.before_timeout, span)?.unwrap_or(0),
     };
     Ok((update != Update::default()).then_some(update))
 }

@@ -65,10 +65,13 @@ impl ServiceView<'_> {
     pub(super) fn tend_deployments(&self, change: &mut ChangeInstances) -> Result<bool, Fault> {
         let (good, mut has_old) = (self.good.as_ref().map_or(0, service::program_of), false);
         let may_begin = !self.wanted.is_empty() && task::may_create(self.cluster.head);
+        // After a revert the release that was left takes the calls until the good one is registered again.
+        let is_good_registered = self.job.deployments.iter().any(|it| it.program == good);
+        let has_successor = is_good_registered || self.program == 0 || good == 0 && !self.is_reverting();
         for old in self.job.deployments.iter().filter(|it| it.program != self.program) {
             has_old = true;
             match object::first_run(self.cluster.rows, old.id)? {
-                None if old.program != good => change.undeploy.push(old.id),
+                None if old.program != good && has_successor => change.undeploy.push(old.id),
                 Some(_) if may_begin && self.staying(old.program).next().is_none() => change.begin_kept.push(old.id),
                 _ => {}
             }

@@ -8,6 +8,7 @@ use cairn_state::kv::Store;
 use cairn_state::table::View;
 use cairn_state::{job, scheduling, secret, service, task, template, volume};
 
+use super::place::fence;
 use super::view::{Cluster, Seen, ServiceView, Version};
 use crate::controller::Workers;
 use crate::scheduler::{self, Scene, Score};
@@ -178,6 +179,16 @@ impl<'a> Room<'a> {
         Ok(way)
     }
 
+    /// Why a task could not start in a place even if the instances there had ended.
+    pub(super) fn obstacle(&mut self, place: u32, task: &Task) -> Result<Option<String>, Fault> {
+        if let Some(why) = self.lacks(task)? {
+            return Ok(Some(why));
+        }
+        let task = self.successor(task)?;
+        let afterwards = without(&self.scene, self.view.in_place(place));
+        Ok(afterwards.best(&task).is_none().then(|| self.explain(&task, &afterwards)))
+    }
+
     fn preempt(&mut self, new: &Task) -> Result<bool, Fault> {
         let Some(found) = self.scene.preempt(self.view.cluster.rows, new)? else { return Ok(false) };
         self.choice.iter_mut().for_each(|choice| choice.clone_from(&found));
@@ -235,6 +246,10 @@ pub fn plan(head: &Head, rows: &View, spec: &JobSpec) -> Result<PlanJobReply, Fa
         }
         let new = view.prototype(Version::Newest, place)?;
         let old = running().next();
+        if let Some(why) = view.in_place(place).find_map(fence).filter(|_| old.is_none()) {
+            reply.unplaceable.push(Unplaceable { place, why, ..Unplaceable::default() });
+            continue;
+        }
         room.choice = Some(Choice::default());
         let why = match old.map(|old| Ok::<_, Fault>((old, room.replace(old, &new)?))).transpose()? {
             None => room.begin(&new)?,

@@ -5,9 +5,11 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | this one | which jobs need a decision |
+//! | this one | which jobs need a decision, and which drains their next move |
 //! | `view` | a service as the leader sees it |
-//! | `decide` | what happens in each place, and when an update has succeeded or failed |
+//! | `decide` | one decision about a service, by the [phase](cairn_model::rules::service::rollout) of its rollout |
+//! | `place` | the states of a place, and what happens in each |
+//! | `failure` | when an update has failed, and whether its version is at fault |
 //! | `deployments` | which instances of a deployment are asked for their services, and which stay for their runs |
 //! | `fit` | whether and where a successor can run |
 //! | `prepare` | which workers fetch a package before an instance is stopped |
@@ -15,7 +17,9 @@
 
 mod decide;
 mod deployments;
+mod failure;
 mod fit;
+mod place;
 mod prepare;
 mod rebalance;
 mod view;
@@ -31,7 +35,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::damage;
 use cairn_state::service::silent_from;
 use cairn_state::table::View;
-use cairn_state::{command, job, worker};
+use cairn_state::{command, job, volume, worker};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use self::deployments::Discovery;
@@ -48,6 +52,8 @@ pub struct Services {
     known: BTreeMap<String, Known>,
     format: u32,
     passes: u64,
+    /// When the drains are looked at next.
+    drains_at: ClusterTime,
     /// The last pass has left changed jobs for the next.
     pub is_behind: bool,
     /// Many renewals were late at the last pass, so it has decided for only one changed job.
@@ -101,6 +107,7 @@ fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_reconnecting
 struct Standing {
     condition: Condition,
     is_available: bool,
+    moves_volumes: bool,
     /// A hash of its capacity and features.
     offer: u64,
 }
@@ -157,6 +164,13 @@ impl Services {
             due.extend((!is_settled).then(|| command::plain(ROOT, Kind::ChangeInstances(change))));
             self.known.insert(job.name.clone(), Known { job, is_settled, workers, next, pass: self.passes });
         }
+        if soon >= self.drains_at {
+            self.drains_at = soon + decide::UNSETTLED_PERIOD;
+            for worker in cluster.workers.iter().filter(|worker| worker.drain_id > 0) {
+                let next = volume::drain::next(rows, worker, soon)?;
+                due.extend(next.map(|order| command::plain(ROOT, Kind::OrderVolume(order))));
+            }
+        }
         Ok(due)
     }
 }
@@ -172,7 +186,12 @@ fn changed_workers(cluster: &Cluster<'_>, known: &mut BTreeMap<u64, Standing>) -
         let seed = cpu_milli.rotate_left(32) ^ memory_bytes ^ u64::from(worker.understands) << 60;
         let offer = texts.fold(seed, |hash, (name, count)| xxh3_64_with_seed(name.as_bytes(), hash ^ u64::from(count)));
         let condition = condition(worker, *is_member, cluster.now, cluster.is_reconnecting);
-        let standing = Standing { condition, is_available: worker::is_available(worker, cluster.now), offer };
+        let standing = Standing {
+            condition,
+            is_available: worker::is_available(worker, cluster.now),
+            moves_volumes: worker.drain_id > 0,
+            offer,
+        };
         known.insert(worker.id, standing) != Some(standing)
     });
     each.map(|(worker, _)| worker.id).collect()

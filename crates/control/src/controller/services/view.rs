@@ -6,18 +6,24 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::error_text::Cause;
 use cairn_model::ids::NodeId;
-use cairn_model::limits::{INSTANCES_MAX, MIN_HEALTHY, OUTAGE_PATIENCE, OUTAGE_RECONNECT};
+use cairn_model::limits::{DEPENDENCY_PATIENCE, INSTANCES_MAX, MIN_HEALTHY, OUTAGE_PATIENCE, OUTAGE_RECONNECT};
 use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{Exit, Head, Instance, Job, JobSpec, Task, Update, Worker};
-use cairn_model::rules::service::is_alike;
+use cairn_model::rules::service::rollout::Phase;
+use cairn_model::rules::service::{has_old_files, is_alike, release};
 use cairn_model::time::ClusterTime;
 use cairn_state::service::silent_from;
 use cairn_state::table::View;
-use cairn_state::{format, job, service, task, volume, worker};
+use cairn_state::volume::drain;
+use cairn_state::{format, job, service, task, template, volume, worker};
 
 use super::{Condition, condition, fit};
 use crate::controller::Workers;
 use crate::scheduler::{Obstacle, Unfit, obstacle};
+
+/// The time that workers get to render templates again after a service has got an address back.
+const RENDERING: Duration = Duration::from_secs(3);
 
 /// What all services share.
 pub(super) struct Cluster<'a> {
@@ -151,6 +157,7 @@ pub(super) struct ServiceView<'a> {
     pub(super) cluster: &'a Cluster<'a>,
     pub(super) job: &'a Job,
     pub(super) spec: &'a JobSpec,
+    pub(super) phase: Phase,
     pub(super) update: Update,
     /// The last good version.
     pub(super) good: Option<JobSpec>,
@@ -163,6 +170,10 @@ pub(super) struct ServiceView<'a> {
     pub(super) wanted: BTreeSet<u32>,
     /// Of the newest version, if that is a deployment; otherwise 0.
     pub(super) program: u64,
+    /// Some instances have changed templates, and wait for a service that those read.
+    pub(super) awaits_dependency: bool,
+    /// A restart, a changed template or the update of a version that was never good has instances left to replace.
+    is_restarting: bool,
 }
 
 impl<'a> ServiceView<'a> {
@@ -183,6 +194,10 @@ impl<'a> ServiceView<'a> {
             let condition = match cluster.condition(worker) {
                 // Not even the removal of its worker shortens the wait.
                 Some(Condition::Over) if task::is_disconnected(&task) => Some(Condition::Silent),
+                // It is stopped when it is the turn of its volume.
+                Some(Condition::Leaves) if cluster.worker(worker).is_some_and(|it| drain::holds(it, &task)) => {
+                    Some(Condition::Stays)
+                }
                 condition => condition,
             };
             instances.push(Seen { task, instance, is_newest, worker, condition });
@@ -193,6 +208,9 @@ impl<'a> ServiceView<'a> {
             cluster,
             job,
             spec,
+            phase: Phase::of(job, spec),
+            awaits_dependency: false,
+            is_restarting: false,
             update: service.and_then(|service| service.update.clone()).unwrap_or_default(),
             may_roll_back: service.is_some() && good.as_ref().is_some_and(|good| !is_alike(good, spec)),
             good,
@@ -204,7 +222,28 @@ impl<'a> ServiceView<'a> {
         if view.is_on_all_workers() {
             view.wanted = view.matching_workers()?;
         }
+        let counted = || view.instances.iter().filter(|seen| seen.counts());
+        let has_old_files = counted().any(|seen| has_old_files(&seen.task));
+        let is_replaced = |seen: &Seen| {
+            seen.task.id <= job.restart_up_to || view.good.is_none() && !seen.is_newest && seen.is_healthy()
+        };
+        view.is_restarting = has_old_files || counted().any(is_replaced);
+        view.awaits_dependency = has_old_files && view.is_dependency_away()?;
         Ok(view)
+    }
+
+    /// Whether a service whose addresses the templates read has just lost some, or got them back. Restarting for the
+    /// loss would mean a second restart for the return, and none may be needed.
+    fn is_dependency_away(&self) -> Result<bool, Fault> {
+        let Cluster { rows, now, .. } = *self.cluster;
+        for name in template::restarted_by(self.spec) {
+            let Some(other) = job::find(rows, &name)?.filter(|other| other.published_ms > 0) else { continue };
+            let is_short = other.published < service::wanted(&other, &job::spec(rows, &other)?).into();
+            if now < ClusterTime(other.published_ms) + if is_short { DEPENDENCY_PATIENCE } else { RENDERING } {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub(super) fn is_on_all_workers(&self) -> bool {
@@ -256,8 +295,15 @@ impl<'a> ServiceView<'a> {
 
     /// Whether an instance runs the right program, and is to be replaced all the same.
     pub(super) fn is_outdated(&self, seen: &Seen) -> bool {
-        let has_old_files = seen.instance.templates.as_ref().is_some_and(|status| status.is_outdated);
-        !self.job.paused && (seen.task.id <= self.job.restart_up_to || has_old_files || seen.instance.is_misplaced)
+        let has_old_files = has_old_files(&seen.task) && !self.awaits_dependency;
+        self.phase != Phase::Paused
+            && (seen.task.id <= self.job.restart_up_to || has_old_files || seen.instance.is_misplaced)
+    }
+
+    /// Whether a place has come with the update, so that a rollback would remove it.
+    pub(super) fn is_added(&self, place: u32) -> bool {
+        let good = self.good.as_ref().filter(|_| !self.is_on_all_workers());
+        good.is_some_and(|good| place >= release::rollback_count(self.job, self.spec, good))
     }
 
     /// Whether an instance of a place that the update adds fits nowhere yet, and is smaller than those it replaces.
@@ -283,10 +329,20 @@ impl<'a> ServiceView<'a> {
         self.update.min_healthy_ms.map_or(MIN_HEALTHY, Duration::from_millis)
     }
 
-    /// When a healthy instance will have proved its version. Outside an update there is nothing to prove.
+    /// Whether an instance must stay healthy for `min_healthy` before it is relied on: in an update, a revert or a
+    /// restart. A rollback has nothing to prove, and neither has an instance that only moves.
+    pub(super) fn is_on_trial(&self, seen: &Seen) -> bool {
+        seen.is_newest && (self.may_roll_back || self.is_reverting()) || self.is_restarting
+    }
+
+    pub(super) fn is_reverting(&self) -> bool {
+        self.job.rollout.as_ref().is_some_and(|rollout| rollout.origin() == Origin::Revert)
+    }
+
+    /// When a healthy instance will have proved its version and its files.
     pub(super) fn proven_at(&self, seen: &Seen) -> ClusterTime {
         let started = task::current(&seen.task).map_or(0, |attempt| attempt.started_ms);
-        match self.may_roll_back && seen.is_newest {
+        match self.is_on_trial(seen) {
             // Formats before 7 do not record when it became healthy.
             true => ClusterTime(seen.instance.health_since_ms.max(started)) + self.min_healthy(),
             false => ClusterTime(0),

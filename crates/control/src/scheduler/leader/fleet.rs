@@ -8,8 +8,9 @@ use cairn_model::time::ClusterTime;
 use cairn_state::service::silent_from;
 use cairn_state::{room, scheduling, worker};
 
+use crate::scheduler::fit::pinned_to;
 use crate::scheduler::rank::{Ranker, Standing, amounts, fullness};
-use crate::scheduler::victims::{self, Cost, Preemption, Resident};
+use crate::scheduler::victims::{self, Cost, Preemption, Resident, Serving};
 
 #[derive(Default)]
 pub(super) struct Fleet {
@@ -23,6 +24,8 @@ pub(super) struct Fleet {
     by_priority: BTreeSet<(i32, u64)>,
     /// The workers that have an attempt which is ending.
     ending: BTreeSet<u64>,
+    /// How many instances of each service have an address, or may have one.
+    serving: Serving,
     /// What the attempts of each namespace have reserved, and what all online workers have.
     usage: BTreeMap<Box<str>, [u64; 3]>,
     total: [u64; 3],
@@ -142,6 +145,13 @@ impl Fleet {
     }
 
     fn count(&mut self, resident: &Resident, with: fn(u64, u64) -> u64) {
+        if let Some(job) = resident.serves() {
+            let count = self.serving.entry(job.into()).or_default();
+            *count = with(*count, 1);
+            if *count == 0 {
+                self.serving.remove(job);
+            }
+        }
         let usage = self.usage.entry(resident.namespace.clone()).or_default();
         combine(usage, amounts(Some(resident.share.resources)), with);
         if *usage == [0; 3] {
@@ -194,8 +204,8 @@ impl Fleet {
 
     /// The cheapest preemption on any worker.
     pub(super) fn preemption(&self, ranker: &Ranker<'_>) -> Option<Preemption> {
-        let on = |id: u64| victims::on_worker(ranker, self.worker(id)?, self.residents(id));
-        if let Some(id) = super::index::pinned_to(ranker.task) {
+        let on = |id: u64| victims::on_worker(ranker, self.worker(id)?, self.residents(id), &self.serving);
+        if let Some(id) = pinned_to(ranker.task) {
             return on(id);
         }
         let mut lower = self.by_priority.range(..(scheduling::priority(ranker.task), 0)).peekable();
@@ -203,8 +213,14 @@ impl Fleet {
         // Only these can do without a victim.
         let mut best = self.ending.iter().filter_map(|id| on(*id)).min_by_key(|found| found.cost);
         for (priority, id) in lower.copied().filter(|(_, id)| !self.ending.contains(id)) {
-            let least =
-                |standing| Cost { highest: Some(priority), victims: 1, priorities: priority, standing, worker: id };
+            let least = |standing| Cost {
+                highest: Some(priority),
+                emptied: 0,
+                victims: 1,
+                priorities: priority,
+                standing,
+                worker: id,
+            };
             let is_beaten = |standing| best.as_ref().is_some_and(|best| best.cost < least(standing));
             let penalty = if ranker.has_no_preferences() { 0 } else { i32::MIN };
             if is_beaten(Standing { penalty, ..Standing::default() }) {

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::fleet::Fleet;
 use super::tree::{Bounds, Key, Search, Tree};
+use crate::scheduler::fit::pinned_to;
 use crate::scheduler::rank::{Ranker, Score, Standing, amounts, fullness, spread_label, strategy_key};
 
 /// All indexes, by the hash of their selectors.
@@ -157,14 +158,6 @@ impl Search for InTree<'_> {
     fn score(&self, worker: u64) -> Option<Score> {
         self.ranker.score(self.fleet.worker(worker)?)
     }
-}
-
-/// The only worker that may run a task, if there is one.
-pub(super) fn pinned_to(task: &Task) -> Option<u64> {
-    let instance = task.instance.as_ref();
-    let home = instance.filter(|instance| instance.placement.is_some()).map_or(0, |instance| instance.home);
-    let pins = [scheduling::of(task).worker, task.prepares_on, instance.map_or(0, |it| it.pinned_to), home];
-    pins.into_iter().find(|id| *id > 0)
 }
 
 impl Indexes {

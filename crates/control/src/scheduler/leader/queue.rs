@@ -14,7 +14,8 @@ use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::fleet::{Fleet, Offer};
-use super::index::{hash_part, pinned_to};
+use super::index::hash_part;
+use crate::scheduler::fit::pinned_to;
 
 /// The hash of what a line's tasks have in common.
 pub(super) type LineId = u128;

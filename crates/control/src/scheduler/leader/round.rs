@@ -19,8 +19,8 @@ use cairn_state::table::View;
 use cairn_state::{format, namespace, room, scheduling, secret, service, task, volume};
 
 use super::Scheduler;
-use super::index::pinned_to;
 use super::queue::{LineId, Until, is_singular};
+use crate::scheduler::fit::pinned_to;
 use crate::scheduler::rank::{Neighbours, Ranker, amounts, strategy_key};
 use crate::scheduler::victims::Resident;
 use crate::scheduler::{assignment, victims};

@@ -1,9 +1,11 @@
 //! Predicates on services and their instances.
 
+pub mod release;
+pub mod rollout;
 pub mod spec;
 
 pub(crate) use self::spec::{check, check_ports, is_needed, needs_rollouts};
-pub use self::spec::{check_change, hook_command, is_alike, program_of, volume_names};
+pub use self::spec::{check_change, hook_command, instance_of, is_alike, program_of, volume_names};
 use crate::error::Reject;
 use crate::limits::HEALTH_CHANGES_MAX;
 use crate::proto::v1::{self, Job, JobSpec, Rollout, Task};
@@ -15,6 +17,11 @@ pub const PORT_TAKEN: &str = "is taken by another program on this worker";
 /// Whether a task keeps running after its worker's lease ends.
 pub fn lasts(task: &Task) -> bool {
     task.options.as_ref().is_some_and(|options| options.lasts)
+}
+
+/// Whether a template of a running instance has changed for which it is to be replaced.
+pub fn has_old_files(task: &Task) -> bool {
+    task.instance.iter().flat_map(|instance| &instance.templates).any(|status| status.is_outdated)
 }
 
 /// How many instances a service should have.

@@ -34,9 +34,7 @@ pub fn check(spec: &JobSpec) -> Result<(), Reject> {
             let options = step.options.as_ref();
             options.is_some_and(|it| !it.ports.is_empty() || it.health.is_some() || it.guest.is_some())
         };
-        if spec.steps.iter().filter_map(|step| step.options.as_ref()).any(|options| !options.volumes.is_empty()) {
-            return invalid("volumes", "only a job with run = \"always\" has volumes".into());
-        }
+        spec.steps.iter().flat_map(|step| &step.options).try_for_each(check_borrowed)?;
         return match spec.steps.iter().any(has) {
             true => invalid("ports", "only a job with run = \"always\" has ports, a health check or a vm".into()),
             false => Ok(()),
@@ -50,6 +48,9 @@ pub fn check(spec: &JobSpec) -> Result<(), Reject> {
     }
     if service.on_all_workers && (service.count > 0 || !service.spread.is_empty()) {
         return invalid("count", "\"all\"; one instance runs on each worker, so there is no number or spread".into());
+    }
+    if !options.volumes_of.is_empty() {
+        return invalid("volumes_of", "a service has its own volumes; only a job that ends uses another's".into());
     }
     check_volumes(&options.volumes)?;
     if let Some(update) = &service.update {
@@ -92,6 +93,27 @@ pub fn check(spec: &JobSpec) -> Result<(), Reject> {
     if service.deployment.is_empty() { Ok(()) } else { check_deployment(service, &options) }
 }
 
+/// Validates the volumes of a job that is no service.
+fn check_borrowed(options: &TaskOptions) -> Result<(), Reject> {
+    let (names, owner) = (&options.volumes, &options.volumes_of);
+    match (names.is_empty(), owner.is_empty()) {
+        (true, true) => Ok(()),
+        (false, true) => invalid("volumes", "only a job with run = \"always\" has volumes".into()),
+        (true, false) => invalid("volumes_of", "name the directories to use, too: volumes = [\"data\"]".into()),
+        (false, false) if instance_of(owner).is_some_and(|(job, _)| is_plain_name(job)) => check_volumes(names),
+        (false, false) => {
+            let owner = task::cut(owner, 2 * JOB_NAME_BYTES_MAX);
+            invalid("volumes_of", format!("{owner:?}; write an instance in the job's namespace, such as \"db/0\""))
+        }
+    }
+}
+
+/// The job and the place in the name of an instance, such as `db/0`.
+pub fn instance_of(name: &str) -> Option<(&str, u32)> {
+    let (job, place) = name.split_once('/')?;
+    Some((job, place.parse().ok().filter(|number: &u32| number.to_string() == place)?))
+}
+
 fn check_deployment(service: &Service, options: &TaskOptions) -> Result<(), Reject> {
     let name = &service.deployment;
     let obstacle = match () {
@@ -130,8 +152,10 @@ fn check_update(update: &v1::Update, task: Option<&TaskSpec>) -> Result<(), Reje
     }
     check_time("update.min_healthy", update.min_healthy_ms(), Duration::ZERO)?;
     check_time("update.deadline", update.deadline_ms, Duration::from_secs(1))?;
+    check_time("update.before_timeout", update.before_timeout_ms, Duration::from_secs(1))?;
     if update.before.is_empty() {
-        return Ok(());
+        let why = || invalid("update.before_timeout", "there is no update.before".into());
+        return if update.before_timeout_ms == 0 { Ok(()) } else { why() };
     }
     let hook = TaskSpec { name: String::new(), command: update.before.clone(), ..task.cloned().unwrap_or_default() };
     task::check_submitted(Some(&hook)).or_else(|reject| invalid("update.before", reject.to_string()))
@@ -233,7 +257,8 @@ pub fn hook_command(spec: &JobSpec) -> &[String] {
 
 /// The names of the volumes that each instance has.
 pub fn volume_names(spec: &JobSpec) -> &[String] {
-    spec.steps.first().and_then(|step| step.options.as_ref()).map_or(&[], |options| &options.volumes)
+    let step = spec.steps.first().filter(|_| spec.service.is_some());
+    step.and_then(|step| step.options.as_ref()).map_or(&[], |options| &options.volumes)
 }
 
 /// How long an attempt may stay unhealthy before it is restarted; `None` if it never is.

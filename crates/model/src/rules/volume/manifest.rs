@@ -253,6 +253,7 @@ impl Manifest {
             }
             Verb::Move => self.set_role(CopyRole::Outgoing),
             Verb::Activate => self.set_role(CopyRole::Active),
+            Verb::CancelMove => return Err("the cluster cancels a move itself".into()),
         }
         Ok(())
     }

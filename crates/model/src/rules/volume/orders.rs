@@ -21,6 +21,7 @@ impl VolumeOrder {
             Verb::PowerOff => "power the VM off".into(),
             Verb::Move => format!("move the volume to worker {}", self.to),
             Verb::Activate => "activate the volume".into(),
+            Verb::CancelMove => "cancel the move".into(),
             Verb::Unspecified => "list the snapshots".into(),
         }
     }
@@ -33,6 +34,12 @@ impl VolumeOrder {
 }
 
 impl Volume {
+    /// The VM or the instance that it belongs to.
+    #[doc(hidden)]
+    pub fn owner(&self) -> String {
+        self.place.map_or_else(|| self.job.clone(), |place| format!("{}/{place}", self.job))
+    }
+
     /// Whether the first order is a move whose source is ready to be read.
     #[doc(hidden)]
     pub fn is_outgoing(&self) -> bool {
@@ -62,8 +69,10 @@ pub fn check_order(request: &OrderVolume) -> Result<(), Reject> {
     }
     match order.verb() {
         Verb::Snapshot | Verb::Restore | Verb::Forget => check_snapshot_name(&order.snapshot),
-        Verb::Suspend | Verb::PowerOff | Verb::Move if order.snapshot.is_empty() => Ok(()),
-        Verb::Suspend | Verb::PowerOff | Verb::Move => invalid("snapshot", "this verb takes none".into()),
+        Verb::Suspend | Verb::PowerOff | Verb::Move | Verb::CancelMove if order.snapshot.is_empty() => Ok(()),
+        Verb::Suspend | Verb::PowerOff | Verb::Move | Verb::CancelMove => {
+            invalid("snapshot", "this verb takes none".into())
+        }
         Verb::Activate | Verb::Unspecified => invalid("verb", format!("{}; a client cannot order that", order.verb)),
     }
 }

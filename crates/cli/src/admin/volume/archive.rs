@@ -1,0 +1,230 @@
+//! `cairn volume export` and `import`. [`cairn_drivers::storage::tree::archive`] has the format of the file.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_drivers::storage::tree::Layout;
+use cairn_drivers::storage::tree::archive::{Reader, Writer};
+use cairn_drivers::storage::user_files::NewFile;
+use cairn_model::error::{Context, Fault};
+use cairn_model::ids::NodeId;
+use cairn_model::limits::{FILE_PIECE_BYTES, TREE_BYTES_MAX};
+use cairn_model::proto::v1::write_volume::{Piece, Step};
+use cairn_model::proto::v1::{
+    DecideCopy, DescribeVolume, GetJobReply, Manifest, ReadVolume, Volume, VolumeContents, VolumeCopy, VolumePiece,
+    Worker, WorkerCopy, WorkerStatus, WriteVolume,
+};
+use cairn_model::rules::service::{instance_of, volume_names};
+use cairn_model::rules::task::{TREES, is_ended, name};
+use cairn_model::rules::volume::tree;
+use cairn_model::rules::{format, namespace};
+use cairn_model::transfer::checksum;
+use cairn_sdk::client::Client;
+use cairn_sys::terminal::progress::Bar;
+
+use crate::vm::archive::download;
+use crate::{Failure, job};
+
+/// How long a worker may take to list, or to finish, a volume with millions of files.
+const TREE_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// For so many polls a worker may take to activate or to report a copy.
+const POLLS_MAX: u32 = 300;
+
+/// Waits until the volume of an instance has no order, such as the activation that ends a move.
+async fn settled(client: &Client, owner: &str) -> Result<Option<Volume>, Failure> {
+    let mut polls = 0;
+    loop {
+        let volume = client.get_volume(owner).await?;
+        match volume.as_ref().and_then(|volume| Some((volume.home, volume.orders.first()?))) {
+            None => return Ok(volume),
+            Some(_) if polls < POLLS_MAX => polls += 1,
+            Some((home, order)) => {
+                return Err(Failure::Refused(format!("{owner}: worker {home} has yet to {}", order.describe())));
+            }
+        }
+        client.pause(POLL_INTERVAL).await;
+    }
+}
+
+/// Why an instance's volume must be left alone, if it may be in use.
+fn in_use(owner: &str, reply: &GetJobReply, volume: Option<&Volume>) -> Option<String> {
+    let job = instance_of(owner).map_or(owner, |(job, _)| job);
+    if reply.instances.iter().any(|task| name(task) == owner && !is_ended(task)) {
+        return Some(format!(
+            "it has not ended; stop its job or scale that down first, and wait: cairn job status {job}"
+        ));
+    }
+    volume?.borrowers.first().map(|id| format!("task {id} uses its volume; wait for that, or stop it"))
+}
+
+async fn job_of(client: &Client, owner: &str) -> Result<GetJobReply, Failure> {
+    Ok(client.get_job(instance_of(owner).map_or(owner, |(job, _)| job)).await?)
+}
+
+fn check_worker(workers: &[Worker], id: u64) -> Result<(), String> {
+    match workers.iter().find(|worker| worker.id == id) {
+        None => Err(format!("there is no worker {id}; see: cairn worker list")),
+        Some(worker) if worker.status() == WorkerStatus::Offline => Err(format!("worker {id} is offline")),
+        Some(worker) if worker.understands < TREES => Err(format!("worker {id} must be upgraded for this")),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Writes the volume of an instance that has ended to a new file. Returns the bytes of its data.
+pub(super) async fn export(client: &Client, owner: &str, path: &Path) -> Result<u64, Failure> {
+    let refuse = |why: String| Failure::Refused(format!("the volume of {owner} cannot be exported: {why}"));
+    let volume = settled(client, owner).await?.filter(|volume| volume.is_made);
+    let volume = volume.ok_or_else(|| refuse("it has none; see: cairn volume list".into()))?;
+    if let Some(why) = in_use(owner, &job_of(client, owner).await?, Some(&volume)) {
+        return Err(refuse(format!("{why}. To back it up while it runs, use a job with volumes_of")));
+    }
+    check_worker(&client.list_workers().await?, volume.home).map_err(refuse)?;
+    let what = || format!("write {}", path.display());
+    let file = NewFile::create(path).context(what)?;
+    let (worker, name) = (volume.home, volume.name);
+    let patient = client.with_timeout(TREE_TIMEOUT).with_attempt_timeout(TREE_TIMEOUT);
+    let described = patient.describe_volume(DescribeVolume { worker, name: name.clone() }).await;
+    let VolumeContents { manifest, files } = described.map_err(|error| refuse(format!("worker {worker}: {error}")))?;
+    let manifest = manifest.filter(|manifest| manifest.generation >= volume.generation);
+    let manifest =
+        manifest.ok_or_else(|| refuse(format!("worker {worker} has a stale copy; see: cairn volume list")))?;
+    let [index, stream] = <[_; 2]>::try_from(files)
+        .ok()
+        .filter(|[it, _]| tree::is_index(&it.name) && it.bytes <= TREE_BYTES_MAX)
+        .ok_or_else(|| refuse(format!("worker {worker} has no directories of that name")))?;
+    let request = |file: &str| ReadVolume {
+        worker,
+        name: name.clone(),
+        generation: manifest.generation,
+        file: file.into(),
+        offset: 0,
+    };
+
+    let mut encoded = vec![0; index.bytes as usize];
+    let mut collect = |offset: u64, data: &[u8]| {
+        encoded[offset as usize..][..data.len()].copy_from_slice(data);
+        Ok(())
+    };
+    download(client, request(&index.name), &index, &mut collect).await?;
+    let layout = Layout::decode(encoded.into()).context(|| format!("read the volume of {owner}"))?;
+    let (mut writer, mut bar) = (Writer::new(file, &layout, manifest.owner.clone()).context(what)?, Bar::start());
+    let mut write = |offset, data: &[u8]| {
+        bar.show(offset, stream.bytes);
+        writer.write(offset, data).context(what)
+    };
+    download(client, request(&stream.name), &stream, &mut write).await?;
+    writer.finish().context(what)?;
+    Ok(stream.bytes)
+}
+
+/// Gives an instance that does not run a volume with the directories in a file. Returns its worker. The volume that it
+/// `replaces` is deleted only once the new one is whole.
+pub(super) async fn import(
+    client: &Client,
+    owner: &str,
+    path: &Path,
+    (worker, replaces): (Option<NodeId>, bool),
+) -> Result<u64, Failure> {
+    let refuse = |why: String| Failure::Refused(format!("{} cannot be imported for {owner}: {why}", path.display()));
+    let (job, place) =
+        instance_of(owner).ok_or_else(|| refuse("name an instance of a service, such as db/0".into()))?;
+    let invalid = |reject: cairn_model::error::Reject| refuse(reject.to_string());
+    namespace::check_prefix(job).and_then(|name| cairn_model::rules::job::check_name("job", name)).map_err(invalid)?;
+    if client.is_before(format::MOVES).await? {
+        return Err(refuse(format!("this needs format {} of the state: upgrade all members", format::MOVES)));
+    }
+    let check = async || {
+        let (old, reply) = (settled(client, owner).await?, job_of(client, owner).await?);
+        match (in_use(owner, &reply, old.as_ref()), &old) {
+            (Some(why), _) => Err(refuse(why)),
+            (None, Some(old)) if !replaces => {
+                Err(refuse(format!("it has the volume {}; to delete that, add --replace", old.name)))
+            }
+            (None, _) => Ok((old, reply)),
+        }
+    };
+    let (old, reply) = check().await?;
+    let worker = target(client, worker, old.map_or(0, |old| old.home)).await?.map_err(refuse)?;
+    let archive = Reader::open(path).map_err(|error| refuse(error.to_string()))?;
+    let (spec, found) = (job::newest(&reply), archive.layout.names());
+    if reply.job.is_none() {
+        tell!("warning: there is no job {job} yet; a service of that name finds the volume");
+    } else if let Some(missing) = volume_names(&spec).iter().find(|name| !found.contains(name)) {
+        let has = format!("it has no directory {missing:?} at its top, only {:.200}", found.join(", "));
+        if volume_names(&spec).iter().all(|name| !found.contains(name)) {
+            return Err(refuse(has));
+        }
+        tell!("warning: {has}; that one starts empty");
+    } else if volume_names(&spec).is_empty() {
+        return Err(refuse(format!("the job {job} has no volumes")));
+    }
+
+    let plain = job.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    let name = format!("{plain:.100}-{place}-{}", cairn_sys::wall_ms());
+    let left = format!(
+        "what has arrived is listed by `cairn volume list`; remove it: cairn volume discard {name} --worker {worker}"
+    );
+    let copy = upload(client, (worker, &name), &archive).await;
+    let copy = copy.map_err(|failure| refuse(format!("worker {worker}: {failure}; {left}")))?;
+    let adopt = async {
+        if let (Some(old), _) = check().await? {
+            client.delete_volume(&old.name, false).await?;
+        }
+        client.decide_copy(DecideCopy { worker, copy: Some(copy), adopts: true }).await?;
+        settled(client, owner).await
+    };
+    let adopted = adopt.await;
+    adopted.inspect_err(|_| {
+        tell!("the data is on worker {worker}; to use it: cairn volume adopt {name} --worker {worker}")
+    })?;
+    Ok(worker)
+}
+
+/// The worker that is named; or else the home of the old volume, or the only one that is online.
+async fn target(client: &Client, named: Option<NodeId>, home: u64) -> Result<Result<u64, String>, Failure> {
+    let workers = client.list_workers().await?;
+    let online: Vec<u64> = workers.iter().filter(|it| it.status() == WorkerStatus::Online).map(|it| it.id).collect();
+    Ok(match (named, &online[..]) {
+        (Some(NodeId(id)), _) => check_worker(&workers, id).map(|()| id),
+        (None, _) if online.contains(&home) => check_worker(&workers, home).map(|()| home),
+        (None, [only]) => check_worker(&workers, *only).map(|()| *only),
+        (None, _) => Err("name its worker with --worker; see: cairn worker list".into()),
+    })
+}
+
+/// Makes a copy on a worker, and waits until the cluster lists it.
+async fn upload(client: &Client, (worker, name): (u64, &str), archive: &Reader) -> Result<VolumeCopy, Failure> {
+    let request = |step| WriteVolume { worker, name: name.into(), step: Some(step) };
+    let (layout, mut bar) = (&archive.layout, Bar::start());
+    let owner = archive.description.owner.clone();
+    let manifest = Manifest { generation: 1, used_bytes: layout.used_bytes(), owner, ..Manifest::default() };
+    let contents = VolumeContents { manifest: Some(manifest.clone()), files: layout.files.to_vec() };
+    client.write_volume(request(Step::Begin(contents))).await?;
+    let patient = client.with_timeout(TREE_TIMEOUT).with_attempt_timeout(TREE_TIMEOUT);
+    for file in &layout.files {
+        for offset in (0..file.bytes).step_by(FILE_PIECE_BYTES) {
+            let data: Bytes = match tree::is_index(&file.name) {
+                true => layout.index.slice(offset as usize..layout.index.len().min(offset as usize + FILE_PIECE_BYTES)),
+                false => archive.read(offset, FILE_PIECE_BYTES).context(|| "read the archive".into())?,
+            };
+            let piece = Some(VolumePiece { sha256: checksum(offset, &data), offset, data, is_last: false });
+            // The first piece of the stream creates all directories.
+            let client = if offset == 0 { &patient } else { client };
+            client.write_volume(request(Step::Write(Piece { file: Some(file.clone()), piece }))).await?;
+            bar.show(offset, layout.files[1].bytes.max(file.bytes));
+        }
+    }
+    patient.write_volume(request(Step::Commit(manifest))).await?;
+    for _ in 0..POLLS_MAX {
+        let copies = client.list_volumes().await?.copies.into_iter().filter(|it| it.worker == worker);
+        if let Some(copy) =
+            copies.filter_map(|WorkerCopy { copy, .. }| copy).find(|it| it.name == name && it.is_directory)
+        {
+            return Ok(copy);
+        }
+        client.pause(POLL_INTERVAL).await;
+    }
+    Err(Fault::new("it has not reported the copy").into())
+}

@@ -1,0 +1,301 @@
+//! `cairn volume`: the volumes of VMs and services, and their copies on the workers.
+
+mod archive;
+
+use std::path::PathBuf;
+
+use cairn_model::ids::NodeId;
+use cairn_model::proto::v1::{CopyRole, DecideCopy, ListVolumesReply, Volume, VolumeCopy};
+use cairn_model::rules::namespace;
+use cairn_sdk::client::{Client, ClientError};
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::units::bytes_text;
+use crate::vm::orders;
+use crate::{Connection, Failure, Output, output, units};
+
+/// The commands for volumes.
+#[derive(Subcommand)]
+pub enum VolumeCommand {
+    /// List every copy of a volume, with its worker and the VM or instance that it belongs to
+    List,
+    /// Move the volume of a service's instance, or of a VM, to another worker
+    ///
+    /// A running instance is stopped for the copy, and starts again afterwards. If the move fails or is cancelled, it
+    /// starts where it was. Ctrl-C stops waiting, and the move goes on.
+    Move {
+        /// Name of the volume, of its instance such as db/0, or of its VM
+        name: String,
+        /// Id of the worker, as `cairn worker list` shows it [default: the best that fits]
+        #[arg(long, value_name = "WORKER", value_parser = units::member)]
+        to: Option<NodeId>,
+        /// Cancel the move that is under way
+        #[arg(long, conflicts_with = "to")]
+        cancel: bool,
+    },
+    /// Write the volume of a service's instance to a tar archive; the instance must have ended
+    Export {
+        /// Name of the volume or of its instance, such as db/0
+        name: String,
+        /// File to create; it must not exist
+        file: PathBuf,
+    },
+    /// Give a service's instance a volume from a tar archive; the instance must not run, and its job need not exist
+    Import {
+        /// Name of the instance, such as db/0
+        name: String,
+        /// An export, or any tar archive with a directory at its top for each name in the job's `volumes`
+        file: PathBuf,
+        /// Id of the worker that gets it [default: that of the old volume, or the only one]
+        #[arg(long, value_parser = units::member)]
+        worker: Option<NodeId>,
+        /// Delete the volume that the instance has, once the new one is whole
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Delete the volume of a service's instance, with all its data
+    Delete {
+        /// Name of the volume or of its instance, such as db/0, as `list` shows them
+        name: String,
+        /// Delete it although its instance waits to start, which then gets an empty volume
+        #[arg(long)]
+        force: bool,
+    },
+    /// Let a VM or an instance go on with a copy that the cluster does not trust, because the current one is lost
+    ///
+    /// Whatever was written after this copy was made is lost.
+    Adopt {
+        /// Name of the volume, as `list` shows it
+        name: String,
+        /// Id of the worker that has the copy
+        #[arg(long, value_parser = units::member)]
+        worker: NodeId,
+    },
+    /// Delete a copy that nothing uses
+    Discard {
+        /// Name of the volume, as `list` shows it
+        name: String,
+        /// Id of the worker that has the copy
+        #[arg(long, value_parser = units::member)]
+        worker: NodeId,
+    },
+}
+
+/// A line of the list.
+struct Row<'a> {
+    name: &'a str,
+    worker: u64,
+    volume: Option<&'a Volume>,
+    copy: Option<&'a VolumeCopy>,
+}
+
+impl Row<'_> {
+    fn state(&self) -> &'static str {
+        let (volume, copy) = match (self.volume, self.copy) {
+            (Some(volume), Some(copy)) => (volume, copy),
+            (Some(volume), None) => return if volume.is_made { "missing" } else { "new" },
+            (None, _) => return "orphaned",
+        };
+        match copy.role() {
+            _ if Some(copy.generation) <= volume.deletes_up_to => "deleting",
+            CopyRole::Outgoing => "outgoing",
+            CopyRole::Incoming => "incoming",
+            CopyRole::Partial => "partial",
+            _ if self.worker != volume.home && copy.generation >= volume.generation => "untrusted",
+            // The inventory may lag behind the manifest for a moment, but not while an attempt uses the copy.
+            _ if self.worker == volume.home && (copy.generation >= volume.generation || volume.attempt > 0) => {
+                "current"
+            }
+            _ => "stale",
+        }
+    }
+
+    /// What an order or a drain is doing with the volume, in the line of its home.
+    fn pending(&self) -> Option<String> {
+        let volume = self.volume.filter(|volume| volume.home == self.worker)?;
+        orders::pending(volume).or_else(|| super::drain::departure(volume))
+    }
+
+    fn used_bytes(&self) -> Option<u64> {
+        // The files of a service are not counted: there may be millions.
+        Some(
+            self.volume
+                .filter(|volume| volume.home == self.worker && volume.place.is_none())?
+                .manifest
+                .as_ref()?
+                .used_bytes,
+        )
+    }
+}
+
+fn rows(all: &ListVolumesReply) -> Vec<Row<'_>> {
+    let mut rows = Vec::new();
+    for (worker, copy) in all.copies.iter().filter_map(|one| Some((one.worker, one.copy.as_ref()?))) {
+        let is_spared = |volume: &Volume| volume.is_deleted && Some(copy.generation) > volume.deletes_up_to;
+        let volume = all.volumes.iter().find(|volume| volume.name == copy.name && !is_spared(volume));
+        rows.push(Row { name: &copy.name, worker, volume, copy: Some(copy) });
+    }
+    for volume in all.volumes.iter().filter(|volume| !volume.is_deleted) {
+        if !rows.iter().any(|row| row.name == volume.name && row.worker == volume.home) {
+            rows.push(Row { name: &volume.name, worker: volume.home, volume: Some(volume), copy: None });
+        }
+    }
+    rows.sort_by_key(|row| (row.name, row.worker));
+    rows
+}
+
+impl VolumeCommand {
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        let client = connection.client()?;
+        // A name's own prefix takes precedence over the selected namespace.
+        let client = match self {
+            Self::Move { name, .. } | Self::Export { name, .. } | Self::Delete { name, .. } if name.contains(':') => {
+                client.in_namespace(namespace::of(name))
+            }
+            _ => client,
+        };
+        let all = client.list_volumes().await?;
+        match self {
+            Self::List => list(connection.output, &rows(&all)),
+            Self::Move { name, to, cancel } => {
+                let owner = find(&client, &all, name)?.owner();
+                orders::move_or_cancel(connection, &client, &owner, (*to, false), *cancel).await?;
+            }
+            Self::Export { name, file } => {
+                let volume = find(&client, &all, name)?;
+                let owner = volume.owner();
+                if volume.place.is_none() {
+                    return Err(Failure::Refused(format!("{owner} is a VM; use: cairn vm export {owner} FILE")));
+                }
+                let (bytes, file) = (archive::export(&client, &owner, file).await?, file.display().to_string());
+                let document = json!({ "name": owner, "file": file, "bytes": bytes });
+                let words = format_args!("the volume of {owner} is exported to {file} ({})", bytes_text(bytes));
+                output::told(connection.output, &document, &[&owner, &file], words);
+            }
+            Self::Import { name, file, worker, replace } => {
+                let owner = client.qualified(name);
+                let client = client.in_namespace(namespace::of(&owner));
+                let home = archive::import(&client, &owner, file, (*worker, *replace)).await?;
+                let words = format_args!("{owner} has the imported volume, on worker {home}");
+                output::told(
+                    connection.output,
+                    &json!({ "name": owner, "home": home }),
+                    &[&owner, &home.to_string()],
+                    words,
+                );
+            }
+            Self::Delete { name, force } => {
+                let name = &find(&client, &all, name)?.name;
+                client.delete_volume(name, *force).await?;
+                let document = json!({ "name": name, "deleted": true });
+                output::told(connection.output, &document, &[name], format_args!("volume {name} is deleted"));
+            }
+            Self::Adopt { name, worker } => decide(connection, &client, &all, (name, *worker), true).await?,
+            Self::Discard { name, worker } => decide(connection, &client, &all, (name, *worker), false).await?,
+        }
+        Ok(())
+    }
+}
+
+async fn decide(
+    connection: &Connection,
+    client: &Client,
+    all: &ListVolumesReply,
+    (name, worker): (&str, NodeId),
+    adopts: bool,
+) -> Result<(), Failure> {
+    let name = find(client, all, name).map_or(name, |volume| &volume.name);
+    let copy = rows(all).into_iter().find(|row| row.name == name && row.worker == worker.0).and_then(|row| row.copy);
+    let missing = || Failure::Refused(format!("worker {worker} has no volume {name}; see: cairn volume list"));
+    client.decide_copy(DecideCopy { worker: worker.0, copy: Some(copy.ok_or_else(missing)?.clone()), adopts }).await?;
+    let words = match adopts {
+        true => format!("the copy of {name} on worker {worker} is the current one"),
+        false => format!("worker {worker} will delete its copy of {name}"),
+    };
+    let document = json!({ "name": name, "worker": worker.0, "adopted": adopts });
+    output::told(connection.output, &document, &[name, &worker.to_string()], format_args!("{words}"));
+    Ok(())
+}
+
+/// The instance that a service's volume belongs to.
+fn instance(volume: &Volume) -> Option<String> {
+    volume.place.map(|place| format!("{}/{place}", volume.job))
+}
+
+/// A volume by its own name, or by that of its instance or VM.
+fn find<'a>(client: &Client, all: &'a ListVolumesReply, name: &str) -> Result<&'a Volume, Failure> {
+    let (owner, mut live) = (client.qualified(name), all.volumes.iter().filter(|volume| !volume.is_deleted));
+    if let Some(volume) =
+        live.clone().find(|volume| volume.name == name).or(live.clone().find(|volume| volume.owner() == owner))
+    {
+        return Ok(volume);
+    }
+    let copy = all.copies.iter().find(|one| one.copy.as_ref().is_some_and(|copy| copy.name == name));
+    Err(Failure::Refused(match (copy, live.find(|volume| volume.job == owner)) {
+        (Some(copy), _) => {
+            format!("{name} belongs to nothing; use: cairn volume discard {name} --worker {}", copy.worker)
+        }
+        (None, Some(volume)) => format!("{name} is a service; name one of its instances, such as {}", volume.owner()),
+        (None, None) => format!("there is no volume {name}; see: cairn volume list"),
+    }))
+}
+
+fn list(output: Output, rows: &[Row<'_>]) {
+    let vm = |row: &Row<'_>| row.volume.filter(|volume| volume.place.is_none()).map(|volume| volume.job.clone());
+    let instance = |row: &Row<'_>| row.volume.and_then(instance);
+    let generation =
+        |row: &Row<'_>| row.copy.map(|copy| copy.generation).or(row.volume.map(|volume| volume.generation));
+    if output == Output::Json {
+        let one = |row: &Row<'_>| {
+            json!({
+                "name": row.name,
+                "vm": vm(row),
+                "instance": instance(row),
+                "worker": row.worker,
+                "generation": generation(row),
+                "state": row.state(),
+                "used_bytes": row.used_bytes(),
+                "pending": row.pending(),
+            })
+        };
+        return output::json(&rows.iter().map(one).collect());
+    }
+    let one = |row: &Row<'_>| {
+        let cells = [
+            Some(row.name.to_owned()),
+            vm(row).or(instance(row)),
+            (row.worker > 0).then(|| row.worker.to_string()),
+            generation(row).map(|generation| generation.to_string()),
+            Some(row.state().into()),
+            row.used_bytes().map(bytes_text),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".into())).to_vec()
+    };
+    let head = ["VOLUME", "OWNER", "WORKER", "GENERATION", "STATE", "USED"];
+    output::table(output, &head, &rows.iter().map(one).collect::<Vec<_>>());
+    for (row, text) in rows.iter().filter_map(|row| Some((row, row.pending()?))).filter(|_| output == Output::Table) {
+        say!("{}", output::printable(format!("{}: {text}", row.name).as_bytes()));
+    }
+}
+
+/// The VMs whose volumes are on a worker, each with its volume's name.
+pub(crate) async fn on_worker(client: &Client, worker: NodeId) -> Result<Vec<(String, String)>, ClientError> {
+    let (mut found, mut after) = (Vec::new(), String::new());
+    loop {
+        let page = client.list_jobs(&after).await?;
+        for job in page.jobs.into_iter().filter_map(|summary| summary.job) {
+            found.extend((job.home == worker.0).then(|| (job.name.clone(), job.volume)));
+            after = job.name;
+        }
+        if !page.more {
+            return Ok(found);
+        }
+    }
+}
+
+/// The instances of services whose volumes are on a worker, each with the volume's name.
+pub(super) async fn of_services_on(client: &Client, worker: NodeId) -> Result<Vec<(String, String)>, ClientError> {
+    let volumes = client.list_volumes().await?.volumes.into_iter().filter(|it| it.home == worker.0 && !it.is_deleted);
+    Ok(volumes.filter_map(|volume| Some((format!("{}/{}", volume.job, volume.place?), volume.name))).collect())
+}
