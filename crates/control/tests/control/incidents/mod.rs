@@ -1,0 +1,115 @@
+//! Incidents: verbs and faults in the middle of a service's rollout, on the state with its controllers and the scheduler.
+//!
+//! A case is a kind of service, the room that it has, the moment that its rollout has reached, and a list of actions.
+//! `SHARE=I/N` runs every Nth case of all pairs, from the Ith on. `CASE="Plain Ample Rolling ScaleUp Revert"` runs one
+//! case with any number of actions, and prints its events.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `cluster` | the state, and a leader that proposes into it |
+//! | `machines` | workers and the programs on them |
+//! | `service` | the kinds of services, and their specifications |
+//! | `operator` | the actions, and what their operator expects |
+//! | `oracle` | what must hold after every decision, and in the end |
+//! | `cases` | single incidents with exact expectations |
+
+mod cases;
+mod cluster;
+mod machines;
+mod operator;
+mod oracle;
+mod service;
+
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use cairn_model::io::Rng;
+
+use self::operator::{Action, Incident, Moment};
+use self::service::{Kind, Room};
+
+/// Defines an enum with a list of its variants.
+macro_rules! listed {
+    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $name { $($(#[$each])* $variant,)* }
+
+        impl $name {
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+        }
+    };
+}
+use listed;
+
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|text| text.parse().unwrap())
+}
+
+fn starts() -> impl Iterator<Item = (Kind, Room, Moment)> {
+    let rooms = Kind::ALL.iter().flat_map(|kind| Room::ALL.iter().map(move |room| (*kind, *room)));
+    rooms.flat_map(|(kind, room)| Moment::ALL.iter().map(move |moment| (kind, room, *moment)))
+}
+
+/// Runs each list of actions from the same start, and returns the cases that fail.
+fn failures((kind, room, moment): (Kind, Room, Moment), lists: Vec<Vec<Action>>) -> Vec<String> {
+    let mut start = None;
+    let failure = |actions: Vec<Action>| {
+        let run = || {
+            let mut incident = start.get_or_insert_with(|| Incident::at(kind, room, moment)).fork();
+            actions.iter().for_each(|action| incident.act(*action));
+            incident.conclude();
+        };
+        let panic = catch_unwind(AssertUnwindSafe(run)).err()?;
+        let actions: Vec<_> = actions.iter().map(|action| format!("{action:?}")).collect();
+        let why = panic.downcast_ref::<String>().map_or("a panic", |why| why.lines().next().unwrap_or_default());
+        Some(format!("CASE='{kind:?} {room:?} {moment:?} {}': {why}", actions.join(" ")))
+    };
+    lists.into_iter().filter_map(failure).collect()
+}
+
+#[track_caller]
+fn assert_none(failures: &[String]) {
+    assert!(failures.is_empty(), "{} cases fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn every_pair_of_actions_at_every_moment() {
+    // A prime, so that a share has every action in both positions.
+    let share = std::env::var("SHARE").unwrap_or(format!("{}/101", number("PROPTEST_RNG_SEED").unwrap_or(0) % 101));
+    let (index, count) = share.split_once('/').unwrap();
+    let (index, count): (u64, u64) = (index.parse().unwrap(), count.parse().unwrap());
+    let (mut numbers, mut failed) = (0.., Vec::new());
+    for start in starts() {
+        let pairs = Action::ALL.iter().flat_map(|one| Action::ALL.iter().map(|other| vec![*one, *other]));
+        failed.extend(failures(start, pairs.filter(|_| numbers.next().unwrap() % count == index % count).collect()));
+    }
+    assert_none(&failed);
+}
+
+#[test]
+fn longer_sequences_of_actions() {
+    if let Ok(case) = std::env::var("CASE") {
+        return replay(&case);
+    }
+    let mut seed = [0; 32];
+    seed[..8].copy_from_slice(&number("PROPTEST_RNG_SEED").unwrap_or(0).to_le_bytes());
+    let (mut rng, mut failed) = (Rng::from_seed(seed).stream("actions"), Vec::new());
+    for start in starts() {
+        let mut list = || (0..rng.range(3, 8)).map(|_| *rng.pick(Action::ALL)).collect();
+        failed.extend(failures(start, (0..number("SEQUENCES").unwrap_or(2)).map(|_| list()).collect()));
+    }
+    assert_none(&failed);
+}
+
+fn replay(case: &str) {
+    fn parse<T: Copy + Debug>(all: &[T], word: &str) -> T {
+        *all.iter().find(|it| format!("{it:?}") == word).unwrap_or_else(|| panic!("{word} is none of {all:?}"))
+    }
+    let words: Vec<&str> = case.split_whitespace().collect();
+    let mut incident =
+        Incident::at(parse(Kind::ALL, words[0]), parse(Room::ALL, words[1]), parse(Moment::ALL, words[2]));
+    incident.cluster.print_events();
+    words[3..].iter().for_each(|word| incident.act(parse(Action::ALL, word)));
+    incident.conclude();
+}
