@@ -23,7 +23,7 @@ use cairn_model::time::Monotonic;
 use cairn_worker::supervisor::{Config, Effect, Event, Orders, Supervisor, Termination, health, vm};
 
 use super::vm::SimVm;
-use super::volumes::Volume;
+use super::volumes::{Image, Volume};
 use crate::oracle::attempts::Ledger;
 use crate::oracle::served::Served;
 
@@ -229,8 +229,9 @@ impl Shim {
         if !volumes.contains_key(&launch.volume) {
             check_create(placement.as_ref())?;
         }
-        let volume =
-            volumes.entry(launch.volume.clone()).or_insert_with(|| Volume { is_directory: true, ..Volume::default() });
+        let volume = volumes
+            .entry(launch.volume.clone())
+            .or_insert_with(|| Volume { image: Image { is_directory: true, ..Image::default() }, ..Volume::default() });
         volume.manifest.open(launch.token.0, placement.as_ref(), Shape::default())?;
         served.rewrote(launch, std::mem::replace(&mut volume.image.disk, launch.token.0));
         Ok(())

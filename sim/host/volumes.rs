@@ -22,9 +22,11 @@ const HOLE_BYTES: usize = 100;
 /// A move sends one byte at a time, and makes a checkpoint after 128 pieces.
 const DATA_BYTES_MIN: usize = 200;
 
-/// A disk image.
+/// A disk image, or the directories of a service.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Image {
+    /// It is a service's, and has no snapshots.
+    pub(super) is_directory: bool,
     pub(super) disk: u64,
     pub(super) snapshots: BTreeMap<String, Saved>,
 }
@@ -62,8 +64,6 @@ impl Image {
 pub(super) struct Volume {
     pub(super) image: Image,
     pub(super) manifest: Manifest,
-    /// It is a service's, whose data is [`Image::disk`].
-    pub(super) is_directory: bool,
 }
 
 struct Partial {
@@ -121,9 +121,9 @@ impl Volumes for SimVolumes {
     fn copies(&self) -> io::Result<Vec<(VolumeCopy, u64)>> {
         let copy =
             |name: &String, generation, role| VolumeCopy { name: name.clone(), generation, role, is_directory: false };
-        let complete = |(name, Volume { manifest, is_directory, .. }): (&String, &Volume)| {
+        let complete = |(name, Volume { manifest, image }): (&String, &Volume)| {
             (
-                VolumeCopy { is_directory: *is_directory, ..copy(name, manifest.generation, manifest.role) },
+                VolumeCopy { is_directory: image.is_directory, ..copy(name, manifest.generation, manifest.role) },
                 manifest.revision,
             )
         };
@@ -209,7 +209,7 @@ impl Volumes for SimVolumes {
         let partial = self.partial.lock().unwrap().remove(name).ok_or_else(not_found)?;
         // The guest notices a disk that is not whole.
         let image = Image::from_file(&partial.file).unwrap_or_default();
-        volumes.insert(name.into(), Volume { image, manifest: manifest.clone(), is_directory: false });
+        volumes.insert(name.into(), Volume { image, manifest: manifest.clone() });
         Ok(())
     }
 

@@ -48,6 +48,7 @@ pub(super) enum Verb {
     Forget,
     ListSnapshots,
     Move,
+    CancelMove,
     Export,
     Discard,
 }
@@ -58,7 +59,10 @@ const VERBS: [&[Verb]; 3] = {
     [
         &[Start, Start, Start, Start, Start, Start, Start, Update, Update, Suspend, Suspend, Suspend, Stop, PowerOff],
         &[Start, Snapshot, Snapshot, Snapshot, Restore, Restore, Restore, Restore, Forget, ListSnapshots],
-        &[Start, Start, Start, Start, Start, Start, Start, Move, Move, Move, Export, Export, Discard, Delete],
+        &[
+            Start, Start, Start, Start, Start, Start, Start, Move, Move, Move, CancelMove, Export, Export, Discard,
+            Delete,
+        ],
     ]
 };
 
@@ -119,7 +123,7 @@ fn is_in(run: &Run) -> bool {
     plan.submitters > 0 && (plan.has_vm || run.rng("vms").chance(300))
 }
 
-/// Starts the VM. Says why it does not run on exactly one copy, unless its volume is lost or it has no room.
+/// Starts the VM. Says why it does not run on exactly one copy, unless its volume is lost.
 async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option<String>, ClientError> {
     let reply = client.get_job(NAME).await?;
     let manifest = reply.volume.as_ref().and_then(|volume| volume.manifest.as_ref());
@@ -139,8 +143,7 @@ async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option
     let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
     let is_lost = waits.contains("on no worker of this cluster") && !copies.iter().any(is_active);
     let is_healthy = task.instance.as_ref().is_some_and(|instance| instance.healthy);
-    let has_recovered =
-        volume.orders.is_empty() && (is_lost || waits.contains("short by") || is_healthy && copies.len() == 1);
+    let has_recovered = volume.orders.is_empty() && (is_lost || is_healthy && copies.len() == 1);
     Ok((!has_recovered).then(|| format!("{waits}; {volume:?}; {task:?}; {copies:?}")))
 }
 
@@ -204,6 +207,7 @@ impl User {
                 let (to, suspends) = (*self.rng.pick(&workers), self.rng.chance(400));
                 self.order(OrderVerb::Move, VolumeOrder { to, suspends, ..VolumeOrder::default() }).await
             }
+            Verb::CancelMove => self.order(OrderVerb::CancelMove, VolumeOrder::default()).await,
             Verb::Export => self.export().await,
             // The cluster must refuse any copy that its VM needs.
             Verb::Discard => {

@@ -12,7 +12,8 @@ use cairn_model::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::Secret;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{GetJobReply, JobSpec, Task, TaskPhase, WorkerStatus};
+use cairn_model::proto::v1::{GetJobReply, JobSpec, RevertJob, Task, TaskPhase, WorkerStatus};
+use cairn_model::rules::publish::is_fit;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
 use madsim::time::TimeHandle;
@@ -49,16 +50,18 @@ enum Exercise {
     BrokenUpdate,
     UnplaceableExclusive,
     Canary,
+    Revert,
     Restart,
     Hang,
     DeletedKey,
     Drain,
+    DrainWithVolumes,
     NodeRestart,
     Shutdown,
     PowerLoss,
 }
 
-const EXERCISES: [Exercise; 13] = {
+const EXERCISES: [Exercise; 15] = {
     use self::Exercise::*;
     [
         Update,
@@ -67,10 +70,12 @@ const EXERCISES: [Exercise; 13] = {
         BrokenUpdate,
         UnplaceableExclusive,
         Canary,
+        Revert,
         Restart,
         Hang,
         DeletedKey,
         Drain,
+        DrainWithVolumes,
         NodeRestart,
         Shutdown,
         PowerLoss,
@@ -118,10 +123,12 @@ impl Exercises {
                 Exercise::BrokenUpdate => self.broken_update().await?,
                 Exercise::UnplaceableExclusive => self.unplaceable_exclusive().await?,
                 Exercise::Canary => self.canary().await?,
+                Exercise::Revert => self.revert().await?,
                 Exercise::Restart => self.restart().await?,
                 Exercise::Hang => self.hang().await?,
                 Exercise::DeletedKey => self.damage_key().await?,
                 Exercise::Drain => self.drain().await?,
+                Exercise::DrainWithVolumes => self.drain_with_volumes().await?,
                 Exercise::NodeRestart | Exercise::Shutdown | Exercise::PowerLoss => {
                     let Some(place) = self.spare_worker().await? else { continue };
                     sleep_until(outage_over).await;
@@ -388,6 +395,36 @@ impl Exercises {
         self.expect(new(&answers) == 1, "an update waits for its promotion", || format!("{answers:?}"));
         self.client.control_job(MANY, Verb::Promote).await.map_err(failed)?;
         self.under_load(true, |_, answers| new(answers) == answers.len()).await
+    }
+
+    /// A release that passes its checks, a scale-up, and the way back.
+    async fn revert(&mut self) -> Result<(), String> {
+        let before = self.answers(MANY).await?.pop().ok_or("no instance answers")?.label;
+        let (mut spec, label) = self.next_version(GOOD, "regretted");
+        self.put(spec.clone()).await?;
+        self.under_load(true, |_, answers| answers.iter().any(|it| it.label == label)).await?;
+        sleep(Duration::from_millis(self.rng.range(0, 20_000))).await;
+        parts(&mut spec).0.count = 3;
+        self.put(spec).await?;
+        self.client.revert_job(RevertJob { name: MANY.into(), ..RevertJob::default() }).await.map_err(failed)?;
+        self.under_load(true, |_, answers| answers.len() == 3 && answers.iter().all(|it| it.label == before)).await
+    }
+
+    /// `oracle/served` checks that the database finds its data on the next worker.
+    async fn drain_with_volumes(&mut self) -> Result<(), String> {
+        let live = self.job(DB).await?.instances.into_iter().filter(is_fit).find_map(|it| it.instance);
+        let Some(home) = live.map(|instance| instance.home) else { return Ok(()) };
+        self.client.drain_with_volumes(NodeId(home)).await.map_err(failed)?;
+        let patience = Patience::begin(HEALTHY_MAX * 2);
+        loop {
+            let mut volumes = self.client.list_volumes().await.map_err(failed)?.volumes;
+            volumes.retain(|it| it.job == DB && it.home == home && !it.is_deleted);
+            volumes.retain(|it| it.departure.as_ref().is_none_or(|it| it.why.is_empty()));
+            if volumes.is_empty() {
+                return self.client.set_worker_status(NodeId(home), WorkerStatus::Online).await.map_err(failed);
+            }
+            patience.pause(&format!("a drain neither moves a volume nor says why: {volumes:?}")).await?;
+        }
     }
 
     async fn restart(&self) -> Result<(), String> {

@@ -16,7 +16,8 @@ use cairn_model::error::Reject;
 use cairn_model::ids::{TaskId, Token};
 use cairn_model::io::RngStream;
 use cairn_model::proto::v1::control_job::Verb as Control;
-use cairn_model::proto::v1::{ExecInput, ExecStart};
+use cairn_model::proto::v1::volume_order::Verb as Order;
+use cairn_model::proto::v1::{ExecInput, ExecStart, RevertJob, VolumeOrder};
 use cairn_sdk::client::{Client, ClientError};
 
 use self::exercise::Exercises;
@@ -40,12 +41,15 @@ enum Verb {
     Ship,
     Plan,
     Scale,
+    /// A put of an earlier version, which is how released clients revert.
+    PutEarlier,
     Revert,
     Start,
     Stop,
     Remove,
     Control(Control),
     DeleteVolume,
+    OrderVolume(Order),
     Exec,
 }
 
@@ -53,8 +57,9 @@ enum Verb {
 const VERBS: [&[Verb]; 3] = {
     use Control::{Pause, Promote, Restart, Resume};
 
-    use self::Verb::{DeleteVolume, Exec, Plan, Put, Remove, Revert, Scale, Start, Stop};
+    use self::Verb::{DeleteVolume, Exec, Plan, Put, PutEarlier, Remove, Revert, Scale, Start, Stop};
     let (restart, promote) = (Verb::Control(Restart), Verb::Control(Promote));
+    let (move_volume, cancel_move) = (Verb::OrderVolume(Order::Move), Verb::OrderVolume(Order::CancelMove));
     let (pause, resume) = (Verb::Control(Pause), Verb::Control(Resume));
     [
         &[Put],
@@ -62,6 +67,7 @@ const VERBS: [&[Verb]; 3] = {
             Plan,
             Scale,
             Scale,
+            PutEarlier,
             Revert,
             Start,
             Start,
@@ -76,7 +82,7 @@ const VERBS: [&[Verb]; 3] = {
             resume,
             DeleteVolume,
         ],
-        &[Exec],
+        &[Exec, Exec, Exec, Exec, move_volume, move_volume, cancel_move],
     ]
 };
 
@@ -206,15 +212,22 @@ async fn perform(
             client.put_job(spec, None).await.map(drop)
         }
         Verb::Plan => client.plan_job(specs::draw(rng, name)).await.map(drop),
-        Verb::Scale | Verb::Revert | Verb::Start => {
+        Verb::Scale | Verb::PutEarlier | Verb::Start => {
             let versions = client.get_job(name).await?.versions;
             let Some(newest) = versions.last() else { return Ok(()) };
-            let chosen = if matches!(verb, Verb::Revert) { rng.pick(&versions) } else { newest };
+            let chosen = if matches!(verb, Verb::PutEarlier) { rng.pick(&versions) } else { newest };
             let mut spec = chosen.spec.clone().unwrap_or_default();
             if matches!(verb, Verb::Scale) {
                 spec.service.get_or_insert_default().count = rng.range(0, 4) as u32;
             }
             client.put_job(spec, Some(newest.version)).await.map(drop)
+        }
+        Verb::Revert => client.revert_job(RevertJob { name: name.into(), ..RevertJob::default() }).await.map(drop),
+        Verb::OrderVolume(verb) => {
+            let order = VolumeOrder { id: rng.bits().max(1), verb: verb.into(), ..VolumeOrder::default() };
+            let owner = format!("{DB}/{}", rng.range(0, 2));
+            let done = client.within(CLIENT_TIMEOUT, client.order_volume(&owner, order, |_| {})).await;
+            done.unwrap_or_else(|| Err(ClientError::Unknown("the move goes on".into())))
         }
         Verb::Stop => client.stop_job(name, false).await.map(drop),
         Verb::Remove => client.stop_job(name, true).await.map(drop),
