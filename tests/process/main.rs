@@ -19,6 +19,7 @@ mod kept;
 mod kubernetes;
 mod leases;
 mod monitoring;
+mod moves;
 mod neighbours;
 mod operating;
 mod pages;
