@@ -159,17 +159,19 @@ fn postgresql_moves_and_loses_no_committed_row() {
     assert!(site.cairn(0, &["job", "logs", "backup"]).contains("version 15"));
 
     assert!(site.cairn(1, &["volume", "export", "db/0", "db.tar"]).contains("has not ended"));
-    site.cairn(0, &["job", "stop", "db", "--remove"]);
-    until("the job is gone", || !site.cairn(0, &["job", "list", "-o", "simple"]).contains("db"));
+    site.cairn(0, &["job", "stop", "db"]);
     site.cairn(0, &["volume", "export", "db/0", "db.tar"]);
     assert!(fs::metadata(site.dir.path().join("db.tar")).unwrap().len() < 1 << 28, "the holes were written");
     assert!(site.cairn(1, &["volume", "import", "db/0", "db.tar"]).contains("--replace"));
     site.cairn(0, &["volume", "import", "db/0", "db.tar", "--replace", "--worker", &drained.to_string()]);
-    site.start_database();
+    site.cairn(0, &["job", "start", "db"]);
     site.check_rows();
     assert_eq!((site.home(), listing(&site.volume(drained))), (drained, kept));
     let sparse = fs::metadata(site.volume(drained).join("data/data/kept/sparse")).unwrap();
     assert!(std::os::unix::fs::MetadataExt::blocks(&sparse) < 1_000, "the holes were filled");
+    site.cairn(0, &["namespace", "create", "team"]);
+    site.cairn(0, &["volume", "import", "team:db/0", "db.tar", "--worker", "2"]);
+    assert!(site.cairn(0, &["volume", "list", "-n", "team"]).contains("team:db/0"));
     site.cairn(0, &["job", "stop", "db", "--remove"]);
     until("the database has ended", || !site.cairn(0, &["job", "list", "-o", "simple"]).contains("db"));
 }

@@ -45,6 +45,9 @@ pub struct Drain {
 impl Drain {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let (id, client) = (self.id, &client.in_namespace(""));
+        if !client.list_workers().await?.iter().any(|worker| worker.id == id.0) {
+            return Err(Failure::Refused(format!("there is no worker {id}; see: cairn worker list")));
+        }
         let moved = if self.move_volumes && !client.is_before(format::MOVES).await? {
             client.drain_with_volumes(id).await?;
             wait_for_volumes(client, id).await
@@ -65,7 +68,11 @@ impl Drain {
                 named(&tasks)
             );
         }
-        if self.wait_tasks { wait_for_tasks(client, id, tasks).await } else { Ok(()) }
+        if self.wait_tasks || tasks.is_empty() {
+            wait_for_tasks(client, id, tasks).await?;
+            tell!("nothing runs on worker {id} any more");
+        }
+        Ok(())
     }
 }
 
@@ -225,6 +232,7 @@ async fn remaining(client: &Client, id: NodeId) -> Result<Remaining, Failure> {
         if there.is_empty() || job.stopped || cairn_model::rules::vm::of(&spec).is_some() && !is_offline {
             continue;
         }
+        let known = remaining.stuck.len();
         let hint = if volume_names(&spec).is_empty() { "" } else { "; add --move-volumes" };
         let unplaceable = job::plan::placement(client, &spec).await?.unwrap_or_default().unplaceable;
         let line = |it: &Unplaceable| {
@@ -237,6 +245,11 @@ async fn remaining(client: &Client, id: NodeId) -> Result<Remaining, Failure> {
         let line = |it: &Unplaceable| format!("{}/{} cannot be replaced: {}", job.name, it.place, it.why);
         remaining.stuck.extend(unplaceable.iter().filter(|it| it.stays_on == 0).filter(is_lost).map(line));
         remaining.stuck.extend(stuck_versions(client, &there, &others).await?);
+        if let Some(status) = job.status.filter(|it| !it.blocked.is_empty() && remaining.stuck.len() == known) {
+            let line =
+                |it: &Task| format!("{} is not moved while its job is blocked: {}", task::name(it), status.blocked);
+            remaining.stuck.extend(there.iter().filter(|it| !it.stop_wanted && is_fit(it)).map(line));
+        }
     }
     Ok(remaining)
 }

@@ -93,7 +93,7 @@ fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
         () if job.status.as_ref().is_some_and(|it| !it.halted.is_empty()) && good != job.version => "halted".into(),
         () if wanted == 0 && spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "no worker matches".into(),
         () if wanted == 0 => "scaled to 0".into(),
-        () if is_revert && good != job.version => "a revert".into(),
+        () if is_revert && good != job.version => "being reverted".into(),
         () if good == 0 => "starting".into(),
         () if is_held(job, reply) => format!("waits for promotion; the last good version is {good}"),
         () if good != job.version => format!("an update; the last good version is {good}"),

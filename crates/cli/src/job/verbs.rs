@@ -6,6 +6,7 @@ use cairn_model::rules::format;
 use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::service::hook_command;
 use cairn_model::rules::service::release::{Target, revert_target};
+use cairn_model::rules::service::rollout::is_open;
 use serde_json::json;
 
 use super::rollout::Goal;
@@ -64,7 +65,12 @@ pub(super) async fn revert(
         tell!("putting version {wanted} of job {name} again");
         tell_consequences(&current, &spec, !is_in_apply || migrates);
     } else if version.is_none() {
-        tell!("job {name} has gone back already; for another version use --version");
+        let text = format!("job {name} has gone back already; for another version use --version");
+        // After a later change the operator may mean the release that has failed, or the one before this one.
+        if job.gone_back_from == 0 && !is_open(&job) {
+            return Err(Failure::Refused(format!("{text}; see: cairn job history {name}")));
+        }
+        tell!("{text}");
     }
     // The workers of an update under way still have the good version.
     if wanted != job.good_version && wanted != job.version {

@@ -25,6 +25,7 @@ use cairn_model::limits::NAMESPACES_MAX;
 use cairn_model::proto::v1::Head;
 use cairn_model::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus};
 use cairn_model::rules::auth::Rights;
+pub(crate) use cairn_model::rules::namespace::flat;
 use cairn_model::rules::namespace::quota::STORE_DEFAULT;
 use cairn_model::rules::namespace::uid;
 pub use cairn_model::rules::namespace::{DEFAULT, of, of_task, qualify};
@@ -38,11 +39,6 @@ use crate::format;
 use crate::machine::Apply;
 use crate::table::ALL;
 use crate::{auth, job, network, publish, table, task, volume, workflow};
-
-/// A job's name where a colon would be trouble: in file names, and in Traefik's. No job's name has an underscore.
-pub(crate) fn flat(job: &str) -> String {
-    job.replacen(':', "_", 1)
-}
 
 /// The namespace that a volume was created in.
 pub fn of_volume(name: &str) -> &str {

@@ -233,6 +233,9 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
             }
             Err(why) => return conflict(why),
         },
+        (None, true) if copy.role() == CopyRole::Partial && apply.has(format::MOVES) => {
+            return conflict("this copy is incomplete".into());
+        }
         (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
         (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
         (Some(volume), true) if let Some(why) = borrow::in_use(&apply.rows, &volume)? => return conflict(why),

@@ -7,7 +7,9 @@ use std::ops::ControlFlow;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::TaskId;
 use cairn_model::limits::SERVICE_VOLUMES_MAX;
+use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
+use cairn_model::rules::volume::name_prefix;
 use cairn_model::table::{Read, Table};
 
 use super::{all, borrow, bury, draw_token, find, write};
@@ -17,7 +19,7 @@ use crate::{calendar, job, namespace, service, table, task};
 /// The volume of a service's place.
 pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option<Volume>, Fault> {
     let mut found = None;
-    table::each(rows, Table::Volumes, table::prefix_range(prefix(job, place).as_bytes()), |volume: Volume| {
+    table::each(rows, Table::Volumes, table::prefix_range(name_prefix(job, place).as_bytes()), |volume: Volume| {
         if !volume.is_deleted && volume.job == job && volume.place == Some(place) {
             found = Some(volume);
         }
@@ -32,11 +34,6 @@ pub(super) fn of_job(rows: &impl Read, job: &str) -> Result<Vec<Volume>, Fault> 
     let mut volumes: Vec<Volume> = table::collect(rows, Table::Volumes, range)?;
     volumes.retain(|volume| !volume.is_deleted && volume.job == job);
     Ok(volumes)
-}
-
-/// How the names of a place's volumes begin. A number follows.
-fn prefix(job: &str, place: u32) -> String {
-    format!("{}-{place}-", namespace::flat(job))
 }
 
 /// The job and the place that a volume of this name was made for.
@@ -55,7 +52,7 @@ pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<boo
     }
     // No name is used twice, so that the data of a deleted volume never comes back.
     let mut number = calendar::now(&apply.head).unwrap_or_default().0;
-    let prefix = prefix(job, place);
+    let prefix = name_prefix(job, place);
     while apply.rows.get(Table::Volumes, format!("{prefix}{number}").as_bytes())?.is_some() {
         number += 1;
     }
@@ -111,6 +108,9 @@ pub(crate) fn delete(
     }
     if let Some(why) = borrow::in_use(&apply.rows, &volume)? {
         return conflict(why);
+    }
+    if volume.orders.iter().any(|order| order.verb() == Verb::Move) && !request.force {
+        return conflict(format!("it is being moved; wait for that, or: cairn volume move {job}/{place} --cancel"));
     }
     if !users.is_empty() && !request.force {
         return conflict(format!("{job}/{place} waits to start on it; with --force it starts with an empty one"));

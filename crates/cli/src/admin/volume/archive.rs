@@ -7,20 +7,20 @@ use bytes::Bytes;
 use cairn_drivers::storage::tree::Layout;
 use cairn_drivers::storage::tree::archive::{Reader, Writer};
 use cairn_drivers::storage::user_files::NewFile;
-use cairn_model::error::{Context, Fault};
+use cairn_model::error::{Context, Fault, Reject};
 use cairn_model::ids::NodeId;
-use cairn_model::limits::{FILE_PIECE_BYTES, TREE_BYTES_MAX};
+use cairn_model::limits::{FILE_PIECE_BYTES, KILL_GRACE_MAX, RETIRE_PAUSE, TREE_BYTES_MAX};
 use cairn_model::proto::v1::write_volume::{Piece, Step};
 use cairn_model::proto::v1::{
-    DecideCopy, DescribeVolume, GetJobReply, Manifest, ReadVolume, Volume, VolumeContents, VolumeCopy, VolumePiece,
-    Worker, WorkerCopy, WorkerStatus, WriteVolume,
+    DecideCopy, DescribeVolume, GetJobReply, Manifest, ReadVolume, Task, Volume, VolumeContents, VolumeCopy,
+    VolumePiece, Worker, WorkerCopy, WorkerStatus, WriteVolume,
 };
 use cairn_model::rules::service::{instance_of, volume_names};
 use cairn_model::rules::task::{TREES, is_ended, name};
-use cairn_model::rules::volume::tree;
+use cairn_model::rules::volume::{name_prefix, tree};
 use cairn_model::rules::{format, namespace};
 use cairn_model::transfer::checksum;
-use cairn_sdk::client::Client;
+use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::progress::Bar;
 
 use crate::vm::archive::download;
@@ -53,14 +53,31 @@ fn in_use(owner: &str, reply: &GetJobReply, volume: Option<&Volume>) -> Option<S
     let job = instance_of(owner).map_or(owner, |(job, _)| job);
     if reply.instances.iter().any(|task| name(task) == owner && !is_ended(task)) {
         return Some(format!(
-            "it has not ended; stop its job or scale that down first, and wait: cairn job status {job}"
+            "{owner} has not ended; stop its job or scale that down first, and wait: cairn job status {job}"
         ));
     }
     volume?.borrowers.first().map(|id| format!("task {id} uses its volume; wait for that, or stop it"))
 }
 
+/// The job of an instance, after the end of that instance if it is being stopped.
 async fn job_of(client: &Client, owner: &str) -> Result<GetJobReply, Failure> {
-    Ok(client.get_job(instance_of(owner).map_or(owner, |(job, _)| job)).await?)
+    let (job, place) = instance_of(owner).unwrap_or((owner, 0));
+    let mut waited = Duration::ZERO;
+    loop {
+        let reply = client.get_job(job).await?;
+        let is_surplus = job::newest(&reply).service.is_some_and(|it| !it.on_all_workers && place >= it.count);
+        let is_unwanted = is_surplus || reply.job.as_ref().is_some_and(|job| job.stopped);
+        let is_silent = |task: &Task| task.instance.as_ref().is_some_and(|it| it.silent);
+        let runs = reply.instances.iter().any(|task| name(task) == owner && !is_ended(task) && !is_silent(task));
+        if !is_unwanted || !runs || waited > RETIRE_PAUSE + KILL_GRACE_MAX {
+            return Ok(reply);
+        }
+        if waited.is_zero() {
+            tell!("waiting for {owner} to end");
+        }
+        waited += POLL_INTERVAL;
+        client.pause(POLL_INTERVAL).await;
+    }
 }
 
 fn check_worker(workers: &[Worker], id: u64) -> Result<(), String> {
@@ -86,7 +103,12 @@ pub(super) async fn export(client: &Client, owner: &str, path: &Path) -> Result<
     let (worker, name) = (volume.home, volume.name);
     let patient = client.with_timeout(TREE_TIMEOUT).with_attempt_timeout(TREE_TIMEOUT);
     let described = patient.describe_volume(DescribeVolume { worker, name: name.clone() }).await;
-    let VolumeContents { manifest, files } = described.map_err(|error| refuse(format!("worker {worker}: {error}")))?;
+    let VolumeContents { manifest, files } = described.map_err(|error| {
+        refuse(match error {
+            ClientError::Rejected(Reject::Auth(_)) => format!("{error}; an export needs deploy in its namespace"),
+            error => format!("worker {worker}: {error}"),
+        })
+    })?;
     let manifest = manifest.filter(|manifest| manifest.generation >= volume.generation);
     let manifest =
         manifest.ok_or_else(|| refuse(format!("worker {worker} has a stale copy; see: cairn volume list")))?;
@@ -130,7 +152,7 @@ pub(super) async fn import(
     let refuse = |why: String| Failure::Refused(format!("{} cannot be imported for {owner}: {why}", path.display()));
     let (job, place) =
         instance_of(owner).ok_or_else(|| refuse("name an instance of a service, such as db/0".into()))?;
-    let invalid = |reject: cairn_model::error::Reject| refuse(reject.to_string());
+    let invalid = |reject: Reject| refuse(reject.to_string());
     namespace::check_prefix(job).and_then(|name| cairn_model::rules::job::check_name("job", name)).map_err(invalid)?;
     if client.is_before(format::MOVES).await? {
         return Err(refuse(format!("this needs format {} of the state: upgrade all members", format::MOVES)));
@@ -140,7 +162,7 @@ pub(super) async fn import(
         match (in_use(owner, &reply, old.as_ref()), &old) {
             (Some(why), _) => Err(refuse(why)),
             (None, Some(old)) if !replaces => {
-                Err(refuse(format!("it has the volume {}; to delete that, add --replace", old.name)))
+                Err(refuse(format!("{owner} has the volume {}; to delete that, add --replace", old.name)))
             }
             (None, _) => Ok((old, reply)),
         }
@@ -161,12 +183,23 @@ pub(super) async fn import(
         return Err(refuse(format!("the job {job} has no volumes")));
     }
 
-    let plain = job.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
-    let name = format!("{plain:.100}-{place}-{}", cairn_sys::wall_ms());
-    let left = format!(
-        "what has arrived is listed by `cairn volume list`; remove it: cairn volume discard {name} --worker {worker}"
-    );
-    let copy = upload(client, (worker, &name), &archive).await;
+    if !archive.is_verified {
+        let (entries, bytes) = (archive.layout.entry_count(), archive.layout.files[1].bytes);
+        tell!("warning: {} has no checksum; it has {entries} entries, with {bytes} bytes", path.display());
+    }
+
+    let name = format!("{}{}", name_prefix(job, place), cairn_sys::wall_ms());
+    let (layout, user) = (&archive.layout, archive.description.owner.clone());
+    let manifest = Manifest { generation: 1, used_bytes: layout.used_bytes(), owner: user, ..Manifest::default() };
+    let begin = Step::Begin(VolumeContents { manifest: Some(manifest.clone()), files: layout.files.to_vec() });
+    client.write_volume(WriteVolume { worker, name: name.clone(), step: Some(begin) }).await.map_err(|error| {
+        refuse(match error {
+            ClientError::Rejected(Reject::Auth(_)) => format!("{error}; an import needs the role root"),
+            error => format!("worker {worker}: {error}"),
+        })
+    })?;
+    let left = format!("to remove what has arrived: cairn volume discard {name} --worker {worker}");
+    let copy = upload(client, (worker, &name), &archive, manifest).await;
     let copy = copy.map_err(|failure| refuse(format!("worker {worker}: {failure}; {left}")))?;
     let adopt = async {
         if let (Some(old), _) = check().await? {
@@ -194,14 +227,15 @@ async fn target(client: &Client, named: Option<NodeId>, home: u64) -> Result<Res
     })
 }
 
-/// Makes a copy on a worker, and waits until the cluster lists it.
-async fn upload(client: &Client, (worker, name): (u64, &str), archive: &Reader) -> Result<VolumeCopy, Failure> {
+/// Fills a partial copy on a worker, and waits until the cluster lists it as whole.
+async fn upload(
+    client: &Client,
+    (worker, name): (u64, &str),
+    archive: &Reader,
+    manifest: Manifest,
+) -> Result<VolumeCopy, Failure> {
     let request = |step| WriteVolume { worker, name: name.into(), step: Some(step) };
     let (layout, mut bar) = (&archive.layout, Bar::start());
-    let owner = archive.description.owner.clone();
-    let manifest = Manifest { generation: 1, used_bytes: layout.used_bytes(), owner, ..Manifest::default() };
-    let contents = VolumeContents { manifest: Some(manifest.clone()), files: layout.files.to_vec() };
-    client.write_volume(request(Step::Begin(contents))).await?;
     let patient = client.with_timeout(TREE_TIMEOUT).with_attempt_timeout(TREE_TIMEOUT);
     for file in &layout.files {
         for offset in (0..file.bytes).step_by(FILE_PIECE_BYTES) {

@@ -3,10 +3,12 @@
 mod archive;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{CopyRole, DecideCopy, ListVolumesReply, Volume, VolumeCopy};
-use cairn_model::rules::namespace;
+use cairn_model::rules::publish::is_fit;
+use cairn_model::rules::{namespace, task};
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
@@ -14,6 +16,9 @@ use serde_json::json;
 use crate::units::bytes_text;
 use crate::vm::orders;
 use crate::{Connection, Failure, Output, output, units};
+
+/// How often a move looks whether its instance is healthy again: for half a minute.
+const START_POLLS: u32 = 120;
 
 /// The commands for volumes.
 #[derive(Subcommand)]
@@ -58,7 +63,7 @@ pub enum VolumeCommand {
     Delete {
         /// Name of the volume or of its instance, such as db/0, as `list` shows them
         name: String,
-        /// Delete it although its instance waits to start, which then gets an empty volume
+        /// Delete it although it is being moved, or its instance waits to start, which then gets an empty volume
         #[arg(long)]
         force: bool,
     },
@@ -95,6 +100,7 @@ impl Row<'_> {
         let (volume, copy) = match (self.volume, self.copy) {
             (Some(volume), Some(copy)) => (volume, copy),
             (Some(volume), None) => return if volume.is_made { "missing" } else { "new" },
+            (None, Some(copy)) if copy.role() == CopyRole::Partial => return "partial",
             (None, _) => return "orphaned",
         };
         match copy.role() {
@@ -159,8 +165,9 @@ impl VolumeCommand {
         match self {
             Self::List => list(connection.output, &rows(&all)),
             Self::Move { name, to, cancel } => {
-                let owner = find(&client, &all, name)?.owner();
-                orders::move_or_cancel(connection, &client, &owner, (*to, false), *cancel).await?;
+                let volume = find(&client, &all, name)?;
+                orders::move_or_cancel(connection, &client, &volume.owner(), (*to, false), *cancel).await?;
+                wait_for_start(&client, volume).await?;
             }
             Self::Export { name, file } => {
                 let volume = find(&client, &all, name)?;
@@ -170,7 +177,7 @@ impl VolumeCommand {
                 }
                 let (bytes, file) = (archive::export(&client, &owner, file).await?, file.display().to_string());
                 let document = json!({ "name": owner, "file": file, "bytes": bytes });
-                let words = format_args!("the volume of {owner} is exported to {file} ({})", bytes_text(bytes));
+                let words = format_args!("the volume of {owner} is exported to {file}, with {bytes} bytes of data");
                 output::told(connection.output, &document, &[&owner, &file], words);
             }
             Self::Import { name, file, worker, replace } => {
@@ -196,6 +203,24 @@ impl VolumeCommand {
         }
         Ok(())
     }
+}
+
+/// Waits until an instance that a move has stopped is healthy again, and warns if it is not.
+async fn wait_for_start(client: &Client, volume: &Volume) -> Result<(), Failure> {
+    let (owner, name) = (volume.owner(), &volume.job);
+    if volume.place.is_none() || volume.attempt == 0 {
+        return Ok(());
+    }
+    for _ in 0..START_POLLS {
+        let reply = client.get_job(name).await?;
+        let is_stopped = reply.job.is_none_or(|job| job.stopped);
+        if is_stopped || reply.instances.iter().any(|it| task::name(it) == owner && is_fit(it)) {
+            return Ok(());
+        }
+        client.pause(Duration::from_millis(250)).await;
+    }
+    tell!("warning: {owner} is not healthy yet; see: cairn job status {name}");
+    Ok(())
 }
 
 async fn decide(

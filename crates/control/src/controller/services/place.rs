@@ -14,7 +14,9 @@
 use std::time::Duration;
 
 use cairn_model::error::Fault;
+use cairn_model::limits::UPDATE_FAILURES;
 use cairn_model::proto::v1::Replacement;
+use cairn_model::rules::service::has_old_files;
 use cairn_model::time::ClusterTime;
 use cairn_state::{scheduling, service, task};
 
@@ -23,7 +25,8 @@ use super::fit::{self, Room, Way};
 use super::prepare::Readiness;
 use super::view::{Seen, ServiceView, Version, is_port_refusal};
 
-/// How long a place may be without a healthy instance before the replacements that wait for it count as blocked.
+/// How long a place may be without a healthy instance before the replacements that wait for it count as blocked, unless
+/// the deadline is shorter.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of a place. An instance is *right* if nothing calls for its replacement.
@@ -223,15 +226,20 @@ impl<'a> Decision<'a> {
     /// Notes a successor that has been unhealthy for long, or keeps failing before it is proven.
     fn note_trouble(&mut self, successor: &Seen, old: Option<&Seen>, progress: &mut Progress) {
         let view = self.view;
-        let is_long_ago = |at_ms| view.cluster.now >= ClusterTime(at_ms) + STALLED_AFTER + successor.start_period();
+        let deadline = Some(Duration::from_millis(view.update.deadline_ms)).filter(|deadline| !deadline.is_zero());
+        let patience =
+            deadline.map_or(STALLED_AFTER, |deadline| deadline.min(STALLED_AFTER)) + successor.start_period();
+        let is_long_ago = |at_ms| view.cluster.now >= ClusterTime(at_ms) + patience;
         let since_ms = successor.task.submitted_ms.max(successor.instance.health_since_ms);
-        let is_failing =
-            view.is_on_trial(successor) && successor.failures() > 0 && is_long_ago(successor.task.submitted_ms);
+        let failures_max = if is_long_ago(successor.task.submitted_ms) { 1 } else { UPDATE_FAILURES };
+        let is_failing = view.is_on_trial(successor) && successor.failures() >= failures_max;
         if is_failing || !successor.is_healthy() && is_long_ago(since_ms) {
             progress.stalled.get_or_insert(successor.instance.place);
             if let Some(old) = old.filter(|_| !view.may_roll_back) {
                 let how = if is_failing { "stay" } else { "get" };
-                self.blocked.get_or_insert(format!("{} stays, since its successor does not {how} healthy", old.name()));
+                let cause = if has_old_files(&old.task) { " with the changed templates" } else { "" };
+                self.blocked
+                    .get_or_insert(format!("{} stays, since its successor does not {how} healthy{cause}", old.name()));
             }
         }
     }

@@ -211,6 +211,8 @@ pub struct Reader {
     pub layout: Layout,
     /// For an archive of another program, the owner is that of its first directory.
     pub description: Description,
+    /// It is an unchanged export, and matches its checksum.
+    pub is_verified: bool,
     file: File,
     /// Where each extent of the layout is in the archive.
     positions: Vec<u64>,
@@ -253,6 +255,8 @@ impl Reader {
                     true => is_verified = true,
                     false => return Err(invalid("it does not match its checksum".into())),
                 },
+                // An export that was unpacked and packed again.
+                (DESCRIPTION | CHECKSUM, _) => {}
                 (_, Some(entry)) => {
                     let starts =
                         entry.extents.iter().scan(position, |next, it| Some(std::mem::replace(next, *next + it.bytes)));
@@ -271,7 +275,7 @@ impl Reader {
         let first = tree.entries.first().ok_or_else(|| invalid("it has no directory".into()))?;
         let description =
             description.unwrap_or(Description { format: FORMAT, owner: format!("{}:{}", first.user, first.group) });
-        Ok(Self { layout: Layout::new(tree)?, description, file, positions })
+        Ok(Self { layout: Layout::new(tree)?, description, is_verified, file, positions })
     }
 
     /// Reads up to `bytes` bytes of the stream; none at its end.

@@ -113,6 +113,11 @@ impl Layout {
         top.map(|entry| String::from_utf8_lossy(&entry.path).into()).collect()
     }
 
+    /// How many files, directories and links it has.
+    pub fn entry_count(&self) -> usize {
+        self.tree.entries.len()
+    }
+
     /// About how much space the files take: each needs a block at least.
     pub fn used_bytes(&self) -> u64 {
         self.tree.entries.iter().map(|entry| tree::data_bytes(entry).max(1).next_multiple_of(4_096)).sum()

@@ -48,6 +48,12 @@ pub fn qualify(namespace: &str, name: &str) -> String {
     }
 }
 
+/// A job's name where a colon would be trouble: in file names, and in Traefik's. No job's name has an underscore.
+#[doc(hidden)]
+pub fn flat(job: &str) -> String {
+    job.replacen(':', "_", 1)
+}
+
 /// The Unix user id and group id that a namespace's tasks run as. It is the same on all workers, and in volumes.
 pub fn uid(namespace: &str) -> u32 {
     FIRST_UID + (xxh3_64(namespace.as_bytes()) % UIDS) as u32

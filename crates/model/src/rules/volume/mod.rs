@@ -30,6 +30,12 @@ pub fn check_name(name: &str) -> Result<(), Reject> {
     invalid("volume", format!("{name:?}; its name has 1 to {VOLUME_NAME_BYTES_MAX} letters, digits, - or _"))
 }
 
+/// How the names of the volumes of a service's place begin. A number follows.
+#[doc(hidden)]
+pub fn name_prefix(job: &str, place: u32) -> String {
+    format!("{}-{place}-", super::namespace::flat(job))
+}
+
 /// Checks only the encoded size, against `MANIFEST_BYTES_MAX`.
 pub fn check_manifest(manifest: &Manifest) -> Result<(), Reject> {
     match manifest.encoded_len() {
