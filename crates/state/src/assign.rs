@@ -93,7 +93,13 @@ fn assign(apply: &mut Apply<'_>, group: &[Assignment]) -> Result<u64, Fault> {
         checked.push((task, NodeId(assignment.worker)));
     }
     sometimes!(group.len() > 1, "a group of tasks was assigned");
-    checked.iter_mut().try_for_each(|(task, worker)| task::begin_attempt(apply, task, *worker))?;
+    for (task, worker) in &mut checked {
+        let held_on = task.instance.as_ref().map_or(0, |instance| instance.reserved_on);
+        task::begin_attempt(apply, task, *worker)?;
+        if ![0, worker.0].contains(&held_on) && apply.has(format::RELEASES) {
+            service::widen_reserve(apply, task, held_on)?;
+        }
+    }
     Ok(group.len() as u64)
 }
 

@@ -44,7 +44,7 @@ pub use self::change::prototype;
 pub(crate) use self::change::unplaced;
 pub use self::reports::{is_awaited, silent_from};
 pub(crate) use self::reports::{on_heard, report_away, report_health};
-pub(crate) use self::reserve::release as release_reserves;
+pub(crate) use self::reserve::{release as release_reserves, widen as widen_reserve};
 pub use self::rollout::hook;
 pub use self::rollout::is_retreat;
 pub(crate) use self::rollout::{

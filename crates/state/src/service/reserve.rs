@@ -12,15 +12,30 @@ use crate::{job, room, scheduling, task, worker};
 
 /// `old` is stopped for `new`, which has a hold on the worker `next`. This changes the job's row.
 pub(super) fn keep(apply: &mut Apply<'_>, old: &Task, new: &Task, next: u64) -> Result<(), Fault> {
-    let Some(mut job) = job::find(&apply.rows, &old.job)?.filter(|job| job.good_version != job.version) else {
+    let id = task::current(old).map_or(0, |attempt| attempt.worker);
+    let nothing = Task::default();
+    set(apply, old, id, if next == id { new } else { &nothing })
+}
+
+/// A successor starts elsewhere than on the worker `id`, so the reserve of its place there has to cover its share, too.
+pub(crate) fn widen(apply: &mut Apply<'_>, new: &Task, id: u64) -> Result<(), Fault> {
+    let place = new.instance.as_ref().map(|instance| instance.place);
+    let is_own = |it: &RollbackReserve| it.job == new.job && Some(it.place) == place && it.volume.is_empty();
+    match worker::find(&apply.rows, NodeId(id))?.is_some_and(|row| row.rollback_reserves.iter().any(is_own)) {
+        true => set(apply, new, id, &Task::default()),
+        false => Ok(()),
+    }
+}
+
+/// Reserves on the worker `id` what the last good version needs in an instance's place, beyond what `stays` has there.
+fn set(apply: &mut Apply<'_>, instance: &Task, id: u64, stays: &Task) -> Result<(), Fault> {
+    let Some(mut job) = job::find(&apply.rows, &instance.job)?.filter(|job| job.good_version != job.version) else {
         return Ok(());
     };
-    let id = task::current(old).map_or(0, |attempt| attempt.worker);
     let good = job::version(&apply.rows, &job.name, job.good_version)?.filter(|good| good.service.is_some());
     let (Some(good), Some(mut row)) = (good, worker::find(&apply.rows, NodeId(id))?) else { return Ok(()) };
-    let place = old.instance.as_ref().map_or(0, |instance| instance.place);
+    let place = instance.instance.as_ref().map_or(0, |instance| instance.place);
     let good = prototype(&apply.rows, &job, job.good_version, &good, place)?;
-    let stays = if next == id { new } else { &Task::default() };
     let resources = room::minus(task::wanted(&good), task::wanted(stays));
     let ports: Vec<u32> =
         task::fixed_ports(&good).filter(|port| !task::fixed_ports(stays).any(|kept| kept == *port)).collect();

@@ -186,7 +186,7 @@ impl<'a> Decision<'a> {
             (one.stuck.is_none(), one.old.is_healthy(), view.is_proven(one.old), !one.old.must_leave())
         });
         moves.iter().try_for_each(|one| self.replace(one, &mut room, &mut progress))?;
-        self.retire_surplus(is_complete && !awaits_promotion, progress.lacks_room)
+        self.retire_surplus(is_complete && !awaits_promotion, progress.lacks_room || view.is_crowded(&mut room)?)
     }
 
     /// Retires the instances of places that are not wanted.

@@ -137,6 +137,20 @@ impl<'a> ServiceView<'a> {
         })
     }
 
+    /// Whether there are surplus instances, and a wanted place is empty for lack of room.
+    pub(super) fn is_crowded(&self, room: &mut Room<'_>) -> Result<bool, Fault> {
+        let (wanted, surplus): (Vec<&Seen>, Vec<&Seen>) =
+            self.instances.iter().filter(|seen| seen.counts()).partition(|it| self.wanted.contains(&it.instance.place));
+        let is_empty =
+            |seen: &&Seen| self.in_place(seen.instance.place).all(|it| it.worker == 0 && it.instance.reserved_on == 0);
+        for seen in wanted.into_iter().filter(|_| !surplus.is_empty()).filter(is_empty) {
+            if room.lacks(&seen.task)?.is_none() && room.obstacle(seen.instance.place, &seen.task)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// The instance of a place that is not replaced yet after an outage: the first workers to return would get all
     /// instances. An operator's update, restart or lower count ends the wait.
     fn awaited(&self, place: u32) -> Option<&Seen> {

@@ -296,3 +296,22 @@ fn a_run_that_has_begun_gives_way_to_no_version() {
     let first = job::get(&it.cluster.view().1, "pipe").unwrap().runs.remove(0);
     assert_eq!((first.steps[0].phase(), first.phase()), (TaskPhase::Succeeded, v1::RunPhase::Running));
 }
+
+#[test]
+fn a_surplus_instance_makes_room_for_a_place_that_is_empty() {
+    let mut it = Incident::at(Kind::Apart, Room::Ample, Moment::AwaitingPromotion);
+    [Action::ScaleUp, Action::PowerOff].into_iter().for_each(|action| it.act(action));
+    it.conclude();
+}
+
+#[test]
+fn a_queued_task_takes_no_room_that_a_rollback_needs() {
+    for kind in [Kind::Plain, Kind::Exclusive, Kind::Volumes] {
+        let mut it = Incident::at(kind, Room::Scarce, Moment::Steady);
+        it.act(Action::QueueTask);
+        it.act(Action::PutCrashing);
+        it.until(|it| it.intent.has_rolled_back);
+        it.settle();
+        assert_eq!(it.tasks().len(), 3, "{kind:?}");
+    }
+}
