@@ -200,6 +200,71 @@ fn a_volume_follows_its_container_into_other_ids() {
     assert_eq!(cluster.shell("stat -c '%u %s' w/volumes/*/*/data/dir/file"), "2147287141 4\n");
 }
 
+/// An image as Docker builds it: with a check, a volume and its contents, a real-time stop signal, and a capability.
+const LIKE_DOCKER: &str = r#"
+    mkdir -p top/var/db/sub top/opt; echo seed > top/var/db/sub/file; mkfifo top/var/db/pipe; chown -R 101:102 top/var/db
+    chmod 1770 top/var/db; touch -d @1000000000 top/var/db/sub; cp $(which busybox) top/opt/grep
+    head -c 9M /dev/urandom > top/opt/large
+    python3 -c 'import os, struct; os.setxattr("top/opt/grep", "security.capability", struct.pack("<5I", 0x2000001, 0x2400, 0, 0, 0))'
+    tar -cf top.tar --xattrs --xattrs-include='*' -C top .; umoci raw add-layer --image oci:base --tag docker top.tar
+    umoci insert --image oci:docker token /version
+    umoci config --image oci:docker --config.user 0 --config.volume /var/db --config.stopsignal SIGRTMIN+3
+    skopeo copy -q oci:oci:docker docker-archive:plain.tar; mkdir plain; tar -xf plain.tar -C plain
+    python3 -c '
+import glob, hashlib, json
+manifest = json.load(open("plain/manifest.json"))
+config = json.load(open("plain/" + manifest[0]["Config"]))
+config["config"]["Healthcheck"] = {"Test": ["CMD-SHELL", "test ! -e /var/db/sick"], "Interval": 100000000}
+json.dump(config, open("plain/" + manifest[0]["Config"], "w"))'
+    tar -cf docker.tar -C plain $(ls plain)"#;
+
+#[test]
+fn an_image_behaves_as_under_docker() {
+    let harbour = Harbour::start(&["--task-user", "daemon"]);
+    let (cluster, root) = (&harbour.cluster, harbour.cluster.root());
+    cluster.shell(LIKE_DOCKER);
+    let push = |from: &str| {
+        let to = format!("docker://{}/shop/web:1", harbour.registry.address);
+        cluster.shell(&format!("skopeo copy -q --dest-tls-verify=false --dest-creds ann:sesame {from} {to}"))
+    };
+    push("docker-archive:docker.tar");
+    let command = "command = ['sh', '-c', 'trap \"echo got 37; exit\" 37; while :; do sleep 600 & wait; done']";
+    let plan = root.runs(&harbour.service("", command).replacen("run", "plan", 1));
+    for warning in ["HEALTHCHECK", "keeps data in \"/var/db\""] {
+        assert!(text(&plan.stderr).contains(warning), "{}", text(&plan.stderr));
+    }
+
+    let lines = format!(
+        "{command}\nhealth = 'image'\nvolumes = ['data']\nmounts = {{ data = '/var/db', conf = '/etc/db.conf' }}
+         template.conf = {{ text = 'port 1', owner = 'web', mode = '440' }}"
+    );
+    let started = root.runs(&harbour.service(", init = false", &lines));
+    assert!(started.status.success() && !text(&started.stderr).contains("warning"), "{}", text(&started.stderr));
+    let inside = |script: &str| root.does(&format!("task exec web/0 -- {script}"));
+    assert_eq!(inside("cat /proc/1/comm /var/db/sub/file"), "sh\nseed\n");
+    assert_eq!(
+        inside("stat -c '%u:%g %a' /var/db /etc/db.conf; stat -c %Y /var/db/sub"),
+        "101:102 1770\n101:102 440\n1000000000\n"
+    );
+    let capable = "test -p /var/db/pipe && su web -s /bin/sh -c '/opt/grep CapEff /proc/self/status'";
+    assert_eq!(inside(capable), "CapEff:\t0000000000000400\n");
+
+    inside("chown 7 /var/db; rm /var/db/sub/file");
+    let first = root.json("task status web/0")["id"].clone();
+    root.does("job restart web");
+    assert_eq!(inside("stat -c %u /var/db; ls /var/db/sub"), "7\n");
+    assert_eq!(root.does(&format!("task logs {first}")), "got 37\n");
+    inside("touch /var/db/sick");
+    until("its own check fails", || root.json("job status web")["instances"][0]["health"] == "unhealthy");
+    root.does("job stop web");
+
+    // Another last layer shares the unpacked files of the others.
+    let image = format!("run --image oci:{}:", cluster.path("oci"));
+    cluster.shell("umoci insert --image oci:docker --tag next users /version");
+    ["docker", "next"].iter().for_each(|tag| drop(root.does(&format!("{image}{tag} -- true"))));
+    assert_eq!(cluster.shell("stat -c %i n1/prepared/*/content/opt/large | sort | uniq -u"), "");
+}
+
 #[test]
 fn a_worker_without_root_runs_containers() {
     use std::os::unix::process::CommandExt as _;

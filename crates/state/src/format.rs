@@ -73,7 +73,12 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
 pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::change_access::Change::{CreateNamespace, UpdateNamespace};
     use v1::command::Kind;
-    let of_options = |options: &mut v1::TaskOptions| (options.disconnect_ms, options.volumes_of) = Default::default();
+    let of_options = |options: &mut v1::TaskOptions| {
+        (options.disconnect_ms, options.volumes_of) = Default::default();
+        let images = options.package.iter_mut().flat_map(|package| &mut package.image);
+        images.for_each(|image| (image.without_init, image.stop_signal) = Default::default());
+        options.templates.iter_mut().for_each(|template| (template.owner, template.mode) = Default::default());
+    };
     match command.kind.as_mut().filter(|_| !apply.has(CONTAINMENT)) {
         Some(Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {

@@ -1,13 +1,18 @@
 //! The key `image`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::FromStr;
+use std::time::Duration;
 
 use cairn_drivers::driver::container::architecture;
-use cairn_drivers::source::registry::{Description, FILE_TRANSPORTS, Reference};
+use cairn_drivers::source::Held;
+use cairn_drivers::source::registry::{Description, FILE_TRANSPORTS, Process, Reference};
 use cairn_model::error::{AuthReject, Context, Fault, Reject};
-use cairn_model::limits::ARTIFACT_BYTES_MAX;
-use cairn_model::proto::v1::{File, Image, TaskOptions, TaskSpec};
+use cairn_model::limits::{ARTIFACT_BYTES_MAX, SERVICE_TIME_MAX};
+use cairn_model::proto::v1::health_check::Way;
+use cairn_model::proto::v1::{File, HealthCheck, HealthProgram, Image, Mount, TaskOptions, TaskSpec};
+use cairn_model::rules::package::SIGNAL_MAX;
 use cairn_sdk::client::{Client, ClientError};
 use nix::sys::signal::Signal;
 use serde::Deserialize;
@@ -16,6 +21,10 @@ use super::{add, stored};
 use crate::Failure;
 use crate::units::signal;
 use crate::upload::Sources;
+
+/// The interval and the timeout of a `HEALTHCHECK` that names none, and the least that a check may have here.
+const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
+const TIME_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -26,12 +35,16 @@ pub(crate) struct ImageFile {
     entrypoint: Option<Vec<String>>,
     user: Option<String>,
     platform: Option<String>,
+    init: Option<bool>,
     /// The name with its path resolved, if it has one.
     #[serde(skip)]
     local: Option<String>,
     /// The task has a `kill_signal`, which may be the default.
     #[serde(skip)]
     pub(crate) has_kill_signal: bool,
+    /// The task is an instance of a service.
+    #[serde(skip)]
+    pub(crate) is_service: bool,
 }
 
 impl FromStr for ImageFile {
@@ -46,6 +59,21 @@ fn layer_name(hash: &str) -> String {
     format!("layer {hash:.12}")
 }
 
+/// The number of a signal as images write it: `15`, `SIGPWR` or `SIGRTMIN+3`.
+fn signal_number(text: &str) -> Option<u32> {
+    /// The C library keeps the first two of Linux's real-time signals for itself.
+    const RTMIN: u32 = 34;
+    let upper = text.to_ascii_uppercase();
+    let number = match upper.strip_prefix("SIG").unwrap_or(&upper) {
+        "RTMIN" => RTMIN,
+        "RTMAX" => SIGNAL_MAX,
+        name if let Some(more) = name.strip_prefix("RTMIN+") => RTMIN.checked_add(more.parse().ok()?)?,
+        name if let Some(less) = name.strip_prefix("RTMAX-") => SIGNAL_MAX.checked_sub(less.parse().ok()?)?,
+        name => name.parse().ok().or(format!("SIG{name}").parse::<Signal>().ok().map(|it| it as u32))?,
+    };
+    (1..=SIGNAL_MAX).contains(&number).then_some(number)
+}
+
 impl ImageFile {
     pub(super) fn move_to(&mut self, dir: &Path) {
         let moved =
@@ -58,6 +86,7 @@ impl ImageFile {
         &self,
         client: &Client,
         (task, options): (&mut TaskSpec, &mut TaskOptions),
+        mounts: &[Mount],
         sources: &mut Sources,
     ) -> Result<Image, Failure> {
         let what = || format!("read the image {}", self.name);
@@ -71,18 +100,25 @@ impl ImageFile {
             Err(Fault::new(format!("it is for {own}, and platform is {platform}"))).context(what)?;
         }
         let process = config.config.unwrap_or_default();
+        self.adopt_check(&process, options).context(what)?;
+        self.warn_of_volumes(&process, mounts);
         // As with Docker, another entrypoint also drops the image's command.
         let default = process.cmd.filter(|_| self.entrypoint.is_none()).unwrap_or_default();
         let arguments = if task.command.is_empty() { default } else { std::mem::take(&mut task.command) };
-        task.command = [self.entrypoint.clone().or(process.entrypoint).unwrap_or_default(), arguments].concat();
+        // Builders write an entrypoint that was removed as one empty word.
+        let entrypoint = self.entrypoint.clone().or(process.entrypoint).filter(|words| *words != [""]);
+        task.command = [entrypoint.unwrap_or_default(), arguments].concat();
         if task.command.is_empty() {
             Err(Fault::new("it has no entrypoint and no command; give the task a command")).context(what)?;
         }
+        let mut stop_signal = 0;
         if let Some(text) = process.stop_signal.filter(|text| !text.is_empty() && !self.has_kill_signal) {
-            let numbered = text.parse::<i32>().ok().and_then(|number| Signal::try_from(number).ok());
-            let name = signal(numbered.map_or(&text, |signal| signal.as_str()));
-            let name = name.map_err(|why| Fault::new(format!("its stop signal {why} as kill_signal"))).context(what)?;
-            options.kill_signal = if name == "TERM" { String::new() } else { name };
+            let unknown = || Fault::new(format!("its stop signal {text:?} is unknown; give the task a kill_signal"));
+            let number = signal_number(&text).ok_or_else(unknown).context(what)?;
+            match Signal::try_from(number.cast_signed()).ok().and_then(|it| signal(it.as_str()).ok()) {
+                Some(name) => options.kill_signal = if name == "TERM" { String::new() } else { name },
+                None => stop_signal = number,
+            }
         }
         Ok(Image {
             name: self.name.clone(),
@@ -92,34 +128,87 @@ impl ImageFile {
             env: process.env.unwrap_or_default(),
             user: self.user.clone().or(process.user).unwrap_or_default(),
             dir: Path::new("/").join(process.working_dir.unwrap_or_default()).display().to_string(),
+            without_init: self.init == Some(false),
+            stop_signal,
         })
     }
 
-    /// Describes the image, and pulls it unless the cluster has all its layers.
+    /// Completes `health = "image"`, which is a check without a way.
+    fn adopt_check(&self, process: &Process, options: &mut TaskOptions) -> Result<(), Fault> {
+        let own = process.healthcheck.as_ref();
+        let shell =
+            || process.shell.clone().filter(|it| !it.is_empty()).unwrap_or(["/bin/sh", "-c"].map(String::from).into());
+        let command = match own.and_then(|own| own.test.as_ref()?.split_first()) {
+            Some((kind, words)) if kind == "CMD" && !words.is_empty() => Some(words.to_vec()),
+            Some((kind, words)) if kind == "CMD-SHELL" && !words.is_empty() => Some([&shell(), words].concat()),
+            _ => None,
+        };
+        match (&mut options.health, own.zip(command)) {
+            (None, Some(_)) if self.is_service => {
+                tell!("warning: the HEALTHCHECK of {} is not used; to use it, write health = \"image\"", self.name);
+            }
+            (Some(HealthCheck { way: None, .. }), None) => {
+                return Err(Fault::new("it has no HEALTHCHECK for health = \"image\""));
+            }
+            (Some(check @ HealthCheck { way: None, .. }), Some((own, command))) => {
+                let fill = |millis: &mut u64, nanos: u64, default: Duration| {
+                    let time =
+                        if nanos > 0 { Duration::from_nanos(nanos).clamp(TIME_MIN, SERVICE_TIME_MAX) } else { default };
+                    *millis = Some(*millis).filter(|it| *it > 0).unwrap_or(time.as_millis() as u64);
+                };
+                fill(&mut check.interval_ms, own.interval, DOCKER_DEFAULT);
+                fill(&mut check.timeout_ms, own.timeout, DOCKER_DEFAULT);
+                fill(&mut check.start_period_ms, own.start_period, Duration::ZERO);
+                check.way = Some(Way::Exec(HealthProgram { command }));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn warn_of_volumes(&self, process: &Process, mounts: &[Mount]) {
+        let is_lost = |path: &&String| !mounts.iter().any(|mount| Path::new("/").join(path).starts_with(&mount.path));
+        for path in process.volumes.iter().filter(|_| self.is_service).flat_map(BTreeMap::keys).filter(is_lost) {
+            tell!(
+                "warning: {} keeps data in {path:?}, which is lost at every restart; to keep it, write \
+                 volumes = [\"data\"] and mounts = {{ data = {path:?} }}",
+                self.name
+            );
+        }
+    }
+
+    /// Describes the image, and pulls the layers that the cluster lacks.
     async fn read(&self, client: &Client, sources: &mut Sources) -> Result<(Description, Vec<File>), Failure> {
         let what = || format!("read the image {}", self.name);
-        let reference = self.reference(client).await?;
-        let mut pinned = None;
-        if let Some(found) = reference.inspect().context(what)? {
-            let mut layers = Vec::new();
-            for hash in &found.layers {
-                layers.extend(stored(client, hash, layer_name(hash)).await?);
+        let (reference, mut files) = (self.reference(client).await?, BTreeMap::new());
+        let (found, pulled): (Description, Vec<(String, Held)>) = match reference.inspect().context(what)? {
+            Some(found) => {
+                for hash in &found.layers {
+                    files.extend(stored(client, hash, layer_name(hash)).await?.map(|file| (hash.clone(), file)));
+                }
+                let (lacking, mut held): (Vec<_>, _) =
+                    (found.layers.iter().filter(|it| !files.contains_key(*it)).collect(), Vec::new());
+                if !lacking.is_empty() {
+                    tell!("pulling {} ({} of {} layers)", self.name, lacking.len(), found.layers.len());
+                    held = reference.pull(&found, &lacking).context(what)?;
+                }
+                let pulled = lacking.into_iter().cloned().zip(held).collect();
+                (found, pulled)
             }
-            if layers.len() == found.layers.len() {
-                return Ok((found, layers));
+            None => {
+                let (found, held) = reference.read_local().context(what)?;
+                let pulled = found.layers.iter().cloned().zip(held).collect();
+                (found, pulled)
             }
-            tell!("pulling {} ({} layers)", self.name, found.layers.len());
-            pinned = Some(found.digest);
-        }
-        let (found, files) = reference.pull(pinned.as_deref()).context(what)?;
-        let mut layers = Vec::new();
-        for (hash, held) in found.layers.iter().zip(files) {
-            let file = add(sources, held, layer_name(hash), ARTIFACT_BYTES_MAX).context(what)?;
-            if file.hash != *hash {
+        };
+        for (hash, held) in pulled {
+            let file = add(sources, held, layer_name(&hash), ARTIFACT_BYTES_MAX).context(what)?;
+            if file.hash != hash {
                 Err(Fault::new(format!("its layer {hash} has the SHA-256 {}", file.hash))).context(what)?;
             }
-            layers.push(file);
+            files.insert(hash, file);
         }
+        let layers = found.layers.iter().map(|hash| files[hash].clone()).collect();
         Ok((found, layers))
     }
 

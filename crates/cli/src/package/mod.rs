@@ -85,7 +85,7 @@ impl PackageFile {
             package.wasm = Some(wasm.pin(task, &mut sources)?);
         }
         if let Some(image) = &self.image {
-            package.image = Some(image.pin(client, (task, options), &mut sources).await?);
+            package.image = Some(image.pin(client, (task, options), &package.mounts, &mut sources).await?);
         }
         options.package = Some(package);
         Ok(sources)

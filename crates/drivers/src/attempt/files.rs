@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use cairn_model::io::Rendered;
+use serde::{Deserialize, Serialize};
 
 use super::{WORK, decode_number, encode_number, overwrite};
 
@@ -13,6 +14,18 @@ use super::{WORK, decode_number, encode_number, overwrite};
 const HASH: &str = "files";
 /// A file that is being written. It lies outside the working directory, whose owner may have put links there.
 const NEXT: &str = "file.new";
+
+/// Who may use a file, where that is not the owner of the working directory alone.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Access {
+    pub(crate) owner: Option<(u32, u32)>,
+    pub(crate) mode: Option<u32>,
+}
+
+/// Says how a file is written from now on.
+pub(crate) fn set_access(dir: &Path, name: &str, access: &Access) -> io::Result<()> {
+    fs::write(dir.join(format!("access-{name}")), serde_json::to_vec(access)?)
+}
 
 pub(crate) fn create(dir: &Path, rendered: &Rendered) -> io::Result<()> {
     rendered.fixed.iter().chain(&rendered.replaceable).try_for_each(|(name, text)| write(dir, name, text))?;
@@ -49,14 +62,18 @@ fn hash(text: &str) -> String {
     xxhash_rust::xxh3::xxh3_64(text.as_bytes()).to_string()
 }
 
-/// Writes a file that only the owner of the working directory can read: it may hold secrets.
+/// Writes a file. By default only the owner of the working directory can read it: it may hold secrets.
 pub(crate) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let work = fs::metadata(dir.join(WORK))?;
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(NEXT))?;
     file.write_all(text.as_bytes())?;
-    if work.uid() != file.metadata()?.uid() {
-        fchown(&file, Some(work.uid()), Some(work.gid()))?;
+    let access = fs::read(dir.join(format!("access-{name}"))).ok();
+    let Access { owner, mode } = access.map(|json| serde_json::from_slice(&json)).transpose()?.unwrap_or_default();
+    if owner.is_some() || work.uid() != file.metadata()?.uid() {
+        let (user, group) = owner.unwrap_or((work.uid(), work.gid()));
+        fchown(&file, Some(user), Some(group))?;
     }
+    file.set_permissions(fs::Permissions::from_mode(mode.unwrap_or(0o600)))?;
     fs::rename(dir.join(NEXT), dir.join(WORK).join(name))?;
     fs::write(mark(dir, name), hash(text))
 }

@@ -104,6 +104,8 @@ pub(crate) struct Configured {
     pub(crate) settings: Value,
     /// The user and the group that own the working directory and the volumes, if the driver chooses them.
     pub(crate) owner: Option<(u32, u32)>,
+    /// The templates that belong to others, by name.
+    pub(crate) file_owners: Vec<(String, (u32, u32))>,
 }
 
 /// The control channel of a VM. It executes single commands; [`supervisor::vm`] decides their order.

@@ -77,7 +77,8 @@ impl Driver for Wasm {
             variant: format!("wasm {} {} {}", build.len(), build.mtime(), *PROCESSOR),
             action: format!("compiling {}", file.name),
             blobs: vec![file],
-            make: Box::new(move |blobs, to| {
+            base: None,
+            make: Box::new(move |_, blobs, to| {
                 fs::create_dir(to)?;
                 let mut command = tied(&binary);
                 command.arg(runner).arg("compile").arg(&blobs[0]).arg(to.join(COMPILED)).stdin(Stdio::null());
@@ -99,7 +100,7 @@ impl Driver for Wasm {
             request_timeout_ms: wasm.request_timeout_ms,
             mounts: super::mounts(&request.options),
         })?;
-        Ok(Configured { settings, owner: None })
+        Ok(Configured { settings, ..Configured::default() })
     }
 
     fn prepare(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {

@@ -113,7 +113,7 @@ impl Shims {
         }
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
         let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
-        let prepared = Arc::new(PreparedDir::new(dir.parent().unwrap_or(&dir)));
+        let prepared = blobs.prepared.clone();
         let bridges = Arc::new(Bridges::new(&dir));
         let (installed, users, authority, firecracker, exits, unusable, inner) = Default::default();
         let trials = Once::new();
@@ -293,6 +293,14 @@ impl Shims {
         }
         if let (Some(owner), Some(Confinement::Namespace(_))) = (owner, confinement) {
             user::write_accounts(dir, owner)?;
+        }
+        for template in options.templates.iter().filter(|it| it.mode > 0 || !it.owner.is_empty()) {
+            let owner = configured.file_owners.iter().find(|(name, _)| *name == template.name).map(|(_, ids)| *ids);
+            files::set_access(
+                dir,
+                &template.name,
+                &files::Access { owner, mode: Some(template.mode).filter(|it| *it > 0) },
+            )?;
         }
         if !options.templates.is_empty() {
             files::create(dir, rendered)?;

@@ -10,7 +10,7 @@ use cairn_model::proto::v1::{Artifact, Package};
 use crate::attempt::ArtifactSource;
 use crate::storage::archive;
 use crate::storage::blobs::BlobDir;
-use crate::storage::prepared::{PreparedDir, Recipe, readiness_of};
+use crate::storage::prepared::{PreparedDir, Recipe, both, readiness_of};
 
 /// Prepares a package. `program` is its driver's part.
 pub(super) fn prepare(
@@ -22,12 +22,7 @@ pub(super) fn prepare(
     let plain = package.artifacts.iter().filter(|artifact| artifact.kind() != Kind::Archive);
     let mut all = readiness_of(&plain.filter_map(|artifact| artifact.file.clone()).collect::<Vec<_>>(), blobs)?;
     for recipe in package.artifacts.iter().filter_map(recipe).chain(program) {
-        all = match (all, prepared.ensure(recipe, blobs)?) {
-            (_, failed @ Readiness::Failed(_)) => return Ok(failed),
-            (Readiness::Lacks(some), Readiness::Lacks(more)) => Readiness::Lacks([some, more].concat()),
-            (Readiness::Ready, next) | (_, next @ Readiness::Lacks(_)) => next,
-            (all, _) => all,
-        };
+        all = both(all, prepared.ensure(recipe, blobs)?);
     }
     Ok(all)
 }
@@ -38,7 +33,8 @@ fn recipe(artifact: &Artifact) -> Option<Recipe> {
         variant: "artifact".into(),
         action: format!("unpacking {}", file.name),
         blobs: vec![file],
-        make: Box::new(|blobs, to| archive::artifact::unpack(&blobs[0], to)),
+        base: None,
+        make: Box::new(|_, blobs, to| archive::artifact::unpack(&blobs[0], to)),
     })
 }
 

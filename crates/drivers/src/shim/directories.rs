@@ -50,25 +50,27 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
     let mut manifest = read_manifest(dir).map_err(|error| refused(format!("read its volume: {error}")))?;
     manifest.open(attempt.token().parse().unwrap_or(0), placement.as_ref(), Shape::default()).map_err(refused)?;
     let owner = fs::metadata(attempt.dir.join(WORK))?;
+    let before = manifest.owner.split_once(':').and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
+    let (owner, is_container) = ((owner.uid(), owner.gid()), attempt.driver.name() == CONTAINER);
     // A container's users are its image's, on every machine.
-    if dir.join(ARRIVED).exists() && attempt.driver.name() != CONTAINER {
-        let ids = manifest.owner.split_once(':').and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
-        ids.into_iter().try_for_each(|ids| change_owner(&dir.join(DATA), ids, (owner.uid(), owner.gid())))?;
+    if dir.join(ARRIVED).exists() && !is_container {
+        before.into_iter().try_for_each(|before| change_owner(&dir.join(DATA), before, owner))?;
     }
-    manifest.owner = format!("{}:{}", owner.uid(), owner.gid());
-    store_manifest(dir, &manifest)?;
-    optional(fs::remove_file(dir.join(ARRIVED)))?;
     for path in names.iter().map(|name| dir.join(DATA).join(name)) {
-        // PostgreSQL refuses a directory that others can read.
-        DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
-        if fs::metadata(&path)?.uid() != owner.uid() {
-            if attempt.driver.name() == CONTAINER {
-                container::move_owners(&path, owner.uid())?;
+        if !is_container {
+            // PostgreSQL refuses a directory that others can read.
+            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+            if fs::metadata(&path)?.uid() != owner.0 {
+                lchown(&path, Some(owner.0), Some(owner.1))?;
             }
-            lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
+        } else if path.exists() {
+            container::hand_over(&path, before.map(|(user, _)| user), owner)?;
         }
     }
-    sync_dir(&dir.join(DATA)).map(|()| lock)
+    sync_dir(&dir.join(DATA))?;
+    manifest.owner = format!("{}:{}", owner.0, owner.1);
+    store_manifest(dir, &manifest)?;
+    optional(fs::remove_file(dir.join(ARRIVED))).map(|_| lock)
 }
 
 /// Gives the files of the instance's user on another machine to its user on this one. Other owners stay.

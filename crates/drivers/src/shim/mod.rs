@@ -9,6 +9,7 @@ mod artifacts;
 pub(crate) mod cgroup;
 pub(crate) mod child;
 mod directories;
+mod disk_guard;
 mod exec;
 mod probe;
 mod program;

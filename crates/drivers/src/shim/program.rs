@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::limits::OUTPUT_PIECE_BYTES;
+use cairn_model::rules::package::CONTAINER;
 use cairn_sys::process::signals::is_pending;
 use cairn_worker::supervisor::{Termination, vm};
 use nix::sys::signal::{Signal, kill, killpg};
@@ -17,6 +18,7 @@ use nix::sys::stat::fstat;
 use nix::unistd::{Pid, getpgid};
 
 use super::cgroup::Group;
+use super::disk_guard::DiskGuard;
 use super::vm::VmThread;
 use super::{Message, child, directories, exec, probe, reap};
 use crate::attempt::output::{STDERR, STDOUT, Writer};
@@ -36,6 +38,7 @@ pub(super) struct Program {
     copying: Receiver<()>,
     prober: Option<Sender<probe::Job>>,
     vm: Option<VmThread>,
+    guard: Option<DiskGuard>,
     _volume_lock: Option<File>,
     _prepared: Vec<InUse>,
 }
@@ -74,7 +77,8 @@ impl Program {
         if vm.is_none() {
             exec::serve(attempt.clone(), cgroup_path);
         }
-        Ok((Self { pid, cgroup, output, copying, prober, vm, _volume_lock: volume, _prepared: prepared }, boot))
+        let guard = (attempt.driver.name() == CONTAINER).then(|| DiskGuard::spawn(attempt.dir.clone(), pid));
+        Ok((Self { pid, cgroup, output, copying, prober, vm, guard, _volume_lock: volume, _prepared: prepared }, boot))
     }
 
     /// Signals the program's process group.
@@ -123,6 +127,7 @@ impl Program {
         };
         let output = self.output.lock().expect("no code panics while it holds the output");
         let warnings = [
+            self.guard.as_ref().and_then(|guard| guard.verdict.get().cloned()),
             output.lost.as_ref().map(|error| format!("output was lost: {error}")),
             (!is_drained).then(|| "output may be missing: a process outside the task holds its pipe".into()),
             (survivors > 0).then(|| format!("{survivors} processes could not be killed")),

@@ -1,5 +1,6 @@
 //! Where the command line gets the files of a package: this machine, a URL, or a registry. Workers use none of this.
 
+mod docker_login;
 pub mod download;
 pub mod registry;
 

@@ -1,5 +1,6 @@
 //! Reads container images with skopeo, which knows registries, their logins and mirrors, and local archives.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
@@ -10,15 +11,19 @@ use std::time::Duration;
 use base64::Engine as _;
 use cairn_model::rules::vm::check_hash;
 use cairn_sys::process::child::{memory_file, output_within};
+use cairn_sys::terminal::stderr::tell;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Held;
+use super::docker_login::{self, HUB, Login};
 use crate::storage::user_files::digest;
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// The pauses before a download that has broken off is tried again, in seconds.
+const RETRY_PAUSES: [u64; 4] = [1, 2, 4, 8];
 /// skopeo's transports that read a path of this machine.
 pub const FILE_TRANSPORTS: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
 const DAEMON_TRANSPORTS: [&str; 2] = ["docker-daemon:", "containers-storage:"];
@@ -69,17 +74,56 @@ pub struct Process {
     pub working_dir: Option<String>,
     /// The signal that asks the process to stop, such as `SIGTERM`.
     pub stop_signal: Option<String>,
+    /// Its keys are the directories that the program keeps data in.
+    pub volumes: Option<BTreeMap<String, Value>>,
+    /// Docker's `HEALTHCHECK`.
+    pub healthcheck: Option<Healthcheck>,
+    /// What runs a command that is one text.
+    pub shell: Option<Vec<String>>,
+}
+
+/// An image's own health check. Times are in nanoseconds, and 0 stands for Docker's default.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Healthcheck {
+    /// `CMD` and a command, `CMD-SHELL` and a text, or `NONE`.
+    pub test: Option<Vec<String>>,
+    /// Between two checks.
+    pub interval: u64,
+    /// For one check.
+    pub timeout: u64,
+    /// For the program to come up.
+    pub start_period: u64,
 }
 
 impl Reference {
     /// `credentials` are `USER:PASSWORD`. Without them, skopeo uses this user's own login.
     pub fn new(name: &str, architecture: &str, credentials: Option<&[u8]>) -> io::Result<Self> {
         let mut reference = Self { name: name.into(), architecture: architecture.into(), login: None };
-        if let Some(credentials) = credentials {
-            let host =
-                reference.host().ok_or_else(|| io::Error::other("with credentials, begin it with the registry"))?;
-            let login = json!({ "auths": { host: { "auth": base64::prelude::BASE64_STANDARD.encode(credentials) } } });
-            reference.login.insert(memory_file()?).write_all(login.to_string().as_bytes())?;
+        let host = reference.host().unwrap_or(HUB).to_owned();
+        let basic = |credentials: &[u8]| json!({ "auth": base64::prelude::BASE64_STANDARD.encode(credentials) });
+        let login = match credentials {
+            Some(_) if reference.host().is_none() => {
+                return Err(io::Error::other("with credentials, begin it with the registry"));
+            }
+            Some(credentials) => Some(basic(credentials)),
+            None if reference.is_local() => None,
+            // A public image needs no login.
+            None => docker_login::find(&host)
+                .unwrap_or_else(|error| {
+                    tell(format_args!("warning: cannot read Docker's login for {host} from its credsStore: {error}"));
+                    None
+                })
+                .map(|Login { username, secret }| match &*username {
+                    "<token>" => json!({ "auth": basic(b"<token>:")["auth"], "identitytoken": secret }),
+                    _ => basic(format!("{username}:{secret}").as_bytes()),
+                }),
+        };
+        if let Some(login) = login {
+            reference
+                .login
+                .insert(memory_file()?)
+                .write_all(json!({ "auths": { host: login } }).to_string().as_bytes())?;
         }
         Ok(reference)
     }
@@ -98,7 +142,6 @@ impl Reference {
         let (tagged, own) = self.name.split_once('@').map_or((&*self.name, None), |(name, own)| (name, Some(own)));
         let repository = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name);
         match own.or(digest) {
-            _ if self.is_local() => self.name.clone(),
             Some(digest) => format!("docker://{repository}@{digest}"),
             None => format!("docker://{tagged}"),
         }
@@ -120,7 +163,7 @@ impl Reference {
         }
         output_within(command.args(arguments).stdin(Stdio::null()), timeout).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => io::Error::other("this needs skopeo on this machine: apt install skopeo"),
-            _ => io::Error::other(message(&error.to_string())),
+            kind => io::Error::new(kind, message(&error.to_string())),
         })
     }
 
@@ -135,14 +178,42 @@ impl Reference {
         if self.is_local() {
             return Ok(None);
         }
-        let summary: Summary = parse(&self.skopeo("inspect", &["--no-tags", &self.source(None)], INSPECT_TIMEOUT)?)?;
-        let config = self.skopeo("inspect", &["--config", &self.source(Some(&summary.digest))], INSPECT_TIMEOUT)?;
+        let inspect = |options: &[&str], digest| {
+            self.skopeo("inspect", &[options, &["--retry-times=2", &self.source(digest)]].concat(), INSPECT_TIMEOUT)
+        };
+        let summary: Summary = parse(&inspect(&["--no-tags"], None)?)?;
+        // Without `--raw`, it lacks what Docker adds to the OCI's configuration.
+        let config = inspect(&["--config", "--raw"], Some(&summary.digest))?;
         let layers = summary.layers.iter().flatten().map(|layer| hash_of(layer)).collect::<io::Result<_>>()?;
         Ok(Some(Description { digest: summary.digest, layers, config: parse(&config)? }))
     }
 
-    /// Downloads the image, at the digest that [`Self::inspect`] has found. Returns it with its layers.
-    pub fn pull(&self, pinned: Option<&str>) -> io::Result<(Description, Vec<Held>)> {
+    /// Downloads the layers `wanted` of the image that [`Self::inspect`] has found, and no others.
+    pub fn pull(&self, found: &Description, wanted: &[&String]) -> io::Result<Vec<Held>> {
+        let layout = tempfile::tempdir()?;
+        let blobs = layout.path().join("blobs/sha256");
+        fs::create_dir_all(&blobs)?;
+        // skopeo skips a layer whose file exists. So a second try also keeps what the first has finished.
+        found
+            .layers
+            .iter()
+            .filter(|hash| !wanted.contains(hash))
+            .try_for_each(|hash| fs::write(blobs.join(hash), "-"))?;
+        let (from, to) = (self.source(Some(&found.digest)), format!("oci:{}:image", layout.path().display()));
+        let arguments = ["--quiet", "--remove-signatures", "--dest-oci-accept-uncompressed-layers", &from, &to];
+        let mut pauses = RETRY_PAUSES.into_iter();
+        while let Err(error) = self.skopeo("copy", &arguments, COPY_TIMEOUT) {
+            let Some(seconds) = pauses.next().filter(|_| error.kind() != io::ErrorKind::TimedOut) else {
+                return Err(error);
+            };
+            tell(format_args!("warning: {error}; trying again"));
+            std::thread::sleep(Duration::from_secs(seconds));
+        }
+        wanted.iter().map(|hash| File::open(blobs.join(hash)).map(Held)).collect()
+    }
+
+    /// Reads an image of this machine. Returns it with all its layers.
+    pub fn read_local(&self) -> io::Result<(Description, Vec<Held>)> {
         #[derive(Deserialize)]
         struct Manifest {
             config: Descriptor,
@@ -154,13 +225,13 @@ impl Reference {
         }
         let temporary = tempfile::tempdir()?;
         let dir: &Path = temporary.path();
-        self.skopeo("copy", &["--quiet", &self.source(pinned), &format!("dir:{}", dir.display())], COPY_TIMEOUT)?;
+        self.skopeo("copy", &["--quiet", &self.name, &format!("dir:{}", dir.display())], COPY_TIMEOUT)?;
         let manifest: Manifest = parse(&fs::read(dir.join("manifest.json"))?)?;
         let layers: Vec<String> = manifest.layers.iter().map(|it| hash_of(&it.digest)).collect::<io::Result<_>>()?;
         let files = layers.iter().map(|hash| File::open(dir.join(hash)).map(Held)).collect::<io::Result<_>>()?;
         let config = parse(&fs::read(dir.join(hash_of(&manifest.config.digest)?))?)?;
         let own = format!("sha256:{}", digest(&dir.join("manifest.json"))?.0);
-        Ok((Description { digest: pinned.map_or(own, str::to_owned), layers, config }, files))
+        Ok((Description { digest: own, layers, config }, files))
     }
 }
 

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
@@ -18,17 +19,19 @@ use cairn_model::proto::v1::{self, Guest};
 use cairn_model::rules::vm;
 use cairn_model::rules::volume;
 
-use super::eviction::{Cached, victims};
+use super::prepared::PreparedDir;
 use super::raw::RAW_DISK;
 use super::volumes::DISK;
 
 /// The free space that must remain after a blob or a volume is received, in bytes.
-const SPARE: u64 = 1 << 30;
+pub(crate) const SPARE: u64 = 1 << 30;
 
 /// The directories of blobs and volumes.
 pub(crate) struct BlobDir {
     pub(crate) files: PathBuf,
     pub(crate) volumes: PathBuf,
+    /// What is made of the blobs. Both are one cache.
+    pub(crate) prepared: Arc<PreparedDir>,
     parts: AtomicU64,
 }
 
@@ -81,7 +84,7 @@ impl BlobDir {
         let unfinished = |path: &PathBuf| path.extension().is_some_and(|end| end == "part");
         let entries = fs::read_dir(&files).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(unfinished).for_each(|path| drop(fs::remove_file(path)));
-        Self { files, volumes, parts: AtomicU64::new(0) }
+        Self { prepared: Arc::new(PreparedDir::new(dir, files.clone())), files, volumes, parts: AtomicU64::new(0) }
     }
 
     fn part(&self, part: u64) -> PathBuf {
@@ -91,17 +94,6 @@ impl BlobDir {
     /// Where a blob is, or would be.
     pub(crate) fn path(&self, file: &v1::File) -> io::Result<PathBuf> {
         Ok(self.files.join(plain(&file.hash)?))
-    }
-
-    /// Makes room for a blob of `bytes` bytes.
-    fn evict(&self, bytes: u64) -> io::Result<()> {
-        let mut all = Vec::new();
-        for entry in fs::read_dir(&self.files)? {
-            let entry = entry?;
-            let found = entry.metadata()?;
-            all.push(Cached { used: found.modified()?, bytes: found.len(), path: entry.path() });
-        }
-        victims(all, lacking_bytes(&self.files, bytes)?).into_iter().try_for_each(fs::remove_file)
     }
 }
 
@@ -137,7 +129,7 @@ impl Blobs for BlobDir {
 
     fn begin(&self, bytes: u64) -> io::Result<u64> {
         fs::create_dir_all(&self.files)?;
-        self.evict(bytes)?;
+        self.prepared.evict(bytes)?;
         check_space(&self.files, bytes)?;
         fs::set_permissions(&self.files, fs::Permissions::from_mode(0o700))?;
         let part = self.parts.fetch_add(1, Ordering::Relaxed);

@@ -33,13 +33,15 @@ const FAILURE_KEPT: Duration = Duration::from_millis(800);
 /// How much larger than its blobs an entry is expected to be, when room is made for it.
 const EXPANSION: u64 = 4;
 
-/// Makes the second argument, which does not exist yet, from the blobs at the first.
-type Make = Box<dyn FnOnce(&[PathBuf], &Path) -> io::Result<()> + Send>;
+/// Makes the last argument, which does not exist yet, from the result of the base and the blobs.
+type Make = Box<dyn FnOnce(Option<&Path>, &[PathBuf], &Path) -> io::Result<()> + Send>;
 
 /// How to make an entry.
 pub(crate) struct Recipe {
-    /// All that the result depends on, beside the blobs.
+    /// All that the result depends on, beside the base and the blobs.
     pub(crate) variant: String,
+    /// Another entry that it is made from.
+    pub(crate) base: Option<Box<Recipe>>,
     pub(crate) blobs: Vec<v1::File>,
     /// For progress and errors, such as `unpacking site.tar`.
     pub(crate) action: String,
@@ -48,21 +50,24 @@ pub(crate) struct Recipe {
 
 impl Recipe {
     fn key(&self) -> String {
-        let text = self.blobs.iter().fold(self.variant.clone(), |text, blob| text + "\n" + &blob.hash);
+        let start = self.base.iter().fold(self.variant.clone(), |text, base| text + "\n" + &base.key());
+        let text = self.blobs.iter().fold(start, |text, blob| text + "\n" + &blob.hash);
         hex(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref())
     }
 }
 
 pub(crate) struct PreparedDir {
     dir: PathBuf,
+    /// The directory of blobs.
+    files: PathBuf,
     /// The entries that are being made, or have just failed. The lock also keeps eviction from an entry that is found.
     jobs: Mutex<BTreeMap<String, Option<(String, Instant)>>>,
 }
 
 impl PreparedDir {
     /// Opens the cache in a data directory. It is created on first use.
-    pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { dir: data_dir.join("prepared"), jobs: Mutex::default() }
+    pub(crate) fn new(data_dir: &Path, files: PathBuf) -> Self {
+        Self { dir: data_dir.join("prepared"), files, jobs: Mutex::default() }
     }
 
     /// The directories that an earlier process has left unfinished.
@@ -90,13 +95,23 @@ impl PreparedDir {
     }
 
     /// Checks for a recipe's result, and begins to make it on another thread.
-    pub(crate) fn ensure(self: &Arc<Self>, recipe: Recipe, blobs: &BlobDir) -> io::Result<Readiness> {
-        let (key, mut jobs) = (recipe.key(), self.lock());
-        if let Ok(entry) = File::open(self.dir.join(&key)) {
+    pub(crate) fn ensure(self: &Arc<Self>, mut recipe: Recipe, blobs: &BlobDir) -> io::Result<Readiness> {
+        let key = recipe.key();
+        let found = (self.lock(), File::open(self.dir.join(&key)));
+        if let Ok(entry) = &found.1 {
             return entry.set_modified(SystemTime::now()).map(|()| Readiness::Ready);
         }
-        if let lacks @ Readiness::Lacks(_) = readiness_of(&recipe.blobs, blobs)? {
-            return Ok(lacks);
+        drop(found);
+        let base = recipe.base.as_ref().map(|base| self.content(base));
+        let below = recipe.base.take().map_or(Ok(Readiness::Ready), |base| self.ensure(*base, blobs))?;
+        match both(below, readiness_of(&recipe.blobs, blobs)?) {
+            Readiness::Ready => {}
+            other => return Ok(other),
+        }
+        let mut jobs = self.lock();
+        // It may have been finished meanwhile.
+        if self.dir.join(&key).exists() {
+            return Ok(Readiness::Ready);
         }
         jobs.retain(|_, failure| failure.as_ref().is_none_or(|(_, at)| at.elapsed() < FAILURE_KEPT));
         let action = recipe.action.clone();
@@ -110,7 +125,7 @@ impl PreparedDir {
         }
         let paths = recipe.blobs.iter().map(|blob| blobs.path(blob)).collect::<io::Result<Vec<_>>>()?;
         let (cache, job) = (self.clone(), key.clone());
-        std::thread::Builder::new().spawn(move || match cache.make(&job, recipe, &paths) {
+        std::thread::Builder::new().spawn(move || match cache.make(&job, recipe, base.as_deref(), &paths) {
             Ok(()) => drop(cache.lock().remove(&job)),
             Err(error) => drop(cache.lock().insert(job, Some((error.to_string(), Instant::now())))),
         })?;
@@ -118,15 +133,16 @@ impl PreparedDir {
         Ok(Readiness::Preparing(action))
     }
 
-    fn make(&self, key: &str, recipe: Recipe, blobs: &[PathBuf]) -> io::Result<()> {
+    fn make(&self, key: &str, recipe: Recipe, base: Option<&Path>, blobs: &[PathBuf]) -> io::Result<()> {
         let new = self.scratch()?;
         let make = || {
             let dir = File::open(&new)?;
             dir.lock_shared()?;
+            let _base = base.map(InUse::new).transpose()?;
             self.evict(recipe.blobs.iter().map(|blob| blob.bytes).sum::<u64>() * EXPANSION)?;
             blobs.iter().try_for_each(|blob| verify(blob))?;
-            (recipe.make)(blobs, &new.join(CONTENT))?;
-            fs::write(new.join(BYTES), measure(&new)?.to_string())?;
+            (recipe.make)(base, blobs, &new.join(CONTENT))?;
+            fs::write(new.join(BYTES), measure(&new).to_string())?;
             // After a power cut an entry is complete or absent. One call is far cheaper than a sync of each file.
             nix::unistd::syncfs(&dir)?;
             fs::rename(&new, self.dir.join(key))
@@ -134,8 +150,8 @@ impl PreparedDir {
         make().inspect_err(|_| drop(remove_all(&new)))
     }
 
-    /// Makes room for an entry of `bytes` bytes.
-    fn evict(&self, bytes: u64) -> io::Result<()> {
+    /// Makes room for an entry or a blob of `bytes` bytes, at the cost of both kinds.
+    pub(super) fn evict(&self, bytes: u64) -> io::Result<()> {
         let unused = |path: PathBuf| {
             let entry =
                 File::open(&path).ok().filter(|entry| path.extension().is_none() && entry.try_lock().is_ok())?;
@@ -143,8 +159,16 @@ impl PreparedDir {
             Some(Cached { used: entry.metadata().ok()?.modified().ok()?, bytes, path })
         };
         let jobs = self.lock();
-        let entries = fs::read_dir(&self.dir)?.filter_map(|entry| unused(entry.ok()?.path())).collect();
-        let victims = victims(entries, lacking_bytes(&self.dir, bytes)?);
+        let blob = |path: PathBuf| {
+            let found = path.metadata().ok()?;
+            Some(Cached { used: found.modified().ok()?, bytes: found.len(), path })
+        };
+        let paths = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let entries = paths(&self.dir).filter_map(unused).chain(paths(&self.files).filter_map(blob)).collect();
+        let lacking = lacking_bytes(if self.files.exists() { &self.files } else { &self.dir }, bytes)?;
+        let (blobs, victims): (Vec<_>, Vec<_>) =
+            victims(entries, lacking).into_iter().partition(|path| path.starts_with(&self.files));
+        blobs.iter().try_for_each(fs::remove_file)?;
         victims.iter().try_for_each(|path| fs::rename(path, path.with_extension(PARTIAL)))?;
         drop(jobs);
         victims.iter().try_for_each(|path| remove_all(&path.with_extension(PARTIAL)))
@@ -162,18 +186,27 @@ pub(crate) fn readiness_of(wanted: &[v1::File], blobs: &BlobDir) -> io::Result<R
     Ok(if lacking.is_empty() { Readiness::Ready } else { Readiness::Lacks(lacking) })
 }
 
-/// The bytes that a tree takes on disk.
-fn measure(dir: &Path) -> io::Result<u64> {
+/// How far two things are together.
+pub(crate) fn both(one: Readiness, other: Readiness) -> Readiness {
+    match (one, other) {
+        (failed @ Readiness::Failed(_), _) | (_, failed @ Readiness::Failed(_)) => failed,
+        (Readiness::Lacks(some), Readiness::Lacks(more)) => Readiness::Lacks([some, more].concat()),
+        (Readiness::Ready, next) | (_, next @ Readiness::Lacks(_)) => next,
+        (first, _) => first,
+    }
+}
+
+/// The bytes that a tree takes on disk, as far as it can be read. Its links share the size of a file.
+pub(crate) fn measure(dir: &Path) -> u64 {
     let (mut rest, mut bytes) = (vec![dir.to_owned()], 0);
     while let Some(dir) = rest.pop() {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            let found = entry.metadata()?;
-            bytes += found.blocks() * 512;
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let Ok(found) = entry.metadata() else { continue };
+            bytes += found.blocks() * 512 / if found.is_dir() { 1 } else { found.nlink().max(1) };
             rest.extend(found.is_dir().then(|| entry.path()));
         }
     }
-    Ok(bytes)
+    bytes
 }
 
 /// Keeps an entry from eviction.

@@ -221,8 +221,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
-        () if options().any(|it| it.disconnect_ms > 0) => format::DISCONNECT,
-        () if options().any(|it| !it.volumes_of.is_empty()) => format::MOVES,
+        () if options().any(|it| task::understanding(Some(it)) >= task::DISCONNECT) => format::DISCONNECT,
         () if spec.service.iter().flat_map(|it| &it.update).any(|it| it.before_timeout_ms > 0) => format::RELEASES,
         () if is_newest => format::ROLLOUTS,
         () if service::is_needed(spec) => format::SERVICES,

@@ -27,6 +27,9 @@ pub const WASM_MAGIC: &[u8] = b"\0asm";
 /// The error text for a file that does not begin with `WASM_MAGIC`.
 pub const NOT_WASM: &str = "it is no WebAssembly module or component in the binary format";
 const NAME_BYTES_MAX: usize = 255;
+/// The number of Linux's last real-time signal.
+#[doc(hidden)]
+pub const SIGNAL_MAX: u32 = 64;
 /// A WebAssembly instance's memory is at least one page, and has 32-bit addresses.
 const WASM_MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
 
@@ -153,6 +156,9 @@ fn check_image(image: &Image, options: &TaskOptions) -> Result<(), Reject> {
     }
     if !image.dir.is_empty() && !image.dir.starts_with('/') || image.dir.contains('\0') {
         return invalid("image", format!("its working directory {:?} is not an absolute path", image.dir));
+    }
+    if image.stop_signal > SIGNAL_MAX {
+        return invalid("image", format!("its stop signal is {}; at most {SIGNAL_MAX}", image.stop_signal));
     }
     if !options.run_as.is_empty() {
         return invalid("run_as", "it names a user of the worker; for one of the image, write image.user".into());

@@ -39,7 +39,7 @@ pub const TREES: u32 = 4;
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
-        Some(options) if options.disconnect_ms > 0 || !options.volumes_of.is_empty() => DISCONNECT,
+        Some(options) if is_of_format_8(options) => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
         Some(v1::TaskOptions { secrets, ports, health: None, lasts: false, guest: None, limits: None, .. })
             if secrets.is_empty() && ports.is_empty() =>
@@ -48,6 +48,13 @@ pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
         }
         Some(_) => SERVICES,
     }
+}
+
+fn is_of_format_8(options: &v1::TaskOptions) -> bool {
+    options.disconnect_ms > 0
+        || !options.volumes_of.is_empty()
+        || options.image().is_some_and(|image| image.without_init || image.stop_signal > 0)
+        || options.templates.iter().any(|template| template.mode > 0 || !template.owner.is_empty())
 }
 
 fn is_of_format_7(options: &v1::TaskOptions) -> bool {
@@ -219,7 +226,7 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
             format!("{} hours; at most {}", options.disconnect_ms as f64 / 3.6e6, DISCONNECT_MAX.as_secs() / 3_600),
         );
     }
-    template::check(&options.templates)?;
+    template::check(&options.templates, options.image().is_some())?;
     package::check(options)?;
     options.scheduling.iter().try_for_each(scheduling::check)?;
     service::check_ports(&options.ports)

@@ -19,7 +19,7 @@ pub fn reload_signal(templates: &[Template]) -> Option<&str> {
 }
 
 /// Checks the bounds of templates. Their syntax is not checked here, because another version may judge it otherwise.
-pub(super) fn check(templates: &[Template]) -> Result<(), Reject> {
+pub(super) fn check(templates: &[Template], has_image: bool) -> Result<(), Reject> {
     let invalid = |why: String| Err(Reject::Invalid { field: "template".into(), why });
     let inputs = templates.iter().map(|one| one.keys.len() + one.optional_keys.len() + one.services.len()).sum();
     let bytes = templates.iter().map(|template| template.encoded_len()).sum();
@@ -41,6 +41,12 @@ pub(super) fn check(templates: &[Template]) -> Result<(), Reject> {
         }
         if templates[..at].iter().any(|other| other.name == *name) {
             return invalid(format!("{name:?} is there twice"));
+        }
+        if template.mode > 0o777 {
+            return invalid(format!("{name:?} has the mode {:o}; at most 777", template.mode));
+        }
+        if !template.owner.is_empty() && !has_image {
+            return invalid(format!("{name:?} has an owner, which names a user of an image; a process has run_as"));
         }
         if template.keys.iter().chain(&template.optional_keys).any(String::is_empty) {
             return invalid(format!("{name:?} reads a key without a name"));

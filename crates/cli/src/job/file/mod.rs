@@ -204,6 +204,7 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
         }
     };
     vars.check_used()?;
+    local.packages.iter_mut().flat_map(|(_, it)| &mut it.image).for_each(|image| image.is_service = service.is_some());
     if let Some((update, (_, package))) = service.as_mut().and_then(|it| it.update.as_mut()).zip(local.packages.first())
     {
         update.before = package.locate(std::mem::take(&mut update.before), Some(beside(path)))?;

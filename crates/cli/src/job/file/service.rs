@@ -69,6 +69,7 @@ struct HealthFile {
     banner: Option<String>,
     tcp: Option<String>,
     exec: Option<Vec<String>>,
+    image: bool,
     port: Option<String>,
     interval: Option<Amount>,
     timeout: Option<Amount>,
@@ -81,22 +82,28 @@ pub(super) fn take_health(table: &mut Table) -> Result<Option<HealthCheck>, Faul
     if let Some(value @ toml::Value::Boolean(false)) = restart_after {
         *value = "off".into();
     }
+    if let Some(value) = table.get_mut("health").filter(|value| value.as_str() == Some("image")) {
+        *value = Table::from_iter([("image".to_owned(), true.into())]).into();
+    }
     let Some(file) = take::<HealthFile>(table, "health")? else { return Ok(None) };
     let port = file.port.unwrap_or_default();
-    let (port, way) = match (file.http, file.tcp, file.exec, file.banner) {
-        (None, None, None, Some(text)) => (port, Way::Banner(text)),
-        (Some(path), None, None, None) => (port, Way::Http(path)),
-        (None, Some(port), None, None) => (port, Way::Tcp(true)),
-        (None, None, Some(command), None) => (port, Way::Exec(HealthProgram { command })),
+    let (port, way) = match (file.http, file.tcp, file.exec, file.banner, file.image) {
+        (None, None, None, Some(text), false) => (port, Some(Way::Banner(text))),
+        (Some(path), None, None, None, false) => (port, Some(Way::Http(path))),
+        (None, Some(port), None, None, false) => (port, Some(Way::Tcp(true))),
+        (None, None, Some(command), None, false) => (port, Some(Way::Exec(HealthProgram { command }))),
+        // Pinning the image fills it in.
+        (None, None, None, None, true) if table.contains_key("image") => (port, None),
+        (None, None, None, None, true) => return Err(Fault::new("health = \"image\" needs an image")),
         _ => {
             return Err(Fault::new(
-                "health: write one of http = \"/ready\", tcp = \"http\" (a port's name), exec = [\"./check\"] and banner = \"SSH-\"",
+                "health: write one of http = \"/ready\", tcp = \"http\" (a port's name), exec = [\"./check\"], banner = \"SSH-\" and image = true",
             ));
         }
     };
     Ok(Some(HealthCheck {
         port,
-        way: Some(way),
+        way,
         interval_ms: millis("health.interval", file.interval, span)?.unwrap_or(0),
         timeout_ms: millis("health.timeout", file.timeout, span)?.unwrap_or(0),
         start_period_ms: millis("health.start_period", file.start_period, span_or_off)?.unwrap_or(0),

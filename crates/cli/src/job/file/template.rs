@@ -19,6 +19,9 @@ struct TemplateFile {
     text: Option<String>,
     file: Option<PathBuf>,
     on_change: Option<String>,
+    #[serde(default)]
+    owner: String,
+    mode: Option<toml::Value>,
 }
 
 /// Takes all templates out of a table. Their files are looked for in `dir`.
@@ -66,7 +69,14 @@ fn read(name: &str, file: TemplateFile, dir: &Path, vars: &mut Vars) -> Result<T
         names
     };
     let (keys, optional_keys, services) = (names("key", false), names("key", true), names("service", false));
-    Ok(Template { name: name.into(), text, on_change: on_change.into(), signal, keys, optional_keys, services })
+    // A number would be read as a decimal one.
+    let octal =
+        |value: &toml::Value| u32::from_str_radix(value.as_str()?, 8).ok().filter(|it| (1..=0o777).contains(it));
+    let wrong =
+        |value| Fault::new(format!("mode = {value}: write octal digits in quotes, up to \"777\", such as \"644\""));
+    let mode = file.mode.map(|value| octal(&value).ok_or_else(|| wrong(value))).transpose()?.unwrap_or(0);
+    let (name, on_change, owner) = (name.into(), on_change.into(), file.owner);
+    Ok(Template { name, text, on_change, signal, keys, optional_keys, services, owner, mode })
 }
 
 /// The calls of a function whose first argument is a quoted text: that text, and whether more arguments follow. The

@@ -15,8 +15,19 @@ use super::{INIT, Plan};
 
 /// What entrypoints need to set up files and change to another user. `NET_RAW` is absent because the network is the
 /// worker's, and `MKNOD` because no cgroup limits devices.
-const CAPABILITIES: &str =
-    "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETGID SETPCAP SETUID SYS_CHROOT";
+pub(super) const CAPABILITIES: [(&str, u32); 11] = [
+    ("CHOWN", 0),
+    ("DAC_OVERRIDE", 1),
+    ("FOWNER", 3),
+    ("FSETID", 4),
+    ("KILL", 5),
+    ("SETGID", 6),
+    ("SETUID", 7),
+    ("SETPCAP", 8),
+    ("NET_BIND_SERVICE", 10),
+    ("SYS_CHROOT", 18),
+    ("AUDIT_WRITE", 29),
+];
 /// System calls that change the machine, leave a namespace, or expose much of the kernel to an unprivileged caller.
 const DENIED_CALLS: &str = "acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount \
     fsopen fspick init_module io_uring_enter io_uring_register io_uring_setup ioperm iopl kcmp kexec_file_load \
@@ -36,11 +47,12 @@ pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, bin
     let given = settings.env.iter().chain(&variables).filter_map(|variable| variable.split_once('='));
     let env: BTreeMap<&str, &str> =
         [("PATH", DEFAULT_PATH), ("HOME", &*account.home)].into_iter().chain(given).collect();
-    let bounding: Vec<String> = words(CAPABILITIES).iter().map(|name| format!("CAP_{name}")).collect();
+    let bounding: Vec<String> = CAPABILITIES.iter().map(|(name, _)| format!("CAP_{name}")).collect();
     let held = if account.is_root { &bounding[..] } else { &[] };
     let namespaces =
         ["pid", "mount", "ipc", "cgroup"].into_iter().chain((settings.ids == Ids::Shifted).then_some("user"));
-    let arguments: Vec<&str> = [INIT, "--"].into_iter().chain(command.iter().map(String::as_str)).collect();
+    let init = [INIT, "--"].into_iter().filter(|_| !settings.without_init);
+    let arguments: Vec<&str> = init.chain(command.iter().map(String::as_str)).collect();
     let mut config = json!({
         "ociVersion": "1.0.2",
         "root": { "path": ROOT },
@@ -50,7 +62,7 @@ pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, bin
             "cwd": settings.dir,
             "user": { "uid": account.user, "gid": account.group, "additionalGids": account.groups },
             "capabilities": { "bounding": bounding, "effective": held, "permitted": held },
-            "noNewPrivileges": true,
+            "noNewPrivileges": !settings.has_capabilities,
         },
         "mounts": mounts(settings.ids, binds),
         "linux": {

@@ -1,8 +1,7 @@
 //! The users of a container.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
 use nix::unistd::Uid;
@@ -53,23 +52,6 @@ impl Ids {
         let map = |id: u64| first + u32::try_from(id).ok().filter(|id| *id < count).unwrap_or(NOBODY);
         Some((map(user), map(group)))
     }
-}
-
-/// Keeps the owners that a container sees in its volume when the worker gains or loses `--task-user`. `user` is the
-/// container's on the worker. The caller changes `dir` itself afterwards, so an interrupted move is repeated.
-pub(crate) fn move_owners(dir: &Path, user: u32) -> io::Result<()> {
-    let first = |id: u32| if (SHIFT..SHIFT + SHIFTED_IDS).contains(&id) { SHIFT } else { 0 };
-    let (from, to) = (first(fs::metadata(dir)?.uid()), first(user));
-    let moved = |id: u32| id.checked_sub(from).filter(|id| *id < SHIFTED_IDS).map(|id| to + id);
-    let mut rest = Vec::from_iter((from != to).then(|| dir.to_owned()));
-    while let Some(dir) = rest.pop() {
-        for entry in fs::read_dir(dir)? {
-            let (found, path) = entry.and_then(|entry| Ok((entry.metadata()?, entry.path())))?;
-            lchown(&path, moved(found.uid()), moved(found.gid()))?;
-            rest.extend(found.is_dir().then_some(path));
-        }
-    }
-    Ok(())
 }
 
 /// The user that a container's program runs as, by its ids inside.

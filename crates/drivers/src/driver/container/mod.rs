@@ -5,6 +5,7 @@
 //! | this one | the driver, and its trial run |
 //! | `ids` | how a container's users map to the worker's; an image's user |
 //! | `layers` | unpacking an image |
+//! | `volumes` | the owners and first contents of volumes |
 //! | `stages` | the processes between the shim and runc, whose namespaces take everything with them |
 //! | `mounts` | the overlay and the other mounts in those namespaces |
 //! | `config` | runc's `config.json` |
@@ -14,6 +15,7 @@ mod ids;
 mod layers;
 mod mounts;
 pub mod stages;
+mod volumes;
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -23,16 +25,17 @@ use std::time::Duration;
 use std::{fs, io};
 
 use cairn_model::io::LaunchRequest;
-use cairn_model::proto::v1::TaskOptions;
+use cairn_model::proto::v1::{File, TaskOptions};
 use cairn_model::rules::package::{CONTAINER, platform};
 use cairn_sys::process::child::output_within;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::ids::move_owners;
 use self::ids::{Account, Ids};
+pub(crate) use self::volumes::hand_over;
 use super::{Attempt, Configured, Driver, Machine, Share, find_program};
 use crate::attempt::SCRATCH;
 use crate::shim::cgroup::GROUP;
+use crate::storage::archive::tree::{Files, copy};
 use crate::storage::prepared::Recipe;
 use crate::storage::removal::remove_all;
 
@@ -40,6 +43,10 @@ use crate::storage::removal::remove_all;
 const STAGE_PID: &str = "stage.pid";
 /// Where a container has its init.
 const INIT: &str = "/dev/init";
+/// Beside an unpacked image: a file in it has capabilities.
+const HAS_CAPABILITIES: &str = "capabilities";
+/// Lower layers are kept in unpacked form once for so many bytes of them, so that other images need not unpack them.
+const BASE_BYTES: u64 = 8 << 20;
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// This process's executable, whatever is mounted over its path.
 const SELF: &str = "/proc/self/exe";
@@ -72,6 +79,14 @@ struct Settings {
     env: Vec<String>,
     dir: String,
     mounts: Vec<(String, String)>,
+    #[serde(default)]
+    without_init: bool,
+    /// The program gets it in place of TERM.
+    #[serde(default)]
+    stop_signal: u32,
+    /// A file of the image has capabilities, which need new privileges to take effect.
+    #[serde(default)]
+    has_capabilities: bool,
 }
 
 /// All that the first stage needs, beside the command and the task's variables.
@@ -102,6 +117,31 @@ fn stage(binary: &Path, name: &str) -> Command {
     command
 }
 
+/// How to unpack layers in which these users exist. The result shares the files of its base: all but the last layers.
+fn unpacking(name: &str, layers: &[File], ids: Ids, users: Vec<String>) -> io::Result<Recipe> {
+    let (mut shared, mut bytes) = (0, 0);
+    for (count, layer) in (1..layers.len()).zip(layers) {
+        bytes += layer.bytes;
+        if bytes >= BASE_BYTES {
+            (shared, bytes) = (count, 0);
+        }
+    }
+    let base = (shared > 0).then(|| unpacking(name, &layers[..shared], ids, Vec::new()).map(Box::new)).transpose()?;
+    Ok(Recipe {
+        variant: format!("layers {}", serde_json::to_string(&(ids, &users))?),
+        action: format!("unpacking {name}"),
+        blobs: layers[shared..].to_vec(),
+        base,
+        make: Box::new(move |base, blobs, to| {
+            base.map_or(Ok(()), |base| copy(base, to, Files::Shared))?;
+            if layers::unpack(blobs, to, ids)? || base.is_some_and(|it| it.with_file_name(HAS_CAPABILITIES).exists()) {
+                fs::write(to.with_file_name(HAS_CAPABILITIES), "")?;
+            }
+            users.iter().try_for_each(|user| Account::find(to, user, ids).map(drop))
+        }),
+    })
+}
+
 impl Driver for Container {
     fn name(&self) -> &'static str {
         CONTAINER
@@ -116,8 +156,9 @@ impl Driver for Container {
     /// Runs the init in an empty image. Much can be missing: user namespaces, overlays on this file system, seccomp.
     fn trial(&self, machine: &Machine) -> io::Result<()> {
         let (scratch, ids) = (machine.prepared.scratch()?, Ids::choose(false)?);
-        let (account, env, mounts) = Default::default();
-        let settings = Settings { tools: Tools::find()?, ids, account, env, dir: "/".into(), mounts };
+        let (account, env, mounts, without_init, stop_signal, has_capabilities) = Default::default();
+        let (tools, dir) = (Tools::find()?, "/".into());
+        let settings = Settings { tools, ids, account, env, dir, mounts, without_init, stop_signal, has_capabilities };
         let plan = Plan { settings, lower: scratch.join("empty"), scratch, shares: Vec::new(), cgroup: None };
         let mut command = stage(&machine.binary, "run");
         command.arg(serde_json::to_string(&plan)?).args(["--", INIT, "--version"]).stdin(Stdio::null());
@@ -140,33 +181,43 @@ impl Driver for Container {
             let (name, wanted, own) = (&image.name, &image.architecture, architecture());
             return Err(io::Error::other(format!("{name} is for {wanted}, and this worker is {own}")));
         }
-        Ok(Some(Recipe {
-            // The user is looked up here as well, so that an unknown one fails before an instance is stopped.
-            variant: format!("image {} {}", serde_json::to_string(&ids)?, image.user),
-            action: format!("unpacking {}", image.name),
-            blobs: image.layers,
-            make: Box::new(move |blobs, to| {
-                layers::unpack(blobs, to, ids)?;
-                Account::find(to, &image.user, ids).map(drop)
-            }),
-        }))
+        // Users are looked up here as well, so that an unknown one fails before an instance is stopped.
+        let owners = options.templates.iter().map(|template| template.owner.clone()).filter(|it| !it.is_empty());
+        let users = [image.user].into_iter().chain(owners).collect();
+        unpacking(&image.name, &image.layers, ids, users).map(Some)
     }
 
     fn configure(&self, request: &LaunchRequest, machine: &Machine, is_untrusted: bool) -> io::Result<Configured> {
         let options = &request.options;
         let (image, ids) = (options.image().cloned().unwrap_or_default(), Ids::choose(is_untrusted)?);
         let root = self.recipe(options, machine, is_untrusted)?.map(|recipe| machine.prepared.content(&recipe));
-        let account = Account::find(&root.unwrap_or_default(), &image.user, ids)?;
-        let owner = ids.on_worker((account.user.into(), account.group.into()));
-        let dir = [&options.dir, &image.dir].into_iter().find(|dir| !dir.is_empty()).map_or("/", |dir| dir).into();
-        let settings =
-            Settings { tools: Tools::find()?, ids, account, env: image.env, dir, mounts: super::mounts(options) };
-        Ok(Configured { settings: serde_json::to_value(settings)?, owner })
+        let root = root.unwrap_or_default();
+        let on_worker = |account: &Account| ids.on_worker((account.user.into(), account.group.into()));
+        let mut file_owners = Vec::new();
+        for template in options.templates.iter().filter(|template| !template.owner.is_empty()) {
+            let owner = on_worker(&Account::find(&root, &template.owner, ids)?);
+            file_owners.extend(owner.map(|owner| (template.name.clone(), owner)));
+        }
+        let account = Account::find(&root, &image.user, ids)?;
+        let owner = on_worker(&account);
+        let settings = Settings {
+            tools: Tools::find()?,
+            ids,
+            account,
+            dir: [&options.dir, &image.dir].into_iter().find(|dir| !dir.is_empty()).map_or("/", |dir| dir).into(),
+            env: image.env,
+            mounts: super::mounts(options),
+            without_init: image.without_init,
+            stop_signal: image.stop_signal,
+            has_capabilities: root.with_file_name(HAS_CAPABILITIES).exists(),
+        };
+        Ok(Configured { settings: serde_json::to_value(settings)?, owner, file_owners })
     }
 
     fn prepare(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
         let prepare = || {
             let (settings, scratch): (Settings, _) = (attempt.settings()?, attempt.dir.join(SCRATCH));
+            volumes::create_missing(attempt, &settings).map_err(stages::during("fill its volume"))?;
             fs::write(scratch.join(STAGE_PID), std::process::id().to_string())?;
             let (lower, shares) =
                 (attempt.launch.program.clone().unwrap_or_default(), attempt.shares(&settings.mounts));

@@ -28,7 +28,7 @@ use nix::unistd::{Gid, Pid, Uid, getppid, getsid};
 
 use super::ids::Ids;
 use super::mounts::BUNDLE;
-use super::{INIT, Plan, SELF, config, mounts, stage};
+use super::{INIT, Plan, SELF, Settings, config, mounts, stage};
 use crate::attempt::user::WRAPPED_VARIABLE;
 
 /// The exit status when the container, not its program, has failed. Docker uses the same.
@@ -124,18 +124,26 @@ fn run(plan: &str, words: &[String]) -> io::Result<ExitStatus> {
     let mut command = stage(Path::new(SELF), "runc");
     // In this process's group, runc would get each signal twice.
     command.arg(std::process::id().to_string()).arg(&plan.settings.tools.runc).process_group(0);
-    let mut runc = command.spawn().map_err(during("start runc"))?;
+    let mut child = command.spawn().map_err(during("start runc"))?;
     loop {
-        match (signals.wait(), runc.try_wait()?) {
+        match (signals.wait(), child.try_wait()?) {
             // runc has printed why.
             (_, Some(status)) if status.code() == Some(1) && !Path::new(BUNDLE).join(STARTED).exists() => {
                 return Ok(ExitStatus::from_raw(FAILED << 8));
             }
             (_, Some(status)) => return Ok(status),
             (Ok(Signal::SIGCHLD) | Err(_), None) => {}
-            (Ok(signal), None) => drop(kill(Pid::from_raw(runc.id().cast_signed()), signal)),
+            (Ok(Signal::SIGTERM), None) if send_stop_signal(&plan.settings) => {}
+            (Ok(signal), None) => drop(kill(Pid::from_raw(child.id().cast_signed()), signal)),
         }
     }
+}
+
+/// Returns false if the image has no stop signal of its own, or the container does not run yet.
+fn send_stop_signal(settings: &Settings) -> bool {
+    let mut command = runc(&settings.tools.runc);
+    command.args(["kill", ID, &settings.stop_signal.to_string()]).stdin(Stdio::null()).stderr(Stdio::null());
+    settings.stop_signal > 0 && command.status().is_ok_and(|status| status.success())
 }
 
 fn become_root_of_new_namespace() -> io::Result<()> {

@@ -133,7 +133,7 @@ impl Driver for Firecracker {
             kernel: guest.kernel.is_none().then(|| need("kernel_path", config.kernel_path.clone())).transpose()?,
             rootfs: guest.uses_worker_rootfs().then(|| need("rootfs_path", config.rootfs_path.clone())).transpose()?,
         };
-        Ok(Configured { settings: serde_json::to_value(settings)?, owner: None })
+        Ok(Configured { settings: serde_json::to_value(settings)?, ..Configured::default() })
     }
 
     fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {

@@ -62,7 +62,7 @@ impl Driver for Qemu {
 
     fn configure(&self, request: &LaunchRequest, machine: &Machine, _: bool) -> io::Result<Configured> {
         let settings = serde_json::to_value(Settings::of(request, machine))?;
-        Ok(Configured { settings, owner: None })
+        Ok(Configured { settings, ..Configured::default() })
     }
 
     fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {

@@ -23,7 +23,7 @@ pub(crate) fn unpack(archive: &Path, to: &Path) -> io::Result<()> {
     walk(archive, |entry| {
         links.check(&entry)?;
         let mode = plain_mode(matches!(entry.kind, Kind::Directory), entry.mode);
-        tree.add(Entry { mode, ..entry }, None).map(drop)
+        tree.add(Entry { mode, attributes: Vec::new(), ..entry }, None).map(drop)
     })
 }
 
@@ -48,7 +48,7 @@ impl Links {
                 self.0.insert(entry.path.clone());
                 Ok(())
             }
-            Kind::Special => Err(invalid("it is a device, a pipe or a socket".into())),
+            Kind::Fifo | Kind::Special => Err(invalid("it is a device, a pipe or a socket".into())),
         }
     }
 

@@ -30,7 +30,8 @@ pub(crate) enum Kind {
     Symlink(PathBuf),
     /// To an earlier entry.
     Hardlink(PathBuf),
-    /// A device or a named pipe.
+    Fifo,
+    /// A device.
     Special,
 }
 
@@ -43,6 +44,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) owner: (u64, u64),
     /// In Unix seconds.
     pub(crate) modified: Option<u64>,
+    /// Extended attributes, by name.
+    pub(crate) attributes: Vec<(Vec<u8>, Vec<u8>)>,
     pub(crate) data: &'a mut dyn Read,
 }
 
@@ -100,6 +103,10 @@ fn walk_tar(reader: impl Read, visit: Visit<'_>) -> io::Result<()> {
                 "its entry {name:?} is a sparse file in the pax format; pack it without --sparse"
             )));
         }
+        let attribute = |it: tar::PaxExtension<'_>| {
+            Some((it.key_bytes().strip_prefix(b"SCHILY.xattr.")?.to_vec(), it.value_bytes().to_vec()))
+        };
+        let attributes = entry.pax_extensions()?.into_iter().flatten().flatten().filter_map(attribute).collect();
         let (header, size) = (entry.header().clone(), entry.size());
         let target = || as_path(&entry.link_name_bytes().unwrap_or_default());
         let kind = match header.entry_type() {
@@ -110,6 +117,7 @@ fn walk_tar(reader: impl Read, visit: Visit<'_>) -> io::Result<()> {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File,
             EntryType::Symlink => Kind::Symlink(target()),
             EntryType::Link => Kind::Hardlink(target()),
+            EntryType::Fifo => Kind::Fifo,
             _ => Kind::Special,
         };
         let (path, mode) = (as_path(&entry.path_bytes()), header.mode().unwrap_or(0o644));
@@ -117,7 +125,7 @@ fn walk_tar(reader: impl Read, visit: Visit<'_>) -> io::Result<()> {
         left.set(u64::MAX);
         // The library takes a file that is cut short for a complete one.
         let mut data = (&mut entry).take(size);
-        visit(Entry { path, kind, mode, owner, modified: header.mtime().ok(), data: &mut data })?;
+        visit(Entry { path, kind, mode, owner, modified: header.mtime().ok(), attributes, data: &mut data })?;
         if data.limit() > 0 {
             return Err(invalid(format!("it is truncated after {number} entries")));
         }
@@ -144,7 +152,15 @@ fn walk_zip(file: BufReader<File>, visit: Visit<'_>) -> io::Result<()> {
             Kind::File
         };
         let mode = entry.unix_mode().unwrap_or(0o644);
-        visit(Entry { path: name.into(), kind, mode, owner: (0, 0), modified: None, data: &mut entry })?;
+        visit(Entry {
+            path: name.into(),
+            kind,
+            mode,
+            owner: (0, 0),
+            modified: None,
+            attributes: Vec::new(),
+            data: &mut entry,
+        })?;
     }
     Ok(())
 }

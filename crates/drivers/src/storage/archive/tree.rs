@@ -5,9 +5,12 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
-use std::time::{Duration, SystemTime};
+
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lsetxattr, utimensat};
 
 use super::{Entry, Kind, invalid};
 use crate::storage::blobs::check_space;
@@ -54,6 +57,70 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Sets the time of whatever is at a path, without following a link there.
+pub(crate) fn set_modified(path: &Path, seconds: u64) -> io::Result<()> {
+    let time = Timespec { tv_sec: seconds.min(u32::MAX.into()).cast_signed(), tv_nsec: 0 };
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// An attribute that this file system, file or user cannot have is left out.
+fn set_attribute(path: &Path, name: &[u8], value: &[u8]) -> io::Result<()> {
+    use rustix::io::Errno;
+    match lsetxattr(path, name, value, XattrFlags::empty()) {
+        Ok(()) | Err(Errno::NOTSUP | Errno::PERM | Errno::ACCESS) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// How a copy of a directory gets its regular files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Files {
+    Copied,
+    /// By hard links, so neither directory's files may be changed in place.
+    Shared,
+}
+
+/// Copies a directory that nothing changes meanwhile, with owners, modes, times and extended attributes.
+pub(crate) fn copy(from: &Path, to: &Path, files: Files) -> io::Result<()> {
+    let (mut rest, mut made) = (vec![(from.to_owned(), to.to_owned())], Vec::new());
+    while let Some((from, to)) = rest.pop() {
+        let found = fs::symlink_metadata(&from)?;
+        if found.is_dir() {
+            fs::create_dir(&to)?;
+            for entry in fs::read_dir(&from)? {
+                rest.push(entry.map(|entry| (entry.path(), to.join(entry.file_name())))?);
+            }
+        } else if files == Files::Shared {
+            fs::hard_link(from, to)?;
+            continue;
+        } else if found.is_symlink() {
+            symlink(fs::read_link(&from)?, &to)?;
+        } else if found.file_type().is_fifo() {
+            mkfifo(&to, Mode::empty())?;
+        } else {
+            fs::copy(&from, &to)?;
+        }
+        made.push((from, to, found));
+    }
+    // A directory comes after its entries, which have changed its time.
+    let mut buffers = [vec![0; 1 << 16], vec![0; 1 << 16]];
+    for (from, to, found) in made.iter().rev() {
+        lchown(to, Some(found.uid()), Some(found.gid()))?;
+        if !found.is_symlink() {
+            fs::set_permissions(to, found.permissions())?;
+        }
+        let [names, value] = &mut buffers;
+        let listed = llistxattr(from, &mut names[..]).unwrap_or(0);
+        for name in names[..listed].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+            let len = lgetxattr(from, name, &mut value[..])?;
+            set_attribute(to, name, &value[..len])?;
+        }
+        set_modified(to, found.mtime().try_into().unwrap_or(0))?;
+    }
+    Ok(())
+}
+
 /// A directory that is being filled.
 pub(crate) struct Tree<'a> {
     root: &'a Path,
@@ -76,7 +143,7 @@ impl<'a> Tree<'a> {
         Ok(path.file_name().map_or_else(|| parent.clone(), |name| parent.join(name)))
     }
 
-    /// Adds an entry in place of any earlier one, and returns where it is. Special files are left out.
+    /// Adds an entry in place of any earlier one, and returns where it is. Devices are left out.
     pub(crate) fn add(&mut self, entry: Entry<'_>, owner: Option<(u32, u32)>) -> io::Result<PathBuf> {
         let path = self.locate(&entry.path)?;
         let is_directory = matches!(entry.kind, Kind::Directory);
@@ -94,7 +161,8 @@ impl<'a> Tree<'a> {
         self.count(BLOCK_BYTES)?;
         match &entry.kind {
             Kind::Directory => self.make_directories(&path)?,
-            Kind::File => self.write(&path, entry.data, entry.modified)?,
+            Kind::File => self.write(&path, entry.data)?,
+            Kind::Fifo => mkfifo(&path, Mode::empty())?,
             Kind::Symlink(target) => symlink(target, &path)?,
             Kind::Hardlink(target) => return fs::hard_link(self.locate(&super::clean(target)?)?, &path).map(|()| path),
             Kind::Special => return Ok(path),
@@ -104,6 +172,9 @@ impl<'a> Tree<'a> {
         if !matches!(entry.kind, Kind::Symlink(_)) {
             fs::set_permissions(&path, Permissions::from_mode(entry.mode & 0o7777))?;
         }
+        // It clears capabilities, too.
+        entry.attributes.iter().try_for_each(|(name, value)| set_attribute(&path, name, value))?;
+        entry.modified.map_or(Ok(()), |seconds| set_modified(&path, seconds))?;
         Ok(path)
     }
 
@@ -118,13 +189,12 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    fn write(&mut self, path: &Path, data: &mut dyn Read, modified: Option<u64>) -> io::Result<()> {
+    fn write(&mut self, path: &Path, data: &mut dyn Read) -> io::Result<()> {
         let mut file = File::create_new(path)?;
         while let bytes @ 1.. = io::copy(&mut data.take(STRIDE_BYTES), &mut file)? {
             self.count(bytes)?;
         }
-        let time = modified.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
-        time.map_or(Ok(()), |time| file.set_modified(time))
+        Ok(())
     }
 
     /// The disk is the one with the node's log, and an archive may expand a thousandfold.

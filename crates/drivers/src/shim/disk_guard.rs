@@ -1,0 +1,65 @@
+//! Ends a container that fills its worker's disk, which may be the one with the cluster's log. No quota bounds an
+//! overlay's upper layer, so this watches the free space, and measures the container only while that is short.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+
+use crate::attempt::{SCRATCH, WORK};
+use crate::storage::blobs::SPARE;
+use crate::storage::prepared::measure;
+
+/// What a container may write outside its volumes, however full the disk is.
+const ALLOWED_BYTES: u64 = 64 << 20;
+/// The pause between two looks is as long as so fast a writer needs to make the disk short.
+const BYTES_PER_MS: u64 = 2 << 20;
+
+/// Watches for as long as it exists.
+pub(super) struct DiskGuard {
+    /// Why it has killed the program.
+    pub(super) verdict: Arc<OnceLock<String>>,
+    _watching: Sender<()>,
+}
+
+impl DiskGuard {
+    pub(super) fn spawn(dir: PathBuf, group: Pid) -> Self {
+        let (verdict, (_watching, ended)) = (Arc::<OnceLock<String>>::default(), mpsc::channel());
+        let shared = verdict.clone();
+        std::thread::spawn(move || {
+            // What it had written when the disk became short. One that writes no more is not the cause.
+            let (mut before, mut pause_ms) = (None, 100);
+            while ended.recv_timeout(Duration::from_millis(pause_ms)) == Err(RecvTimeoutError::Timeout) {
+                let Ok((free, least)) = space(&dir) else { continue };
+                pause_ms = (free.saturating_sub(least) / BYTES_PER_MS).clamp(200, 10_000);
+                if free >= least {
+                    before = None;
+                    continue;
+                }
+                let written: u64 = [SCRATCH, WORK].iter().map(|name| measure(&dir.join(name))).sum();
+                if written > ALLOWED_BYTES.max(*before.get_or_insert(written) + ALLOWED_BYTES / 4) {
+                    let (written, free) = (written >> 20, free >> 20);
+                    let _ = shared.set(format!(
+                        "it was killed: it has written {written} MiB outside its volumes, and its worker has {free} MiB free"
+                    ));
+                    let _ = killpg(group, Signal::SIGKILL);
+                    return;
+                }
+            }
+        });
+        Self { verdict, _watching }
+    }
+}
+
+/// The free bytes of a file system, and those below which it is short.
+#[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
+fn space(dir: &Path) -> io::Result<(u64, u64)> {
+    let disk = nix::sys::statvfs::statvfs(dir)?;
+    let [free, all] =
+        [disk.blocks_available(), disk.blocks()].map(|blocks| blocks as u64 * disk.fragment_size() as u64);
+    Ok((free, SPARE.min(all / 2)))
+}
