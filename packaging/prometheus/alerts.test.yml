@@ -134,6 +134,7 @@ tests:
       - { series: 'cairn_problem{job="runs_blocked",instance="n1",kind="runs_blocked",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="job_stalled",instance="n1",kind="job_stalled",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_retrying",instance="n1",kind="runs_retrying",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="blob_missing",instance="n1",kind="blob_missing",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="damaged",instance="n1",kind="damaged",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_failed",instance="n1",kind="runs_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="application_failed",instance="n1",kind="application_failed",name="x"}', values: 1x30 }
@@ -154,6 +155,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: damaged }
             exp_annotations: { summary: "A job, task, run or object is damaged." }
+      - alertname: CairnBlobMissing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: blob_missing }
+            exp_annotations: { summary: "No server has a file that a job or a task needs." }
       - alertname: CairnStatesDiffer
         eval_time: 20m
         exp_alerts:
@@ -163,7 +169,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: critical, job: disk_short, name: x }
-            exp_annotations: { summary: "Member x is below its floor of free space." }
+            exp_annotations: { summary: "Member or worker x is below its floor of free space." }
       - alertname: CairnQuotaNear
         eval_time: 20m
         exp_alerts:

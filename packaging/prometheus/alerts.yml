@@ -21,11 +21,16 @@ groups:
         expr: max by (job) (cairn_problem{kind="damaged"})
         labels: { severity: warning }
         annotations: { summary: "A job, task, run or object is damaged." }
+      - alert: CairnBlobMissing
+        expr: max by (job) (cairn_problem{kind="blob_missing"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "No server has a file that a job or a task needs." }
       - alert: CairnDiskShort
         expr: max by (job, name) (cairn_problem{kind="disk_short"})
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "Member {{ $labels.name }} is below its floor of free space." }
+        annotations: { summary: "Member or worker {{ $labels.name }} is below its floor of free space." }
       - alert: CairnQuotaNear
         expr: max by (job) (cairn_problem{kind="quota_near"})
         for: 5m

@@ -147,6 +147,10 @@ pub struct Server {
     pub renewals: Renewals,
     /// The voters whose state differed from this one at the last comparison.
     pub differs_from: Mutex<BTreeSet<NodeId>>,
+    /// The jobs and tasks that need a blob which the last repair has found on no server.
+    pub lacking_blobs: Mutex<BTreeSet<String>>,
+    /// Starts a repair of blobs before its time.
+    pub blobs_wanted: tokio::sync::Notify,
     /// Notified when this member has added a deployment.
     pub deployed: tokio::sync::Notify,
     logins: prepare::Logins,
@@ -195,6 +199,8 @@ impl Server {
             bounds,
             channels: Mutex::default(),
             short_of_space: Mutex::default(),
+            lacking_blobs: Mutex::default(),
+            blobs_wanted: tokio::sync::Notify::new(),
             unmeasured: space::Unmeasured::default(),
             ids,
             secrets,

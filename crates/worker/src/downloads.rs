@@ -96,6 +96,8 @@ pub struct Unfetched {
     pub text: String,
     /// A server that may have it did not answer.
     may_pass: bool,
+    /// All servers have answered that they lack it.
+    pub is_lost: bool,
 }
 
 /// Downloads a blob from the first server that has it.
@@ -110,7 +112,11 @@ pub async fn fetch(
     for address in desired.servers() {
         let Err(status) = fetch_from(io, &address, store, file, received_bytes).await else { return Ok(()) };
         if status.source().is_some_and(|source| source.is::<CannotStore>()) {
-            return Err(Unfetched { text: format!("{}: {}", file.name, status.message()), may_pass: false });
+            return Err(Unfetched {
+                text: format!("{}: {}", file.name, status.message()),
+                may_pass: false,
+                is_lost: false,
+            });
         }
         may_pass |= !matches!(status.code(), Code::NotFound | Code::DataLoss | Code::Unimplemented);
         causes += &format!("; {address}: {}", status.message());
@@ -119,7 +125,7 @@ pub async fn fetch(
         true => format!("cannot fetch {}{causes}", file.name),
         false => format!("no server has {} any more; put the job again from a machine that has it{causes}", file.name),
     };
-    Err(Unfetched { text, may_pass })
+    Err(Unfetched { text, may_pass, is_lost: !may_pass })
 }
 
 async fn fetch_from(

@@ -100,6 +100,15 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             .or_else(|| reported_divergence(&servers))
             .map(|text| Problem::new(Kind::StatesDiffer, Subject::Member, "", text)),
     );
+    // A server that has got the blob since no longer names its job.
+    let lacking = servers.iter().flat_map(|own| &own.lacking_blobs);
+    let lacking: BTreeSet<&str> =
+        lacking.filter(|user| servers.iter().all(|own| own.lacking_blobs.contains(user))).map(String::as_str).collect();
+    if !lacking.is_empty() {
+        let users = Vec::from_iter(lacking).join(", ");
+        let text = format!("No server has all files of {users}, so that may not start again. Run it from its file.");
+        problems.push(Problem::new(Kind::BlobMissing, Subject::Member, "", text));
+    }
     let waiting = waiting_executors(status, &servers).into_iter();
     problems.extend(waiting.map(|text| Problem::new(Kind::ExecutorWaits, Subject::Member, "", text)));
     if status.alarms_no_space > 0 {

@@ -35,6 +35,7 @@ named! {
         Alarm = "alarm",
         StatesDiffer = "states_differ",
         Damaged = "damaged",
+        BlobMissing = "blob_missing",
         DiskShort = "disk_short",
         QuotaNear = "quota_near",
         ExecutorWaits = "executor_waits",

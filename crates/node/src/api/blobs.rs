@@ -1,5 +1,6 @@
 //! Blobs, such as artifacts and VM images: clients upload them, servers replicate them, and workers download them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +15,9 @@ use cairn_model::proto::v1::files_client::FilesClient;
 use cairn_model::proto::v1::{
     FetchFile, File, FilePiece, FindFile, FindFileReply, SendFileReply, TaskOptions, files_server,
 };
-use cairn_model::proto::v1::{ReserveBlob, reply};
+use cairn_model::proto::v1::{Member, ReserveBlob, reply};
 use cairn_server::admission::Permit;
+use cairn_server::forward::not_done;
 use cairn_server::{Caller, Server, internal};
 use cairn_state::command::{self, Checked};
 use cairn_state::namespace::blobs;
@@ -32,6 +34,9 @@ use tonic::{Request, Response, Status, Streaming};
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How often a server looks for blobs that it lacks.
 const REPAIR_PERIOD: Duration = Duration::from_secs(30);
+
+/// The users of lost blobs that a status names.
+const LOST_MAX: usize = 20;
 
 type Pieces<'a> = BoxStream<'a, Result<FilePiece, Status>>;
 
@@ -137,19 +142,54 @@ impl FilesService {
         Ok(Ok(()))
     }
 
-    /// Keeps the blobs here that jobs and tasks may still need, for as long as the server lives. Looking for one also protects it
-    /// from eviction.
+    /// The blobs that jobs and tasks may still need, and that are not here. Looking for one protects it from eviction.
+    async fn lacking(&self) -> Result<Vec<(File, String)>, Status> {
+        let Some(store) = &self.0.files else { return Ok(Vec::new()) };
+        let (_, rows) = self.0.reader.view().map_err(internal)?;
+        // It reads all jobs and live tasks, which is too much for the runtime's thread.
+        let lacking = store.ask(move |files| {
+            let needed = needed(&rows).unwrap_or_default().into_values();
+            Ok(needed.filter(|(file, _)| !files.has(&file.hash).unwrap_or(false)).collect())
+        });
+        lacking.await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Keeps the needed blobs here, for as long as the server lives, and notes those that no server has.
     pub(crate) async fn repair(self) {
         while let Some(store) = &self.0.files {
-            self.0.io.clock.sleep(REPAIR_PERIOD).await;
-            let Ok((_, rows)) = self.0.reader.view() else { continue };
-            // It reads all jobs and live tasks, which is too much for the runtime's thread.
-            for file in store.ask(move |_| Ok(needed(&rows).unwrap_or_default())).await.unwrap_or_default() {
-                if let Err(status) = self.ensure(&file).await {
-                    tracing::info!(file = file.name, why = status.message(), "cannot replicate a blob");
+            let _ = self.0.io.clock.timeout(REPAIR_PERIOD, self.0.blobs_wanted.notified()).await;
+            let mut lost = BTreeSet::new();
+            for (file, user) in
+                self.lacking().await.unwrap_or_default().into_iter().filter(|_| self.check_floor().is_ok())
+            {
+                if let Err(failure) = fetch(&self.0.io, &*self.0, store, &file, &Default::default()).await {
+                    tracing::info!(file = file.name, why = failure.text, "cannot replicate a blob");
+                    lost.extend((failure.is_lost && lost.len() < LOST_MAX).then_some(user));
                 }
             }
+            *self.0.lacking_blobs.lock().expect("no code panics while it holds the names") = lost;
         }
+    }
+
+    /// Refuses to remove a server that has a needed blob which this one lacks, and copies that. The other servers get it
+    /// from here.
+    pub(super) async fn check_removal(&self, member: &Member) -> Result<(), Status> {
+        let (io, Ok(address)) = (&self.0.io, member.address.parse()) else { return Ok(()) };
+        for (file, user) in self.lacking().await? {
+            let mut client = FilesClient::new(io.network.connect(&address));
+            let asked = client.find(as_member(FindFile { hash: file.hash, fetch: None }));
+            // A dead server has nothing to give.
+            let Ok(Ok(reply)) = io.clock.timeout(REQUEST_TIMEOUT / 5, asked).await else { break };
+            if reply.get_ref().found {
+                self.check_floor()?;
+                self.0.blobs_wanted.notify_one();
+                let (id, name) = (member.id, file.name);
+                let text =
+                    format!("not done: the leader is still copying {name:.200} of {user} from member {id}; try again");
+                return Err(not_done(tonic::Code::Unavailable, text));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -171,13 +211,13 @@ pub(super) async fn check_sizes(server: &Server, kind: &Kind) -> Result<(), Stat
     })
 }
 
-fn needed(rows: &View) -> Result<Vec<File>, Fault> {
-    let mut needed = task::live_files(rows)?;
+/// The needed blobs by hash, each with one of those who need it.
+fn needed(rows: &View) -> Result<BTreeMap<String, (File, String)>, Fault> {
+    let keyed = |file: File, user: String| (file.hash.clone(), (file, user));
+    let mut needed: BTreeMap<_, _> = task::live_files(rows)?.into_iter().map(|it| keyed(it, "a task".into())).collect();
     for job in job::all(rows)? {
-        needed.extend(blobs::of_job(rows, &job)?);
+        needed.extend(blobs::of_job(rows, &job)?.into_iter().map(|file| keyed(file, format!("the job {}", job.name))));
     }
-    needed.sort_by(|one, other| one.hash.cmp(&other.hash));
-    needed.dedup_by(|one, other| one.hash == other.hash);
     Ok(needed)
 }
 

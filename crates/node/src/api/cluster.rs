@@ -93,6 +93,10 @@ impl ClusterService {
             alarms_no_space: head.alarms_no_space,
             alarms_corrupt: head.alarms_corrupt,
             certificate_seconds: self.0.io.certificate_seconds(),
+            lacking_blobs: (self.0.lacking_blobs.lock().expect("no code panics while it holds the names").iter())
+                .filter(|_| may_all)
+                .cloned()
+                .collect(),
             differs_from: self
                 .0
                 .differs_from
@@ -372,6 +376,9 @@ impl ClusterService {
                 Code::Unavailable,
                 "not done: the leader must transfer leadership first; try again".into(),
             ));
+        }
+        if member::is_server(&member) {
+            super::blobs::FilesService(self.0.clone()).check_removal(&member).await?;
         }
         member.set_role(MemberRole::Removed);
         self.change(member, Index(head.applied_index), asker).await.map(|()| RemoveReply {})
