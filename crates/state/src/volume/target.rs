@@ -112,19 +112,24 @@ fn siblings(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Vec<u64
 }
 
 /// Counts as used what the instances of other volumes will need of these workers, and have no reserve for: those that
-/// are moving there, or are about to start there.
+/// are moving there, or are about to start there. Those of a stopped service start together.
 fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker]) -> Result<(), Fault> {
     for other in all(rows)?.into_iter().filter(|other| !other.is_deleted && other.name != volume.name) {
         let starts_on = destination(&other).or((other.attempt == 0).then_some(other.home));
         let is_unreserved =
             |worker: &&mut Worker| Some(worker.id) == starts_on && !other.reserves_on.contains(&worker.id);
         let Some(worker) = workers.iter_mut().find(is_unreserved) else { continue };
-        let Some(job) = job::find(rows, &other.job)?.filter(|job| !job.stopped) else { continue };
+        let Some(job) =
+            job::find(rows, &other.job)?.filter(|job| !job.stopped || volume.place.is_some() && job.name == volume.job)
+        else {
+            continue;
+        };
         let spec = job::spec(rows, &job)?;
         if volume.place.is_some() && !reserves::is_wanted(&other, &spec) {
             continue;
         }
         let Resources { cpu_milli, memory_bytes, .. } = task::wanted(&service::unplaced(&spec));
+        worker.ports.extend(task::fixed_ports(&service::unplaced(&spec)).filter(|_| volume.place.is_some()));
         let used = worker.used.get_or_insert_default();
         used.cpu_milli = used.cpu_milli.saturating_add(cpu_milli);
         used.memory_bytes = used.memory_bytes.saturating_add(memory_bytes);

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::UPDATE_FAILURES;
-use cairn_model::proto::v1::Replacement;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{Exit, Replacement};
 use cairn_model::rules::service::has_old_files;
 use cairn_model::time::ClusterTime;
 use cairn_state::{scheduling, service, task};
@@ -118,7 +119,8 @@ impl<'a> ServiceView<'a> {
         let has_rules = |seen: &Seen| scheduling::of(&seen.task).affinities.iter().any(|rule| rule.is_required());
         let healthy = right.iter().copied().filter(|seen| seen.is_healthy());
         let kept = healthy.reduce(|older, newer| if has_rules(newer) { newer } else { older });
-        let is_unplaced = |seen: &Seen| seen.worker == 0 && seen.exits().all(|(_, exit)| is_port_refusal(exit));
+        let is_blameless = |(_, exit): (u64, &Exit)| is_port_refusal(exit) || exit.reason() == Reason::Lost;
+        let is_unplaced = |seen: &Seen| seen.worker == 0 && seen.exits().all(is_blameless);
         Ok(match (kept, right.first().copied(), old) {
             (Some(kept), ..) if self.is_proven(kept) => Place::Serving { kept },
             (Some(kept), _, old) => Place::Proving { kept, old },

@@ -305,6 +305,21 @@ fn a_surplus_instance_makes_room_for_a_place_that_is_empty() {
 }
 
 #[test]
+fn an_instance_that_was_lost_gets_the_room_of_its_outdated_replacement() {
+    let mut it = Incident::at(Kind::Apart, Room::Ample, Moment::Migrating);
+    [Action::PowerOff, Action::BadKey].into_iter().for_each(|action| it.act(action));
+    it.conclude();
+}
+
+#[test]
+fn the_volumes_of_a_stopped_service_move_only_where_it_can_start() {
+    let mut it = Incident::at(Kind::Volumes, Room::Scarce, Moment::Steady);
+    [Action::Stop, Action::DrainWithVolumes].into_iter().for_each(|action| it.act(action));
+    it.wait(60_000);
+    it.conclude();
+}
+
+#[test]
 fn a_queued_task_takes_no_room_that_a_rollback_needs() {
     for kind in [Kind::Plain, Kind::Exclusive, Kind::Volumes] {
         let mut it = Incident::at(kind, Room::Scarce, Moment::Steady);
