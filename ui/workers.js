@@ -71,7 +71,8 @@ function resources({ id, capacity = {}, used: reserved = {} }, reading) {
 async function workerPage(worker, member, params, overview) {
   const { id, drain_wanted } = worker;
   const reading = (await measure(isUp(worker) ? [id] : [])).get(id);
-  const obstacle = (!overview.viewer.is_root && "Needs the role root") || (word(member?.role) === "removed" && "It was removed");
+  const obstacle =
+    (!overview.viewer.is_root && "Needs the role root") || (word(member?.role) === "removed" && "It was removed");
   const set = (status = "") => execute({ set_worker_status: { worker: id, status, wish: true } });
   const taken = (name = "") => worker.taken?.find((units) => units.name === name)?.numbers?.length ?? 0;
   const body = [
