@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use cairn_model::error::Fault;
 use cairn_model::proto::v1::volume_order::Verb;
-use cairn_model::proto::v1::{JobSpec, Resources, Volume, Worker};
+use cairn_model::proto::v1::{Job, JobSpec, Resources, Volume, Worker};
 use cairn_model::rules::task::TREES;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
@@ -112,24 +112,27 @@ fn siblings(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Vec<u64
 }
 
 /// Counts as used what the instances of other volumes will need of these workers, and have no reserve for: those that
-/// are moving there, or are about to start there. Those of a stopped service start together.
+/// are moving there, or are about to start there. For a service's volume, the instances of its own job count even if
+/// that is stopped, and those that run count for what a rollback would add.
 fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker]) -> Result<(), Fault> {
+    let is_of_service = volume.place.is_some();
     for other in all(rows)?.into_iter().filter(|other| !other.is_deleted && other.name != volume.name) {
-        let starts_on = destination(&other).or((other.attempt == 0).then_some(other.home));
-        let is_unreserved =
-            |worker: &&mut Worker| Some(worker.id) == starts_on && !other.reserves_on.contains(&worker.id);
-        let Some(worker) = workers.iter_mut().find(is_unreserved) else { continue };
-        let Some(job) =
-            job::find(rows, &other.job)?.filter(|job| !job.stopped || volume.place.is_some() && job.name == volume.job)
-        else {
-            continue;
-        };
+        let (home, runs) =
+            (destination(&other).unwrap_or(other.home), destination(&other).is_none() && other.attempt > 0);
+        let is_unreserved = |worker: &&mut Worker| worker.id == home && !other.reserves_on.contains(&home);
+        let Some(worker) = workers.iter_mut().find(is_unreserved).filter(|_| is_of_service || !runs) else { continue };
+        let counts = |job: &Job| !job.stopped || is_of_service && job.name == volume.job;
+        let Some(job) = job::find(rows, &other.job)?.filter(counts) else { continue };
         let spec = job::spec(rows, &job)?;
-        if volume.place.is_some() && !reserves::is_wanted(&other, &spec) {
+        if is_of_service && !reserves::is_wanted(&other, &spec) {
             continue;
         }
-        let Resources { cpu_milli, memory_bytes, .. } = task::wanted(&service::unplaced(&spec));
-        worker.ports.extend(task::fixed_ports(&service::unplaced(&spec)).filter(|_| volume.place.is_some()));
+        let newest = service::unplaced(&spec);
+        let largest = if is_of_service { reserves::instance(rows, &job, &spec)? } else { newest.clone() };
+        let instances = if runs { service::in_place(rows, &job.name, other.place.unwrap_or(0))? } else { Vec::new() };
+        let has = instances.iter().find(|it| task::current(it).is_some()).map(task::wanted).unwrap_or_default();
+        let Resources { cpu_milli, memory_bytes, .. } = room::minus(task::wanted(&largest), has);
+        worker.ports.extend(task::fixed_ports(&newest).filter(|_| is_of_service));
         let used = worker.used.get_or_insert_default();
         used.cpu_milli = used.cpu_milli.saturating_add(cpu_milli);
         used.memory_bytes = used.memory_bytes.saturating_add(memory_bytes);
