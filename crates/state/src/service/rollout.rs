@@ -60,9 +60,11 @@ pub(crate) fn on_started(
     let is_good = good.as_ref().is_some_and(|good| is_alike(good, spec));
     let is_continued = before.is_some_and(|before| is_alike(before, spec));
     let now = apply.head.cluster_time_ms;
+    let is_interrupted = |hook: &Task| hook.stop_wanted && !task::is_ended(hook) && apply.has(format::RELEASES);
+    let interrupted = hook(&apply.rows, job)?.filter(is_interrupted).map(|hook| hook.id);
     let rollout = match job.rollout.clone().filter(|_| is_continued) {
         // Putting a version again retries its hook.
-        Some(rollout) if !rollout.hook_error.is_empty() => {
+        Some(rollout) if !rollout.hook_error.is_empty() || Some(rollout.hook) == interrupted => {
             Rollout { progress_ms: now, hook: 0, hook_error: String::new(), is_cold, ..rollout }
         }
         Some(rollout) if is_cold => Rollout { progress_ms: now, is_cold, ..rollout },

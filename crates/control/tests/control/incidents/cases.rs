@@ -11,12 +11,12 @@ use super::operator::{Action, Incident, Moment};
 use super::service::{DEADLINE_MS, Kind, NAME, Quality, Release, Room};
 
 impl Incident {
-    fn volume(&self, place: u32) -> Volume {
+    pub fn volume(&self, place: u32) -> Volume {
         let owner = if self.kind == Kind::Vm { NAME.into() } else { format!("{NAME}/{place}") };
         volume::of_owner(&self.cluster.view().1, &owner).unwrap().unwrap()
     }
 
-    fn order(&mut self, place: u32, verb: Verb, to: u64) -> Result<(), String> {
+    pub fn order(&mut self, place: u32, verb: Verb, to: u64) -> Result<(), String> {
         let order = Some(v1::VolumeOrder { id: self.cluster.now_ms, verb: verb.into(), to, ..Default::default() });
         self.cluster.execute(Command::OrderVolume(v1::OrderVolume { job: self.volume(place).owner(), order })).map(drop)
     }
@@ -316,6 +316,20 @@ fn the_volumes_of_a_stopped_service_move_only_where_it_can_start() {
     let mut it = Incident::at(Kind::Volumes, Room::Scarce, Moment::Steady);
     [Action::Stop, Action::DrainWithVolumes].into_iter().for_each(|action| it.act(action));
     it.wait(60_000);
+    it.conclude();
+}
+
+#[test]
+fn a_migration_that_a_stop_has_interrupted_runs_again() {
+    let mut it = Incident::at(Kind::Exclusive, Room::Scarce, Moment::Migrating);
+    [Action::PowerOff, Action::Stop].into_iter().for_each(|action| it.act(action));
+    it.conclude();
+}
+
+#[test]
+fn an_update_that_another_has_replaced_still_has_to_prove_itself() {
+    let mut it = Incident::at(Kind::Plain, Room::Ample, Moment::Steady);
+    [Action::PutHanging, Action::Drain, Action::PutSound].into_iter().for_each(|action| it.act(action));
     it.conclude();
 }
 

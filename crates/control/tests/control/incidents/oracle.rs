@@ -10,6 +10,7 @@ use cairn_control::problems::Findings;
 use cairn_model::ids::TaskId;
 use cairn_model::problems::Problem;
 use cairn_model::proto::v1::command::Kind as Command;
+use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{StopTask, Task};
 use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::service::rollout::{Event, Phase};
@@ -249,7 +250,16 @@ impl Incident {
             self.settle();
         }
         if self.intent.release.is_some_and(|it| it.quality != Quality::Sound) {
+            let was_never_good = self.job().0.good_version == 0;
             self.put(Quality::Sound, 0);
+            // No move could know that a larger release would follow.
+            if was_never_good && (self.kind, self.room) == (Kind::Volumes, Room::Scarce) {
+                self.settle();
+                let homes: Vec<u64> = (0..self.intent.count).map(|place| self.volume(place).home).collect();
+                let shared =
+                    (0..homes.len()).find(|place| homes[*place] > 0 && homes[..*place].contains(&homes[*place]));
+                shared.into_iter().for_each(|place| self.order(place as u32, Verb::Move, 0).unwrap());
+            }
         }
     }
 }
