@@ -1,6 +1,6 @@
 //! Oracle 8, checked on the log: a granted or renewed worker lease lasts its full duration in cluster time, regardless
-//! of decisions based on an older lease. A worker that has no lease or is draining gets no tasks (Gray & Cheriton,
-//! "Leases", 1989).
+//! of decisions based on an older lease. A worker that has no lease gets no tasks (Gray & Cheriton, "Leases", 1989).
+//! Nor does a draining one, unless its drain moves volumes: an instance restarts there until its volume has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,6 +42,7 @@ struct Known {
     lease_ms: u64,
     status: WorkerStatus,
     drain_wanted: bool,
+    moves_volumes: bool,
     /// The id of its latest incarnation; 0 if unknown.
     life: u64,
 }
@@ -130,6 +131,7 @@ impl WorkerLeases {
                     worker.status = set.status();
                     if set.wish {
                         worker.drain_wanted = worker.status == WorkerStatus::Draining;
+                        worker.moves_volumes = worker.drain_wanted && (worker.moves_volumes || set.moves_volumes);
                     }
                 }
             }
@@ -161,7 +163,8 @@ impl WorkerLeases {
     fn may_have(&self, assignment: &Assignment) -> bool {
         self.workers.get(&NodeId(assignment.worker)).is_some_and(|worker| {
             let is_held = self.now.since(worker.renewed) < WORKER_LEASE;
-            worker.status == WorkerStatus::Online && worker.epoch == assignment.epoch && is_held
+            let is_open = worker.status == WorkerStatus::Online || worker.is_there() && worker.moves_volumes;
+            is_open && worker.epoch == assignment.epoch && is_held
         })
     }
 
