@@ -71,3 +71,6 @@ mod tests {
         }
     }
 }
+/// On the refusal of a blob: the server lacks disk space, so waiting does not help.
+#[doc(hidden)]
+pub const NO_SPACE: &str = "cairn-no-space";

@@ -39,6 +39,21 @@ pub(crate) fn warn_of_interruption(disk: &dyn Disk) {
 /// # Errors
 /// The backup is invalid, or the disk failed.
 pub fn check_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Report, ImportError> {
+    let state = open_backup(scratch, from)?;
+    let (head, rows) = state.reader().view()?;
+    Ok(check::run(&head, &rows)?)
+}
+
+/// The blobs that a backup's jobs and tasks need, each with one of those. It builds the state on `scratch`.
+///
+/// # Errors
+/// The backup is damaged, or `scratch` has failed.
+pub fn blobs_of_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Vec<(v1::File, String)>, ImportError> {
+    let state = open_backup(scratch, from)?;
+    Ok(crate::api::blobs::needed(&state.reader().view()?.1)?.into_values().collect())
+}
+
+fn open_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<State, ImportError> {
     let mut backup = backup::Reader::open(from)?;
     let index = Index(backup.head().applied_index);
     let mut import = snapshot::Import::begin(scratch.clone(), index)?;
@@ -46,9 +61,7 @@ pub fn check_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Repor
         import.add(&chunk)?;
     }
     import.finish(backup.head().digest)?;
-    let state = State::open(scratch, index)?;
-    let (head, rows) = state.reader().view()?;
-    Ok(check::run(&head, &rows)?)
+    Ok(State::open(scratch, index)?)
 }
 
 /// A member's last checkpoint, and the entries of its log after that.

@@ -3,12 +3,14 @@
 use std::io as std_io;
 
 use bytes::Bytes;
+use cairn_model::headers::NO_SPACE;
 use cairn_model::io::{Blobs, Io};
 use cairn_model::proto::v1::{File, FilePiece};
 use cairn_model::transfer::hex;
 use futures_util::{Stream, StreamExt};
 use ring::digest::{Context, SHA256};
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 use crate::offload::Offload;
 
@@ -19,10 +21,18 @@ pub(crate) struct CannotStore(std_io::Error);
 
 impl From<CannotStore> for Status {
     fn from(error: CannotStore) -> Self {
-        let mut status = Self::unavailable(error.to_string());
+        let is_full = error.0.kind() == std_io::ErrorKind::StorageFull;
+        let mut status = if is_full { no_space(error.to_string()) } else { Self::unavailable(error.to_string()) };
         status.set_source(std::sync::Arc::new(error));
         status
     }
+}
+
+/// The refusal of a blob for lack of disk space. A client tries each server only once after it.
+pub fn no_space(text: String) -> Status {
+    let mut status = Status::unavailable(text);
+    status.metadata_mut().insert(NO_SPACE, MetadataValue::from_static("1"));
+    status
 }
 
 /// A handle to this node's blobs. Cheap to clone.

@@ -1,5 +1,6 @@
 //! `cairn snapshot`.
 
+mod blobs;
 mod file;
 mod offline;
 
@@ -9,6 +10,7 @@ use std::path::{Path, PathBuf};
 use age::x25519::Identity;
 use cairn_cli::units::{bytes_text, whole};
 use cairn_cli::{Connection, Failure, Output, output, tell};
+use cairn_drivers::storage::bundle::{self, Bundle};
 use cairn_drivers::storage::encrypted::{self, open_plain};
 use cairn_drivers::storage::user_files::open_seekable;
 use cairn_model::error::{Context, Fault, ImportError};
@@ -43,6 +45,9 @@ pub enum Snapshot {
         /// Save the replica of the member that answers, without a majority; the latest changes may be missing
         #[arg(long)]
         serializable: bool,
+        /// Include the images, artifacts and WebAssembly programs of jobs and tasks; needs room for the state in TMPDIR
+        #[arg(long)]
+        with_blobs: bool,
         #[command(flatten)]
         encryption: Encryption,
     },
@@ -123,6 +128,11 @@ impl Source {
         open_plain(&self.file, identities).context(|| format!("read the backup {}", self.file.display()))
     }
 
+    /// Opens a backup's state alone.
+    fn open_state(&self, identities: &[Identity]) -> Result<Bundle<impl Read + use<>>, Fault> {
+        bundle::open(self.open(identities)?).context(|| format!("read the backup {}", self.file.display()))
+    }
+
     fn verify(&self, identities: &[Identity]) -> Result<Verified<impl Read + Seek + use<>>, Fault> {
         let (path, what) = (&self.file, || format!("read {}", self.file.display()));
         let start_of = |from: &mut dyn Read| {
@@ -158,6 +168,8 @@ struct Checked {
     bytes: u64,
     version: String,
     executors: Vec<ExecutorRow>,
+    /// The number of blobs that follow the state, and their bytes.
+    blobs: (u64, u64),
 }
 
 impl Checked {
@@ -177,7 +189,8 @@ fn unusable(file: &Path, error: ImportError) -> Fault {
 
 fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
     let unusable = |error| unusable(file, error);
-    let mut reader = Reader::open(from).map_err(unusable)?;
+    let mut bundle = bundle::open(from).context(|| format!("read {}", file.display()))?;
+    let mut reader = Reader::open(&mut bundle).map_err(unusable)?;
     while reader.chunk().map_err(unusable)?.is_some() {}
     let (rows, bytes) = reader.read();
     let head = reader.head();
@@ -190,22 +203,25 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         bytes,
         version: head.version.clone(),
         executors: reader.executors().into(),
+        blobs: bundle.read_blobs(None).context(|| format!("read the blobs of {}", file.display()))?,
     })
 }
 
 fn print(file: &Path, checked: &Checked, output: Output) {
-    let Checked { cluster, revision, index, term, rows, bytes, version, executors } = checked;
+    let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs: (blobs, blob_bytes) } =
+        checked;
     let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
     let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
+    let with = if *blobs > 0 { format!(", and {blobs} blobs of {blob_bytes} bytes") } else { String::new() };
     let (file, cluster) = (file.display().to_string(), cluster.hex());
     let document = json!({
         "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
-        "version": version, "executors": executors, "term": term,
+        "version": version, "executors": executors, "term": term, "blobs": blobs, "blob_bytes": blob_bytes,
     });
     let numbers = [revision, index, rows, bytes].map(u64::to_string);
     let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();
     let words = format_args!(
-        "{file}: whole, {bytes} bytes\n\
+        "{file}: whole, {bytes} bytes{with}\n\
          cluster {cluster}, revision {revision}, entry {index}, {rows} rows, written by version {version}{needs}"
     );
     output::told(output, &document, &row, words);
@@ -246,7 +262,10 @@ async fn download(connection: &Connection, serializable: bool, file: &mut Backup
 impl Snapshot {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         match self {
-            Self::Save { file, serializable, encryption } => {
+            Self::Save { file, serializable, encryption, with_blobs: true } => {
+                blobs::save(connection, *serializable, file, encryption).await?;
+            }
+            Self::Save { file, serializable, encryption, with_blobs: false } => {
                 let mut backup = BackupFile::create(file, &encryption.recipients()?)?;
                 download(connection, *serializable, &mut backup).await?;
                 print(file, &backup.finish()?, connection.output);
@@ -262,8 +281,10 @@ impl Snapshot {
                 // Nothing is written before the whole file is verified.
                 let (identity, revision, needs) = match source.verify(&identities)? {
                     Verified::Backup(checked) => {
-                        let from = source.open(&identities)?;
-                        let (identity, head) = cairn_node::restore(&os::io(data_dir, None)?, from, advertise, skipped)?;
+                        let (mut from, io) = (source.open_state(&identities)?, os::io(data_dir, None)?);
+                        let (identity, head) = cairn_node::restore(&io, &mut from, advertise, skipped)?;
+                        let what = || format!("restore the blobs; delete {} before you try again", data_dir.display());
+                        from.read_blobs(Some(data_dir)).context(what)?;
                         (identity, head.revision, checked.needs())
                     }
                     Verified::Etcd(snapshot) => {

@@ -26,7 +26,7 @@ pub(super) fn check(source: &Source, output: Output) -> Result<(), Failure> {
         return Err(Failure::usage(format!("{file} is a snapshot of etcd; verify it with `cairn snapshot status`")));
     }
     let scratch = FreshDir::new()?;
-    let report = salvage::check_backup(Arc::new(DataDir::open(scratch.path())?), &mut source.open(&identities)?);
+    let report = salvage::check_backup(Arc::new(DataDir::open(scratch.path())?), &mut source.open_state(&identities)?);
     let Report { findings, count } = report.map_err(|error| super::unusable(&source.file, error))?;
     match output {
         Output::Json => {

@@ -26,6 +26,9 @@ use super::volumes::DISK;
 /// The free space that must remain after a blob or a volume is received, in bytes.
 pub(crate) const SPARE: u64 = 1 << 30;
 
+/// The directory of the blobs in a data directory.
+pub(super) const FILES: &str = "files";
+
 /// The directories of blobs and volumes.
 pub(crate) struct BlobDir {
     pub(crate) files: PathBuf,
@@ -79,7 +82,7 @@ pub(crate) fn verify(blob: &Path) -> io::Result<()> {
 impl BlobDir {
     /// Opens them under `dir`. The directories are created on first use.
     pub(crate) fn new(dir: &Path) -> Self {
-        let (files, volumes) = (dir.join("files"), dir.join("volumes"));
+        let (files, volumes) = (dir.join(FILES), dir.join("volumes"));
         // Transfers that the last stop of the node interrupted.
         let unfinished = |path: &PathBuf| path.extension().is_some_and(|end| end == "part");
         let entries = fs::read_dir(&files).into_iter().flatten().flatten().map(|entry| entry.path());

@@ -3,6 +3,7 @@
 pub mod archive;
 pub mod atomic;
 pub(crate) mod blobs;
+pub mod bundle;
 pub mod data_dir;
 pub mod encrypted;
 mod eviction;

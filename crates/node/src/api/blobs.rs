@@ -24,7 +24,7 @@ use cairn_state::namespace::blobs;
 use cairn_state::table::View;
 use cairn_state::{format, job, task};
 use cairn_worker::Desired;
-use cairn_worker::blobs::{BlobStore, pieces};
+use cairn_worker::blobs::{BlobStore, no_space, pieces};
 use cairn_worker::downloads::fetch;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
@@ -56,7 +56,7 @@ impl FilesService {
 
     fn check_floor(&self) -> Result<(), Status> {
         let Some((free, floor)) = self.0.short_of_space() else { return Ok(()) };
-        Err(Status::unavailable(format!(
+        Err(no_space(format!(
             "member {} takes no blobs: it has {} MiB free, and its floor is {} MiB",
             self.0.identity.id,
             free >> 20,
@@ -212,7 +212,7 @@ pub(super) async fn check_sizes(server: &Server, kind: &Kind) -> Result<(), Stat
 }
 
 /// The needed blobs by hash, each with one of those who need it.
-fn needed(rows: &View) -> Result<BTreeMap<String, (File, String)>, Fault> {
+pub(crate) fn needed(rows: &View) -> Result<BTreeMap<String, (File, String)>, Fault> {
     let keyed = |file: File, user: String| (file.hash.clone(), (file, user));
     let mut needed: BTreeMap<_, _> = task::live_files(rows)?.into_iter().map(|it| keyed(it, "a task".into())).collect();
     for job in job::all(rows)? {

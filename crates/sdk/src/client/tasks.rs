@@ -1,10 +1,11 @@
 //! Client calls for tasks, workers, VMs and blobs.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::headers::NO_SPACE;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::FindFileReply;
@@ -14,9 +15,9 @@ use cairn_model::proto::v1::files_client::FilesClient;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::tasks_client::TasksClient;
 use cairn_model::proto::v1::{
-    ExecInput, ExecOutput, ExecStart, File, FilePiece, FindFile, GetTask, GetTaskReply, ListTasks, ListTasksReply,
-    ListWorkers, OutputPiece, OutputRequest, SetWorkerStatus, Snapshot, SnapshotsRequest, StopTask, SubmitTask,
-    SubmitTaskReply, SubmitWith, Task, TaskPhase, TaskSpec, TypeRequest, Worker, WorkerStatus, query_reply,
+    ExecInput, ExecOutput, ExecStart, FetchFile, File, FilePiece, FindFile, GetTask, GetTaskReply, ListTasks,
+    ListTasksReply, ListWorkers, OutputPiece, OutputRequest, SetWorkerStatus, Snapshot, SnapshotsRequest, StopTask,
+    SubmitTask, SubmitTaskReply, SubmitWith, Task, TaskPhase, TaskSpec, TypeRequest, Worker, WorkerStatus, query_reply,
     query_request, reply,
 };
 use cairn_model::rules::task::is_ended;
@@ -255,6 +256,28 @@ impl Client {
         Ok(self.has_file(&file.hash).await? || self.ask_for_file(restore).await.is_ok_and(|reply| reply.found))
     }
 
+    /// Downloads a blob, which needs the role root. `None` if no server has it.
+    #[doc(hidden)]
+    pub async fn fetch_file(&self, file: &File) -> Result<Option<Streaming<FilePiece>>, ClientError> {
+        let fetch = || {
+            self.attempts(|channel, _| {
+                let request = FetchFile { hash: file.hash.clone() };
+                Box::pin(async move {
+                    match FilesClient::new(channel).fetch(request).await {
+                        Err(status) if status.code() == Code::NotFound => Ok(tonic::Response::new(None)),
+                        fetched => fetched.map(|response| response.map(Some)),
+                    }
+                })
+            })
+        };
+        if let found @ Some(_) = fetch().await.map_err(ClientError::of_read)? {
+            return Ok(found);
+        }
+        // This makes the server get it from another.
+        self.with_timeout(TRANSFER_TIMEOUT).with_attempt_timeout(TRANSFER_TIMEOUT).restore_file(file).await?;
+        fetch().await.map_err(ClientError::of_read)
+    }
+
     async fn ask_for_file(&self, asked: FindFile) -> Result<FindFileReply, ClientError> {
         let found = self.attempts(|channel, _| {
             let request = Request::new(asked.clone());
@@ -274,6 +297,7 @@ impl Client {
         I: Iterator<Item = std::io::Result<Bytes>> + Send + 'static,
     {
         let failed = Arc::new(Mutex::new(None));
+        let untried = Arc::new(AtomicUsize::new(self.endpoints.len()));
         // A transfer may take long, but refusals are retried only for the usual timeout.
         let give_up_at = Arc::new(std::sync::OnceLock::new());
         let client = self.with_timeout(TRANSFER_TIMEOUT).with_attempt_timeout(TRANSFER_TIMEOUT);
@@ -289,7 +313,11 @@ impl Client {
             });
             let request = Request::new(stream::iter(first.chain(rest)));
             let (clock, give_up_at, timeout) = (self.io.clock.clone(), give_up_at.clone(), self.timeout);
+            let untried = untried.clone();
             let finalise = move |status: Status| match status.code() {
+                _ if status.metadata().contains_key(NO_SPACE) && untried.fetch_sub(1, Ordering::Relaxed) <= 1 => {
+                    Status::failed_precondition(status.message())
+                }
                 _ if *give_up_at.get_or_init(|| clock.now() + timeout) < clock.now() => {
                     Status::failed_precondition(status.message())
                 }

@@ -1,0 +1,78 @@
+//! `cairn snapshot save --with-blobs`. The blobs are those that the saved state names, whatever the cluster does meanwhile.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use cairn_cli::units::bytes_text;
+use cairn_cli::{Connection, Failure, tell};
+use cairn_drivers::storage::{bundle, user_files};
+use cairn_drivers::{DataDir, FreshDir};
+use cairn_model::error::Context as _;
+use cairn_model::limits::FILE_PIECE_BYTES;
+use cairn_model::proto::v1::File;
+use cairn_node::salvage::blobs_of_backup;
+use cairn_sdk::client::{Client, ClientError};
+
+use super::file::{BackupFile, Encryption};
+use super::{PROGRESS_BYTES, download, print, unusable};
+
+pub(super) async fn save(
+    connection: &Connection,
+    serializable: bool,
+    path: &Path,
+    encryption: &Encryption,
+) -> Result<(), Failure> {
+    let mut backup = BackupFile::create(path, &encryption.recipients()?)?;
+    let needed = add_state(connection, serializable, &mut backup).await?;
+    let (client, mut missing) = (connection.client()?, 0);
+    for (file, user) in needed {
+        if !add_blob(&client, &file, &mut backup).await? {
+            tell!("warning: no server that answers has {:.200} of {user}", file.name);
+            missing += 1;
+        }
+    }
+    backup.write(&bundle::END)?;
+    print(path, &backup.finish()?, connection.output);
+    match missing {
+        0 => Ok(()),
+        _ => Err(Failure::Refused(format!(
+            "{} can be restored, but lacks {missing} blobs; run their jobs from their files",
+            path.display()
+        ))),
+    }
+}
+
+/// Returns the blobs that the state needs, each with a job or task that needs it.
+async fn add_state(
+    connection: &Connection,
+    serializable: bool,
+    to: &mut BackupFile<'_>,
+) -> Result<Vec<(File, String)>, Failure> {
+    let scratch = FreshDir::new()?;
+    let path = scratch.path().join("backup");
+    let what = || "read the saved state".into();
+    let mut state = BackupFile::create(&path, &[])?;
+    download(connection, serializable, &mut state).await?;
+    to.write(&bundle::head(state.finish()?.bytes))?;
+    user_files::pieces(&path, FILE_PIECE_BYTES).try_for_each(|piece| to.write(&piece.context(what)?))?;
+    let disk = Arc::new(DataDir::open(&scratch.path().join("state"))?);
+    Ok(blobs_of_backup(disk, &mut user_files::open(&path).context(what)?).map_err(|error| unusable(&path, error))?)
+}
+
+/// Returns false if the cluster lacks the blob.
+async fn add_blob(client: &Client, file: &File, to: &mut BackupFile<'_>) -> Result<bool, Failure> {
+    let Some(mut pieces) = client.fetch_file(file).await? else { return Ok(false) };
+    if file.bytes >= PROGRESS_BYTES {
+        tell!("saving {:.200} ({})", file.name, bytes_text(file.bytes));
+    }
+    let broken =
+        |why: &str| ClientError::Unavailable(format!("the backup was interrupted at {:.200}: {why}", file.name));
+    to.write(&bundle::frame(file.hash.as_bytes()))?;
+    loop {
+        let piece = client.within(client.timeout(), pieces.message()).await.ok_or_else(|| broken("no data arrives"))?;
+        match piece.map_err(|status| broken(status.message()))? {
+            Some(piece) => to.write(&bundle::frame(&piece.data))?,
+            None => return Ok(to.write(&bundle::END).map(|()| true)?),
+        }
+    }
+}
