@@ -1,7 +1,7 @@
 """Measures how long a container and a WebAssembly program take to start, beside a process and beside bare runc.
 
 Run it as root, after tests/wasm/run and a release build:
-python3 benches/programs/measure.py target/release/cairn target/wasm-programs
+unshare --net python3 benches/programs/measure.py target/release/cairn target/wasm-programs
 
 Each program connects to this one, and a start lasts until then. The kinds take turns.
 """
@@ -45,12 +45,16 @@ def commands(port: int) -> dict[str, list[str]]:
     jobs = {
         "process": f"command = {connect}",
         "container": f"command = {connect}\nimage = 'oci:oci:it'",
+        "network": f"command = ['/bin/busybox', 'nc', 'worker', '{port}']\nimage = 'oci:oci:it'\n"
+        "network.hosts.worker = 'gateway'",
         "wasm": f"command = ['connect', '127.0.0.1:{port}']\n"
         f"wasm = {{ path = '{PROGRAMS}/command.wasm', allow = ['127.0.0.1:{port}'] }}",
     }
     for name, lines in jobs.items():
         Path("job.toml").write_text(f"name = '{name}'\nrun = '0 0 1 1 *'\n{lines}")
         shell(f"'{CAIRN}' job run job.toml")
+    # With a neighbour, the worker has the network's bridge already.
+    shell(f"'{CAIRN}' task submit --network --image oci:oci:it /bin/busybox sleep 3600")
     triggers = {f"cairn job trigger {name}": [CAIRN, "job", "trigger", name] for name in jobs}
     return {"runc run": ["runc", "run", "--bundle", "bundle", f"measure-{os.getpid()}"], **triggers}
 
@@ -69,11 +73,12 @@ def request_ms() -> float:
 
 
 def main() -> None:
+    shell("ip link set lo up")
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = os.environ["CAIRN_ENDPOINTS"] = f"127.0.0.1:{free.getsockname()[1]}"
     node = subprocess.Popen([CAIRN, "dev", "--listen", address, "--data-dir", "data"], stdout=subprocess.DEVNULL)
     try:
-        listener = socket.create_server(("127.0.0.1", 0))
+        listener = socket.create_server(("0.0.0.0", 0))
         listener.settimeout(60)
         kinds = commands(listener.getsockname()[1])
         rounds = [{name: start_ms(listener, command) for name, command in kinds.items()} for _ in range(ROUNDS)]

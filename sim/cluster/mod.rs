@@ -89,7 +89,7 @@ impl Cluster {
         if plan.has_networks {
             world.add_overlays();
         }
-        if plan.has_packages {
+        if plan.has_packages || plan.has_networks {
             world.add_blobs();
         }
         let member = |place| Member::new(world.host(), !plan.is_late(place), plan.old >> place & 1 == 1);

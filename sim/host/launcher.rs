@@ -204,7 +204,7 @@ impl SimLauncher {
         if let Some((blobs, package)) = self.blobs.as_ref().zip(request.options.package.as_ref()) {
             self.ledger.served().found_files(launch, &blobs.contents(package, self.clock.now()));
         }
-        if !request.options.volumes.is_empty() {
+        if !request.options.volumes.is_empty() && request.options.volumes_of.is_empty() {
             self.ledger.enter(&launch.volume, task);
         }
         networks::began(&request, self.overlay.as_deref(), &self.ledger);
@@ -271,7 +271,11 @@ impl Launcher for SimLauncher {
         [VM, NAMESPACES]
             .into_iter()
             .chain(self.blobs.iter().flat_map(|_| [CONTAINER, WASM]))
-            .chain(self.overlay.iter().flat_map(|_| [network::FEATURE, vm::FIRECRACKER, vm::WORKER_ROOTFS]))
+            .chain(
+                self.overlay
+                    .iter()
+                    .flat_map(|_| [network::FEATURE, network::container::FEATURE, vm::FIRECRACKER, vm::WORKER_ROOTFS]),
+            )
             .map(String::from)
             .chain(placement::labels(self.host))
             .collect()

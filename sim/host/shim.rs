@@ -108,7 +108,10 @@ impl Shim {
         let config = Config {
             timeout: launch.timeout,
             kill_grace: launch.kill_grace,
-            probes: launch.health.as_ref().map(|check| health::Timing::new(check.interval_ms, check.way.is_some())),
+            probes: launch
+                .health
+                .as_ref()
+                .map(|check| health::Timing::new(check.interval_ms, check.way.is_some()).with_retries(check.retries)),
         };
         let supervisor = Supervisor::new(config, now);
         let (started, rest_exits, loaded, vm, order) = Default::default();
@@ -226,6 +229,11 @@ impl Shim {
     /// Opens the volume, reads what the attempt before has left there, and writes this attempt's token.
     fn use_volume(&self, volumes: &mut BTreeMap<String, Volume>, served: &Served<'_>) -> Result<(), String> {
         let LaunchRequest { launch, placement, .. } = &self.request;
+        if !self.request.options.volumes_of.is_empty() {
+            let volume = volumes.get(&launch.volume).ok_or("the volume that it uses is missing")?;
+            served.borrowed(launch, &self.request.options.volumes_of, volume.image.disk);
+            return Ok(());
+        }
         if !volumes.contains_key(&launch.volume) {
             check_create(placement.as_ref())?;
         }

@@ -6,6 +6,7 @@
 pub mod actors;
 pub mod backup;
 pub mod compaction;
+mod containers;
 pub(crate) mod executors;
 pub mod jobs;
 pub mod json;
@@ -80,6 +81,7 @@ impl Loads {
             Arc::<objects::Objects>::default(),
             Arc::<services::Services>::default(),
             Arc::<vms::Vms>::default(),
+            Arc::new(containers::Containers),
             Arc::new(networks::Networks),
             Arc::<workflows::Workflows>::default(),
             Arc::new(placement::Placement),

@@ -235,7 +235,13 @@ async fn perform(verb: Verb, client: &Client, cluster: &Cluster, rng: &mut RngSt
         Verb::Move => move_guest(client, guest, rng).await,
         // An operator makes sure that a lost guest is off. The cluster must refuse the address of any other.
         Verb::Release => {
-            let Some(network) = client.list_networks().await?.pop().filter(|it| !it.allocations.is_empty()) else {
+            let Some(network) = client
+                .list_networks()
+                .await?
+                .into_iter()
+                .rfind(|it| !it.is_for_containers())
+                .filter(|it| !it.allocations.is_empty())
+            else {
                 return Ok(());
             };
             let allocation = rng.pick(&network.allocations);

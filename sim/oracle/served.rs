@@ -132,6 +132,16 @@ impl Served<'_> {
         }
     }
 
+    /// A program has found `found` on the volume of the instance `owner`.
+    pub(crate) fn borrowed(&self, launch: &Launch, owner: &str, found: u64) {
+        sometimes!("an instance read the volume of another");
+        let written = self.lock().data.get(owner).cloned();
+        if written != Some((launch.volume.clone(), found)) {
+            let what = format!("{} found {found} on {}, and {owner} had left {written:?}", launch.name, launch.volume);
+            self.violations.add("a shared volume has its owner's data", what);
+        }
+    }
+
     /// A command, which no other call has asked for, has started in an attempt.
     pub(crate) fn executed(&self, command: Vec<String>) {
         if let Some(command) = self.lock().executed.replace(command) {

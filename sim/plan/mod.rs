@@ -476,7 +476,7 @@ impl Plan {
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
         plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
-        let publishers = u64::from(plan.runs_services(rng)) + u64::from(plan.has_networks);
+        let publishers = u64::from(plan.runs_services(rng)) + 2 * u64::from(plan.has_networks);
         plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);
         plan.lease_reads &= plan.clocks_hold();
         plan

@@ -42,6 +42,8 @@ pub const MARKS: &[&str] = &[
     "a download was retried",
     "a format was begun",
     "a frame crossed a tunnel",
+    "an instance read the volume of another",
+    "containers called a service through its update",
     "a group of tasks was assigned",
     "a guest was paused by a full disk",
     "a host of workflows was lost",

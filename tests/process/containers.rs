@@ -119,6 +119,16 @@ fn an_image_is_pinned_run_updated_and_rolled_back() {
     root.is_refused(&again, "connection refused");
     root.does("job revert web");
     assert_eq!(root.does("task exec web/0 -- cat /www/index.html"), "one\n");
+    let digest = root.json("job status web")["steps"][0]["package"]["image"]["digest"].as_str().unwrap().to_owned();
+    cluster.shell(&format!("sed -i 's,web:1,web@{digest},; s,BOTH,OTHER,' web.toml"));
+    root.does(&again);
+    assert_eq!(root.does("task exec web/0 -- echo $OTHER $BOTH"), "job image\n", "a digest needs no registry");
+
+    assert_eq!(root.json(&format!("snapshot save {} --with-blobs", cluster.path("backup")))["blobs"], 4);
+    root.does(&format!("snapshot check {}", cluster.path("backup")));
+    root.does(&format!("snapshot restore {} --data-dir {}", cluster.path("backup"), cluster.path("restored")));
+    cluster.shell("diff -r n1/files restored/files; truncate -s -4 backup");
+    root.is_refused(&format!("snapshot status {}", cluster.path("backup")), "truncated");
     root.does("job stop web");
 }
 

@@ -38,6 +38,9 @@ fn commands_get_only_what_is_granted() {
             cluster.path("site")
         ));
         assert_eq!(said, "page\nno\nno\nno\nno\nno\nb\n");
+        let run = format!("run -n {namespace} --wasm {command} --artifact {}", cluster.path("site"));
+        let said = root.does(&format!("{run} --mount site=/ read /tmp/new write /tmp/new write /new read /index"));
+        assert_eq!(said.lines().map(|line| line == "no").collect::<Vec<_>>(), [true, false, false, false], "{said}");
     }
     fs::write(
         cluster.path("task.toml"),

@@ -92,9 +92,10 @@ impl Shared {
         for (name, value) in &plan.variables {
             wasi.env(name, value);
         }
+        let has_root = plan.shares.iter().any(|share| share.to == "/");
         for share in &plan.shares {
-            let permissions = if share.is_volume { FsPerms::ReadWrite } else { FsPerms::ReadOnly };
-            for path in [&*share.to].into_iter().chain((share.to == WORK).then_some("/")) {
+            let permissions = if share.is_writable { FsPerms::ReadWrite } else { FsPerms::ReadOnly };
+            for path in [&*share.to].into_iter().chain((share.to == WORK && !has_root).then_some("/")) {
                 wasi.preopened_dir(&share.from, path, permissions).with_context(|| format!("open {path}"))?;
             }
         }

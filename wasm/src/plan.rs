@@ -41,7 +41,8 @@ pub struct Share {
     pub from: PathBuf,
     pub to: String,
     /// Only volumes are writable.
-    pub is_volume: bool,
+    #[serde(rename = "is_volume")]
+    pub is_writable: bool,
 }
 
 impl Plan {

@@ -619,6 +619,8 @@ pub const NETWORKS_MAX: usize = 64;
 /// Addresses that are taken in one network, held ones included.
 #[doc(hidden)]
 pub const NETWORK_ADDRESSES_MAX: usize = 1_024;
+/// Aliases of a service of containers, and the names that it adds to `/etc/hosts`.
+pub(crate) const NETWORK_NAMES_MAX: usize = 16;
 /// Reserved addresses and ranges of a network.
 pub(crate) const NETWORK_RESERVED_MAX: usize = 32;
 /// Name servers of a network: as many as the kernel's `ip=` takes.

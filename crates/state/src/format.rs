@@ -14,7 +14,7 @@
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
-//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed |
+//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed; containers have networks, and share published ports |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -75,17 +75,25 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::command::Kind;
     let of_options = |options: &mut v1::TaskOptions| {
         (options.disconnect_ms, options.volumes_of) = Default::default();
-        let images = options.package.iter_mut().flat_map(|package| &mut package.image);
-        images.for_each(|image| (image.without_init, image.stop_signal) = Default::default());
+        (options.network, options.project) = Default::default();
+        options.health.iter_mut().for_each(|check| check.retries = 0);
+        options.package.iter_mut().flat_map(|package| &mut package.mounts).for_each(|mount| mount.is_read_only = None);
+        for it in options.package.iter_mut().flat_map(|package| &mut package.image) {
+            (it.without_init, it.stop_signal, it.is_read_only, it.tmpfs, it.drop_capabilities) = Default::default();
+        }
         options.templates.iter_mut().for_each(|template| (template.owner, template.mode) = Default::default());
     };
     match command.kind.as_mut().filter(|_| !apply.has(CONTAINMENT)) {
         Some(Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
+            spec.images.clear();
             let guests = spec.steps.iter_mut().flat_map(|step| &mut step.options).flat_map(|it| &mut it.guest);
             guests.flat_map(|guest| &mut guest.imported).for_each(|manifest| manifest.owner.clear());
             spec.service.iter_mut().flat_map(|it| &mut it.update).for_each(|update| update.before_timeout_ms = 0);
+        }
+        Some(Kind::ChangeNetwork(v1::ChangeNetwork { change: Some(v1::change_network::Change::Create(spec)) })) => {
+            spec.is_for_containers = false
         }
         Some(Kind::SetWorkerStatus(set)) => set.moves_volumes = false,
         Some(

@@ -5,7 +5,7 @@
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, Token};
 use cairn_model::proto::v1::hold::Cause;
-use cairn_model::proto::v1::{Counted, Hold, Resources, RollbackReserve, Task, Units, Worker};
+use cairn_model::proto::v1::{Counted, Hold, Resources, RollbackReserve, SharedPort, Task, Units, Worker};
 pub use cairn_model::rules::scheduling::count_of;
 use cairn_model::rules::scheduling::units_of;
 use cairn_model::time::ClusterTime;
@@ -66,9 +66,22 @@ pub fn remaining_for(worker: &Worker, task: &Task) -> Resources {
 
 /// A fixed port of a task that another task has on a worker, or is about to get.
 pub fn taken_port(worker: &Worker, task: &Task) -> Option<u32> {
-    let is_held = |port: &u32| holds(worker, task).any(|hold| hold.ports.contains(port));
-    let is_reserved = |port: &u32| foreign_reserves(worker, task).any(|reserve| reserve.ports.contains(port));
-    task::fixed_ports(task).find(|port| worker.ports.contains(port) || is_held(port) || is_reserved(port))
+    let is_shared = |job: &str| job == task.job && task::shares_ports(task);
+    let is_used = |port: &u32| {
+        worker.ports.contains(port) && !worker.shared_ports.iter().any(|it| it.number == *port && is_shared(&it.job))
+    };
+    let is_held = |port: &u32| holds(worker, task).any(|it| it.ports.contains(port) && !is_shared(&it.ports_shared_by));
+    let is_reserved =
+        |port: &u32| foreign_reserves(worker, task).any(|it| it.ports.contains(port) && !is_shared(&it.job));
+    task::fixed_ports(task).find(|port| is_used(port) || is_held(port) || is_reserved(port))
+}
+
+/// Adds the ports that a task shares to those of its worker.
+pub(crate) fn add_shared_ports(all: &mut Vec<SharedPort>, task: &Task) {
+    if task::shares_ports(task) {
+        all.extend(task::fixed_ports(task).map(|number| SharedPort { task: task.id, number, job: task.job.clone() }));
+        all.sort_by_key(|it| (it.task, it.number));
+    }
 }
 
 /// The units of a counted resource that no attempt has. Holds are not subtracted.
@@ -114,7 +127,8 @@ pub(crate) fn counted_minus(from: &[Counted], what: &[Counted]) -> Vec<Counted> 
 /// Adds a task's reservation to a worker's row. It gets the free units with the lowest numbers.
 pub fn add(worker: &mut Worker, task: &Task) -> Share {
     let resources = task::wanted(task);
-    worker.ports.extend(task::fixed_ports(task));
+    worker.ports.extend(task::fixed_ports(task).filter(|port| worker.shared_ports.iter().all(|it| it.number != *port)));
+    add_shared_ports(&mut worker.shared_ports, task);
     let used = worker.used.get_or_insert_default();
     used.cpu_milli += resources.cpu_milli;
     used.memory_bytes += resources.memory_bytes;
@@ -136,7 +150,8 @@ pub fn add(worker: &mut Worker, task: &Task) -> Share {
 
 /// Takes a reservation out of a worker's row. What it has shared with a successor stays held.
 pub fn subtract(worker: &mut Worker, share: &Share) {
-    worker.ports.retain(|port| !share.ports.contains(port));
+    worker.shared_ports.retain(|it| it.task != share.task);
+    worker.ports.retain(|port| !share.ports.contains(port) || worker.shared_ports.iter().any(|it| it.number == *port));
     worker.used = Some(minus(worker.used.unwrap_or_default(), share.resources));
     for Units { name, numbers } in &mut worker.taken {
         numbers.retain(|number| !units_of(&share.units, name).contains(number));
@@ -161,6 +176,7 @@ fn hold_for(task: &Task, cause: Cause) -> Hold {
         wanted: Some(task::wanted(task)),
         ports: task::fixed_ports(task).collect(),
         counted: scheduling::counted(task).to_vec(),
+        ports_shared_by: if task::shares_ports(task) { task.job.clone() } else { String::new() },
         cause: cause.into(),
         priority: scheduling::priority(task),
         ..Hold::default()

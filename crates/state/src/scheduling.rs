@@ -32,6 +32,11 @@ pub fn held_on(task: &Task) -> u64 {
     if task.claimed_on > 0 { task.claimed_on } else { reserved_on }
 }
 
+/// The worker that a pending task goes to if it can; 0 if there is none.
+pub fn expected_on(task: &Task) -> u64 {
+    Some(held_on(task)).filter(|id| *id > 0).or(task.instance.as_ref().map(|it| it.follows_on)).unwrap_or(0)
+}
+
 /// An affinity, and where its job's tasks are.
 pub struct Near<'a> {
     /// The affinity or anti-affinity to evaluate.

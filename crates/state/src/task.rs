@@ -26,6 +26,7 @@ use cairn_model::limits::{
 };
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec};
+use cairn_model::rules::network::container;
 use cairn_model::rules::package;
 pub use cairn_model::rules::task::{
     NAMESPACES, OPTIONS, OUT_OF_MEMORY, SERVICES, SUBMITTED_IN, VOLUMES, check_exit, check_options, check_spec,
@@ -62,6 +63,7 @@ pub fn features(task: &Task) -> impl Iterator<Item = &str> {
     let driver = package::of(task).and_then(v1::Package::driver);
     let platform = package::of(task).and_then(|it| package::platform(&it.image.as_ref()?.architecture));
     let implied = driver.into_iter().chain(platform).chain(vm::of_task(task).into_iter().flat_map(vm::features));
+    let implied = implied.chain(container::of(task).map(|_| container::FEATURE));
     asked.chain(implied).chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
 }
 
@@ -74,6 +76,11 @@ pub fn wanted(task: &Task) -> v1::Resources {
 pub fn fixed_ports(task: &Task) -> impl Iterator<Item = u32> + '_ {
     let ports = task.options.iter().flat_map(|options| &options.ports);
     ports.map(|port| port.number).filter(|number| *number > 0)
+}
+
+/// Whether a task has fixed ports that the other instances of its service may have on the same worker.
+pub fn shares_ports(task: &Task) -> bool {
+    task.instance.is_some() && container::of(task).is_some() && fixed_ports(task).next().is_some()
 }
 
 fn given_name(id: TaskId) -> String {
@@ -484,6 +491,7 @@ pub(crate) fn begin_attempt(apply: &mut Apply<'_>, task: &mut Task, id: NodeId) 
     service::on_going(apply, task, &[])?;
     volume::on_assigned(apply, task)?;
     network::allocation::on_assigned(apply, task, id)?;
+    network::containers::on_assigned(apply, task, id)?;
     go(apply, task, Some(TaskPhase::Pending), TaskPhase::Assigned)
 }
 
@@ -559,6 +567,7 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
     apply.rows.remove(Table::Assigned, &assigned_key(id, TaskId(task.id)))?;
     service::on_attempt_ended(apply, task, &exit)?;
     network::allocation::on_attempt_ended(apply, task, exit.reason())?;
+    network::containers::on_attempt_ended(apply, task, exit.reason())?;
     let mut to = match task.instance {
         Some(_) => next_phase_of_instance(task, &exit, ClusterTime(now)),
         None => next_phase(task, &exit, ClusterTime(now), apply.has(format::BOUNDED)),

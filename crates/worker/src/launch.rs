@@ -48,6 +48,6 @@ pub(crate) fn launch(task: &Task) -> Option<Launch> {
         lasts: options.lasts,
         limits: options.limits,
         guest: options.guest,
-        volume: task.instance.as_ref().map(|instance| instance.volume.clone()).or(borrowed).unwrap_or_default(),
+        volume: borrowed.or_else(|| task.instance.as_ref().map(|instance| instance.volume.clone())).unwrap_or_default(),
     })
 }

@@ -30,7 +30,8 @@ pub fn resolve(
     isolated: template::Isolation<'_>,
 ) -> io::Result<(LaunchRequest, Rendered)> {
     let options = &request.options;
-    let mut variables = port_variables(&ports);
+    let inside = ports.iter().map(|(name, number)| (name.clone(), options.published(name, *number).1));
+    let mut variables = port_variables(&inside.collect::<Vec<_>>());
     let volume = |name: &String| (variable("VOLUME", name), format!("{}/{name}", directories.volumes));
     variables.extend(options.volumes.iter().map(volume));
     variables.extend(options.templates.first().map(|_| (TEMPLATE_DIR.into(), directories.templates.clone())));

@@ -102,7 +102,7 @@ impl Shared {
         // Without a round, attempts end at their deadline.
         let Some(look) = self.desired.look()? else { return Ok(Round::default()) };
         let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
-        self.networks.follow(&tasks);
+        self.networks.follow(&tasks, &*self.desired);
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
             let span = self.tracer.as_ref().and_then(|tracer| Some(tracer.sample(trace::context(task)?)));

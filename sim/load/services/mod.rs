@@ -4,7 +4,7 @@
 //! `oracle/services` and `oracle/served` judge the rest.
 
 mod exercise;
-mod packages;
+pub(super) mod packages;
 pub(super) mod specs;
 
 use std::sync::Arc;

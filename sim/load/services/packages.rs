@@ -31,7 +31,26 @@ pub(super) async fn add_any(client: &Client, spec: &mut JobSpec, rng: &mut RngSt
     add(client, spec, quality, rng).await
 }
 
+/// Makes a version a container.
+pub(in crate::load) async fn add_image(
+    client: &Client,
+    spec: &mut JobSpec,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
+    add_kind(client, spec, SOUND, Some(0), rng).await
+}
+
 async fn add(client: &Client, spec: &mut JobSpec, quality: &str, rng: &mut RngStream) -> Result<(), ClientError> {
+    add_kind(client, spec, quality, None, rng).await
+}
+
+async fn add_kind(
+    client: &Client,
+    spec: &mut JobSpec,
+    quality: &str,
+    kind: Option<u64>,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
     let content = format!("{quality} {}", rng.bits());
     let blobs = ["one", "two"].map(|name| {
         let bytes = Bytes::from(format!("{content} {name}"));
@@ -43,7 +62,7 @@ async fn add(client: &Client, spec: &mut JobSpec, quality: &str, rng: &mut RngSt
     let artifact =
         |file: &File| Artifact { name: file.name.clone(), file: Some(file.clone()), kind: Kind::Archive.into() };
     let suits_wasm = options.templates.is_empty() && service.update.as_ref().is_none_or(|it| it.before.is_empty());
-    let package = match rng.range(0, 4) {
+    let package = match kind.unwrap_or_else(|| rng.range(0, 4)) {
         0 => Package { image: Some(Image { layers: vec![one, two], ..Image::default() }), ..Package::default() },
         1 if suits_wasm => {
             let wasm = Some(Wasm { file: Some(one), ..Wasm::default() });

@@ -1,7 +1,7 @@
 //! `cairn job`.
 
 pub(crate) mod events;
-mod file;
+pub(crate) mod file;
 mod logs;
 pub(crate) mod plan;
 mod rollout;
@@ -243,6 +243,12 @@ pub(crate) fn newest(reply: &GetJobReply) -> JobSpec {
     reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
 }
 
+/// The same file is the same version, also if a command line has put it that keeps no configurations of images.
+fn as_stored(spec: JobSpec, reply: &GetJobReply) -> JobSpec {
+    let stored = newest(reply);
+    if stored == (JobSpec { images: stored.images.clone(), ..spec.clone() }) { stored } else { spec }
+}
+
 /// Qualifies the job's name with its namespace, and returns a client in that namespace.
 fn client_for(connection: &Connection, spec: &mut JobSpec) -> Result<Client, Failure> {
     let client = connection.client()?;
@@ -266,38 +272,55 @@ pub(crate) async fn run(
         return Err(Failure::Refused(placed.refusal));
     }
     upload::send(&client, sources).await?;
+    let report = deploy(&client, spec.clone(), replaces).await?;
+    let status = report.print(connection.output);
+    if report.is_success && vm::of(&spec).is_some() {
+        crate::vm::status::warn_if_exposed(&client, &spec.name).await?;
+    }
+    Ok(status)
+}
+
+/// The result of a rollout or a run, in each output format.
+pub(crate) struct Report {
+    pub(crate) document: Value,
+    row: Vec<String>,
+    words: String,
+    pub(crate) is_success: bool,
+}
+
+impl Report {
+    /// Returns the exit status.
+    pub(crate) fn print(&self, output: Output) -> i32 {
+        output::told(output, &self.document, &self.row, format_args!("{}", self.words));
+        i32::from(!self.is_success)
+    }
+}
+
+/// Puts a job whose name is qualified and whose files are uploaded, and waits for its rollout or immediate run.
+pub(crate) async fn deploy(client: &Client, spec: JobSpec, replaces: Option<u64>) -> Result<Report, Failure> {
     let before = client.get_job(&spec.name).await?;
-    plan::warn(&client, &spec, &before).await?;
-    let after = rollout::newest_event(&client, &spec.name).await?;
+    let spec = as_stored(spec, &before);
+    plan::warn(client, &spec, &before).await?;
+    let after = rollout::newest_event(client, &spec.name).await?;
     let was_stopped = before.job.is_some_and(|job| job.stopped);
     let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
     if spec.service.is_some() {
-        let goal = Goal::of_put(changed, was_stopped);
-        let status = rollout::wait(connection, &client, &spec.name, (version, goal), after).await?;
-        if status == 0 && vm::of(&spec).is_some() {
-            crate::vm::status::warn_if_exposed(&client, &spec.name).await?;
-        }
-        return Ok(status);
+        return rollout::follow(client, &spec.name, (version, Goal::of_put(changed, was_stopped)), after).await;
     }
     if run == 0 {
-        let (job, _) = find(&client, &spec.name).await?;
+        let (job, _) = find(client, &spec.name).await?;
         let next = moments(&spec, &job);
         let document = json!({ "name": spec.name, "version": version, "changed": changed, "next": next });
-        let row = [spec.name.clone(), version.to_string(), changed.to_string()];
+        let row = vec![spec.name.clone(), version.to_string(), changed.to_string()];
         let how = if changed || was_stopped { "is in force" } else { "is in force already" };
         let then = match job.paused {
             true => format!("it is paused until: cairn job resume {}", spec.name),
             false => format!("it runs at\n  {}", next.join("\n  ")),
         };
-        output::told(
-            connection.output,
-            &document,
-            &row,
-            format_args!("version {version} of job {} {how}; {then}", spec.name),
-        );
-        return Ok(0);
+        let words = format!("version {version} of job {} {how}; {then}", spec.name);
+        return Ok(Report { document, row, words, is_success: true });
     }
-    await_run(connection, &client, &spec.name, run).await
+    await_run(client, &spec.name, run).await
 }
 
 /// Starts the newest version of a job or a VM, and returns the exit status.
@@ -307,13 +330,11 @@ pub(crate) async fn start(connection: &Connection, client: &Client, name: &str) 
     run(connection, newest(&reply), Some(job.version), &Vec::new()).await
 }
 
-/// Waits for a run, prints its result, and returns the exit status.
-async fn await_run(connection: &Connection, client: &Client, job: &str, number: u64) -> Result<i32, Failure> {
+async fn await_run(client: &Client, job: &str, number: u64) -> Result<Report, Failure> {
     let run = runs::wait(client, job, number).await?;
     let row = run_row(&run);
-    let words = format_args!("run {number} of job {job} {}; see: cairn job logs {job}", row[1]);
-    output::told(connection.output, &run_json(&run), &row, words);
-    Ok(i32::from(run.phase() != RunPhase::Succeeded))
+    let words = format!("run {number} of job {job} {}; see: cairn job logs {job}", row[1]);
+    Ok(Report { document: run_json(&run), row, words, is_success: run.phase() == RunPhase::Succeeded })
 }
 
 /// All jobs, in the order of their names.

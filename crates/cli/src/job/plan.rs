@@ -7,7 +7,7 @@ use cairn_model::error::Reject;
 use cairn_model::proto::descriptors;
 use cairn_model::proto::v1::PutJob;
 use cairn_model::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, PlannedTask, Unplaceable};
-use cairn_model::rules::service::{check_change, hook_command, is_alike};
+use cairn_model::rules::service::{check_change, hook_command, is_alike, lender};
 use cairn_model::rules::task::is_ended;
 use cairn_model::rules::{job, vm};
 use cairn_sdk::client::{Client, ClientError};
@@ -79,8 +79,11 @@ fn warn_of_harm(spec: &JobSpec, reply: &GetJobReply) {
 pub(super) async fn warn(client: &Client, spec: &JobSpec, reply: &GetJobReply) -> Result<(), Failure> {
     warn_of_harm(spec, reply);
     for options in spec.steps.iter().flat_map(|step| &step.options).filter(|it| !it.volumes_of.is_empty()) {
-        if client.get_volume(&options.volumes_of).await.is_ok_and(|volume| volume.is_none()) {
-            tell!("warning: {} has no volume, so the job's runs wait; see: cairn volume list", options.volumes_of);
+        // The jobs of a project start together.
+        let is_coming =
+            !options.project.is_empty() || lender(spec).is_some_and(|(job, _)| client.qualified(job) == spec.name);
+        if !is_coming && client.get_volume(&options.volumes_of).await.is_ok_and(|volume| volume.is_none()) {
+            tell!("warning: {} has no volume, so the job waits; see: cairn volume list", options.volumes_of);
         }
     }
     if let Some(label) = spec.service.as_ref().map(|service| &service.spread).filter(|label| !label.is_empty()) {
@@ -132,7 +135,7 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
         }
     }
     // Placement rules are shown under the keys that the job's file uses.
-    let (mut spec, mut rules) = (spec.clone(), Vec::new());
+    let (mut spec, mut rules) = (JobSpec { images: Vec::new(), ..spec.clone() }, Vec::new());
     for step in &mut spec.steps {
         let keys = step.options.as_mut().and_then(|options| options.scheduling.take()).map(|it| placement::json(&it));
         let prefix = if step.name.is_empty() { String::new() } else { format!("steps.{}.", step.name) };
@@ -160,6 +163,7 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
     job::check_put(&PutJob { spec: Some(spec.clone()), replaces: None })
         .map_err(|reject| Failure::Refused(reject.to_string()))?;
     let reply = client.get_job(&spec.name).await?;
+    let spec = &super::as_stored(spec.clone(), &reply);
     let before = reply.job.is_some().then(|| newest(&reply));
     let (old, new) = (before.as_ref().map(flat).unwrap_or_default(), flat(spec));
     let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();

@@ -12,9 +12,9 @@ use cairn_sdk::client::Client;
 use serde_json::json;
 
 use super::service::{health, trouble};
-use super::{LOOK, find, newest};
+use super::{LOOK, Report, find, newest};
 use crate::vm::orders::is_suspending;
-use crate::{Connection, Failure, output, task};
+use crate::{Connection, Failure, task};
 
 /// What a command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,9 +57,19 @@ pub(super) async fn wait(
     connection: &Connection,
     client: &Client,
     name: &str,
+    target: (u64, Goal),
+    after: u64,
+) -> Result<i32, Failure> {
+    Ok(follow(client, name, target, after).await?.print(connection.output))
+}
+
+/// Like [`wait`], but does not print the result.
+pub(super) async fn follow(
+    client: &Client,
+    name: &str,
     (version, goal): (u64, Goal),
     mut after: u64,
-) -> Result<i32, Failure> {
+) -> Result<Report, Failure> {
     let (mut told, mut looks) = (BTreeMap::new(), 0_u32);
     // Ignore the failures of attempts that predate this command.
     let instances = if goal == Goal::Update { Vec::new() } else { find(client, name).await?.1.instances };
@@ -75,8 +85,12 @@ pub(super) async fn wait(
                 json!({ "name": name, "version": version, "changed": changed, "result": result, "why": why });
             let why = if why.is_empty() { String::new() } else { format!(": {why}") };
             let words = format!("version {version} of job {name} {result}{why}");
-            output::told(connection.output, &document, &[name, &version.to_string(), result], format_args!("{words}"));
-            return Ok(i32::from(!is_success));
+            return Ok(Report {
+                document,
+                row: vec![name.into(), version.to_string(), result.into()],
+                words,
+                is_success,
+            });
         }
         // Count polls, so that only long waits are reported.
         looks += 1;

@@ -7,7 +7,7 @@ use cairn_model::limits::SERVICE_LASTS;
 use cairn_model::problems;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::rollout::Origin;
-use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Service, Task, TaskPhase};
+use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Port, Service, Task, TaskPhase};
 use cairn_model::rules::publish::healthy_places;
 use cairn_model::rules::service::wanted;
 use cairn_model::rules::task::{current, disconnect, is_ended, progress};
@@ -72,7 +72,11 @@ pub(crate) async fn hosts(client: &Client) -> Result<BTreeMap<u64, String>, Fail
 pub(crate) fn address(task: &Task, hosts: &BTreeMap<u64, String>) -> String {
     let host = current(task).and_then(|attempt| hosts.get(&attempt.worker)).map_or("", |host| host);
     let ports = task.instance.iter().flat_map(|instance| &instance.ports);
-    let addresses: Vec<String> = ports.map(|port| format!("{host}:{}", port.number)).collect();
+    let text = |Port { name, number }: &Port| match task.options.as_ref().map(|it| it.published(name, 0).0.address) {
+        Some(address) if !address.is_unspecified() => format!("{address}:{number}"),
+        _ => format!("{host}:{number}"),
+    };
+    let addresses: Vec<String> = ports.map(text).collect();
     if addresses.is_empty() { "-".into() } else { addresses.join(" ") }
 }
 
@@ -130,6 +134,7 @@ pub(super) async fn status(
                 "worker": worker(task),
                 "address": address(task, &hosts),
                 "ports": instance.ports.iter().map(|port| (port.name.clone(), port.number)).collect::<BTreeMap<_, _>>(),
+                "private_address": task.interface.as_ref().map(|interface| interface.ip()),
                 "health": health(task),
                 "since_ms": since(task),
                 "failures": task.failures,

@@ -23,7 +23,7 @@ pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> 
     let spec = newest(&reply);
     let is_updating = spec.service.is_some() && job.good_version != done.version;
     let goal = match verb {
-        Verb::Trigger => return await_run(connection, &client, name, done.run).await,
+        Verb::Trigger => return Ok(await_run(&client, name, done.run).await?.print(connection.output)),
         Verb::Restart => Some(Goal::Restart),
         Verb::Rebalance => Some(Goal::Rebalance),
         Verb::Promote => Some(Goal::Update),

@@ -71,7 +71,7 @@ impl ArtifactFile {
     }
 
     /// What it is called on the worker.
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         let stem = self.stem().filter(|_| self.unpack != Some(false));
         self.name.clone().or(stem).unwrap_or_else(|| self.source_name())
     }

@@ -9,22 +9,27 @@ use cairn_drivers::driver::container::architecture;
 use cairn_drivers::source::Held;
 use cairn_drivers::source::registry::{Description, FILE_TRANSPORTS, Process, Reference};
 use cairn_model::error::{AuthReject, Context, Fault, Reject};
-use cairn_model::limits::{ARTIFACT_BYTES_MAX, SERVICE_TIME_MAX};
+use cairn_model::limits::{ARTIFACT_BYTES_MAX, SERVICE_TIME_MAX, TASK_RETRIES_MAX};
 use cairn_model::proto::v1::health_check::Way;
-use cairn_model::proto::v1::{File, HealthCheck, HealthProgram, Image, Mount, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{
+    File, HealthCheck, HealthProgram, Image, ImageConfig, JobSpec, Mount, TaskOptions, TaskSpec,
+};
+use cairn_model::rules::namespace;
 use cairn_model::rules::package::SIGNAL_MAX;
 use cairn_sdk::client::{Client, ClientError};
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 
 use super::{add, stored};
-use crate::Failure;
 use crate::units::signal;
 use crate::upload::Sources;
+use crate::{Failure, job};
 
 /// The interval and the timeout of a `HEALTHCHECK` that names none, and the least that a check may have here.
 const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
 const TIME_MIN: Duration = Duration::from_millis(100);
+/// A larger configuration is not kept with its job.
+const CONFIG_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -36,6 +41,12 @@ pub(crate) struct ImageFile {
     user: Option<String>,
     platform: Option<String>,
     init: Option<bool>,
+    #[serde(default)]
+    read_only: bool,
+    #[serde(default)]
+    tmpfs: Vec<String>,
+    #[serde(default)]
+    drop_capabilities: Vec<String>,
     /// The name with its path resolved, if it has one.
     #[serde(skip)]
     local: Option<String>,
@@ -45,6 +56,9 @@ pub(crate) struct ImageFile {
     /// The task is an instance of a service.
     #[serde(skip)]
     pub(crate) is_service: bool,
+    /// The task has no health check if the image has none.
+    #[serde(skip)]
+    pub(crate) may_lack_check: bool,
 }
 
 impl FromStr for ImageFile {
@@ -87,10 +101,13 @@ impl ImageFile {
         client: &Client,
         (task, options): (&mut TaskSpec, &mut TaskOptions),
         mounts: &[Mount],
-        sources: &mut Sources,
+        (sources, configs): (&mut Sources, &mut Vec<ImageConfig>),
     ) -> Result<Image, Failure> {
         let what = || format!("read the image {}", self.name);
         let (Description { digest, config, .. }, layers) = self.read(client, sources).await?;
+        let json = serde_json::to_string(&config).ok().filter(|json| json.len() <= CONFIG_BYTES_MAX);
+        let is_new = self.local.is_none() && configs.iter().all(|it| it.digest != digest);
+        configs.extend(json.filter(|_| is_new).map(|json| ImageConfig { digest: digest.clone(), json }));
         if config.os != "linux" {
             Err(Fault::new(format!("it is for {:?}, not for linux", config.os))).context(what)?;
         }
@@ -101,7 +118,7 @@ impl ImageFile {
         }
         let process = config.config.unwrap_or_default();
         self.adopt_check(&process, options).context(what)?;
-        self.warn_of_volumes(&process, mounts);
+        self.warn_of_volumes(&process, mounts, options);
         // As with Docker, another entrypoint also drops the image's command.
         let default = process.cmd.filter(|_| self.entrypoint.is_none()).unwrap_or_default();
         let arguments = if task.command.is_empty() { default } else { std::mem::take(&mut task.command) };
@@ -130,6 +147,9 @@ impl ImageFile {
             dir: Path::new("/").join(process.working_dir.unwrap_or_default()).display().to_string(),
             without_init: self.init == Some(false),
             stop_signal,
+            is_read_only: self.read_only,
+            tmpfs: self.tmpfs.clone(),
+            drop_capabilities: self.drop_capabilities.clone(),
         })
     }
 
@@ -144,7 +164,8 @@ impl ImageFile {
             _ => None,
         };
         match (&mut options.health, own.zip(command)) {
-            (None, Some(_)) if self.is_service => {
+            (Some(HealthCheck { way: None, .. }), None) if self.may_lack_check => options.health = None,
+            (None, Some(_)) if self.is_service && options.project.is_empty() => {
                 tell!("warning: the HEALTHCHECK of {} is not used; to use it, write health = \"image\"", self.name);
             }
             (Some(HealthCheck { way: None, .. }), None) => {
@@ -159,6 +180,7 @@ impl ImageFile {
                 fill(&mut check.interval_ms, own.interval, DOCKER_DEFAULT);
                 fill(&mut check.timeout_ms, own.timeout, DOCKER_DEFAULT);
                 fill(&mut check.start_period_ms, own.start_period, Duration::ZERO);
+                check.retries = Some(check.retries).filter(|it| *it > 0).unwrap_or(own.retries.min(TASK_RETRIES_MAX));
                 check.way = Some(Way::Exec(HealthProgram { command }));
             }
             _ => {}
@@ -166,12 +188,16 @@ impl ImageFile {
         Ok(())
     }
 
-    fn warn_of_volumes(&self, process: &Process, mounts: &[Mount]) {
-        let is_lost = |path: &&String| !mounts.iter().any(|mount| Path::new("/").join(path).starts_with(&mount.path));
+    fn warn_of_volumes(&self, process: &Process, mounts: &[Mount], options: &TaskOptions) {
+        let covers = || mounts.iter().map(|mount| &mount.path).chain(&self.tmpfs);
+        let is_lost = |path: &&String| !covers().any(|cover| Path::new("/").join(path).starts_with(cover));
         for path in process.volumes.iter().filter(|_| self.is_service).flat_map(BTreeMap::keys).filter(is_lost) {
+            let remedy = match options.project.is_empty() {
+                true => format!("write volumes = [\"data\"] and mounts = {{ data = {path:?} }}"),
+                false => "mount a named volume there".into(),
+            };
             tell!(
-                "warning: {} keeps data in {path:?}, which is lost at every restart; to keep it, write \
-                 volumes = [\"data\"] and mounts = {{ data = {path:?} }}",
+                "warning: {} keeps data in {path:?}, which is lost at every restart; to keep it, {remedy}",
                 self.name
             );
         }
@@ -180,6 +206,9 @@ impl ImageFile {
     /// Describes the image, and pulls the layers that the cluster lacks.
     async fn read(&self, client: &Client, sources: &mut Sources) -> Result<(Description, Vec<File>), Failure> {
         let what = || format!("read the image {}", self.name);
+        if let Some(known) = self.find_in_cluster(client).await? {
+            return Ok(known);
+        }
         let (reference, mut files) = (self.reference(client).await?, BTreeMap::new());
         let (found, pulled): (Description, Vec<(String, Held)>) = match reference.inspect().context(what)? {
             Some(found) => {
@@ -210,6 +239,41 @@ impl ImageFile {
         }
         let layers = found.layers.iter().map(|hash| files[hash].clone()).collect();
         Ok((found, layers))
+    }
+
+    /// An image that is named by its digest, if a job of the namespace has it and the cluster all its layers.
+    async fn find_in_cluster(&self, client: &Client) -> Result<Option<(Description, Vec<File>)>, Failure> {
+        let Some((_, digest)) = self.name.split_once('@').filter(|_| self.local.is_none()) else { return Ok(None) };
+        let architecture = self.platform.as_deref().map_or(architecture(), |it| it.trim_start_matches("linux/"));
+        let repository =
+            |name: &str| name.rsplit('/').next().and_then(|it| it.split([':', '@']).next()).map(String::from);
+        fn images(spec: &JobSpec) -> impl Iterator<Item = &Image> {
+            spec.steps.iter().filter_map(|step| step.options.as_ref()?.image())
+        }
+        // A digest proves nothing about a specification, so those of other teams are not believed.
+        let own = client.in_namespace(namespace::of(&client.qualified("")));
+        for newest in job::all(&own).await.unwrap_or_default().into_iter().flat_map(|summary| summary.spec) {
+            let is_related =
+                images(&newest).any(|it| it.digest == digest || repository(&it.name) == repository(&self.name));
+            let versions = if is_related { client.get_job(&newest.name).await?.versions } else { Vec::new() };
+            for spec in versions.iter().rev().flat_map(|version| &version.spec) {
+                let image = images(spec).find(|it| it.digest == digest && it.architecture == architecture);
+                let config = spec
+                    .images
+                    .iter()
+                    .find(|it| it.digest == digest)
+                    .and_then(|it| serde_json::from_str(&it.json).ok());
+                let Some((Image { layers, .. }, config)) = image.zip(config) else { continue };
+                for layer in layers {
+                    if !client.restore_file(layer).await? {
+                        return Ok(None);
+                    }
+                }
+                let hashes = layers.iter().map(|layer| layer.hash.clone()).collect();
+                return Ok(Some((Description { digest: digest.into(), layers: hashes, config }, layers.clone())));
+            }
+        }
+        Ok(None)
     }
 
     async fn reference(&self, client: &Client) -> Result<Reference, Failure> {

@@ -5,9 +5,9 @@
 
 mod artifact;
 mod image;
+mod mount;
 mod wasm;
 
-use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::path::{Component, Path};
 use std::str::FromStr;
@@ -15,7 +15,7 @@ use std::str::FromStr;
 use cairn_drivers::source::Held;
 use cairn_drivers::storage::user_files::{WHOLE, digest};
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::{File, JobSpec, Mount, Package, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{File, ImageConfig, JobSpec, Mount, Package, TaskOptions, TaskSpec};
 use cairn_model::rules::package::ARTIFACT_DIR;
 use cairn_sdk::client::Client;
 use serde::de::value::MapAccessDeserializer;
@@ -23,6 +23,7 @@ use serde::{Deserialize, Deserializer, de};
 
 pub(crate) use self::artifact::ArtifactFile;
 pub(crate) use self::image::ImageFile;
+pub(crate) use self::mount::{Targets, mounts, parse_mount};
 pub(crate) use self::wasm::WasmFile;
 use crate::Failure;
 use crate::task::with_absolute_program;
@@ -34,7 +35,7 @@ pub(crate) struct PackageFile {
     pub(crate) artifacts: Vec<ArtifactFile>,
     pub(crate) image: Option<ImageFile>,
     pub(crate) wasm: Option<WasmFile>,
-    pub(crate) mounts: BTreeMap<String, String>,
+    pub(crate) mounts: Vec<Mount>,
 }
 
 impl PackageFile {
@@ -51,7 +52,12 @@ impl PackageFile {
         let program = command.first().filter(|program| program.contains('/') && self.wasm.is_none());
         let shipped = program.and_then(|program| {
             let local = plain(&beside.unwrap_or(Path::new("")).join(program));
-            self.artifacts.iter().find_map(|artifact| artifact.find(&plain(Path::new(program)), &local))
+            // A program in a read-only mount is started at that path, where it finds the mounts below it.
+            let is_mounted = |name: String| self.mounts.iter().any(|it| it.name == name && it.is_read_only());
+            self.artifacts
+                .iter()
+                .filter(|artifact| !is_mounted(artifact.name()))
+                .find_map(|artifact| artifact.find(&plain(Path::new(program)), &local))
         });
         match shipped {
             Some(path) => command[0] = format!("${ARTIFACT_DIR}/{path}"),
@@ -67,6 +73,7 @@ impl PackageFile {
         client: &Client,
         task: &mut TaskSpec,
         options: &mut Option<TaskOptions>,
+        configs: &mut Vec<ImageConfig>,
     ) -> Result<Sources, Failure> {
         if self.artifacts.is_empty() && self.image.is_none() && self.wasm.is_none() && self.mounts.is_empty() {
             return Ok(Sources::new());
@@ -75,9 +82,7 @@ impl PackageFile {
             return Err(Failure::usage("image and wasm do not go together"));
         }
         let (options, mut sources) = (options.get_or_insert_default(), Sources::new());
-        let trimmed = |path: &str| path.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(path).to_owned();
-        let mounts = self.mounts.iter().map(|(name, path)| Mount { name: name.clone(), path: trimmed(path) });
-        let mut package = Package { mounts: mounts.collect(), ..Package::default() };
+        let mut package = Package { mounts: self.mounts.clone(), ..Package::default() };
         for artifact in &self.artifacts {
             package.artifacts.push(artifact.pin(client, &mut sources).await?);
         }
@@ -85,7 +90,7 @@ impl PackageFile {
             package.wasm = Some(wasm.pin(task, &mut sources)?);
         }
         if let Some(image) = &self.image {
-            package.image = Some(image.pin(client, (task, options), &package.mounts, &mut sources).await?);
+            package.image = Some(image.pin(client, (task, options), &package.mounts, (&mut sources, configs)).await?);
         }
         options.package = Some(package);
         Ok(sources)

@@ -13,7 +13,7 @@ use toml::de::{DeTable, DeValue};
 /// The keys of task and job files. In TOML, a line below `[env]` belongs to that table.
 const SETTINGS: &str = "after artifacts command count cpu cpu_max deployment dir disk exclusive features health image kill_grace kill_signal \
     memory memory_max missed mounts name no_rerun overlap pids_max ports publish retries role rule run run_as spread timeout \
-    disconnect timezone update volumes volumes_of wasm when";
+    disconnect network timezone update volumes volumes_of wasm when";
 
 /// Converts a variable's value to a string: users write numbers without quotes.
 pub(super) fn text(name: &str, value: &Value) -> Result<String, Fault> {

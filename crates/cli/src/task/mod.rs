@@ -3,6 +3,7 @@
 pub(crate) mod env;
 mod exec;
 pub(crate) mod follow;
+mod network;
 pub mod placement;
 pub(crate) mod run;
 mod spec;

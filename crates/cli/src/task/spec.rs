@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::{INPUT_BYTES_MAX, TASK_RETRIES_MAX};
-use cairn_model::proto::v1::{EnvVar, Group, Limits, Resources, SubmitWith, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{EnvVar, Group, Limits, Mount, Resources, SubmitWith, TaskOptions, TaskSpec};
 use cairn_model::rules::task;
 use cairn_sdk::client::Client;
 use cairn_sys::terminal::stdout;
@@ -15,8 +15,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::placement::{Placement, PlacementFile, Signed};
-use super::{env, placement};
-use crate::package::{ArtifactFile, ImageFile, PackageFile, Short, WasmFile};
+use super::{env, network, placement};
+use crate::package::{ArtifactFile, ImageFile, PackageFile, Short, Targets, WasmFile, mounts, parse_mount};
 use crate::units::{Amount, bytes, cpu, memory, signal, span, whole};
 use crate::{Failure, upload};
 
@@ -70,6 +70,15 @@ pub struct Spec {
     /// WebAssembly program to run; the command is its arguments
     #[arg(long, value_name = "FILE")]
     wasm: Option<WasmFile>,
+    /// Show an artifact to the container or the WebAssembly program at this path, writable unless :ro follows; repeatable
+    #[arg(long = "mount", value_name = "NAME=PATH[:ro]", value_parser = parse_mount)]
+    mounts: Vec<Mount>,
+    /// Give the container its own network, in which it reaches the services of its namespace by name
+    #[arg(long)]
+    network: bool,
+    /// Project whose services it knows by their aliases, too, such as that of a Compose file
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
     /// Working directory, the same on each worker [default: a new one, removed when the attempt has ended]
     #[arg(long)]
     dir: Option<String>,
@@ -137,7 +146,9 @@ pub struct SpecFile {
     artifacts: Vec<Short<ArtifactFile>>,
     image: Option<Short<ImageFile>>,
     wasm: Option<Short<WasmFile>>,
-    mounts: BTreeMap<String, String>,
+    mounts: BTreeMap<String, Targets>,
+    network: Option<Value>,
+    project: String,
     strategy: Option<String>,
     priority: Option<Signed>,
     worker: Option<Amount>,
@@ -165,7 +176,7 @@ impl SpecFile {
             artifacts: self.artifacts.drain(..).map(|short| short.0).collect(),
             image: self.image.take().map(|short| short.0),
             wasm: self.wasm.take().map(|short| short.0),
-            mounts: std::mem::take(&mut self.mounts),
+            mounts: mounts(std::mem::take(&mut self.mounts)),
         };
         package.image.iter_mut().for_each(|image| image.has_kill_signal = self.kill_signal.is_some());
         package.beside(self.beside.as_deref().unwrap_or(Path::new("")))
@@ -212,6 +223,8 @@ impl SpecFile {
             limits,
             secrets,
             kill_signal,
+            network: self.network.take().map(network::read).transpose()?.flatten(),
+            project: self.project.clone(),
             scheduling: placement::if_set(self.take_placement().read()?),
             ..TaskOptions::default()
         };
@@ -246,6 +259,8 @@ impl Spec {
         file.run_as = self.run_as.clone().or(file.run_as);
         file.role = self.role.clone().or(file.role);
         file.no_rerun |= self.no_rerun;
+        file.network = file.network.filter(|it| *it != false).or(self.network.then_some(true.into()));
+        file.project = self.project.clone().unwrap_or(file.project);
         file.memory_max = self.memory_max.map(Amount::Whole).or(file.memory_max);
         file.cpu_max = self.cpu_max.map(|milli| Amount::Text(format!("{milli}m"))).or(file.cpu_max);
         file.pids_max = self.pids_max.or(file.pids_max);
@@ -261,6 +276,7 @@ impl Spec {
         let has_kill_signal = file.kill_signal.is_some();
         let mut package = file.take_package();
         package.artifacts.extend(self.artifacts.iter().cloned());
+        package.mounts.extend(self.mounts.iter().cloned());
         package.image = self.image.clone().or(package.image);
         package.image.iter_mut().for_each(|image| image.has_kill_signal = has_kill_signal);
         package.wasm = self.wasm.clone().or(package.wasm);
@@ -269,7 +285,7 @@ impl Spec {
             false => Vec::new(),
         };
         let mut spec = self.over(file, &package)?;
-        let sources = package.pin(client, &mut spec, &mut options).await?;
+        let sources = package.pin(client, &mut spec, &mut options, &mut Vec::new()).await?;
         let once = self.once.clone().unwrap_or_default();
         let submission = SubmitWith { spec: Some(spec), options, input: input.into(), once };
         if !sources.is_empty() {

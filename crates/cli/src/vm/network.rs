@@ -1,7 +1,8 @@
-//! `cairn network`: the private networks of VMs.
+//! `cairn network`: the private networks of VMs and containers.
 
 use std::net::Ipv4Addr;
 
+use cairn_model::proto::v1::endpoint::Standing;
 use cairn_model::proto::v1::{Allocation, Network, NetworkSpec};
 use cairn_model::rules::network::pool::{gateway, mac};
 use cairn_model::rules::network::{FEATURE, domain};
@@ -13,7 +14,7 @@ use crate::{Connection, Failure, Output, output};
 /// The commands for private networks.
 #[derive(Subcommand)]
 pub enum NetworkCommand {
-    /// Create a network for the VMs of one namespace
+    /// Create a network for the VMs or the containers of one namespace
     Create {
         /// Name, unique in the cluster: at most 63 lower-case letters, digits or -
         network: String,
@@ -26,20 +27,23 @@ pub enum NetworkCommand {
         /// Name server of the guests; at most two [default: those of each worker]
         #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
         dns: Vec<String>,
+        /// Make it the network of the namespace's containers, which otherwise get a range in 10.212.0.0/14
+        #[arg(long, conflicts_with = "dns")]
+        containers: bool,
     },
     /// List networks
     List,
-    /// Show a network, and which VM has each address
+    /// Show a network, and which VM, container or service has each address
     Status {
         /// Name of the network
         network: String,
     },
-    /// Delete a network that no VM uses
+    /// Delete a network that nothing uses
     Delete {
         /// Name of the network
         network: String,
     },
-    /// Free an address that is held because its VM may still run on a removed worker
+    /// Free an address that is held because its VM or container may still run on a removed worker
     ///
     /// Make sure first that the worker's machine is off.
     Release {
@@ -55,12 +59,13 @@ impl NetworkCommand {
         let client = connection.client()?;
         let output = connection.output;
         match self {
-            Self::Create { network, range, reserve, dns } => {
+            Self::Create { network, range, reserve, dns, containers } => {
                 let spec = NetworkSpec {
                     name: network.clone(),
                     range: range.clone(),
                     reserved: reserve.clone(),
                     dns: dns.clone(),
+                    is_for_containers: *containers,
                     ..NetworkSpec::default()
                 };
                 client.create_network(spec).await?;
@@ -126,7 +131,8 @@ fn summary(network: &Network) -> Result<Value, Failure> {
         "namespace": spec.namespace,
         "range": spec.range,
         "gateway": gateway(pool.range),
-        "taken": network.allocations.len(),
+        "taken": network.taken().count(),
+        "containers": spec.is_for_containers,
         "free": network.free_count()?,
         "reserved": spec.reserved,
         "dns": spec.dns,
@@ -146,9 +152,25 @@ fn allocation(Allocation { address, job, worker, lost_on }: &Allocation) -> Valu
     json!({ "address": address, "mac": mac(address), "vm": vm, "state": state, "worker": worker })
 }
 
+fn of_containers(network: &Network) -> impl Iterator<Item = Value> {
+    let services = network.services.iter().map(|it| {
+        let aliases = Some(it.aliases.join(",")).filter(|text| !text.is_empty());
+        json!({ "address": Ipv4Addr::from(it.address), "name": it.name, "state": "service", "worker": null, "aliases": aliases })
+    });
+    services.chain(network.endpoints.iter().map(|it| {
+        let state = match it.standing() {
+            _ if it.held_until_ms > 0 => "held",
+            Standing::None => "active",
+            Standing::Fallback => "fallback",
+            Standing::Serving => "serving",
+        };
+        json!({ "address": Ipv4Addr::from(it.address), "name": it.task, "state": state, "worker": it.worker })
+    }))
+}
+
 fn status(output: Output, network: &Network) -> Result<(), Failure> {
     let mut document = summary(network)?;
-    let addresses: Vec<Value> = network.allocations.iter().map(allocation).collect();
+    let addresses: Vec<Value> = network.allocations.iter().map(allocation).chain(of_containers(network)).collect();
     if output == Output::Json {
         document["addresses"] = addresses.into();
         output::json(&document);
@@ -160,9 +182,15 @@ fn status(output: Output, network: &Network) -> Result<(), Failure> {
         table(output, &SUMMARY, &[document]);
         say!("\nreserved: {}", list(&reserved, "none"));
         say!("name servers: {}", list(&dns, "those of each worker"));
-        say!("domain: {}\nVXLAN id: {}\n", domain(&name), network.id);
+        if !network.is_for_containers() {
+            say!("domain: {}", domain(&name));
+        }
+        say!("VXLAN id: {}\n", network.id);
     }
-    table(output, &["ADDRESS", "MAC", "VM", "STATE", "WORKER"], &addresses);
+    match network.is_for_containers() {
+        true => table(output, &["ADDRESS", "NAME", "STATE", "WORKER", "ALIASES"], &addresses),
+        false => table(output, &["ADDRESS", "MAC", "VM", "STATE", "WORKER"], &addresses),
+    }
     if let Some(held) = network.allocations.iter().find(|it| it.job.is_empty() && output == Output::Table) {
         let command = format!("cairn network release {} {}", network.name(), Ipv4Addr::from(held.address));
         say!("\na deleted VM may still run on the removed worker {}; if that machine is off: {command}", held.lost_on);

@@ -5,6 +5,7 @@ use std::fmt;
 use cairn_model::features::{LIMITS, UEFI, VM};
 use cairn_model::proto::v1::hold::Cause;
 use cairn_model::proto::v1::{Resources, Task, Worker, WorkerStatus};
+use cairn_model::rules::network::container;
 use cairn_model::rules::package::{CONTAINER, WASM};
 use cairn_model::rules::task::{NAMESPACES, understanding};
 use cairn_model::rules::vm::{FIRECRACKER, WORKER_KERNEL, WORKER_ROOTFS};
@@ -96,6 +97,10 @@ impl Unfit {
             }
             Self::Features(missing) if missing.iter().any(|name| name == CONTAINER) => format!(
                 "install runc and tini on worker {worker}, and start it again; if it has them, its log says what fails"
+            ),
+            Self::Features(missing) if missing.iter().any(|name| name == container::FEATURE) => format!(
+                "the containers of worker {worker} can only use its own network; install iproute2 and nftables there, and \
+                 start it again as root, as the first worker of its machine"
             ),
             Self::Features(missing) if missing.iter().any(|name| name.starts_with("container/")) => {
                 format!("use an image for the architecture of worker {worker}; image.platform selects one")
@@ -288,8 +293,8 @@ fn mismatch(task: &Task, worker: &Worker) -> Option<Obstacle> {
     if !missing.is_empty() {
         return Some(Obstacle::Unfit(Unfit::Features(missing)));
     }
-    let other = task.borrowed.as_ref().map_or(task.prepares_on, |borrowed| borrowed.home);
-    let home = task.instance.as_ref().map_or(other, |instance| instance.home.max(instance.pinned_to));
+    let own = task.instance.as_ref().map_or(task.prepares_on, |instance| instance.home.max(instance.pinned_to));
+    let home = task.borrowed.as_ref().map_or(own, |borrowed| borrowed.home);
     (!is_at_home(task, worker)).then_some(Obstacle::Unfit(Unfit::Disk(home)))
 }
 

@@ -10,7 +10,7 @@ use cairn_model::rules::scheduling::{COST, label, parse_cost};
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 use cairn_state::room;
-use cairn_state::scheduling::{Near, held_on};
+use cairn_state::scheduling::{Near, expected_on, held_on};
 use cairn_state::{job, namespace, scheduling, service, task};
 
 use super::fit::{Obstacle, obstacle};
@@ -20,7 +20,7 @@ use super::fit::{Obstacle, obstacle};
 pub(crate) struct Score {
     /// Half of `ended`: one end on a worker is no reason to give up a reservation or the spread.
     pub(super) ended_often: u32,
-    /// It holds no room for the task.
+    /// It holds no room for the task, and has not its predecessor's published port.
     pub(super) is_unreserved: bool,
     pub(crate) standing: Standing,
     /// Attempts of the task that have ended there, except by a drain or a preemption. It may be the worker's fault.
@@ -262,7 +262,7 @@ impl<'a> Ranker<'a> {
         let wanted = amounts(Some(task::wanted(self.task)));
         Score {
             ended_often: ended / 2,
-            is_unreserved: worker.id != held_on(self.task),
+            is_unreserved: worker.id != expected_on(self.task),
             standing: self.standing(worker),
             ended,
             strategy: strategy_key(scheduling::of(self.task).strategy(), worker, wanted),
@@ -297,7 +297,7 @@ impl<'a> Ranker<'a> {
     /// The workers that may score better than others with the same labels and load.
     pub(super) fn favourites(&self) -> impl Iterator<Item = u64> {
         let attracting = self.rules.iter().filter(|near| near.rule.by.is_empty() && !near.rule.is_anti);
-        attracting.flat_map(|near| near.workers.iter().copied()).chain([held_on(self.task)])
+        attracting.flat_map(|near| near.workers.iter().copied()).chain([expected_on(self.task)])
     }
 
     /// Whether every worker's standing is at least the default.

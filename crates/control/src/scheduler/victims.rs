@@ -64,6 +64,7 @@ pub(super) fn without<'a>(worker: &Worker, gone: impl IntoIterator<Item = &'a Re
         capacity: worker.capacity,
         used: worker.used,
         ports: worker.ports.clone(),
+        shared_ports: worker.shared_ports.clone(),
         holds: worker.holds.clone(),
         rollback_reserves: worker.rollback_reserves.clone(),
         counted: worker.counted.clone(),

@@ -28,6 +28,8 @@ pub(crate) struct Check {
     interval_ms: u64,
     #[serde(default)]
     timeout_ms: u64,
+    #[serde(default)]
+    retries: u32,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -42,7 +44,7 @@ pub(crate) enum Kind {
 
 impl Check {
     /// The check of an attempt whose ports are allocated. A guest in a private network is probed at its own address.
-    pub(crate) fn of(LaunchRequest { launch, interface, .. }: &LaunchRequest) -> Option<Self> {
+    pub(crate) fn of(LaunchRequest { launch, interface, options, .. }: &LaunchRequest) -> Option<Self> {
         let health = launch.health.clone()?;
         let port = launch.ports.iter().find(|(name, _)| health.port.is_empty() || *name == health.port);
         let kind = match health.way {
@@ -52,9 +54,13 @@ impl Check {
             Some(Way::Exec(program)) => Kind::Exec(program.command),
             Some(Way::Banner(text)) => Kind::Banner(text),
         };
-        let (host, port) = match interface.as_ref().zip(launch.guest.as_ref()) {
-            Some((interface, guest)) => (interface.ip().to_string(), port.and_then(|(name, _)| guest.port(name))),
-            None => (launch.host.clone(), port.map(|(_, number)| *number)),
+        let (host, port) = match (interface, &launch.guest) {
+            (Some(interface), None) => {
+                let inner = port.map(|(name, number)| options.published(name, *number).1);
+                (interface.ip().to_string(), inner.or(health.port.parse().ok()))
+            }
+            (Some(interface), Some(guest)) => (interface.ip().to_string(), port.and_then(|(name, _)| guest.port(name))),
+            (None, _) => (launch.host.clone(), port.map(|(_, number)| *number)),
         };
         Some(Self {
             host,
@@ -62,11 +68,12 @@ impl Check {
             kind,
             interval_ms: health.interval_ms,
             timeout_ms: health.timeout_ms,
+            retries: health.retries,
         })
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        Timing::new(self.interval_ms, !matches!(self.kind, Kind::Runs))
+        Timing::new(self.interval_ms, !matches!(self.kind, Kind::Runs)).with_retries(self.retries)
     }
 
     /// How long one probe may take.

@@ -62,6 +62,16 @@ pub(crate) trait Driver: Sync {
     /// In the node: the settings of a prepared attempt whose ports are allocated. `InvalidData` fails it as not started.
     fn configure(&self, request: &LaunchRequest, machine: &Machine, is_untrusted: bool) -> io::Result<Configured>;
 
+    /// In the shim: hands the directories `names` of a volume over to the attempt.
+    fn adopt_volume(&self, data: &Path, names: &[String], owners: Owners) -> io::Result<()> {
+        process::adopt_volume(data, names, owners)
+    }
+
+    /// In the shim: whether [`Self::prepare`] creates a directory that a borrowed volume lacks.
+    fn creates_volume(&self, _attempt: &Attempt, _name: &str) -> bool {
+        false
+    }
+
     /// In the shim: connects standard input and any control channel to the child that is about to start. It must be
     /// quick, and is called again if the start fails. An attempt without a hypervisor is stopped by its kill signal.
     fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn Hypervisor>>> {
@@ -89,6 +99,16 @@ pub(crate) trait Driver: Sync {
     }
 }
 
+/// The users and groups between which a volume is handed over.
+#[derive(Clone, Copy)]
+pub(crate) struct Owners {
+    /// Released versions have not recorded it.
+    pub(crate) before: Option<(u32, u32)>,
+    pub(crate) next: (u32, u32),
+    /// The previous attempt ran on another machine.
+    pub(crate) has_moved: bool,
+}
+
 /// What drivers use of their worker.
 pub(crate) struct Machine {
     /// The `cairn` that runs as the shim.
@@ -96,6 +116,8 @@ pub(crate) struct Machine {
     pub(crate) blobs: Arc<BlobDir>,
     pub(crate) prepared: Arc<PreparedDir>,
     pub(crate) firecracker: firecracker::FirecrackerConfig,
+    /// Has the [directory](crate::overlay::directory) of each network of containers.
+    pub(crate) directories: PathBuf,
 }
 
 #[derive(Default)]
@@ -146,22 +168,32 @@ impl Attempt {
         T::deserialize(&self.launch.settings)
     }
 
-    /// The directories that a sandboxed program sees, given the names and paths of its task's mounts.
-    fn shares(&self, mounts: &[(String, String)]) -> Vec<Share> {
+    /// The directories that a sandboxed program sees, given its task's mounts. By default its artifacts and templates
+    /// are writable only if it `writes_files`.
+    fn shares(&self, mounts: &[Mount], writes_files: bool) -> Vec<Share> {
         let (inside, volume) = (Path::new(MOUNT_POINT), self.launch.volume.as_ref());
         let (work, volumes) = match self.launch.has_mounts {
             true => (inside.join(WORK), inside.join(MOUNTED_VOLUMES)),
             false => (self.dir.join(WORK), volume.map(|volume| volume.dir.join(DATA)).unwrap_or_default()),
         };
         let names = volume.map_or(&[][..], |volume| &volume.names);
-        let share = |name: &String, to: PathBuf| {
+        let share = |name: &String, to: PathBuf, is_read_only: Option<bool>| {
             let is_volume = names.contains(name);
-            Share { from: if is_volume { &volumes } else { &work }.join(name), to, is_volume }
+            Share {
+                from: if is_volume { &volumes } else { &work }.join(name),
+                to,
+                is_writable: is_read_only.map_or(is_volume || writes_files, |it| !it),
+            }
         };
         // Volumes are shared one by one. With their parent, a program could replace one by a link for its successor.
-        let usual = names.iter().map(|name| share(name, inside.join(MOUNTED_VOLUMES).join(name)));
-        let mut all: Vec<Share> = usual.chain(mounts.iter().map(|(name, path)| share(name, path.into()))).collect();
-        all.push(Share { from: work, to: inside.join(WORK), is_volume: false });
+        let usual = names.iter().map(|name| {
+            let is_read_only = mounts.iter().filter(|it| it.0 == *name).map(|it| it.2 == Some(true)).min();
+            share(name, inside.join(MOUNTED_VOLUMES).join(name), is_read_only)
+        });
+        let mut all: Vec<Share> = usual
+            .chain(mounts.iter().map(|Mount(name, path, is_read_only)| share(name, path.into(), *is_read_only)))
+            .collect();
+        all.push(Share { from: work, to: inside.join(WORK), is_writable: writes_files });
         all.sort_by(|one, other| one.to.cmp(&other.to));
         all
     }
@@ -172,12 +204,22 @@ impl Attempt {
 struct Share {
     from: PathBuf,
     to: PathBuf,
-    is_volume: bool,
+    /// Released WebAssembly runners read it by this name.
+    #[serde(rename = "is_volume")]
+    is_writable: bool,
 }
 
-/// The names and paths of a task's mounts.
-fn mounts(options: &TaskOptions) -> Vec<(String, String)> {
-    options.package.iter().flat_map(|it| &it.mounts).map(|mount| (mount.name.clone(), mount.path.clone())).collect()
+/// A mount's name and path, and whether it is read-only. Released nodes store a pair.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Mount(String, String, #[serde(default, skip_serializing_if = "Option::is_none")] Option<bool>);
+
+fn mounts(options: &TaskOptions) -> Vec<Mount> {
+    options
+        .package
+        .iter()
+        .flat_map(|it| &it.mounts)
+        .map(|it| Mount(it.name.clone(), it.path.clone(), it.is_read_only))
+        .collect()
 }
 
 /// Looks for a program in `PATH`.

@@ -4,7 +4,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
@@ -17,13 +17,14 @@ use cairn_sys::process::child::{output_within, tied};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Attempt, Configured, Driver, Machine, find_program};
-use crate::attempt::{MOUNT_POINT, MOUNTED_PROGRAM};
+use super::{Attempt, Configured, Driver, Machine, Mount, Share, find_program};
+use crate::attempt::{MOUNT_POINT, MOUNTED_PROGRAM, WORK};
 use crate::storage::prepared::Recipe;
 
 const RUNNER: &str = "cairn-wasm";
 /// The runner's output in the prepared directory.
 const COMPILED: &str = "compiled";
+const TEMPORARY: &str = "/tmp";
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct Wasm;
@@ -36,7 +37,7 @@ struct Settings {
     allow: Vec<String>,
     memory_bytes: u64,
     request_timeout_ms: u64,
-    mounts: Vec<(String, String)>,
+    mounts: Vec<Mount>,
 }
 
 /// The runner beside the node's binary, or else in `PATH`.
@@ -51,6 +52,20 @@ static PROCESSOR: LazyLock<String> = LazyLock::new(|| {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     text.lines().find(|line| line.starts_with("flags") || line.starts_with("Features")).unwrap_or_default().into()
 });
+
+/// Gives a program an empty, writable [`TEMPORARY`], unless it has its own.
+fn add_temporary(shares: &mut Vec<Share>) -> io::Result<()> {
+    let at = |path: &Path| shares.iter().find(|it| it.to == path).map(|it| it.from.clone());
+    let work = at(&Path::new(MOUNT_POINT).join(WORK)).unwrap_or_default();
+    let root = at(Path::new("/")).unwrap_or_else(|| work.clone());
+    if at(Path::new(TEMPORARY)).is_none() && !root.join(&TEMPORARY[1..]).exists() {
+        let (owner, from) = (fs::metadata(&work)?, work.join(".cairn-tmp"));
+        fs::create_dir(&from)?;
+        lchown(&from, Some(owner.uid()), Some(owner.gid()))?;
+        shares.push(Share { from, to: TEMPORARY.into(), is_writable: true });
+    }
+    Ok(())
+}
 
 impl Driver for Wasm {
     fn name(&self) -> &'static str {
@@ -109,10 +124,12 @@ impl Driver for Wasm {
             true => Path::new(MOUNT_POINT).join(MOUNTED_PROGRAM),
             false => attempt.launch.program.clone().unwrap_or_default(),
         };
+        let mut shares = attempt.shares(&settings.mounts, false);
+        add_temporary(&mut shares).map_err(|error| format!("create its {TEMPORARY}: {error}"))?;
         let plan = json!({
             "compiled": program.join(COMPILED),
             "arguments": words,
-            "shares": attempt.shares(&settings.mounts),
+            "shares": shares,
             "ports": attempt.launch.ports,
             "keys": settings.keys,
             "allow": settings.allow,

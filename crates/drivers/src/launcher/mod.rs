@@ -37,6 +37,7 @@ use cairn_worker::mask::Masks;
 use cairn_worker::resolve::{Directories, resolve};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use nix::unistd::Uid;
 
 use self::authority::Authority;
 use self::exits::Exits;
@@ -182,6 +183,7 @@ impl Shims {
             blobs: self.blobs.clone(),
             prepared: self.prepared.clone(),
             firecracker: self.firecracker.clone(),
+            directories: self.bridges.directories(),
         }
     }
 
@@ -198,7 +200,7 @@ impl Shims {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the lease has ended"));
         }
         let launch = &request.launch;
-        let ports = self.lock().ports.choose(launch.token, &launch.ports, SystemClock.now())?;
+        let ports = self.lock().ports.choose(launch.token, &launch.ports, &request.options, SystemClock.now())?;
         self.launch_with(request, ports, deadline).inspect_err(|_| self.lock().ports.take_back(launch.token))
     }
 
@@ -413,6 +415,7 @@ impl Launcher for Shims {
             .chain(cgroup::top().map(|_| LIMITS))
             .chain(self.users.features())
             .chain(self.bridges.is_claimed().then_some(network::FEATURE))
+            .chain((self.bridges.is_claimed() && Uid::effective().is_root()).then_some(network::container::FEATURE))
             .map(str::to_owned)
             .collect()
     }

@@ -8,8 +8,11 @@ use std::time::Duration;
 
 use cairn_model::ids::Token;
 use cairn_model::io::NamedPort;
+use cairn_model::proto::v1::TaskOptions;
 use cairn_model::rules::service::PORT_TAKEN;
 use cairn_model::time::Monotonic;
+
+use crate::driver::container::network::bind;
 
 /// The default range of dynamic ports, below the kernel's ephemeral range.
 const RANGE: RangeInclusive<u16> = 20_000..=29_999;
@@ -42,7 +45,13 @@ impl Ports {
     ///
     /// # Errors
     /// Address in use: a fixed port is taken, or no dynamic one is free.
-    pub(super) fn choose(&mut self, token: Token, wanted: &[NamedPort], now: Monotonic) -> io::Result<Vec<NamedPort>> {
+    pub(super) fn choose(
+        &mut self,
+        token: Token,
+        wanted: &[NamedPort],
+        options: &TaskOptions,
+        now: Monotonic,
+    ) -> io::Result<Vec<NamedPort>> {
         let mut chosen: Vec<NamedPort> = Vec::new();
         self.given.retain(|_, (_, ended)| ended.is_none_or(|at| now.since(at) < REUSE_DELAY));
         // Each attempt starts its search at another port. So does each node: clusters on one machine have the same
@@ -50,8 +59,16 @@ impl Ports {
         let offset = xxhash_rust::xxh3::xxh3_64(&std::process::id().to_be_bytes()) >> 32;
         let skipped = (token.0.wrapping_mul(61).wrapping_add(offset) % self.range.len().max(1) as u64) as usize;
         for (name, number) in wanted {
+            let is_free = |number| match options.network {
+                Some(_) => bind(options.published(name, number).0, false).map(drop),
+                None => is_free(number),
+            };
             if *number > 0 {
+                // The scheduler gives a port that an attempt has only to containers of the same service.
+                let mut live = self.given.values().filter(|(_, ended)| ended.is_none()).flat_map(|(ports, _)| ports);
+                let is_shared = options.network.is_some() && live.any(|(_, other)| other == number);
                 match is_free(*number) {
+                    _ if is_shared => chosen.push((name.clone(), *number)),
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                         let text = format!("port {number} ({name}) {PORT_TAKEN}");
                         return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
@@ -104,14 +121,14 @@ mod tests {
     fn a_port_is_given_to_one_attempt_and_rests_after_its_end() {
         let (mut ports, now) = (Ports::default(), Monotonic::from_nanos(0));
         let wanted = [("http".to_owned(), 0), ("admin".to_owned(), 0)];
-        let first = ports.choose(Token(1), &wanted, now).unwrap();
+        let first = ports.choose(Token(1), &wanted, &TaskOptions::default(), now).unwrap();
         assert_ne!(first[0].1, first[1].1);
         // This token starts its search at the same port.
         let again = Token(1 + RANGE.len() as u64);
         ports.note(Token(1), &first, Some(now));
-        let second = ports.choose(again, &wanted, now + REUSE_DELAY / 2).unwrap();
+        let second = ports.choose(again, &wanted, &TaskOptions::default(), now + REUSE_DELAY / 2).unwrap();
         assert!(second.iter().all(|port| !first.contains(port)), "{first:?} {second:?}");
-        let third = ports.choose(again, &wanted, now + REUSE_DELAY).unwrap();
+        let third = ports.choose(again, &wanted, &TaskOptions::default(), now + REUSE_DELAY).unwrap();
         assert_eq!(third[0].1, first[0].1);
     }
 
@@ -119,7 +136,9 @@ mod tests {
     fn a_port_that_a_stranger_has_is_named() {
         let stranger = TcpListener::bind(("0.0.0.0", 0)).unwrap();
         let port = stranger.local_addr().unwrap().port();
-        let error = Ports::default().choose(Token(1), &[("http".into(), port)], Monotonic::from_nanos(0)).unwrap_err();
+        let error = Ports::default()
+            .choose(Token(1), &[("http".into(), port)], &TaskOptions::default(), Monotonic::from_nanos(0))
+            .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         assert!(error.to_string().contains(&format!("port {port} (http)")), "{error}");
     }

@@ -5,18 +5,20 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::{fs, io};
 
 use cairn_model::ids::NetworkId;
+use cairn_model::io::LocalGuest;
 use cairn_model::limits::NETWORK_MTU;
 use cairn_model::rules::network::pool::{gateway, mac, overlap};
 use ipnet::Ipv4Net;
 use serde_json::Value;
 
 use super::tools::{BRIDGE, IP, batch, list};
-use super::{Segment, UNPRIVILEGED_PORTS, VXLAN_PORT, tap};
+use super::{Segment, UNPRIVILEGED_PORTS, VXLAN_PORT, tap, veth};
 
 /// How the names of devices begin. Eight digits follow, which makes the 15 bytes that a name may have.
 pub(super) const BRIDGES: &str = "cairn-b";
 pub(super) const TUNNELS: &str = "cairn-v";
 pub(super) const TAPS: &str = "cairn-t";
+pub(super) const VETHS: &str = "cairn-e";
 /// In a VXLAN device's table, the destinations of broadcasts.
 const FLOOD: &str = "00:00:00:00:00:00";
 
@@ -28,14 +30,18 @@ fn tunnel(id: NetworkId) -> String {
     format!("{TUNNELS}{:08}", id.0)
 }
 
+fn port_of(guest: &LocalGuest) -> String {
+    if guest.is_container { veth::name(&guest.interface) } else { tap::name(&guest.interface) }
+}
+
 fn is_ours(name: &str) -> bool {
-    let number = [BRIDGES, TUNNELS, TAPS].into_iter().find_map(|prefix| name.strip_prefix(prefix));
+    let number = [BRIDGES, TUNNELS, TAPS, VETHS].into_iter().find_map(|prefix| name.strip_prefix(prefix));
     number.is_some_and(|number| number.len() == 8 && number.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-/// The names of Cairn's devices. Unlike `/sys`, this file shows the process's own network namespace.
+/// The names of Cairn's devices. Unlike `/sys`, this file shows the thread's own network namespace.
 pub(super) fn names() -> io::Result<Vec<String>> {
-    let table = String::from_utf8_lossy(&fs::read("/proc/self/net/dev")?).into_owned();
+    let table = String::from_utf8_lossy(&fs::read("/proc/thread-self/net/dev")?).into_owned();
     let names = table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));
     Ok(names.filter(|name| is_ours(name)).map(String::from).collect())
 }
@@ -97,9 +103,9 @@ impl Devices {
         self.0.keys().filter(move |name| name.starts_with(prefix))
     }
 
-    /// Whether a VM runs on a bridge that another data directory has set up.
+    /// Whether a guest runs on a bridge that another data directory has set up.
     pub(super) fn has_guests_of_other(&self, owner: &str) -> io::Result<bool> {
-        if !self.named(TAPS).any(|name| has_flag(&self.0[name], "LOWER_UP")) {
+        if !self.named(TAPS).chain(self.named(VETHS)).any(|name| has_flag(&self.0[name], "LOWER_UP")) {
             return Ok(false);
         }
         let bridges = list(IP, &["link", "show", "type", "bridge"])?;
@@ -171,7 +177,7 @@ impl Devices {
             let has_address = device["addr_info"].as_array().into_iter().flatten().any(is_gateway);
             has_address && is_up(device) && device["address"] == mac(gateway) && routes.has(range, &bridge)
         };
-        let has_guest = segment.guests.iter().any(|guest| self.0.contains_key(&tap::name(&guest.interface)));
+        let has_guest = segment.guests.iter().any(|guest| self.0.contains_key(&port_of(guest)));
         // A bridge without guests may be one that another data directory has left.
         if !has_guest || !self.0.get(&bridge).is_some_and(is_whole) {
             commands.extend([
@@ -184,12 +190,19 @@ impl Devices {
             }
         }
         for guest in &segment.guests {
-            let tap = tap::name(&guest.interface);
-            if self.0.contains_key(&tap) && !self.is_port(&tap, &bridge) {
-                commands.push(tap::plug_command(&guest.interface));
+            let port = port_of(guest);
+            if self.0.contains_key(&port) && !self.is_port(&port, &bridge) {
+                match guest.is_container {
+                    true => commands.extend(veth::plug_commands(&guest.interface)),
+                    false => commands.push(tap::plug_command(&guest.interface)),
+                }
             }
         }
         batch(IP, &commands)?;
+        if segment.has_containers() {
+            // Published ports answer on the loopback interface, too.
+            fs::write(format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
+        }
         set_forwarding_table(segment, is_new)
     }
 }

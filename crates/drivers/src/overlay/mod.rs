@@ -6,13 +6,18 @@
 //!                                         └─ the gateway's address ── NAT ── outside
 //! ```
 //!
-//! The kernel has all the state. A bridge is created before the firewall and deleted after it, so a machine without
+//! A container has a veth `cairn-e<address>` instead of a tap.
+//!
+//! The kernel has all the state, but for the [`directory`] of services.
+//! A bridge is created before the firewall and deleted after it, so a machine without
 //! such a device has nothing to clean up.
 
 mod devices;
+pub(crate) mod directory;
 mod firewall;
 pub(crate) mod tap;
 mod tools;
+pub(crate) mod veth;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -20,7 +25,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, ToSocketAddrs, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use cairn_model::ids::NetworkId;
@@ -41,6 +46,9 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 /// An abstract socket, which like the devices exists once in each network namespace.
 const LOCK: &str = "cairn-networks";
 
+/// It is in memory, so a full disk stops no update, and a reboot clears it with the devices.
+const DIRECTORIES: &str = "/run/cairn-networks";
+
 /// One network on this machine.
 struct Segment<'a> {
     id: NetworkId,
@@ -52,6 +60,10 @@ struct Segment<'a> {
 }
 
 impl Segment<'_> {
+    fn has_containers(&self) -> bool {
+        self.guests.iter().any(|guest| guest.is_container)
+    }
+
     fn peers(&self) -> BTreeSet<Ipv4Addr> {
         self.remote.values().copied().collect()
     }
@@ -86,6 +98,11 @@ impl Bridges {
         self.lock.get_or_init(|| self.try_claim().inspect_err(note)).as_ref().map(drop).map_err(String::clone)
     }
 
+    /// Where this node keeps the [`directory`] of each network.
+    pub(crate) fn directories(&self) -> PathBuf {
+        Path::new(DIRECTORIES).join(&self.owner)
+    }
+
     pub(crate) fn is_claimed(&self) -> bool {
         matches!(self.lock.get(), Some(Ok(_)))
     }
@@ -107,7 +124,7 @@ impl Bridges {
         let lock = std::os::unix::net::SocketAddr::from_abstract_name(LOCK).and_then(|it| UnixDatagram::bind_addr(&it));
         let lock = lock.map_err(|error| format!("another worker on this machine has them: {error}"))?;
         match Devices::read().and_then(|it| it.has_guests_of_other(&self.owner)).map_err(|error| error.to_string())? {
-            true => Err("VMs of another data directory use this machine's".into()),
+            true => Err("guests of another data directory use this machine's".into()),
             false => Ok(lock),
         }
     }
@@ -162,6 +179,16 @@ fn source(host: &str) -> io::Result<Option<Ipv4Addr>> {
     Ok(Some(address).filter(|it| !it.is_loopback() && !it.is_unspecified() && UdpSocket::bind((*it, 0)).is_ok()))
 }
 
+/// Docker and ufw drop forwarded packets, which no rule in another table can prevent.
+fn warn_of_other_firewall() {
+    let Ok(chain) = tools::run(NFT, &["list", "chain", "ip", "filter", "FORWARD"], "") else { return };
+    let chain = String::from_utf8_lossy(&chain);
+    if chain.contains("policy drop") && !chain.contains(devices::BRIDGES) {
+        let remedy = "iptables -I FORWARD -i cairn-b+ -j ACCEPT; iptables -I FORWARD -o cairn-b+ -j ACCEPT";
+        tracing::warn!(remedy, "another firewall on this worker drops the packets of containers");
+    }
+}
+
 impl Overlay for Bridges {
     fn reconcile(&self, topology: &Topology) -> io::Result<Shortfall> {
         if topology.guests.is_empty() && (!devices::exist()? || self.claim().is_err()) {
@@ -188,6 +215,12 @@ impl Overlay for Bridges {
         }
         if !segments.is_empty() && fs::read_to_string(FORWARDING)?.trim() == "0" {
             fs::write(FORWARDING, "1").map_err(|error| io::Error::other(format!("{FORWARDING}: {error}")))?;
+        }
+        // Containers learn of an instance only when there is a way to it.
+        let with_containers: Vec<_> = segments.iter().filter(|it| it.has_containers()).map(|it| it.id).collect();
+        directory::replace_all(&self.directories(), &with_containers, &topology.others.services)?;
+        if with_containers.iter().any(|id| !found.has_bridge(*id)) {
+            warn_of_other_firewall();
         }
         let host = &topology.host;
         let is_local = host == "localhost" || host.parse::<Ipv4Addr>().is_ok_and(|it| it.is_loopback());

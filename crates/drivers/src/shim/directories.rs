@@ -1,20 +1,19 @@
 //! The volume of a service's instance, and how another user gets to it.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use cairn_model::limits::VOLUMES_MAX;
 use cairn_model::proto::v1::{Manifest, Shape};
-use cairn_model::rules::package::CONTAINER;
 use cairn_model::rules::volume::manifest::check_create;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::attempt::user::ACCOUNT_FILES;
 use crate::attempt::{DirectoryVolume, MOUNT_POINT, MOUNTED_PROGRAM, MOUNTED_VOLUMES, WORK};
-use crate::driver::{Attempt, container};
+use crate::driver::{Attempt, Owners};
 use crate::storage::volumes::{
     ARRIVED, DATA, NEW, create_parent, optional, publish, read_manifest, store_manifest, sync_dir,
 };
@@ -28,7 +27,9 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
     let DirectoryVolume { dir, names, placement, is_borrowed } = volume;
     let refused = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
     if *is_borrowed {
-        return match names.iter().find(|name| !dir.join(DATA).join(name).is_dir()) {
+        let is_missing =
+            |name: &&String| !dir.join(DATA).join(name).is_dir() && !attempt.driver.creates_volume(attempt, name);
+        return match names.iter().find(is_missing) {
             Some(name) => Err(refused(format!("the volume that it uses has no directory {name:?}"))),
             None => File::open(dir),
         };
@@ -51,41 +52,13 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
     manifest.open(attempt.token().parse().unwrap_or(0), placement.as_ref(), Shape::default()).map_err(refused)?;
     let owner = fs::metadata(attempt.dir.join(WORK))?;
     let before = manifest.owner.split_once(':').and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
-    let (owner, is_container) = ((owner.uid(), owner.gid()), attempt.driver.name() == CONTAINER);
-    // A container's users are its image's, on every machine.
-    if dir.join(ARRIVED).exists() && !is_container {
-        before.into_iter().try_for_each(|before| change_owner(&dir.join(DATA), before, owner))?;
-    }
-    for path in names.iter().map(|name| dir.join(DATA).join(name)) {
-        if !is_container {
-            // PostgreSQL refuses a directory that others can read.
-            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
-            if fs::metadata(&path)?.uid() != owner.0 {
-                lchown(&path, Some(owner.0), Some(owner.1))?;
-            }
-        } else if path.exists() {
-            container::hand_over(&path, before.map(|(user, _)| user), owner)?;
-        }
-    }
+    let owner = (owner.uid(), owner.gid());
+    let owners = Owners { before, next: owner, has_moved: dir.join(ARRIVED).exists() };
+    attempt.driver.adopt_volume(&dir.join(DATA), names, owners)?;
     sync_dir(&dir.join(DATA))?;
     manifest.owner = format!("{}:{}", owner.0, owner.1);
     store_manifest(dir, &manifest)?;
     optional(fs::remove_file(dir.join(ARRIVED))).map(|_| lock)
-}
-
-/// Gives the files of the instance's user on another machine to its user on this one. Other owners stay.
-fn change_owner(data: &Path, from: (u32, u32), to: (u32, u32)) -> io::Result<()> {
-    let mut rest = Vec::from_iter((from != to).then(|| data.to_owned()));
-    while let Some(dir) = rest.pop() {
-        for entry in fs::read_dir(dir)? {
-            let (found, path) = entry.and_then(|entry| Ok((entry.metadata()?, entry.path())))?;
-            if found.uid() == from.0 {
-                lchown(&path, Some(to.0), (found.gid() == from.1).then_some(to.1))?;
-            }
-            rest.extend(found.is_dir().then_some(path));
-        }
-    }
-    Ok(())
 }
 
 fn create(dir: &Path) -> io::Result<()> {

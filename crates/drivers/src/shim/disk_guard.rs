@@ -1,5 +1,5 @@
-//! Ends a container that fills its worker's disk, which may be the one with the cluster's log. No quota bounds an
-//! overlay's upper layer, so this watches the free space, and measures the container only while that is short.
+//! Ends a container or a WebAssembly program that fills its worker's disk, which may be the one with the cluster's log.
+//! No quota bounds their files, so this watches the free space, and measures the attempt only while that is short.
 
 use std::io;
 use std::path::{Path, PathBuf};

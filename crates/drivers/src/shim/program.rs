@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::limits::OUTPUT_PIECE_BYTES;
-use cairn_model::rules::package::CONTAINER;
 use cairn_sys::process::signals::is_pending;
 use cairn_worker::supervisor::{Termination, vm};
 use nix::sys::signal::{Signal, kill, killpg};
@@ -77,7 +76,7 @@ impl Program {
         if vm.is_none() {
             exec::serve(attempt.clone(), cgroup_path);
         }
-        let guard = (attempt.driver.name() == CONTAINER).then(|| DiskGuard::spawn(attempt.dir.clone(), pid));
+        let guard = attempt.driver.is_sandboxed().then(|| DiskGuard::spawn(attempt.dir.clone(), pid));
         Ok((Self { pid, cgroup, output, copying, prober, vm, guard, _volume_lock: volume, _prepared: prepared }, boot))
     }
 

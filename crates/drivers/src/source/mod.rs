@@ -1,5 +1,6 @@
 //! Where the command line gets the files of a package: this machine, a URL, or a registry. Workers use none of this.
 
+pub mod build;
 mod docker_login;
 pub mod download;
 pub mod registry;
@@ -45,6 +46,11 @@ pub enum Local {
     Executable,
     /// It is held as a tar archive.
     Directory,
+}
+
+/// Whether a path is a regular file, or a directory that is not empty.
+pub fn has_contents(path: &Path) -> bool {
+    path.is_file() || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Opens a regular file, or packs a directory into a temporary tar archive; anything else is an error.

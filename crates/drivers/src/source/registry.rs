@@ -12,8 +12,8 @@ use base64::Engine as _;
 use cairn_model::rules::vm::check_hash;
 use cairn_sys::process::child::{memory_file, output_within};
 use cairn_sys::terminal::stderr::tell;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::Held;
@@ -47,7 +47,7 @@ pub struct Description {
 }
 
 /// The parts of an OCI image configuration that Cairn reads.
-#[derive(Default, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
     /// The operating system, such as `linux`; empty if the image names none.
@@ -59,7 +59,7 @@ pub struct Config {
 }
 
 /// An image's execution defaults: the `config` object of its OCI configuration.
-#[derive(Default, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Process {
     /// The program and the arguments that come before `cmd`.
@@ -83,7 +83,7 @@ pub struct Process {
 }
 
 /// An image's own health check. Times are in nanoseconds, and 0 stands for Docker's default.
-#[derive(Default, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Healthcheck {
     /// `CMD` and a command, `CMD-SHELL` and a text, or `NONE`.
@@ -94,6 +94,8 @@ pub struct Healthcheck {
     pub timeout: u64,
     /// For the program to come up.
     pub start_period: u64,
+    /// The failures in a row that make it unhealthy.
+    pub retries: u32,
 }
 
 impl Reference {

@@ -75,7 +75,7 @@ pub struct LaunchRequest {
     pub placement: Option<Placement>,
     /// What the task's templates read; `None` if it has none, or while that is not known.
     pub inputs: Option<TemplateInputs>,
-    /// The interface of a VM in a private network.
+    /// The interface of a VM or a container in a private network.
     pub interface: Option<Interface>,
 }
 

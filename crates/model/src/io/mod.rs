@@ -50,7 +50,7 @@ pub use self::launcher::{lookup, port_variables, substitute, variable, vm_readin
 #[doc(hidden)]
 pub use self::memory::MemoryDisk;
 pub use self::network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
-pub use self::overlay::{LocalGuest, Overlay, Shortfall, Topology};
+pub use self::overlay::{LocalGuest, Overlay, PublishedPort, Shortfall, Topology};
 #[doc(hidden)]
 pub use self::rng::scale;
 pub use self::rng::{Rng, RngStream};

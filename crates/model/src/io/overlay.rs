@@ -1,7 +1,8 @@
-//! The devices and the firewall that connect a worker's VMs to their private networks.
+//! The devices and the firewall that connect a worker's VMs and containers to their private networks.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Ipv4Addr;
 
 use crate::ids::NetworkId;
 use crate::proto::v1::{Interface, NetworkPeers};
@@ -33,12 +34,33 @@ pub struct LocalGuest {
     pub interface: Interface,
     /// Pairs of a worker's port and the guest's port behind it.
     pub forwards: Vec<(u16, u16)>,
+    /// It is a container, and has `ports` instead of `forwards`.
+    pub is_container: bool,
+    /// The worker's ports whose new connections it takes, each with its own port. Guests with the same one take turns.
+    pub ports: Vec<(PublishedPort, u16)>,
+}
+
+/// A port of a worker that leads to containers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct PublishedPort {
+    /// Its number on the worker.
+    pub number: u16,
+    /// Otherwise it is TCP.
+    pub is_udp: bool,
+    /// The unspecified address stands for all of the worker's.
+    pub address: Ipv4Addr,
 }
 
 impl LocalGuest {
     #[doc(hidden)]
     pub fn new(interface: Interface, forwards: Vec<(u16, u16)>) -> Self {
-        Self { interface, forwards }
+        Self { interface, forwards, is_container: false, ports: Vec::new() }
+    }
+
+    #[doc(hidden)]
+    pub fn container(interface: Interface, ports: Vec<(PublishedPort, u16)>) -> Self {
+        Self { interface, forwards: Vec::new(), is_container: true, ports }
     }
 }
 

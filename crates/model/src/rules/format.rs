@@ -46,6 +46,8 @@ pub const SHARED_RENEWALS: u32 = 8;
 pub const RELEASES: u32 = 8;
 /// The first format in which the cluster runs a drain's moves, and the volumes of services move.
 pub const MOVES: u32 = 8;
+/// The first format in which containers have networks.
+pub const CONTAINER_NETWORKS: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

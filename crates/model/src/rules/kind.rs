@@ -18,9 +18,9 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeAccess, ChangeActors, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, OrderVolume, PutJob,
-    RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation, SubmitWith, TaskSpec, change_actors,
-    change_run, change_tuples, control_job, volume_order,
+    ChangeAccess, ChangeActors, ChangeNetwork, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, OrderVolume,
+    PutJob, RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation, SubmitWith, TaskSpec, change_actors,
+    change_network, change_run, change_tuples, control_job, volume_order,
 };
 
 /// Who may send a command.
@@ -179,7 +179,7 @@ use self::Visibility::Visible;
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::OrderVolume(it)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, of_order(it)),
         Kind::DecideCopy(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
-        Kind::ChangeNetwork(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
+        Kind::ChangeNetwork(it)  => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, of_network(it)),
         Kind::DeleteVolume(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 7),
         Kind::ControlJob(it)     => row(User,                                      of_verb(it),   Applied, Single,  SHORT,           Visible, 7),
         Kind::ReportAway(_)      => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
@@ -231,6 +231,13 @@ fn of_job(put: &PutJob) -> u32 {
 
 fn of_status(set: &SetWorkerStatus) -> u32 {
     if set.moves_volumes { format::MOVES } else { format::FIRST }
+}
+
+fn of_network(request: &ChangeNetwork) -> u32 {
+    match &request.change {
+        Some(change_network::Change::Create(spec)) if spec.is_for_containers => format::CONTAINER_NETWORKS,
+        _ => format::VOLUMES,
+    }
 }
 
 fn of_order(request: &OrderVolume) -> u32 {

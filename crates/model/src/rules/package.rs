@@ -26,6 +26,22 @@ pub const ARTIFACT_DIR: &str = "ARTIFACT_DIR";
 pub const WASM_MAGIC: &[u8] = b"\0asm";
 /// The error text for a file that does not begin with `WASM_MAGIC`.
 pub const NOT_WASM: &str = "it is no WebAssembly module or component in the binary format";
+/// The capabilities of a container's root, with their numbers: what entrypoints need to set up files and change to
+/// another user. `NET_RAW` would let it send as another, and `MKNOD` is absent because no cgroup limits devices.
+#[doc(hidden)]
+pub const CAPABILITIES: [(&str, u32); 11] = [
+    ("CHOWN", 0),
+    ("DAC_OVERRIDE", 1),
+    ("FOWNER", 3),
+    ("FSETID", 4),
+    ("KILL", 5),
+    ("SETGID", 6),
+    ("SETUID", 7),
+    ("SETPCAP", 8),
+    ("NET_BIND_SERVICE", 10),
+    ("SYS_CHROOT", 18),
+    ("AUDIT_WRITE", 29),
+];
 const NAME_BYTES_MAX: usize = 255;
 /// The number of Linux's last real-time signal.
 #[doc(hidden)]
@@ -89,6 +105,17 @@ impl TaskOptions {
     pub fn is_client(&self) -> bool {
         !self.role.is_empty() || self.wasm().is_some_and(|wasm| !wasm.keys.is_empty())
     }
+}
+
+pub(super) fn is_of_format_8(package: &Package) -> bool {
+    let is_restricted = |it: &Image| it.is_read_only || !it.tmpfs.is_empty() || !it.drop_capabilities.is_empty();
+    package.image.as_ref().is_some_and(|it| it.without_init || it.stop_signal > 0 || is_restricted(it))
+        || package.mounts.iter().any(|mount| mount.is_read_only.is_some())
+}
+
+fn is_mount_point(path: &str) -> bool {
+    let is_part = |part: &str| !["", ".", ".."].contains(&part) && !part.contains('\0');
+    path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_part))
 }
 
 /// Checks a task's package against its other options.
@@ -157,6 +184,14 @@ fn check_image(image: &Image, options: &TaskOptions) -> Result<(), Reject> {
     if !image.dir.is_empty() && !image.dir.starts_with('/') || image.dir.contains('\0') {
         return invalid("image", format!("its working directory {:?} is not an absolute path", image.dir));
     }
+    check_count("image.tmpfs", image.tmpfs.len(), ARTIFACTS_MAX)?;
+    if let Some(path) = image.tmpfs.iter().find(|path| !is_mount_point(path)) {
+        return invalid("image.tmpfs", format!("{path:?}; write an absolute path below /, without . or .."));
+    }
+    let known = CAPABILITIES.map(|(name, _)| name);
+    if let Some(name) = image.drop_capabilities.iter().find(|name| !known.contains(&name.as_str())) {
+        return invalid("image.drop_capabilities", format!("{name:?}; a container has {}", known.join(", ")));
+    }
     if image.stop_signal > SIGNAL_MAX {
         return invalid("image", format!("its stop signal is {}; at most {SIGNAL_MAX}", image.stop_signal));
     }
@@ -201,8 +236,8 @@ fn check_mounts(package: &Package, options: &TaskOptions) -> Result<(), Reject> 
     for (at, mount) in package.mounts.iter().enumerate() {
         let (name, path) = (&mount.name, &mount.path);
         let refuse = |why: &str| invalid("mounts", format!("{name} = {path:?}; {why}"));
-        let is_part = |part: &str| !["", ".", ".."].contains(&part) && !part.contains('\0');
-        if !path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_part)) {
+        let is_root_of_wasm = path == "/" && package.wasm.is_some() && mount.is_read_only.is_some();
+        if !is_mount_point(path) && !is_root_of_wasm {
             return refuse("write an absolute path below /, without . or ..");
         }
         if package.mounts[..at].iter().any(|other| other.path == *path) {

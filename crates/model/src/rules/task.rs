@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::{namespace, package, scheduling, service, template, vm, worker};
+use super::{job, namespace, network, package, scheduling, service, template, vm, worker};
 use crate::error::Reject;
 use crate::limits::{
     AUTH_NAME_BYTES_MAX, DISCONNECT_MAX, EXIT_MESSAGE_BYTES_MAX, INPUT_BYTES_MAX, KILL_GRACE_MAX, MEMORY_MAX_MIN,
@@ -53,7 +53,10 @@ pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
 fn is_of_format_8(options: &v1::TaskOptions) -> bool {
     options.disconnect_ms > 0
         || !options.volumes_of.is_empty()
-        || options.image().is_some_and(|image| image.without_init || image.stop_signal > 0)
+        || options.network.is_some()
+        || !options.project.is_empty()
+        || options.health.as_ref().is_some_and(|check| check.retries > 0)
+        || options.package.as_ref().is_some_and(package::is_of_format_8)
         || options.templates.iter().any(|template| template.mode > 0 || !template.owner.is_empty())
 }
 
@@ -229,7 +232,11 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     template::check(&options.templates, options.image().is_some())?;
     package::check(options)?;
     options.scheduling.iter().try_for_each(scheduling::check)?;
-    service::check_ports(&options.ports)
+    if !options.project.is_empty() {
+        job::check_name("project", cut(&options.project, 128))?;
+    }
+    network::container::check(options)?;
+    service::check_ports(options)
 }
 
 pub(super) fn is_user_name(name: &str) -> bool {

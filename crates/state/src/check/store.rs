@@ -115,7 +115,8 @@ fn references(check: &mut Check<'_>) -> Result<(), Fault> {
         Ok(())
     })?;
     check.each(Table::Networks, |check, _, row: v1::Network| {
-        if !row.allocations.is_sorted_by(|one, next| one.address < next.address) {
+        let is_unique = row.taken().count() == std::collections::BTreeSet::from_iter(row.taken()).len();
+        if !is_unique || !row.allocations.is_sorted_by_key(|it| it.address) {
             check.fail(format!("the network {} has given an address twice", row.name()));
         }
         Ok(())

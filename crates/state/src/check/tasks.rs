@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::proto::v1::{OnceRow, Resources, Task, TaskPhase, Units, Usage, Volume, Worker, WorkerStatus};
+use cairn_model::proto::v1::{
+    OnceRow, Resources, SharedPort, Task, TaskPhase, Units, Usage, Volume, Worker, WorkerStatus,
+};
 use cairn_model::rules::package;
 use prost::Message as _;
 
 use super::{Check, number_at};
 use crate::feed::Change;
 use crate::table::{ALL, Read as _, Table, number_key};
-use crate::{format, job, namespace, service, task};
+use crate::{format, job, namespace, room, service, task};
 
 /// What follows from the live tasks.
 #[derive(Default)]
@@ -28,6 +30,7 @@ struct Totals {
 struct Reserved {
     used: Resources,
     ports: BTreeSet<u32>,
+    shared_ports: Vec<SharedPort>,
     units: BTreeMap<String, BTreeSet<u32>>,
     /// The pending tasks for which the worker holds room.
     held: BTreeSet<u64>,
@@ -128,9 +131,10 @@ fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<
         return Ok(());
     };
     totals.tokens.insert(attempt.token);
-    let Reserved { used, ports, units, .. } = totals.workers.entry(attempt.worker).or_default();
+    let Reserved { used, ports, shared_ports, units, .. } = totals.workers.entry(attempt.worker).or_default();
     add([&mut used.cpu_milli, &mut used.memory_bytes, &mut used.disk_bytes], wanted);
     ports.extend(task::fixed_ports(task));
+    room::add_shared_ports(shared_ports, task);
     attempt.units.iter().for_each(|it| units.entry(it.name.clone()).or_default().extend(&it.numbers));
     check.expect(Table::Assigned, &task::assigned_key(NodeId(attempt.worker), TaskId(task.id)), &[])
 }
@@ -147,6 +151,7 @@ fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<
     if BTreeSet::from_iter(row.ports.clone()) != reserved.ports {
         row.ports = reserved.ports.into_iter().collect();
     }
+    row.shared_ports = reserved.shared_ports;
     row.taken =
         reserved.units.into_iter().map(|(name, numbers)| Units { name, numbers: Vec::from_iter(numbers) }).collect();
     row.holds.retain(|hold| reserved.held.contains(&hold.task));

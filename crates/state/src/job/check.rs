@@ -1,7 +1,7 @@
 //! The invariants of a job's rows, and the deletion of a job that breaks them.
 
 use cairn_model::error::Fault;
-use cairn_model::ids::TaskId;
+use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{Job, JobRun, JobSpec, JobStep, JobVersion, Network, Service, StopJob, Task, Volume};
 use prost::Message as _;
 
@@ -44,6 +44,18 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
             let job = &allocation.job;
             if job.is_empty() || allocation.worker + allocation.lost_on > 0 || check.has(Table::Jobs, job.as_bytes())? {
                 row.allocations.push(allocation);
+            }
+        }
+        for service in std::mem::take(&mut row.services) {
+            if check.has(Table::Jobs, namespace::qualify(row.namespace(), &service.name).as_bytes())? {
+                row.services.push(service);
+            }
+        }
+        for endpoint in std::mem::take(&mut row.endpoints) {
+            if endpoint.held_until_ms > 0
+                || check.has(Table::Assigned, &task::assigned_key(NodeId(endpoint.worker), TaskId(endpoint.task_id)))?
+            {
+                row.endpoints.push(endpoint);
             }
         }
         check.expect(Table::Networks, key, &row.encode_to_vec())

@@ -38,6 +38,7 @@ use crate::event::{job_key, job_prefix, numbers_of_job};
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::network::allocation::{self, Outcome};
+use crate::network::containers;
 use crate::{calendar, event, format, namespace, publish, service, table, task, template, vm, volume, workflow};
 
 /// A job, if it exists.
@@ -308,6 +309,7 @@ pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     let row =
         JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), ..JobVersion::default() };
     apply.rows.put(Table::JobVersions, &job_key(&job.name, job.version), &row.encode_to_vec())?;
+    containers::on_version(apply, spec)?;
     let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
     in_use.push(job.good_version);
     in_use.extend(job.deployments.iter().map(|deployment| deployment.version));
@@ -341,6 +343,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     }
     service::forget_all(apply, &job.name)?;
     allocation::leave(apply, &spec(&apply.rows, job)?)?;
+    containers::on_removed(apply, &job.name)?;
     workflow::object::jobs::on_removed(apply, job)?;
     if job.hook > 0 {
         task::forget(apply, TaskId(job.hook))?;

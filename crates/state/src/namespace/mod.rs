@@ -160,7 +160,9 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
     } else if let Some(volume) = volume::all(rows)?.iter().find(|volume| !volume.is_deleted && of(&volume.job) == name)
     {
         format!("has the volume {0}; first: cairn volume delete {0}", volume.name)
-    } else if let Some(network) = network::all(rows)?.iter().find(|network| network.namespace() == name) {
+    } else if let Some(network) =
+        network::all(rows)?.iter().find(|it| it.namespace() == name && !it.is_for_containers())
+    {
         format!("has the network {0}; first: cairn network delete {0}", network.name())
     } else if let Some(it) = workflow::object::deployments(rows)?.iter().find(|it| it.namespace == name) {
         format!("has the deployment {0}; first: cairn deployment remove {0}", it.id)
@@ -170,6 +172,7 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
     } else {
         apply.rows.remove(Table::Namespaces, name.as_bytes())?;
         blobs::forget(apply, name)?;
+        network::containers::on_namespace_deleted(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);
     };
     Ok(Err(Reject::Conflict(format!("namespace {name} {why}"))))

@@ -8,7 +8,7 @@ use cairn_model::ids::TaskId;
 use cairn_model::limits::{INPUTS_BYTES_MAX, SERVICE_VOLUMES_MAX, TASKS_LIVE_MAX};
 use cairn_model::proto::v1::{Head, Job, JobSpec, NamespacePermission, StoreQuota, StoreUsage};
 use cairn_model::rules::auth::{Principal, Rights};
-use cairn_model::rules::service::volume_names;
+use cairn_model::rules::service::owns_volume;
 
 use super::{DEFAULT, account, blobs, quota};
 use crate::machine::Apply;
@@ -102,7 +102,8 @@ pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>,
 }
 
 fn volumes_of(spec: &JobSpec) -> u64 {
-    spec.service.as_ref().filter(|_| !volume_names(spec).is_empty()).map_or(0, |service| service.count.max(1).into())
+    let places = 0..spec.service.as_ref().map_or(0, |service| service.count.max(1));
+    places.filter(|place| owns_volume(spec, *place)).count() as u64
 }
 
 /// The volumes that each service has, or will get. They outlive their job.

@@ -49,6 +49,9 @@ pub(crate) fn shape(rows: &impl Read, spec: &JobSpec) -> Result<Option<Shape>, F
 
 /// Decides which address a job has after a put.
 pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Reject>, Fault> {
+    if let Err(reject) = super::containers::check_put(rows, spec)? {
+        return Ok(Err(reject));
+    }
     let name = &spec.name;
     let before = job::find(rows, name)?.map(|job| job::spec(rows, &job)).transpose()?;
     let has = before.map(|before| of_job(rows, &before)).transpose()?.flatten();
@@ -68,6 +71,9 @@ pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Rej
         let Some(network) = find(rows, &guest.network)?.filter(|network| network.namespace() == namespace) else {
             return Ok(Err(not_found(&format!("{} in the namespace {namespace}", guest.network))));
         };
+        if network.is_for_containers() {
+            return Ok(invalid("vm.network", format!("{} is for containers; see: cairn network list", guest.network)));
+        }
         match choose(&network, &network.pool()?, guest) {
             Ok(chosen) => address = Some(chosen),
             Err(reject) => return Ok(Err(reject)),
@@ -89,7 +95,7 @@ fn choose(network: &Network, pool: &Pool, guest: &Guest) -> Result<Ipv4Addr, Rej
         return Err(conflict(format!("the limit of {NETWORK_ADDRESSES_MAX} addresses is reached")));
     }
     if guest.address.is_empty() {
-        let first = pool.free(&network.allocations).first().map(|free| Ipv4Addr::from(*free.start()));
+        let first = pool.free(network.taken()).first().map(|free| Ipv4Addr::from(*free.start()));
         sometimes!(first.is_none(), "a network had no free address");
         return first.ok_or_else(|| conflict(format!("no address of {} is free", pool.range)));
     }
@@ -127,6 +133,9 @@ pub(crate) fn leave(apply: &mut Apply<'_>, spec: &JobSpec) -> Result<(), Fault> 
 
 pub(super) fn release(apply: &mut Apply<'_>, name: &str, address: Ipv4Addr) -> Result<Result<(), Reject>, Fault> {
     let Some(mut network) = find(&apply.rows, name)? else { return Ok(Err(not_found(name))) };
+    if network.endpoints.extract_if(.., |it| it.address == address.to_bits() && it.held_until_ms > 0).count() > 0 {
+        return write(apply, &network).map(Ok);
+    }
     let Some(at) = network.allocations.iter().position(|it| it.address == address.to_bits()) else {
         return Ok(Err(Reject::NotFound(format!("held address {address} in the network {name}"))));
     };

@@ -1,12 +1,14 @@
-//! Private networks of VMs. A network is one row, which lists the addresses that are taken.
+//! Private networks of VMs and containers. A network is one row, which lists the addresses that are taken.
 //!
 //! | file | owns |
 //! |---|---|
 //! | this one | the row, the operator's commands, and what workers are told |
 //! | [`pool`](cairn_model::rules::network::pool) | ranges and reservations |
 //! | [`allocation`] | how an address follows its VM |
+//! | `containers` | the addresses of containers and their services |
 
 pub mod allocation;
+pub(crate) mod containers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -18,7 +20,7 @@ use cairn_model::proto::v1::{
     ChangeNetwork, ChangeNetworkReply, MemberRole, Network, NetworkPeer, NetworkPeers, NetworkSpec, change_network,
 };
 use cairn_model::rules::network::pool::overlap;
-pub use cairn_model::rules::network::{FEATURE, interface};
+pub use cairn_model::rules::network::{FEATURE, container, interface};
 use cairn_model::rules::network::{check, check_spec};
 use cairn_model::table::{Read, Table};
 use ipnet::Ipv4Net;
@@ -54,26 +56,36 @@ pub fn all(rows: &impl Read) -> Result<Vec<Network>, Fault> {
 /// Where the other guests of a worker's networks are.
 pub fn peers(rows: &View, own: NodeId) -> Result<NetworkPeers, Fault> {
     let mut peers = Vec::new();
+    let mut services = Vec::new();
     for network in all(rows)? {
         let mut by_worker = BTreeMap::<NodeId, Vec<u32>>::new();
-        for allocation in network.allocations.iter().filter(|it| it.worker > 0) {
-            by_worker.entry(NodeId(allocation.worker)).or_default().push(allocation.address);
-        }
+        guests(&network).for_each(|(worker, address)| by_worker.entry(worker).or_default().push(address));
         if by_worker.remove(&own).is_none() {
             continue;
         }
+        services.extend(containers::directory(&network));
         for (worker, guests) in by_worker {
             let member = member::find(rows, worker)?.filter(|member| member.role() != MemberRole::Removed);
             peers.extend(member.map(|member| NetworkPeer { network_id: network.id, node: member.address, guests }));
         }
     }
-    Ok(NetworkPeers { peers, servers: member::servers(rows)?.into_iter().map(|member| member.address).collect() })
+    Ok(NetworkPeers {
+        peers,
+        services,
+        servers: member::servers(rows)?.into_iter().map(|member| member.address).collect(),
+    })
+}
+
+/// The worker and the address of each current attempt.
+fn guests(network: &Network) -> impl Iterator<Item = (NodeId, u32)> {
+    let vms = network.allocations.iter().filter(|it| it.worker > 0).map(|it| (NodeId(it.worker), it.address));
+    vms.chain(network.endpoints.iter().filter(|it| it.held_until_ms == 0).map(|it| (NodeId(it.worker), it.address)))
 }
 
 /// Stores a row, and notifies the workers of its guests.
 fn write(apply: &mut Apply<'_>, network: &Network) -> Result<(), Fault> {
-    let workers: BTreeSet<u64> = network.allocations.iter().map(|it| it.worker).filter(|id| *id > 0).collect();
-    apply.changes.extend(workers.into_iter().map(|id| Change::Orders(NodeId(id))));
+    let workers: BTreeSet<NodeId> = guests(network).map(|(worker, _)| worker).collect();
+    apply.changes.extend(workers.into_iter().map(Change::Orders));
     apply.rows.put(Table::Networks, network.name().as_bytes(), &network.encode_to_vec())
 }
 
@@ -114,7 +126,14 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
         None => {}
     }
     let others = all(&apply.rows)?;
-    if others.len() >= NETWORKS_MAX {
+    if spec.is_for_containers {
+        if let Some(other) = containers::of_namespace(&apply.rows, &spec.namespace)? {
+            let (namespace, other) = (&spec.namespace, other.name());
+            return conflict(format!(
+                "the containers of {namespace} have a network; first: cairn network delete {other}"
+            ));
+        }
+    } else if others.iter().filter(|other| !other.is_for_containers()).count() >= NETWORKS_MAX {
         return Ok(Err(Reject::LimitReached { what: "networks".into(), limit: NETWORKS_MAX as u64 }));
     }
     for other in &others {
@@ -138,19 +157,31 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
         let key = String::from_utf8_lossy(&key);
         return conflict(format!("its DNS records would replace the key {key}; delete that, or choose another name"));
     }
-    // A guest that was lost in a deleted network must not turn up in a new one, so ids are not reused soon.
+    let id = draw_id(apply)?;
+    write(apply, &Network { spec: Some(spec), id, ..Network::default() }).map(Ok)
+}
+
+/// A guest that was lost in a deleted network must not turn up in a new one, so ids are not reused soon.
+fn draw_id(apply: &mut Apply<'_>) -> Result<u32, Fault> {
+    let others = all(&apply.rows)?;
     apply.head.attempts_assigned += 1;
     let mut id = FIRST_ID + (apply.head.attempts_assigned % IDS) as u32;
     while others.iter().any(|other| other.id == id) {
         id += 1;
     }
-    write(apply, &Network { spec: Some(spec), id, allocations: Vec::new() }).map(Ok)
+    Ok(id)
 }
 
 fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault> {
     let Some(network) = find(&apply.rows, name)? else { return Ok(Err(not_found(name))) };
     if let Some(user) = network.allocations.iter().find(|it| !it.job.is_empty()) {
         let why = format!("network {name} is in use by the VM {}; see: cairn network status {name}", user.job);
+        return Ok(Err(Reject::Conflict(why)));
+    }
+    let tasks = network.endpoints.iter().filter(|it| it.held_until_ms == 0).map(|it| &it.task);
+    if let Some(user) = network.services.iter().map(|it| &it.name).chain(tasks).next() {
+        let why =
+            format!("network {name} is in use by {user}, until that is removed; see: cairn network status {name}");
         return Ok(Err(Reject::Conflict(why)));
     }
     apply.rows.remove(Table::Networks, name.as_bytes()).map(|_| Ok(()))

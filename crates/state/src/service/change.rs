@@ -5,7 +5,7 @@ use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::EXIT_MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::{self, Instance, Job, JobSpec, ServiceStatus, Task, TaskOptions, TaskPhase, TaskSpec};
 use cairn_model::rules::service::rollout::is_open;
-use cairn_model::rules::service::{program_of, volume_names};
+use cairn_model::rules::service::{owns_volume, program_of, volume_names};
 use cairn_model::rules::task::name;
 use cairn_model::table::Read;
 
@@ -21,16 +21,29 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
     let has_volumes = !volume_names(spec).is_empty();
     let task = TaskSpec { name: format!("{}/{place}", job.name), ..step.task.unwrap_or_default() };
     // An instance with a volume is never replaced on another worker, so it needs no lease to be the only one.
-    let options = TaskOptions { lasts: !service.exclusive || has_volumes, ..step.options.unwrap_or_default() };
+    let mut options = TaskOptions { lasts: !service.exclusive || has_volumes, ..step.options.unwrap_or_default() };
     let (volume, home) = match has_volumes {
-        true => volume::of_place(rows, &job.name, place)?.map(|volume| (volume.name, volume.home)).unwrap_or_default(),
+        true if owns_volume(spec, place) => {
+            options.volumes_of.clear();
+            volume::of_place(rows, &job.name, place)?.map(|volume| (volume.name, volume.home)).unwrap_or_default()
+        }
+        true => Default::default(),
         false => (job.volume.clone(), job.home),
     };
     let pinned_to = if service.on_all_workers { place.into() } else { 0 };
     let (spread, program) = (service.spread, program_of(spec));
     let instance = Instance { place, version, spread, volume, home, pinned_to, program, ..Instance::default() };
     let options = (options != TaskOptions::default()).then_some(options);
-    Ok(Task { spec: Some(task), options, job: job.name.clone(), instance: Some(instance), ..Task::default() })
+    let mut task =
+        Task { spec: Some(task), options, job: job.name.clone(), instance: Some(instance), ..Task::default() };
+    if task::shares_ports(&task) {
+        // Clients know the published port by its worker's address.
+        let stays = |old: &&Task| old.instance.as_ref().is_some_and(|it| !it.is_misplaced && !it.silent);
+        let worker =
+            in_place(rows, &job.name, place)?.iter().rev().filter(stays).find_map(task::current).map(|it| it.worker);
+        task.instance.iter_mut().for_each(|instance| instance.follows_on = worker.unwrap_or(0));
+    }
+    Ok(task)
 }
 
 /// What every instance of a version asks of its worker.
@@ -48,7 +61,7 @@ fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Res
 fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Result<Option<Task>, Fault> {
     let spec = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some());
     let Some(spec) = spec.filter(|_| !job.stopped && task::may_create(&apply.head)) else { return Ok(None) };
-    if !volume_names(&spec).is_empty() && !volume::ensure(apply, &job.name, place)? {
+    if owns_volume(&spec, place) && !volume::ensure(apply, &job.name, place)? {
         return Ok(None);
     }
     prototype(&apply.rows, job, version, &spec, place).map(Some)

@@ -54,7 +54,7 @@ use crate::damage::Subject;
 use crate::event::job_prefix;
 use crate::machine::Apply;
 use crate::table::{key_number, number_key};
-use crate::{calendar, event, format, job, publish, room, table, task, vm};
+use crate::{calendar, event, format, job, network, publish, room, table, task, vm};
 
 /// Whether an instance has a volume, with which it stays.
 pub fn has_volume(task: &Task) -> bool {
@@ -178,6 +178,7 @@ pub(crate) fn suspend(apply: &mut Apply<'_>, task: &Task, suspends: bool) -> Res
 /// Handles a write of an instance's row: republishes its place, and marks the job as changed for the leader.
 pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(instance) = &task.instance else { return Ok(()) };
+    network::containers::on_changed(apply, task)?;
     let row = key(&task.job, instance.place, task.id);
     // A write would copy the row's page.
     if apply.rows.get(Table::Instances, &row)?.is_none() {

@@ -136,7 +136,15 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
     let scheduling = options.scheduling.clone();
     let scheduling =
         scheduling.map(|it| Scheduling { affinities: Vec::new(), resources: Vec::new(), group: None, ..it });
-    let options = Some(TaskOptions { ports, health: None, volumes: Vec::new(), package, scheduling, ..options });
+    let options = Some(TaskOptions {
+        ports,
+        health: None,
+        volumes: Vec::new(),
+        volumes_of: String::new(),
+        package,
+        scheduling,
+        ..options
+    });
     rollout.hook = task::create(apply, Task { spec: Some(task), options, job: job.name.clone(), ..Task::default() })?.0;
     job.hook = rollout.hook;
     job.changes += 1;

@@ -1,4 +1,4 @@
-//! Steps of jobs that use the volume of a service's instance, beside that instance. While one runs, the volume is
+//! Steps and instances that use the volume of another instance, beside that one. While one runs, the volume is
 //! neither moved nor deleted; while the volume has an order, none starts.
 
 use cairn_model::error::Fault;
@@ -10,7 +10,7 @@ use super::{find, obstacle, of_owner, write};
 use crate::machine::Apply;
 use crate::{namespace, task};
 
-/// Gives a pending step the present state of the volume that it borrows.
+/// Gives a pending task the present state of the volume that it borrows.
 pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     let Some(owner) = task.options.as_ref().map(|options| &options.volumes_of).filter(|it| !it.is_empty()) else {
         return Ok(());
@@ -23,7 +23,7 @@ pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Lists a step in its volume's row for as long as its last attempt has not ended.
+/// Lists a task in its volume's row for as long as its last attempt has not ended.
 pub(super) fn note(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let name = task.borrowed.as_ref().map_or("", |borrowed| &borrowed.volume);
     let Some(mut volume) = find(&apply.rows, name)? else { return Ok(()) };
@@ -32,12 +32,21 @@ pub(super) fn note(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     write(apply, &volume)
 }
 
-/// Why a volume must stay where it is, if a step uses it.
+/// A task that uses a volume; an instance, if there is one.
+fn borrower(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Fault> {
+    let tasks = volume.borrowers.iter().map(|id| task::find(rows, TaskId(*id))).collect::<Result<Vec<_>, _>>()?;
+    Ok(tasks.into_iter().flatten().filter(|it| task::current(it).is_some()).min_by_key(|it| it.instance.is_none()))
+}
+
+/// Whether a service uses a volume, so that waiting does not free it.
+pub(super) fn is_shared(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
+    Ok(borrower(rows, volume)?.is_some_and(|task| task.instance.is_some()))
+}
+
+/// Why a volume must stay where it is, if a task uses it.
 pub(super) fn in_use(rows: &impl Read, volume: &Volume) -> Result<Option<String>, Fault> {
-    for id in &volume.borrowers {
-        if let Some(task) = task::find(rows, TaskId(*id))?.filter(|task| task::current(task).is_some()) {
-            return Ok(Some(format!("the task {} uses its volume; wait for that, or stop it", task::name(&task))));
-        }
-    }
-    Ok(None)
+    Ok(borrower(rows, volume)?.map(|task| match task.instance {
+        Some(_) => format!("{} shares its volume; first: cairn job stop {}", task::name(&task), task.job),
+        None => format!("the task {} uses its volume; wait for that, or stop it", task::name(&task)),
+    }))
 }

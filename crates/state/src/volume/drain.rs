@@ -61,7 +61,7 @@ fn departure(at: &At<'_, impl Read>, volume: &Volume, id: u64) -> Result<Departu
     } else if let Some(order) = volume.finished.iter().find(|order| order.id == id) {
         (State::Failed, order.error.clone())
     } else if let Some(why) = borrow::in_use(at.rows, volume)? {
-        (State::Waiting, why)
+        (if borrow::is_shared(at.rows, volume)? { State::Refused } else { State::Waiting }, why)
     } else if let Err(why) = orders::admit(at, volume, &mut move_order(id))? {
         (State::Refused, why)
     } else {

@@ -14,7 +14,7 @@
 //! | `target` | which worker a move goes to |
 //! | `reserves` | the room that is kept for the instance of a volume that moves |
 //! | [`drain`] | which volume a drain moves next |
-//! | `borrow` | the steps of other jobs that use a service's volume |
+//! | `borrow` | the other tasks that use a service's volume |
 //! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
 //! | `places` | the volumes of services, which outlive their job |
 //! | [`manifest`](cairn_model::rules::volume::manifest) | what a copy says about itself |

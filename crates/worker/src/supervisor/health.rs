@@ -13,7 +13,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 const START_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Consecutive successes that make an attempt healthy.
 const GOOD: u32 = 2;
-/// Consecutive failures that make it unhealthy.
+/// Consecutive failures that make it unhealthy, by default.
 const BAD: u32 = 3;
 /// An attempt that changes `CHANGES` times in `CHANGES_WITHIN` is flapping. It stays unhealthy until no probe has
 /// failed for `QUIET`.
@@ -45,6 +45,7 @@ pub struct Timing {
     interval: Duration,
     /// Until the attempt is healthy for the first time.
     at_start: Duration,
+    retries: u32,
 }
 
 impl Timing {
@@ -52,7 +53,13 @@ impl Timing {
     /// does not only lets time pass.
     pub fn new(interval_ms: u64, asks: bool) -> Self {
         let interval = if interval_ms == 0 { PERIOD } else { Duration::from_millis(interval_ms) };
-        Self { interval, at_start: if asks { (interval / 2).min(START_INTERVAL_MAX) } else { interval } }
+        Self { interval, at_start: if asks { (interval / 2).min(START_INTERVAL_MAX) } else { interval }, retries: 0 }
+    }
+
+    /// Sets how many failures in a row make an attempt unhealthy; 0 for the default.
+    #[must_use]
+    pub fn with_retries(self, retries: u32) -> Self {
+        Self { retries, ..self }
     }
 }
 
@@ -67,7 +74,12 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub(super) fn new(timing: Timing, now: Monotonic) -> Self {
-        Self { timing, next: Some(now + timing.at_start), verdict: Verdict::default(), has_been_healthy: false }
+        Self {
+            timing,
+            next: Some(now + timing.at_start),
+            verdict: Verdict { retries: Some(timing.retries).filter(|it| *it > 0), ..Verdict::default() },
+            has_been_healthy: false,
+        }
     }
 
     /// Whether a probe starts now.
@@ -89,6 +101,7 @@ pub struct Verdict {
     is_healthy: bool,
     /// Consecutive results that contradict `is_healthy`.
     against: u32,
+    retries: Option<u32>,
     changes: VecDeque<Monotonic>,
     failed: Option<Monotonic>,
 }
@@ -109,7 +122,7 @@ impl Verdict {
         }
         let is_quiet = self.failed.is_none_or(|at| now.since(at) >= QUIET);
         let may_change = !is_good || self.changes.len() < CHANGES || is_quiet;
-        if self.against >= if is_good { GOOD } else { BAD } && may_change {
+        if self.against >= if is_good { GOOD } else { self.retries.unwrap_or(BAD) } && may_change {
             self.is_healthy = is_good;
             self.against = 0;
             self.changes.push_back(now);

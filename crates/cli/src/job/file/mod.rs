@@ -1,5 +1,6 @@
 //! Parses a job's TOML file.
 
+mod ports;
 mod service;
 mod template;
 mod vars;
@@ -7,14 +8,20 @@ mod vars;
 use std::path::{Path, PathBuf};
 
 use cairn_model::error::{Context, Fault};
+use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{JobSpec, JobStep, Service, StepWorkflow, TaskOptions};
+use cairn_model::rules::namespace;
+use cairn_sdk::client::Client;
 use clap::Args;
+use prost::Message as _;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
-use self::service::{take_health, take_ports, take_service};
+use self::ports::Ports;
+use self::service::{take_health, take_service};
 use self::vars::Vars;
+pub(crate) use self::vars::escape;
 use crate::package::PackageFile;
 use crate::task::{Spec, SpecFile, env};
 use crate::upload::Sources;
@@ -33,7 +40,7 @@ pub struct JobFile {
 
 /// The local files and external packages that a job's file refers to.
 #[derive(Debug, Default)]
-struct Local {
+pub(crate) struct Local {
     sources: Sources,
     /// Each package with the name of its step.
     packages: Vec<(String, PackageFile)>,
@@ -47,14 +54,24 @@ impl JobFile {
     pub(super) async fn read(&self, connection: &Connection) -> Result<(JobSpec, Sources), Failure> {
         let what = || format!("read the job {}", self.file.display());
         let text = cairn_sys::read_text(&self.file).context(what)?;
-        let (mut spec, Local { mut sources, packages }) = read_job(&text, &self.file, &self.vars).context(what)?;
-        let client = connection.client()?;
+        let (spec, local) = read_job(&text, &self.file, &self.vars).context(what)?;
+        local.pin(&connection.client()?, spec).await
+    }
+}
+
+impl Local {
+    /// Completes the specification that was read with it, and returns that with the files to upload.
+    pub(crate) async fn pin(mut self, client: &Client, mut spec: JobSpec) -> Result<(JobSpec, Sources), Failure> {
+        let client = &client.in_namespace(namespace::of(&client.qualified(&spec.name)));
         for JobStep { name, task, options, .. } in &mut spec.steps {
-            if let Some(((_, package), task)) = packages.iter().find(|(step, _)| step == name).zip(task.as_mut()) {
-                sources.extend(package.pin(&client, task, options).await?);
+            if let Some(((_, package), task)) = self.packages.iter().find(|(step, _)| step == name).zip(task.as_mut()) {
+                self.sources.extend(package.pin(client, task, options, &mut spec.images).await?);
             }
         }
-        Ok((spec, sources))
+        if spec.encoded_len() > JOB_SPEC_BYTES_MAX {
+            spec.images.clear();
+        }
+        Ok((spec, self.sources))
     }
 }
 
@@ -89,9 +106,8 @@ fn read_step(name: &str, mut table: Table, path: &Path, vars: &mut Vars, local: 
     if let Some(workflow) = take_workflow(&mut table)? {
         return Ok(JobStep { name: name.into(), after, when_failed, workflow: Some(workflow), ..JobStep::default() });
     }
-    let mut forwards = Vec::new();
-    let ports = take_ports(&mut table, &mut forwards)?;
-    let health = take_health(&mut table)?;
+    let Ports { ports, forwards, mappings } = Ports::take(&mut table)?;
+    let (health, may_lack_check) = take_health(&mut table)?;
     let volumes = take(&mut table, "volumes")?.unwrap_or_default();
     let volumes_of = take(&mut table, "volumes_of")?.unwrap_or_default();
     let templates = template::take_all(&mut table, beside(path), vars)?;
@@ -112,8 +128,10 @@ fn read_step(name: &str, mut table: Table, path: &Path, vars: &mut Vars, local: 
     let options =
         TaskOptions { ports, health, volumes, volumes_of, templates, ..file.take_options()?.unwrap_or_default() };
     let mut file = file.read_from(path);
-    let package = file.take_package();
+    let mut package = file.take_package();
+    package.image.iter_mut().for_each(|image| image.may_lack_check = may_lack_check);
     let (mut options, mut task) = (options, Spec::default().over(file, &package)?);
+    options.network.iter_mut().for_each(|network| network.ports.clone_from(&mappings));
     local.packages.push((name.into(), package));
     if let Some(machine) = machine {
         local.sources.extend(machine.settle((&mut task, &mut options), forwards, beside(path))?);
@@ -156,7 +174,7 @@ fn json_of(value: toml::Value) -> Result<serde_json::Value, Fault> {
 }
 
 /// Parses a job's specification from `text`, which was read from `path`.
-fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobSpec, Local), Fault> {
+pub(crate) fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobSpec, Local), Fault> {
     let mut local = Local::default();
     let mut table: Table =
         toml::from_str(&cairn_sys::text::with_unix_line_ends(text)).context(|| "read it as TOML".into())?;
@@ -213,7 +231,7 @@ fn read_job(text: &str, path: &Path, given: &[(String, String)]) -> Result<(JobS
     if let Some((update, JobStep { task: Some(task), options, .. })) = hook.zip(steps.first()) {
         env::warn_of_hook(&update.before, &task.env, &options.clone().unwrap_or_default());
     }
-    Ok((JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service }, local))
+    Ok((JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, images: Vec::new() }, local))
 }
 
 #[cfg(test)]
@@ -301,6 +319,9 @@ mod tests {
             ("name = 'a'\ncommand = ['a']\ncolour = 1", "colour"),
             ("name = 'a'\ncommand = ['a']\nmissed = 'yes'", "missed = \"yes\""),
             ("name = 'a'\ncommand = ['a']\n[step.b]\ncommand = ['b']", "\"command\" is set outside the steps"),
+            ("name = 'a'\nnetwork = 'lan'", "network = \"lan\""),
+            ("name = 'a'\nnetwork = true\nports = { a = 1, b = 2, container = 3 }", "one port"),
+            ("name = 'a'\nnetwork = true\nports = { a = 1, protocol = 'sctp' }", "sctp"),
             ("name = 'a'\nstep = 3", "read \"step\""),
             ("name = 'a'\ncommand = ['a']\ncount = 2", "write run = \"always\""),
             ("name = 'a'\nrun = 'always'\ncommand = ['a']\nports = [80]", "ports: 80"),

@@ -5,53 +5,12 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::health_check::Way;
-use cairn_model::proto::v1::{GuestPort, HealthCheck, HealthProgram, Port, Service, Update};
+use cairn_model::proto::v1::{HealthCheck, HealthProgram, Service, Update};
 use serde::Deserialize;
 use toml::Table;
 
 use super::take;
 use crate::units::{Amount, span, span_or_off};
-
-/// Reads ports: names for free ones, and `{ http = 80 }` for fixed ones.
-pub(super) fn take_ports(table: &mut Table, forwards: &mut Vec<GuestPort>) -> Result<Vec<Port>, Fault> {
-    let is_guest = table.contains_key("vm");
-    let bad = |value: &dyn std::fmt::Display| {
-        Fault::new(format!("ports: {value}: write \"http\" for a free port, or {{ http = 80 }}"))
-    };
-    let mut fixed = |table: &Table| -> Result<Vec<Port>, Fault> {
-        let mut table = table.clone();
-        // For a VM, `guest` is the guest port to forward to.
-        let inner = if is_guest { table.remove("guest") } else { None };
-        for name in table.keys().filter(|_| inner.is_some()) {
-            let number = inner.as_ref().and_then(toml::Value::as_integer).and_then(|number| u32::try_from(number).ok());
-            forwards.push(GuestPort { name: name.clone(), number: number.unwrap_or(0) });
-        }
-        let port = |(name, value): (&String, &toml::Value)| {
-            // A `{var:NAME}` gives text.
-            let number = value.as_integer().or_else(|| value.as_str()?.parse().ok());
-            let number = number.and_then(|number| u16::try_from(number).ok());
-            let number = number.filter(|number| *number > 0 || is_guest);
-            number.map(|number| Port { name: name.clone(), number: number.into() }).ok_or_else(|| bad(value))
-        };
-        table.iter().map(port).collect()
-    };
-    match table.remove("ports") {
-        None => Ok(Vec::new()),
-        Some(toml::Value::Table(table)) => fixed(&table),
-        Some(toml::Value::Array(ports)) => {
-            let mut all = Vec::new();
-            for port in &ports {
-                match port {
-                    toml::Value::String(name) => all.push(Port { name: name.clone(), number: 0 }),
-                    toml::Value::Table(table) => all.extend(fixed(table)?),
-                    other => return Err(bad(other)),
-                }
-            }
-            Ok(all)
-        }
-        Some(other) => Err(bad(&other)),
-    }
-}
 
 fn millis(
     key: &str,
@@ -70,6 +29,8 @@ struct HealthFile {
     tcp: Option<String>,
     exec: Option<Vec<String>>,
     image: bool,
+    optional: bool,
+    retries: u32,
     port: Option<String>,
     interval: Option<Amount>,
     timeout: Option<Amount>,
@@ -77,7 +38,13 @@ struct HealthFile {
     restart_after: Option<Amount>,
 }
 
-pub(super) fn take_health(table: &mut Table) -> Result<Option<HealthCheck>, Fault> {
+/// Returns the check, and whether an image may lack it.
+pub(super) fn take_health(table: &mut Table) -> Result<(Option<HealthCheck>, bool), Fault> {
+    for (key, value) in table.get_mut("health").and_then(toml::Value::as_table_mut).into_iter().flatten() {
+        if ["tcp", "port"].contains(&key.as_str()) && value.is_integer() {
+            *value = value.to_string().into();
+        }
+    }
     let restart_after = table.get_mut("health").and_then(|health| health.get_mut("restart_after"));
     if let Some(value @ toml::Value::Boolean(false)) = restart_after {
         *value = "off".into();
@@ -85,7 +52,10 @@ pub(super) fn take_health(table: &mut Table) -> Result<Option<HealthCheck>, Faul
     if let Some(value) = table.get_mut("health").filter(|value| value.as_str() == Some("image")) {
         *value = Table::from_iter([("image".to_owned(), true.into())]).into();
     }
-    let Some(file) = take::<HealthFile>(table, "health")? else { return Ok(None) };
+    let Some(file) = take::<HealthFile>(table, "health")? else { return Ok((None, false)) };
+    if file.optional && !file.image {
+        return Err(Fault::new("health: optional goes only with image = true"));
+    }
     let port = file.port.unwrap_or_default();
     let (port, way) = match (file.http, file.tcp, file.exec, file.banner, file.image) {
         (None, None, None, Some(text), false) => (port, Some(Way::Banner(text))),
@@ -101,14 +71,16 @@ pub(super) fn take_health(table: &mut Table) -> Result<Option<HealthCheck>, Faul
             ));
         }
     };
-    Ok(Some(HealthCheck {
+    let check = HealthCheck {
+        retries: file.retries,
         port,
         way,
         interval_ms: millis("health.interval", file.interval, span)?.unwrap_or(0),
         timeout_ms: millis("health.timeout", file.timeout, span)?.unwrap_or(0),
         start_period_ms: millis("health.start_period", file.start_period, span_or_off)?.unwrap_or(0),
         restart_after_ms: millis("health.restart_after", file.restart_after, span_or_off)?,
-    }))
+    };
+    Ok((Some(check), file.optional))
 }
 
 /// The settings of updates in a file.

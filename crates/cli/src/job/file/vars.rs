@@ -28,6 +28,16 @@ pub(super) fn parse(text: &str) -> Result<(String, String), String> {
     Ok((name.into(), value.into()))
 }
 
+/// Writes a text so that [`Vars::fill`] returns it unchanged.
+pub(crate) fn escape(text: &str) -> String {
+    let mut parts = text.split(OPEN);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |before, after| {
+        let is_placeholder = after.split_once('}').is_some_and(|(name, _)| is_name(name)) && !before.ends_with('$');
+        before + if is_placeholder { "\\" } else { "" } + OPEN + after
+    })
+}
+
 impl Vars {
     /// The defaults in a file's `[var]`, overridden by the command line.
     pub(super) fn new(defaults: Table, given: &[(String, String)]) -> Result<Self, Fault> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, RETIRE_PAUSE};
 use cairn_model::proto::v1::{ChangeInstances, ServiceStatus, TaskPhase};
+use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::service::rollout::{Event, Phase};
 use cairn_model::time::ClusterTime;
 use cairn_state::{format, publish, service, task, worker};
@@ -102,9 +103,12 @@ impl<'a> Decision<'a> {
             _ => {}
         }
         if seen.instance.retired_ms > 0 && !seen.task.stop_wanted && !self.view.keeps(seen) {
-            let is_reachable = seen.task.phase() == TaskPhase::Running && !seen.instance.ports.is_empty();
+            let has_name = seen.task.interface.is_some();
+            let is_reachable = seen.task.phase() == TaskPhase::Running && (has_name || !seen.instance.ports.is_empty());
+            let has_others =
+                self.view.job.published > 0 || has_name && self.view.instances.iter().any(|it| is_fit(&it.task));
             // The pause lets clients move to another instance. Without one it would only lengthen the gap.
-            let is_last = is_awaited && self.view.job.published == 0;
+            let is_last = is_awaited && !has_others;
             if !is_reachable || is_last || self.is_due(ClusterTime(seen.instance.retired_ms) + RETIRE_PAUSE) {
                 self.change.stop.push(id);
             }

@@ -44,6 +44,7 @@ pub(super) fn could_ever_take(worker: &Worker, task: &Task) -> bool {
 pub(super) fn never_fits<'a>(workers: impl IntoIterator<Item = &'a Worker>, task: &Task) -> Option<String> {
     let mut task = task.clone();
     task.instance.iter_mut().flat_map(|it| &mut it.placement).for_each(|placement| placement.waits_for.clear());
+    task.borrowed = task.borrowed.filter(|borrowed| borrowed.waits_for.is_empty());
     let obstacles = workers.into_iter().map(|worker| scheduler::permanent_obstacle(&task, worker));
     Some(scheduler::summary(obstacles)).filter(|why| !why.is_empty())
 }
@@ -51,7 +52,7 @@ pub(super) fn never_fits<'a>(workers: impl IntoIterator<Item = &'a Worker>, task
 /// Why the cluster's limits allow no such task.
 pub(super) fn beyond_limits(cluster: &Cluster<'_>, task: &Task) -> Result<Option<String>, Fault> {
     let has_guest = task.options.as_ref().is_some_and(|options| options.guest.is_some());
-    let is_new = task.instance.as_ref().is_some_and(|instance| instance.volume.is_empty());
+    let is_new = task.borrowed.is_none() && task.instance.as_ref().is_some_and(|instance| instance.volume.is_empty());
     Ok(if !task::may_create(cluster.head) {
         Some(format!("{} tasks have not ended, which is the limit", task::live_max(cluster.head)))
     } else if service::has_volume(task) && !has_guest && is_new && volume::is_full(cluster.rows)? {
@@ -114,7 +115,8 @@ impl<'a> Room<'a> {
 
     /// Whether another worker ranks better for a running instance, whose successor is `new`. Then its room is taken.
     pub(super) fn improves(&mut self, old: &Seen, new: &Task) -> Result<bool, Fault> {
-        let new = &self.successor(new)?;
+        let new = &mut self.successor(new)?;
+        new.instance.iter_mut().for_each(|instance| instance.follows_on = 0);
         let afterwards = without(&self.scene, [old]);
         let here = afterwards.score(new, old.worker);
         let is_better =
@@ -138,7 +140,9 @@ impl<'a> Room<'a> {
         let stays = afterwards.score(new, old.worker).filter(|_| !old.instance.is_misplaced);
         let after = stays.or_else(|| afterwards.best(new)).filter(|_| !outlasts);
         let is_single = service::is_single(new) || service::is_single(&old.task);
-        let beside = if is_single { None } else { self.scene.best(new) };
+        // A gap at a published port does less harm than its move to another address.
+        let keeps_port = |it: &Score| it.worker == old.worker || stays.is_none() || !task::shares_ports(new);
+        let beside = if is_single { None } else { self.scene.best(new).filter(keeps_port) };
 
         let has_successor =
             |seen: &Seen| view.in_place(seen.instance.place).any(|it| it.task.id > seen.task.id && it.worker > 0);
@@ -148,7 +152,7 @@ impl<'a> Room<'a> {
             .iter()
             .filter(is_ending)
             .filter(|seen| seen.task.id != old.task.id && !view.outlasts_update(seen));
-        let later = without(&self.scene, ending).best(new).filter(|_| !is_single || after.is_none());
+        let later = without(&self.scene, ending).best(new).filter(keeps_port).filter(|_| !is_single || after.is_none());
         // Where the zone has no room for both, the spread counts for more than one instance of several.
         let has_zones = new.instance.as_ref().is_some_and(|instance| !instance.spread.is_empty());
         let zone = |it: Score| if has_zones { (it.standing.in_zone, 0) } else { (0, it.standing.on_worker) };
@@ -206,7 +210,7 @@ impl<'a> Room<'a> {
     /// Finds a worker for an instance without a predecessor. Returns why there is none.
     fn begin(&mut self, new: &Task) -> Result<Option<String>, Fault> {
         if let Some(why) = self.lacks(new)? {
-            return Ok(Some(why));
+            return Ok(Some(self.never_fits(new).map_or(why.clone(), |never| format!("{why}; {never}"))));
         }
         let new = self.successor(new)?;
         let Some(choice) = self.scene.place(self.view.cluster.rows, &new)? else {

@@ -69,7 +69,7 @@ pub(in crate::scheduler) fn group_key(task: &Task) -> Option<LineId> {
 
 /// Whether a task's fit depends on more than its specification: on its volume, or on room that is held for it.
 pub(super) fn is_singular(task: &Task) -> bool {
-    service::has_volume(task) || task.claimed_on > 0 || task.instance.as_ref().is_some_and(|it| it.reserved_on > 0)
+    service::has_volume(task) || scheduling::expected_on(task) > 0
 }
 
 fn line_of(task: &Task) -> LineId {

@@ -21,11 +21,11 @@ impl Incident {
         self.cluster.execute(Command::OrderVolume(v1::OrderVolume { job: self.volume(place).owner(), order })).map(drop)
     }
 
-    fn put_other(&mut self, spec: JobSpec) {
+    pub fn put_other(&mut self, spec: JobSpec) {
         self.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), replaces: None })).unwrap();
     }
 
-    fn task(&self, name: &str) -> Task {
+    pub fn task(&self, name: &str) -> Task {
         task::find_name(&self.cluster.view().1, name).unwrap().unwrap()
     }
 
@@ -35,7 +35,7 @@ impl Incident {
 }
 
 /// Another service, of one instance.
-fn other(kind: Kind, name: &str) -> JobSpec {
+pub fn other(kind: Kind, name: &str) -> JobSpec {
     let mut spec =
         JobSpec { name: name.into(), ..kind.spec(Release { number: 0, quality: Quality::Sound, canary: 0 }, 1) };
     spec.service.iter_mut().for_each(|service| service.update = None);

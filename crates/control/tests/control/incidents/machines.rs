@@ -96,7 +96,12 @@ impl Machines {
             let offer = v1::RegisterWorker {
                 worker: id,
                 capacity: Some(Resources { cpu_milli: machine.cpu_milli, memory_bytes: 8 << 30, disk_bytes: 8 << 30 }),
-                features: vec!["namespaces".into(), format!("zone={}", machine.zone)],
+                features: vec![
+                    "namespaces".into(),
+                    "container".into(),
+                    "container-network".into(),
+                    format!("zone={}", machine.zone),
+                ],
                 understands: u32::MAX,
                 is_disk_full: machine.is_full,
                 ..Default::default()
@@ -123,6 +128,7 @@ impl Machines {
         let (reason, code) = match &process {
             None if task.phase() == TaskPhase::Running => (Reason::Lost, None),
             _ if task.stop_wanted => (Reason::Stopped, None),
+            None if task.prepares_on > 0 => (Reason::Exited, Some(0)),
             None => {
                 self.start(task, (worker, token), now_ms);
                 let port = |it: &v1::Port| v1::Port { number: 20_000 + token as u32, ..it.clone() };

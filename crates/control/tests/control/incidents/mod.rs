@@ -12,9 +12,11 @@
 //! | `operator` | the actions, and what their operator expects |
 //! | `oracle` | what must hold after every decision, and in the end |
 //! | `cases` | single incidents with exact expectations |
+//! | `containers` | those of shared ports, addresses and volumes |
 
 mod cases;
 mod cluster;
+mod containers;
 mod machines;
 mod operator;
 mod oracle;

@@ -1,8 +1,8 @@
 //! The services that incidents happen to.
 
 use cairn_model::proto::v1::{
-    Affinity, EnvVar, File, Guest, GuestPort, JobSpec, JobStep, Port, Resources, Scheduling, Service, Task,
-    TaskOptions, TaskSpec, Template, Update,
+    Affinity, EnvVar, File, Guest, GuestPort, Image, JobSpec, JobStep, Package, Port, Resources, Scheduling, Service,
+    Task, TaskOptions, TaskSpec, Template, Update,
 };
 
 use super::listed;
@@ -23,6 +23,8 @@ listed! {
         Apart,
         AllWorkers,
         Vm,
+        /// Containers in a network, which share a fixed port.
+        Networked,
     }
 }
 
@@ -90,7 +92,10 @@ impl Kind {
             ..TaskSpec::default()
         };
         let mut options = TaskOptions {
-            ports: vec![Port { name: "http".into(), number: if self == Self::FixedPort { 80 } else { 0 } }],
+            ports: vec![Port {
+                name: "http".into(),
+                number: if matches!(self, Self::FixedPort | Self::Networked) { 80 } else { 0 },
+            }],
             templates: vec![Template { name: "config".into(), text: "x".into(), ..Template::default() }],
             ..TaskOptions::default()
         };
@@ -110,6 +115,12 @@ impl Kind {
                 options.scheduling = Some(Scheduling { affinities: vec![apart], ..Scheduling::default() });
             }
             Self::AllWorkers => (service.count, service.on_all_workers) = (0, true),
+            Self::Networked => {
+                let layers = vec![File { hash: "a".repeat(64), bytes: 1, name: "layer".into() }];
+                options.package =
+                    Some(Package { image: Some(Image { layers, ..Image::default() }), ..Package::default() });
+                options.network = Some(Default::default());
+            }
             Self::Vm => {
                 let kernel = Some(File { hash: "a".repeat(64), bytes: 1, name: "kernel".into() });
                 let ports = vec![GuestPort { name: "http".into(), number: 80 }];

@@ -6,28 +6,14 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use cairn_model::rules::package::CAPABILITIES;
 use nix::libc;
 use serde_json::{Value, json};
 
 use super::ids::{Ids, SHIFT, SHIFTED_IDS};
 use super::mounts::{BUNDLE, Bind, ROOT};
-use super::{INIT, Plan};
+use super::{INIT, Plan, Settings};
 
-/// What entrypoints need to set up files and change to another user. `NET_RAW` is absent because the network is the
-/// worker's, and `MKNOD` because no cgroup limits devices.
-pub(super) const CAPABILITIES: [(&str, u32); 11] = [
-    ("CHOWN", 0),
-    ("DAC_OVERRIDE", 1),
-    ("FOWNER", 3),
-    ("FSETID", 4),
-    ("KILL", 5),
-    ("SETGID", 6),
-    ("SETUID", 7),
-    ("SETPCAP", 8),
-    ("NET_BIND_SERVICE", 10),
-    ("SYS_CHROOT", 18),
-    ("AUDIT_WRITE", 29),
-];
 /// System calls that change the machine, leave a namespace, or expose much of the kernel to an unprivileged caller.
 const DENIED_CALLS: &str = "acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount \
     fsopen fspick init_module io_uring_enter io_uring_register io_uring_setup ioperm iopl kcmp kexec_file_load \
@@ -45,17 +31,23 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, binds: &[Bind]) -> io::Result<()> {
     let (settings, account) = (&plan.settings, &plan.settings.account);
     let given = settings.env.iter().chain(&variables).filter_map(|variable| variable.split_once('='));
+    let hostname = settings.network.as_ref().map(|network| ("HOSTNAME", &*network.hostname));
     let env: BTreeMap<&str, &str> =
-        [("PATH", DEFAULT_PATH), ("HOME", &*account.home)].into_iter().chain(given).collect();
-    let bounding: Vec<String> = CAPABILITIES.iter().map(|(name, _)| format!("CAP_{name}")).collect();
+        [("PATH", DEFAULT_PATH), ("HOME", &*account.home)].into_iter().chain(hostname).chain(given).collect();
+    let kept = CAPABILITIES.iter().filter(|(name, _)| settings.drop_capabilities.iter().all(|it| it != name));
+    let bounding: Vec<String> = kept.map(|(name, _)| format!("CAP_{name}")).collect();
     let held = if account.is_root { &bounding[..] } else { &[] };
     let namespaces =
         ["pid", "mount", "ipc", "cgroup"].into_iter().chain((settings.ids == Ids::Shifted).then_some("user"));
+    let namespaces = namespaces.chain(settings.network.as_ref().map(|_| "uts"));
+    // runc protects these after all mounts, so that it can create mount points in them.
+    let protected = plan.shares.iter().filter(|share| !share.is_writable).map(|share| &*share.to);
+    let protected: Vec<&Path> = words(READ_ONLY).into_iter().map(Path::new).chain(protected).collect();
     let init = [INIT, "--"].into_iter().filter(|_| !settings.without_init);
     let arguments: Vec<&str> = init.chain(command.iter().map(String::as_str)).collect();
     let mut config = json!({
         "ociVersion": "1.0.2",
-        "root": { "path": ROOT },
+        "root": { "path": ROOT, "readonly": settings.is_read_only },
         "process": {
             "args": arguments,
             "env": env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(),
@@ -64,14 +56,17 @@ pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, bin
             "capabilities": { "bounding": bounding, "effective": held, "permitted": held },
             "noNewPrivileges": !settings.has_capabilities,
         },
-        "mounts": mounts(settings.ids, binds),
+        "mounts": mounts(settings, binds),
         "linux": {
             "namespaces": namespaces.map(|kind| json!({ "type": kind })).collect::<Vec<_>>(),
             "maskedPaths": words(HIDDEN),
-            "readonlyPaths": words(READ_ONLY),
+            "readonlyPaths": protected,
             "seccomp": seccomp(),
         },
     });
+    if let Some(network) = &settings.network {
+        config["hostname"] = json!(network.hostname);
+    }
     if settings.ids == Ids::Shifted {
         for key in ["uidMappings", "gidMappings"] {
             config["linux"][key] = json!([{ "containerID": 0, "hostID": SHIFT, "size": SHIFTED_IDS }]);
@@ -86,7 +81,7 @@ fn words(text: &str) -> Vec<&str> {
     text.split_whitespace().collect()
 }
 
-fn mounts(ids: Ids, binds: &[Bind]) -> Vec<Value> {
+fn mounts(settings: &Settings, binds: &[Bind]) -> Vec<Value> {
     let mount = |kind: &str, from: &Path, to: &Path, options: &str| json!({ "type": kind, "source": from, "destination": to, "options": words(options) });
     let new = |kind: &str, to: &str, options: &str| mount(kind, Path::new(kind), Path::new(to), options);
     let mut all = vec![
@@ -95,7 +90,7 @@ fn mounts(ids: Ids, binds: &[Bind]) -> Vec<Value> {
         new("devpts", "/dev/pts", "nosuid noexec newinstance ptmxmode=0666 mode=0620"),
         new("tmpfs", "/dev/shm", "nosuid noexec nodev mode=1777"),
         new("mqueue", "/dev/mqueue", "nosuid noexec nodev"),
-        match ids {
+        match settings.ids {
             Ids::Same => new("sysfs", "/sys", "nosuid noexec nodev ro"),
             // Only the owner of the network may mount a new one.
             Ids::Shifted | Ids::Single => {
@@ -106,6 +101,9 @@ fn mounts(ids: Ids, binds: &[Bind]) -> Vec<Value> {
     all.extend(
         binds.iter().map(|it| mount("bind", &it.from, &it.to, if it.is_writable { "rbind" } else { "rbind ro" })),
     );
+    all.extend(settings.tmpfs.iter().map(|path| new("tmpfs", path, "nosuid nodev mode=1777")));
+    // A mount would hide the earlier ones below it.
+    all.sort_by_key(|it| it["destination"].as_str().map(|path| Path::new(path).components().count()));
     all
 }
 

@@ -9,10 +9,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::config::CAPABILITIES;
 use super::ids::{Ids, SHIFT};
 use crate::storage::archive::tree::{Tree, remove, resolve, set_modified};
 use crate::storage::archive::{Entry, Kind, invalid, walk};
+use cairn_model::rules::package::CAPABILITIES;
 
 /// The start of a name that deletes what follows it from the lower layers.
 const WHITEOUT: &[u8] = b".wh.";

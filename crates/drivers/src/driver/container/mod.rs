@@ -1,4 +1,4 @@
-//! The container driver: runs an image under runc, in the foreground and on the worker's network.
+//! The container driver: runs an image under runc, in the foreground.
 //!
 //! | file | owns |
 //! |---|---|
@@ -8,12 +8,16 @@
 //! | `volumes` | the owners and first contents of volumes |
 //! | `stages` | the processes between the shim and runc, whose namespaces take everything with them |
 //! | `mounts` | the overlay and the other mounts in those namespaces |
+//! | `network` | a container's own network |
+//! | `resolver` | the name server in that network |
 //! | `config` | runc's `config.json` |
 
 mod config;
 mod ids;
 mod layers;
 mod mounts;
+pub(crate) mod network;
+mod resolver;
 pub mod stages;
 mod volumes;
 
@@ -31,8 +35,8 @@ use cairn_sys::process::child::output_within;
 use serde::{Deserialize, Serialize};
 
 use self::ids::{Account, Ids};
-pub(crate) use self::volumes::hand_over;
-use super::{Attempt, Configured, Driver, Machine, Share, find_program};
+use self::network::Network;
+use super::{Attempt, Configured, Driver, Machine, Mount, Owners, Share, find_program};
 use crate::attempt::SCRATCH;
 use crate::shim::cgroup::GROUP;
 use crate::storage::archive::tree::{Files, copy};
@@ -78,7 +82,7 @@ struct Settings {
     /// The image's variables.
     env: Vec<String>,
     dir: String,
-    mounts: Vec<(String, String)>,
+    mounts: Vec<Mount>,
     #[serde(default)]
     without_init: bool,
     /// The program gets it in place of TERM.
@@ -87,6 +91,14 @@ struct Settings {
     /// A file of the image has capabilities, which need new privileges to take effect.
     #[serde(default)]
     has_capabilities: bool,
+    #[serde(default)]
+    network: Option<Network>,
+    #[serde(default)]
+    is_read_only: bool,
+    #[serde(default)]
+    tmpfs: Vec<String>,
+    #[serde(default)]
+    drop_capabilities: Vec<String>,
 }
 
 /// All that the first stage needs, beside the command and the task's variables.
@@ -157,8 +169,23 @@ impl Driver for Container {
     fn trial(&self, machine: &Machine) -> io::Result<()> {
         let (scratch, ids) = (machine.prepared.scratch()?, Ids::choose(false)?);
         let (account, env, mounts, without_init, stop_signal, has_capabilities) = Default::default();
+        let (network, is_read_only, tmpfs, drop_capabilities) = Default::default();
         let (tools, dir) = (Tools::find()?, "/".into());
-        let settings = Settings { tools, ids, account, env, dir, mounts, without_init, stop_signal, has_capabilities };
+        let settings = Settings {
+            tools,
+            ids,
+            account,
+            env,
+            dir,
+            mounts,
+            without_init,
+            stop_signal,
+            has_capabilities,
+            network,
+            is_read_only,
+            tmpfs,
+            drop_capabilities,
+        };
         let plan = Plan { settings, lower: scratch.join("empty"), scratch, shares: Vec::new(), cgroup: None };
         let mut command = stage(&machine.binary, "run");
         command.arg(serde_json::to_string(&plan)?).args(["--", INIT, "--version"]).stdin(Stdio::null());
@@ -209,9 +236,23 @@ impl Driver for Container {
             mounts: super::mounts(options),
             without_init: image.without_init,
             stop_signal: image.stop_signal,
+            network: Network::of(request, machine),
+            is_read_only: image.is_read_only,
+            tmpfs: image.tmpfs,
+            drop_capabilities: image.drop_capabilities,
             has_capabilities: root.with_file_name(HAS_CAPABILITIES).exists(),
         };
         Ok(Configured { settings: serde_json::to_value(settings)?, owner, file_owners })
+    }
+
+    /// A container's users are its image's, on every machine.
+    fn adopt_volume(&self, data: &Path, names: &[String], owners: Owners) -> io::Result<()> {
+        let mut existing = names.iter().map(|name| data.join(name)).filter(|path| path.exists());
+        existing.try_for_each(|path| volumes::hand_over(&path, owners.before.map(|(user, _)| user), owners.next))
+    }
+
+    fn creates_volume(&self, attempt: &Attempt, name: &str) -> bool {
+        attempt.settings().is_ok_and(|it: Settings| it.mounts.iter().any(|Mount(mounted, ..)| mounted == name))
     }
 
     fn prepare(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
@@ -220,7 +261,7 @@ impl Driver for Container {
             volumes::create_missing(attempt, &settings).map_err(stages::during("fill its volume"))?;
             fs::write(scratch.join(STAGE_PID), std::process::id().to_string())?;
             let (lower, shares) =
-                (attempt.launch.program.clone().unwrap_or_default(), attempt.shares(&settings.mounts));
+                (attempt.launch.program.clone().unwrap_or_default(), attempt.shares(&settings.mounts, true));
             let plan = Plan { settings, lower, scratch, shares, cgroup: std::env::var_os(GROUP).map(PathBuf::from) };
             let mut command = stage(Path::new(SELF), "run");
             command.arg(serde_json::to_string(&plan)?).arg("--").args(words);

@@ -21,6 +21,7 @@ pub(super) const BUNDLE: &str = "/tmp";
 pub(super) const ROOT: &str = "root";
 /// The worker's files that go with its network.
 const NETWORK_FILES: [&str; 3] = ["/etc/hosts", "/etc/resolv.conf", "/etc/hostname"];
+const CGROUPS: &str = "/sys/fs/cgroup";
 const NONE: Option<&str> = None;
 
 /// What runc mounts into the container.
@@ -36,9 +37,22 @@ pub(super) fn create(plan: &Plan) -> io::Result<Vec<Bind>> {
     protect_cgroups().map_err(during("make the cgroups read-only"))?;
     let fixed = |from: &Path, to: &str| Bind { from: from.into(), to: to.into(), is_writable: false };
     let mut binds = vec![fixed(&plan.settings.tools.init, INIT)];
-    binds.extend(NETWORK_FILES.into_iter().filter(|it| Path::new(it).is_file()).map(|it| fixed(Path::new(it), it)));
+    match &plan.settings.network {
+        None => binds
+            .extend(NETWORK_FILES.into_iter().filter(|it| Path::new(it).is_file()).map(|it| fixed(Path::new(it), it))),
+        Some(network) => {
+            let root = fs::metadata(&plan.lower)?;
+            for (name, text) in network.files() {
+                let from = plan.scratch.join(name);
+                fs::write(&from, text)?;
+                fs::set_permissions(&from, Permissions::from_mode(0o644))?;
+                chown(&from, Some(root.uid()), Some(root.gid()))?;
+                binds.push(Bind { from, to: Path::new("/etc").join(name), is_writable: true });
+            }
+        }
+    }
     // Runtimes such as the JVM read their limits there.
-    binds.extend(plan.cgroup.iter().map(|group| fixed(group, "/sys/fs/cgroup")));
+    binds.extend(plan.cgroup.iter().map(|group| fixed(group, CGROUPS)));
     binds.extend(plan.shares.iter().map(|it| Bind { from: it.from.clone(), to: it.to.clone(), is_writable: true }));
 
     // The bundle may hide these paths, and an overlay's options cannot contain every path.
@@ -56,6 +70,13 @@ pub(super) fn create(plan: &Plan) -> io::Result<Vec<Bind>> {
         }
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(Some(&*path_of(source)), &bind.from, NONE, flags, NONE).map_err(during(bind.to.display()))?;
+    }
+    if plan.settings.network.is_some() && plan.settings.ids == Ids::Shifted {
+        let cgroups = open(Path::new(CGROUPS))?;
+        // The container gets this /sys, in which programs look for their interfaces.
+        mount(Some("sysfs"), "/sys", Some("sysfs"), flags | MsFlags::MS_RDONLY, NONE).map_err(during("mount /sys"))?;
+        let recursive = MsFlags::MS_BIND | MsFlags::MS_REC;
+        mount(Some(&*path_of(&cgroups)), CGROUPS, NONE, recursive, NONE).map_err(during(CGROUPS))?;
     }
     Ok(binds)
 }

@@ -28,6 +28,7 @@ use nix::unistd::{Gid, Pid, Uid, getppid, getsid};
 
 use super::ids::Ids;
 use super::mounts::BUNDLE;
+use super::network::Network;
 use super::{INIT, Plan, SELF, Settings, config, mounts, stage};
 use crate::attempt::user::WRAPPED_VARIABLE;
 
@@ -114,6 +115,9 @@ fn run(plan: &str, words: &[String]) -> io::Result<ExitStatus> {
     if getppid() != parent {
         return Err(io::Error::other("its shim has ended"));
     }
+    // This starts threads, which a process with a new PID namespace cannot.
+    let _ports =
+        plan.settings.network.as_ref().map(Network::enter).transpose().map_err(during("set up its network"))?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID).map_err(during("create namespaces"))?;
     let binds = mounts::create(&plan)?;
     let wrapped = (0..).map_while(|index| std::env::var(format!("{WRAPPED_VARIABLE}{index}")).ok());
@@ -181,6 +185,11 @@ fn enter(pid: i32, path: &Path, words: &[String]) -> io::Result<ExitStatus> {
     let (user, processes, mounts) = (open("user")?, open("pid_for_children")?, open("mnt")?);
     if user.metadata()?.ino() != fs::metadata("/proc/self/ns/user")?.ino() {
         setns(user, CloneFlags::CLONE_NEWUSER).map_err(during("enter its user namespace"))?;
+    }
+    if let network = open("net")?
+        && network.metadata()?.ino() != fs::metadata("/proc/self/ns/net")?.ino()
+    {
+        setns(network, CloneFlags::CLONE_NEWNET).map_err(during("enter its network namespace"))?;
     }
     setns(processes, CloneFlags::CLONE_NEWPID).map_err(during("enter its PID namespace"))?;
     setns(mounts, CloneFlags::CLONE_NEWNS).map_err(during("enter its mount namespace"))?;

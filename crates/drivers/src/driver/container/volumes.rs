@@ -6,10 +6,12 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::Path;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
 use super::Settings;
 use super::ids::{SHIFT, SHIFTED_IDS};
 use crate::attempt::{DirectoryVolume, WORK};
-use crate::driver::Attempt;
+use crate::driver::{Attempt, Mount};
 use crate::storage::archive::tree::{Files, copy, remove, resolve};
 use crate::storage::volumes::{DATA, sync_dir};
 
@@ -18,14 +20,28 @@ const FILLING: &str = "filling";
 
 /// Creates the directories that the attempt's volume lacks. Each is complete or absent after a power cut.
 pub(super) fn create_missing(attempt: &Attempt, settings: &Settings) -> io::Result<()> {
-    let Some(DirectoryVolume { dir, names, .. }) = &attempt.launch.volume else { return Ok(()) };
+    let Some(DirectoryVolume { dir, names, is_borrowed, .. }) = &attempt.launch.volume else { return Ok(()) };
     let (image, new) = (attempt.launch.program.clone().unwrap_or_default(), dir.join(FILLING));
-    for name in names.iter().filter(|name| !dir.join(DATA).join(name).exists()) {
-        let mut paths = settings.mounts.iter().filter(|(mounted, _)| mounted == name).map(|(_, path)| path).peekable();
+    // The attempts that share a volume may start at once.
+    let lock = File::open(dir.join(DATA))?;
+    lock.lock()?;
+    for name in names {
+        let mounts = settings.mounts.iter().filter(|Mount(mounted, ..)| mounted == name);
+        let mut paths = mounts.map(|Mount(_, path, _)| path).peekable();
         // Another user than the image's needs the mode of a mount point. PostgreSQL refuses that of any other directory.
         let mode = if paths.peek().is_some() { 0o755 } else { 0o700 };
+        let contents = paths.filter_map(|path| resolve(&image, Path::new(path)).ok()).find(|path| path.is_dir());
+        let target = dir.join(DATA).join(name);
+        if target.exists() {
+            if let Some(contents) = contents.filter(|it| *is_borrowed && is_empty(&target) && !is_empty(it)) {
+                remove(&new)?;
+                copy(&contents, &new, Files::Copied)?;
+                move_entries(&new, &target)?;
+            }
+            continue;
+        }
         remove(&new)?;
-        match paths.filter_map(|path| resolve(&image, Path::new(path)).ok()).find(|path| path.is_dir()) {
+        match contents {
             Some(contents) => copy(&contents, &new, Files::Copied)?,
             None => {
                 let work = fs::metadata(attempt.dir.join(WORK))?;
@@ -33,14 +49,30 @@ pub(super) fn create_missing(attempt: &Attempt, settings: &Settings) -> io::Resu
                 lchown(&new, Some(work.uid()), Some(work.gid()))?;
             }
         }
-        match fs::read_dir(&new)?.next() {
-            Some(_) => nix::unistd::syncfs(File::open(&new)?)?,
-            None => sync_dir(&new)?,
+        match is_empty(&new) {
+            false => nix::unistd::syncfs(File::open(&new)?)?,
+            true => sync_dir(&new)?,
         }
-        fs::rename(&new, dir.join(DATA).join(name))?;
+        fs::rename(&new, target)?;
         sync_dir(&dir.join(DATA))?;
     }
     Ok(())
+}
+
+fn is_empty(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// Fills a directory that another container has mounted, and that therefore cannot be replaced.
+fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
+    nix::unistd::syncfs(File::open(from)?)?;
+    for name in fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()? {
+        match renameat_with(CWD, from.join(&name), CWD, to.join(&name), RenameFlags::NOREPLACE) {
+            Ok(()) | Err(rustix::io::Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    sync_dir(to).and_then(|()| remove(from))
 }
 
 /// The worker's id of root in the container that has this id.
@@ -50,7 +82,7 @@ fn root_of(id: u32) -> u32 {
 
 /// Gives a volume's directory to the next container, whose user and group on the worker are `owner`. It changes hands
 /// only if it is still that of the previous attempt's user, `before`; released versions have not recorded that.
-pub(crate) fn hand_over(dir: &Path, before: Option<u32>, owner: (u32, u32)) -> io::Result<()> {
+pub(super) fn hand_over(dir: &Path, before: Option<u32>, owner: (u32, u32)) -> io::Result<()> {
     let found = fs::metadata(dir)?.uid();
     let is_unclaimed = before.map_or(owner.0 != root_of(owner.0), |before| before == found);
     move_owners(dir, root_of(found), root_of(owner.0))?;

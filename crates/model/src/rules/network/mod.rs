@@ -1,5 +1,6 @@
-//! Validates private networks and the interfaces of VMs.
+//! Validates private networks and the interfaces of VMs and containers.
 
+pub mod container;
 pub mod pool;
 
 use std::net::Ipv4Addr;
@@ -47,11 +48,23 @@ impl Network {
         Pool::of(&self.spec.clone().unwrap_or_default()).context(|| format!("read the network {}", self.name()))
     }
 
-    /// How many more VMs get an address without naming one.
+    #[doc(hidden)]
+    pub fn is_for_containers(&self) -> bool {
+        self.spec.as_ref().is_some_and(|spec| spec.is_for_containers)
+    }
+
+    /// The addresses of VMs, containers and services.
+    #[doc(hidden)]
+    pub fn taken(&self) -> impl Iterator<Item = u32> {
+        let containers = self.endpoints.iter().map(|it| it.address).chain(self.services.iter().map(|it| it.address));
+        self.allocations.iter().map(|it| it.address).chain(containers)
+    }
+
+    /// How many more guests get an address without naming one.
     #[doc(hidden)]
     pub fn free_count(&self) -> Result<u64, Fault> {
-        let free: u32 = self.pool()?.free(&self.allocations).iter().map(|free| free.end() - free.start() + 1).sum();
-        Ok(u64::from(free).min(NETWORK_ADDRESSES_MAX.saturating_sub(self.allocations.len()) as u64))
+        let free: u32 = self.pool()?.free(self.taken()).iter().map(|free| free.end() - free.start() + 1).sum();
+        Ok(u64::from(free).min(NETWORK_ADDRESSES_MAX.saturating_sub(self.taken().count()) as u64))
     }
 }
 
@@ -74,7 +87,7 @@ impl Interface {
 
 /// The interface of a task's newest attempt.
 pub fn interface(task: &Task) -> Option<&Interface> {
-    task.instance.as_ref()?.interface.as_ref()
+    task.interface.as_ref().or_else(|| task.instance.as_ref()?.interface.as_ref())
 }
 
 pub(super) fn check_name(field: &str, name: &str) -> Result<(), Reject> {
@@ -101,6 +114,9 @@ pub fn check_spec(spec: &NetworkSpec) -> Result<Pool, Reject> {
     if spec.dns.len() > NETWORK_DNS_MAX {
         return invalid("dns", format!("{} name servers; at most {NETWORK_DNS_MAX}", spec.dns.len()));
     }
+    if spec.is_for_containers && !spec.dns.is_empty() {
+        return invalid("dns", "containers use the name servers of their workers".into());
+    }
     let pool = Pool::of(spec)?;
     for text in &spec.dns {
         let server = parse_address("dns", text)?;
@@ -116,13 +132,17 @@ pub fn check_spec(spec: &NetworkSpec) -> Result<Pool, Reject> {
 impl Network {
     #[doc(hidden)]
     pub fn interface(&self, job: &str) -> Result<Option<Interface>, Fault> {
-        let Some(allocation) = self.allocations.iter().find(|it| it.job == job) else { return Ok(None) };
-        Ok(Some(Interface {
+        self.allocations.iter().find(|it| it.job == job).map(|it| self.interface_at(it.address)).transpose()
+    }
+
+    #[doc(hidden)]
+    pub fn interface_at(&self, address: u32) -> Result<Interface, Fault> {
+        Ok(Interface {
             network: self.name().into(),
             network_id: self.id,
-            address: allocation.address,
+            address,
             prefix_length: self.pool()?.range.prefix_len().into(),
             dns: self.spec.clone().unwrap_or_default().dns,
-        }))
+        })
     }
 }

@@ -8,7 +8,7 @@ use ipnet::Ipv4Net;
 use super::{invalid, quoted};
 use crate::error::Reject;
 use crate::limits::NETWORK_RESERVED_MAX;
-use crate::proto::v1::{Allocation, NetworkSpec};
+use crate::proto::v1::NetworkSpec;
 
 /// The longest prefix that leaves an address beside the gateway.
 const PREFIX_LENGTH_MAX: u8 = 30;
@@ -77,9 +77,9 @@ impl Pool {
     }
 
     /// The usable addresses that are neither reserved nor taken, in order. The cost does not grow with the range.
-    pub fn free(&self, taken: &[Allocation]) -> Vec<RangeInclusive<u32>> {
+    pub fn free(&self, taken: impl Iterator<Item = u32>) -> Vec<RangeInclusive<u32>> {
         let broadcast = self.range.broadcast().to_bits();
-        let singles = taken.iter().map(|it| it.address).chain([broadcast]).map(|address| address..=address);
+        let singles = taken.chain([broadcast]).map(|address| address..=address);
         let mut blocked: Vec<_> = singles.chain(self.reserved.iter().cloned()).collect();
         blocked.sort_by_key(|range| *range.start());
         let mut next = self.usable().start().to_bits();
@@ -106,9 +106,9 @@ mod tests {
             let reserved: Vec<_> = reserved.into_iter().map(|(a, b)| a.min(b)..=a.max(b)).collect();
             let texts = reserved.iter().map(|it| format!("10.0.0.{}-10.0.0.{}", it.start(), it.end())).collect();
             let spec = NetworkSpec { range: "10.0.0.0/27".into(), reserved: texts, ..NetworkSpec::default() };
-            let rows: Vec<_> = taken.iter().map(|it| Allocation { address: bits(*it), ..Allocation::default() }).collect();
+            let rows = taken.iter().copied().map(bits);
             let scanned = (2..31).filter(|it| !taken.contains(it) && !reserved.iter().any(|range| range.contains(it)));
-            prop_assert!(Pool::of(&spec).unwrap().free(&rows).into_iter().flatten().eq(scanned.map(bits)));
+            prop_assert!(Pool::of(&spec).unwrap().free(rows).into_iter().flatten().eq(scanned.map(bits)));
         }
     }
 }

@@ -5,7 +5,9 @@ pub mod rollout;
 pub mod spec;
 
 pub(crate) use self::spec::{check, check_ports, is_needed, needs_rollouts};
-pub use self::spec::{check_change, hook_command, instance_of, is_alike, program_of, volume_names};
+pub use self::spec::{
+    check_change, hook_command, instance_of, is_alike, lender, owns_volume, program_of, volume_names,
+};
 use crate::error::Reject;
 use crate::limits::HEALTH_CHANGES_MAX;
 use crate::proto::v1::{self, Job, JobSpec, Rollout, Task};

@@ -9,11 +9,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::Reject;
 use crate::limits::{
     CHECK_TIME_MIN, FEATURE_BYTES_MAX, INSTANCES_MAX, JOB_NAME_BYTES_MAX, PORTS_MAX, RESTART_AFTER, SERVICE_TIME_MAX,
-    TROUBLE_BYTES_MAX, VOLUME_NAMES_MAX,
+    TASK_RETRIES_MAX, TROUBLE_BYTES_MAX, VOLUME_NAMES_MAX,
 };
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{self, JobSpec, Service, TaskOptions, TaskSpec};
-use crate::rules::{publish, task, vm};
+use crate::rules::{namespace, publish, task, vm};
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })
@@ -50,7 +50,10 @@ pub fn check(spec: &JobSpec) -> Result<(), Reject> {
         return invalid("count", "\"all\"; one instance runs on each worker, so there is no number or spread".into());
     }
     if !options.volumes_of.is_empty() {
-        return invalid("volumes_of", "a service has its own volumes; only a job that ends uses another's".into());
+        if service.on_all_workers {
+            return invalid("volumes_of", "a volume is on one worker, so it does not go with count = \"all\"".into());
+        }
+        check_borrowed(&options)?;
     }
     check_volumes(&options.volumes)?;
     if let Some(update) = &service.update {
@@ -93,7 +96,7 @@ pub fn check(spec: &JobSpec) -> Result<(), Reject> {
     if service.deployment.is_empty() { Ok(()) } else { check_deployment(service, &options) }
 }
 
-/// Validates the volumes of a job that is no service.
+/// Validates the use of another instance's volumes.
 fn check_borrowed(options: &TaskOptions) -> Result<(), Reject> {
     let (names, owner) = (&options.volumes, &options.volumes_of);
     match (names.is_empty(), owner.is_empty()) {
@@ -187,6 +190,9 @@ fn check_health(check: &v1::HealthCheck, options: &TaskOptions) -> Result<(), Re
     check_time("health.timeout", check.timeout_ms, CHECK_TIME_MIN)?;
     check_time("health.start_period", check.start_period_ms, Duration::ZERO)?;
     check_time("health.restart_after", check.restart_after_ms(), Duration::ZERO)?;
+    if check.retries > TASK_RETRIES_MAX {
+        return invalid("health.retries", format!("{}; at most {TASK_RETRIES_MAX}", check.retries));
+    }
     let names = options.ports.iter().map(|port| &*port.name).collect::<Vec<_>>();
     match (&check.way, &*check.port) {
         (None, _) => return invalid("health", "it says nothing; write { http = \"/ready\" }".into()),
@@ -194,6 +200,7 @@ fn check_health(check: &v1::HealthCheck, options: &TaskOptions) -> Result<(), Re
             return invalid("health", "exec without a program".into());
         }
         (Some(Way::Exec(_)), _) => {}
+        (Some(_), port) if options.network.is_some() && port.parse::<std::num::NonZeroU16>().is_ok() => {}
         (Some(_), "") if names.len() == 1 => {}
         (Some(_), "") if names.is_empty() => {
             return invalid("health", "the job has no port to ask; write ports = [\"http\"]".into());
@@ -224,7 +231,9 @@ fn check_health(check: &v1::HealthCheck, options: &TaskOptions) -> Result<(), Re
 }
 
 /// Checks that the ports' names and fixed numbers are valid and unique.
-pub fn check_ports(ports: &[v1::Port]) -> Result<(), Reject> {
+pub fn check_ports(options: &TaskOptions) -> Result<(), Reject> {
+    let ports = &options.ports;
+    let socket = |port: &v1::Port| options.mapping(&port.name).map_or((false, ""), |it| (it.is_udp, &*it.address));
     if ports.len() > PORTS_MAX {
         return invalid("ports", format!("{}; at most {PORTS_MAX}", ports.len()));
     }
@@ -235,7 +244,9 @@ pub fn check_ports(ports: &[v1::Port]) -> Result<(), Reject> {
         if port.number > u16::MAX.into() {
             return invalid("ports", format!("{} = {}; at most 65535", port.name, port.number));
         }
-        if port.number > 0 && ports[..at].iter().any(|other| other.number == port.number) {
+        if port.number > 0
+            && ports[..at].iter().any(|other| other.number == port.number && socket(other) == socket(port))
+        {
             return invalid("ports", format!("{}; two have the same number", port.number));
         }
         if ports[..at].iter().any(|other| other.name == port.name) {
@@ -259,6 +270,17 @@ pub fn hook_command(spec: &JobSpec) -> &[String] {
 pub fn volume_names(spec: &JobSpec) -> &[String] {
     let step = spec.steps.first().filter(|_| spec.service.is_some());
     step.and_then(|step| step.options.as_ref()).map_or(&[], |options| &options.volumes)
+}
+
+/// Whether the instance in a place has a volume of its own, and does not use another's.
+pub fn owns_volume(spec: &JobSpec, place: u32) -> bool {
+    let is_own = |owner| owner == (namespace::split(&spec.name).1, place);
+    !volume_names(spec).is_empty() && lender(spec).is_none_or(is_own)
+}
+
+/// The job and the place of the instance whose volume all instances use.
+pub fn lender(spec: &JobSpec) -> Option<(&str, u32)> {
+    instance_of(&spec.steps.first()?.options.as_ref()?.volumes_of)
 }
 
 /// How long an attempt may stay unhealthy before it is restarted; `None` if it never is.

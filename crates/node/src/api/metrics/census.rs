@@ -173,7 +173,7 @@ impl Census {
             free.push((network.name(), network.free_count()?));
             held.push((network.name(), network.allocations.iter().filter(|it| it.job.is_empty()).count() as u64));
         }
-        self.add("network_addresses_free", "Addresses that new VMs can get", "network", free);
+        self.add("network_addresses_free", "Addresses that new VMs or containers can get", "network", free);
         self.add("network_addresses_held", "Addresses that wait for `cairn network release`", "network", held);
         Ok(())
     }

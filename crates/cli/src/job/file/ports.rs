@@ -1,0 +1,77 @@
+//! The key `ports`: names for free ones, `{ http = 80 }` for fixed ones, and where they lead in a VM or a container.
+
+use cairn_model::error::Fault;
+use cairn_model::proto::v1::{GuestPort, Port, PortMapping};
+use toml::{Table, Value};
+
+use super::{choice, take};
+
+#[derive(Default)]
+pub(super) struct Ports {
+    pub(super) ports: Vec<Port>,
+    pub(super) forwards: Vec<GuestPort>,
+    pub(super) mappings: Vec<PortMapping>,
+}
+
+fn bad(value: &Value) -> Fault {
+    Fault::new(format!("ports: {value}: write \"http\" for a free port, or {{ http = 80 }}"))
+}
+
+fn number(value: &Value, least: u16) -> Result<u32, Fault> {
+    // A `{var:NAME}` gives text.
+    let number = value.as_integer().or_else(|| value.as_str()?.parse().ok()).and_then(|it| u16::try_from(it).ok());
+    number.filter(|number| *number >= least).map(u32::from).ok_or_else(|| bad(value))
+}
+
+impl Ports {
+    pub(super) fn take(step: &mut Table) -> Result<Self, Fault> {
+        let entries = match step.remove("ports") {
+            None => Vec::new(),
+            Some(table @ Value::Table(_)) => vec![table],
+            Some(Value::Array(entries)) => entries,
+            Some(other) => return Err(bad(&other)),
+        };
+        let mut all = Self::default();
+        for entry in entries {
+            match entry {
+                Value::String(name) => all.ports.push(Port { name, number: 0 }),
+                Value::Table(table) => all.add(table, step)?,
+                other => return Err(bad(&other)),
+            }
+        }
+        Ok(all)
+    }
+
+    fn add(&mut self, mut table: Table, step: &Table) -> Result<(), Fault> {
+        let is_guest = step.contains_key("vm");
+        let has_network = step.get("network").is_some_and(|it| it.as_bool() != Some(false));
+        if is_guest && let Some(inner) = table.remove("guest") {
+            let number = inner.as_integer().and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
+            self.forwards.extend(table.keys().map(|name| GuestPort { name: name.clone(), number }));
+        } else if has_network {
+            self.mappings.extend(take_mapping(&mut table)?);
+        } else if table.contains_key("container") && step.contains_key("image") {
+            tell!("warning: ports: without network = true, container is the name of one more port on the worker");
+        }
+        for (name, value) in table {
+            self.ports.push(Port { name, number: number(&value, u16::from(!is_guest && !has_network))? });
+        }
+        Ok(())
+    }
+}
+
+fn take_mapping(table: &mut Table) -> Result<Option<PortMapping>, Fault> {
+    let mapping = PortMapping {
+        name: String::new(),
+        container: table.remove("container").map_or(Ok(0), |value| number(&value, 1))?,
+        is_udp: choice(table, "protocol", ["tcp", "udp"])?,
+        address: take(table, "address")?.unwrap_or_default(),
+    };
+    match Vec::from_iter(table.keys())[..] {
+        _ if mapping == PortMapping::default() => Ok(None),
+        [name] => Ok(Some(PortMapping { name: name.clone(), ..mapping })),
+        _ => Err(Fault::new(
+            "ports: container, protocol and address go with one port: [{ http = 8080, container = 80 }]",
+        )),
+    }
+}

@@ -1,0 +1,37 @@
+//! The key `mounts`, and the option `--mount`.
+
+use std::collections::BTreeMap;
+
+use cairn_model::proto::v1::Mount;
+use serde::Deserialize;
+
+/// Where one volume, artifact or template is mounted.
+#[derive(Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+#[serde(expecting = "write a path, { path = \"/data\", read_only = true }, or a list of those")]
+pub(crate) enum Targets {
+    Path(String),
+    Several(Vec<Targets>),
+    Table { path: String, read_only: Option<bool> },
+}
+
+fn mount(name: &str, path: &str, is_read_only: Option<bool>) -> Mount {
+    let path = path.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(path).to_owned();
+    Mount { name: name.into(), is_read_only: is_read_only.or((path == "/").then_some(true)), path }
+}
+
+pub(crate) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mount> {
+    let of = |(name, targets): (String, Targets)| match targets {
+        Targets::Path(path) => vec![mount(&name, &path, None)],
+        Targets::Table { path, read_only } => vec![mount(&name, &path, read_only)],
+        Targets::Several(all) => {
+            all.into_iter().flat_map(|one| mounts(BTreeMap::from([(name.clone(), one)]))).collect()
+        }
+    };
+    all.into_iter().flat_map(of).collect()
+}
+
+pub(crate) fn parse_mount(text: &str) -> Result<Mount, String> {
+    let (name, path) = text.split_once('=').ok_or_else(|| format!("{text:?}: write NAME=PATH, such as data=/data"))?;
+    Ok(mount(name, path.trim_end_matches(":ro"), Some(path.ends_with(":ro"))))
+}

@@ -1,0 +1,31 @@
+//! The key `network`.
+
+use std::collections::BTreeMap;
+
+use cairn_model::error::{Context, Fault};
+use cairn_model::proto::v1::ContainerNetwork;
+use serde::Deserialize;
+use serde_json::Value;
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct NetworkFile {
+    aliases: Vec<String>,
+    hostname: String,
+    hosts: BTreeMap<String, String>,
+}
+
+/// `None` for the worker's network.
+pub(super) fn read(value: Value) -> Result<Option<ContainerNetwork>, Fault> {
+    let NetworkFile { aliases, hostname, hosts } = match value {
+        Value::Bool(has) => return Ok(has.then(ContainerNetwork::default)),
+        Value::Object(_) => serde_json::from_value(value).context(|| "read \"network\"".into())?,
+        other => {
+            return Err(Fault::new(format!(
+                "network = {other}: write true or a table; a namespace has one network for containers"
+            )));
+        }
+    };
+    let hosts = hosts.iter().map(|(name, address)| format!("{name}={address}")).collect();
+    Ok(Some(ContainerNetwork { aliases, hostname, hosts, ports: Vec::new() }))
+}

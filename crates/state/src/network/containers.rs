@@ -1,0 +1,179 @@
+//! The addresses of containers. A namespace has one network for them, which its first user creates.
+//!
+//! An attempt has an address from its assignment to its end. A service has a virtual one from its first version with a
+//! network to its removal, so that a caller may cache it.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::NodeId;
+use cairn_model::limits::{DISCONNECT_MAX, NETWORK_ADDRESSES_MAX, SERVICE_LASTS};
+use cairn_model::proto::v1::endpoint::Standing;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{Endpoint, JobSpec, MemberRole, Network, NetworkService, NetworkSpec, Task};
+use cairn_model::rules::network::container::{of, standing};
+use cairn_model::rules::network::pool::overlap;
+use cairn_model::table::{Read, Table};
+use cairn_model::time::ClusterTime;
+use ipnet::Ipv4Net;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{all, draw_id, find, write};
+use crate::machine::Apply;
+use crate::{member, namespace, service, task};
+
+/// Where the ranges of new networks come from. The defaults of Docker, Podman and Kubernetes lie elsewhere.
+const RANGES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 212, 0, 0), 14);
+const PREFIX_LENGTH: u8 = 22;
+/// How long an attempt may run on a removed worker, with a margin for its clock.
+const HELD: Duration = Duration::from_secs(27 * 3_600);
+const _: () = assert!(HELD.as_secs() > SERVICE_LASTS.as_secs() && HELD.as_secs() > DISCONNECT_MAX.as_secs());
+
+pub(super) fn of_namespace(rows: &impl Read, namespace: &str) -> Result<Option<Network>, Fault> {
+    Ok(all(rows)?.into_iter().find(|it| it.is_for_containers() && it.namespace() == namespace))
+}
+
+/// A namespace's network, or the one that it would get, without an id. `None` if no range is free.
+fn find_or_plan(rows: &impl Read, namespace: &str) -> Result<Option<Network>, Fault> {
+    if let found @ Some(_) = of_namespace(rows, namespace)? {
+        return Ok(found);
+    }
+    let others = all(rows)?;
+    let mut taken = others.iter().map(|it| Ok(it.pool()?.range)).collect::<Result<Vec<_>, Fault>>()?;
+    let members = member::all(rows)?.into_iter().filter(|it| it.role() != MemberRole::Removed);
+    taken.extend(members.filter_map(|it| it.address.parse().ok()).map(|it: SocketAddrV4| Ipv4Net::from(*it.ip())));
+    let range =
+        RANGES.subnets(PREFIX_LENGTH).into_iter().flatten().find(|it| !taken.iter().any(|one| overlap(*it, *one)));
+    let usual = format!("{namespace:.40}-containers");
+    let mut names = [usual.clone()].into_iter().chain((2..).map(|number| format!("{usual}-{number}")));
+    let name = names.find(|name| others.iter().all(|other| other.name() != name));
+    Ok(name.zip(range).map(|(name, range)| {
+        let (range, namespace) = (range.to_string(), namespace.into());
+        let spec = NetworkSpec { name, range, namespace, is_for_containers: true, ..NetworkSpec::default() };
+        Network { spec: Some(spec), ..Network::default() }
+    }))
+}
+
+/// The caller writes the row.
+fn open(apply: &mut Apply<'_>, namespace: &str) -> Result<Option<Network>, Fault> {
+    let Some(mut network) = find_or_plan(&apply.rows, namespace)? else { return Ok(None) };
+    if network.id == 0 {
+        network.id = draw_id(apply)?;
+    }
+    network.endpoints.retain(|it| it.held_until_ms == 0 || it.held_until_ms > apply.head.cluster_time_ms);
+    Ok(Some(network))
+}
+
+/// The first free address from `start` on, or else the first of all.
+fn next_free(network: &Network, start: u32) -> Result<Option<u32>, Fault> {
+    let free = network.pool()?.free(network.taken());
+    let later = free.iter().find(|it| *it.end() >= start).map(|it| start.max(*it.start()));
+    Ok(later.or(free.first().map(|it| *it.start())).filter(|_| network.taken().count() < NETWORK_ADDRESSES_MAX))
+}
+
+/// The entry of a service with a network, without its address.
+fn entry(spec: &JobSpec) -> Option<NetworkService> {
+    let options = spec.service.as_ref().and(spec.steps.first())?.options.as_ref()?;
+    let (name, aliases) = (namespace::split(&spec.name).1.into(), options.network.as_ref()?.aliases.clone());
+    Some(NetworkService { name, aliases, project: options.project.clone(), ..NetworkService::default() })
+}
+
+/// Refuses a service that would get no address.
+pub(super) fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    let Some(wanted) = entry(spec) else { return Ok(Ok(())) };
+    Ok(Err(Reject::Conflict(match find_or_plan(rows, namespace::of(&spec.name))? {
+        Some(it) if it.services.iter().any(|one| one.name == wanted.name) || it.free_count()? > 0 => return Ok(Ok(())),
+        Some(it) => format!("network {0} has no free address; see: cairn network status {0}", it.name()),
+        None => {
+            format!("no range in {RANGES} is free; choose one: cairn network create NAME --range CIDR --containers")
+        }
+    })))
+}
+
+/// Gives a service the names of its newest version, and an address if it has none.
+pub(crate) fn on_version(apply: &mut Apply<'_>, spec: &JobSpec) -> Result<(), Fault> {
+    let Some(wanted) = entry(spec) else { return Ok(()) };
+    let Some(mut network) = open(apply, namespace::of(&spec.name))? else { return Ok(()) };
+    let before = network.services.extract_if(.., |it| it.name == wanted.name).next();
+    // By this, a job that is removed and run again most likely has the address that its callers know.
+    let range = network.pool()?.range;
+    let usual = range.network().to_bits() | xxh3_64(wanted.name.as_bytes()) as u32 & range.hostmask().to_bits();
+    let address = before.map(|it| it.address).or(next_free(&network, usual)?);
+    network.services.extend(address.map(|address| NetworkService { address, ..wanted }));
+    network.services.sort_by_key(|it| it.address);
+    write(apply, &network)
+}
+
+pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    let Some(mut network) = of_namespace(&apply.rows, namespace::of(job))? else { return Ok(()) };
+    network.services.retain(|it| it.name != namespace::split(job).1);
+    write(apply, &network)
+}
+
+pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
+    let Some(network) = of_namespace(&apply.rows, namespace)? else { return Ok(()) };
+    apply.rows.remove(Table::Networks, network.name().as_bytes()).map(drop)
+}
+
+/// Gives a new attempt its address. Addresses rotate, because a worker that is cut off still sends to former ones.
+pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &mut Task, worker: NodeId) -> Result<(), Fault> {
+    let opened = if of(task).is_some() { open(apply, namespace::of_task(task))? } else { None };
+    let Some(mut network) = opened else { return Ok(()) };
+    let Some(address) = next_free(&network, network.last_address + 1)? else { return Ok(()) };
+    let name = namespace::split(task::name(task)).1.into();
+    network.last_address = address;
+    network.endpoints.push(Endpoint { address, task_id: task.id, task: name, worker: worker.0, ..Endpoint::default() });
+    network.endpoints.sort_by_key(|it| it.address);
+    task.interface = Some(network.interface_at(address)?);
+    write(apply, &network)
+}
+
+/// The network of a task's current attempt, and the index of its endpoint.
+fn locate(rows: &impl Read, task: &Task) -> Result<Option<(Network, usize)>, Fault> {
+    let Some(interface) = &task.interface else { return Ok(None) };
+    let Some(network) = find(rows, &interface.network)? else { return Ok(None) };
+    let at = network.endpoints.iter().position(|it| it.address == interface.address && it.task_id == task.id);
+    Ok(at.map(|at| (network, at)))
+}
+
+/// Follows an instance's health.
+pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let differs = |(network, at): &(Network, usize)| network.endpoints[*at].standing() != standing(task);
+    let Some((mut network, at)) = locate(&apply.rows, task)?.filter(differs) else { return Ok(()) };
+    network.endpoints[at].set_standing(standing(task));
+    network.endpoints[at].has_served = true;
+    write(apply, &network)
+}
+
+pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: Reason) -> Result<(), Fault> {
+    let found = locate(&apply.rows, task)?;
+    task.interface = None;
+    let Some((mut network, at)) = found else { return Ok(()) };
+    let endpoint = network.endpoints.remove(at);
+    // An attempt of a member is lost only by its own report, or after its shim's deadline.
+    if reason == Reason::Lost && !member::is_live(&apply.rows, NodeId(endpoint.worker))? {
+        let held_until_ms = (ClusterTime(apply.head.cluster_time_ms) + HELD).0;
+        network.endpoints.insert(at, Endpoint { held_until_ms, standing: Standing::None.into(), ..endpoint });
+    }
+    write(apply, &network)
+}
+
+/// A network's services, each with the instances that take its connections.
+pub(super) fn directory(network: &Network) -> impl Iterator<Item = NetworkService> {
+    let mut by_job = BTreeMap::<&str, Vec<&Endpoint>>::new();
+    for endpoint in network.endpoints.iter().filter(|it| it.has_served && it.held_until_ms == 0) {
+        by_job.entry(service::instance_of(&endpoint.task).map_or("", |(job, _)| job)).or_default().push(endpoint);
+    }
+    network.services.iter().map(move |service| {
+        let all = by_job.remove(&*service.name).unwrap_or_default();
+        let best = all.iter().map(|it| it.standing()).fold(Standing::Fallback, Ord::max);
+        NetworkService {
+            network_id: network.id,
+            backends: all.iter().filter(|it| it.standing() == best).map(|it| it.address).collect(),
+            connected: all.iter().map(|it| it.address).collect(),
+            ..service.clone()
+        }
+    })
+}
