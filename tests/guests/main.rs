@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 
+mod compose;
+mod containers;
+mod lab;
 mod networks;
 #[path = "../process/running.rs"]
 #[allow(dead_code)] // shared with the other tests of processes

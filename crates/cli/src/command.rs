@@ -7,7 +7,7 @@ use crate::admin::{alarm, audit, auth, cluster, debug, namespace, token, top, vo
 use crate::job::events;
 use crate::store::{bench, kv, lease, lock};
 use crate::task::run;
-use crate::{Connection, Failure, actor, job, store, task, vm, workflow};
+use crate::{Connection, Failure, actor, compose, job, store, task, vm, workflow};
 
 /// A parsed command of this crate.
 #[derive(Subcommand)]
@@ -52,6 +52,18 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: job::JobCommand,
     },
+    /// Run the services of a Compose file as jobs
+    #[command(after_help = "Examples:\n  cairn compose up\n  cairn compose -f compose.yaml -f production.yaml up\n  \
+        cairn compose convert --dir jobs\n  cairn compose down\n\n\
+        The service web of the project shop is the job shop-web:\n  cairn job logs shop-web\n  cairn task exec shop-web/0 -- sh")]
+    Compose {
+        #[command(flatten)]
+        source: compose::Source,
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: compose::ComposeCommand,
+    },
     /// Run virtual machines
     #[command(after_help = "Examples:\n  cairn vm create web --image debian-12.qcow2 --cpu 2 --memory 2Gi \\\n      \
         --ssh-key ~/.ssh/id_ed25519.pub --port 2222:22\n  cairn vm create tiny --kernel vmlinuz --initrd initrd.img --append console=ttyS0\n  \
@@ -62,7 +74,7 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: vm::VmCommand,
     },
-    /// Manage private networks, in which VMs on all workers reach each other
+    /// Manage private networks, in which VMs or containers on all workers reach each other
     #[command(after_help = "Examples:\n  cairn network create lan --range 10.42.0.0/24\n  \
         cairn vm create db --image debian.qcow2 --network lan\n  cairn network status lan")]
     Network {
@@ -320,6 +332,7 @@ impl ClientCommand {
             match self {
                 Self::Run { connection, spec } => run::run(&connection, &spec, needs).await,
                 Self::Task { connection, command } => command.run(&connection).await,
+                Self::Compose { source, connection, command } => command.run(&source, &connection).await,
                 Self::Job { connection, command } => command.run(&connection).await,
                 Self::Vm { connection, command } => command.run(&connection).await,
                 Self::Network { connection, command } => command.run(&connection).await.map(|()| 0),

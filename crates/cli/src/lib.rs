@@ -25,6 +25,7 @@ pub mod access;
 mod actor;
 mod admin;
 mod command;
+mod compose;
 mod connection;
 mod failure;
 pub mod generate;

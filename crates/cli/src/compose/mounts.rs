@@ -1,0 +1,221 @@
+//! A service's volumes, bind mounts, secrets and configs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use cairn_drivers::source::has_contents;
+use cairn_drivers::storage::user_files;
+use cairn_model::limits::TEMPLATES_BYTES_MAX;
+use serde_json::{Value, json};
+
+use super::fields::Fields;
+use super::load::{Project, absolute, label};
+
+/// Files that images mount to get the host's time zone.
+const TIME_ZONE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+
+/// What a project declares at its top.
+pub(super) struct Declared {
+    volumes: BTreeSet<String>,
+    secrets: BTreeMap<String, Content>,
+    configs: BTreeMap<String, Content>,
+}
+
+enum Content {
+    File(PathBuf),
+    Text(String),
+    /// An external one is this key of the store.
+    Key(String),
+    Missing(String),
+}
+
+/// What a container has at a path.
+pub(super) enum Mounted {
+    Volume { name: String, is_read_only: bool },
+    Shipped(PathBuf),
+    Tmpfs,
+    File { text: Text, owner: Option<String>, mode: u32 },
+}
+
+/// The contents of a template.
+pub(super) enum Text {
+    Plain(String),
+    Key(String),
+    /// It is stored in a key, and never in a job.
+    Secret {
+        name: String,
+        value: String,
+    },
+}
+
+impl Declared {
+    pub(super) fn take(top: &mut Fields<'_>, project: &Project) -> Self {
+        let mut volumes = BTreeSet::<String>::new();
+        for (name, mut volume) in top.tables("volumes") {
+            volume.parsed("driver", "local", |it| (it == "local").then_some(()));
+            volume.refuse("external driver_opts", "a volume belongs to a service; fill it with cairn volume import");
+            volume.ignore("name labels", "a volume is named after its service");
+            if let Some(other) = volumes.iter().find(|other| label(other) == label(&name)) {
+                top.error("volumes", format_args!("{other} and {name} would both be {}", label(other)));
+            }
+            volumes.insert(name);
+        }
+        let [secrets, configs] = ["secrets", "configs"].map(|kind| {
+            top.tables(kind)
+                .into_iter()
+                .map(|(name, it)| (name.clone(), Content::take(kind, name, it, project)))
+                .collect()
+        });
+        Self { volumes, secrets, configs }
+    }
+
+    /// Takes a service's mounts, by path. Of two at one path the later counts, as when files are merged.
+    pub(super) fn take_mounts(
+        &self,
+        name: &str,
+        service: &mut Fields<'_>,
+        project: &Project,
+    ) -> BTreeMap<String, Mounted> {
+        let mut all = BTreeMap::new();
+        let mut add = |path: &Path, what| all.insert(absolute(&Path::new("/").join(path)).display().to_string(), what);
+        for entry in service.texts("tmpfs") {
+            let (path, options) = entry.split_once(':').unwrap_or((&entry, ""));
+            if !options.is_empty() {
+                service.warn("tmpfs", "its options are ignored");
+            }
+            add(Path::new(path), Mounted::Tmpfs);
+        }
+        let mut volumes = BTreeMap::new();
+        for mut entry in service.entries("volumes", expand_volume) {
+            let target = entry.text("target").unwrap_or_default();
+            volumes.insert(target, entry).iter_mut().for_each(|replaced| drop(replaced.take_all()));
+        }
+        for (target, entry) in volumes {
+            self.take_volume(name, &target, entry, project).map(|what| add(Path::new(&target), what));
+        }
+        for (kind, declared, dir) in [("secrets", &self.secrets, "/run/secrets"), ("configs", &self.configs, "/")] {
+            for mut entry in service.entries(kind, |source| json!({ "source": source })) {
+                let source = entry.text("source").unwrap_or_default();
+                let target = Path::new(dir).join(entry.text("target").unwrap_or(source.clone()));
+                let missing = Content::Missing(format!("it is not declared under {kind} at the top"));
+                match declared
+                    .get(&source)
+                    .unwrap_or(&missing)
+                    .mount(&mut entry, (kind == "secrets").then_some(&source))
+                {
+                    Ok(what) => drop(add(&target, what)),
+                    Err(why) => entry.error("source", format_args!("{source}: {why}")),
+                }
+            }
+        }
+        all
+    }
+
+    fn take_volume(&self, service: &str, target: &str, mut entry: Fields<'_>, project: &Project) -> Option<Mounted> {
+        let (kind, source) = (entry.text("type").unwrap_or_default(), entry.text("source"));
+        let is_read_only = entry.flag("read_only").unwrap_or(false);
+        entry.take("consistency");
+        entry.ignore("tmpfs", "it has no size or mode of its own");
+        entry.table("bind").take_set("create_host_path selinux propagation recursive");
+        let mut volume = entry.table("volume");
+        volume.ignore("nocopy labels", "a new volume gets what the image has at its path");
+        volume.refuse("subpath", "declare a volume for each directory");
+        if !target.starts_with('/') {
+            entry.error("target", format_args!("{target:?}; write an absolute path"));
+        }
+        let why = match (&*kind, source) {
+            ("tmpfs", _) => return Some(Mounted::Tmpfs),
+            ("volume", None) => {
+                return Some(Mounted::Volume { name: label(&format!("{service}-{target}")), is_read_only });
+            }
+            ("volume", Some(name)) if self.volumes.contains(&name) => {
+                return Some(Mounted::Volume { name: label(&name), is_read_only });
+            }
+            ("volume", Some(name)) => format!("{name} is not declared under volumes at the top; a path begins with ./"),
+            ("bind", Some(path)) => match absolute(&project.dir.join(&path)) {
+                _ if TIME_ZONE.contains(&&*path) => {
+                    entry.warn("source", "ignored; for a time zone, set the variable TZ");
+                    return None;
+                }
+                local if path.starts_with('~') || path.starts_with('/') && !local.starts_with(&project.dir) => {
+                    format!(
+                        "{path} is a path of the host, which is not supported; use a named volume, or a relative path"
+                    )
+                }
+                local if has_contents(&local) || is_read_only && local.is_dir() => {
+                    if !is_read_only {
+                        entry.warn(
+                            "source",
+                            "shipped as a read-only copy; add :ro, or use a named volume if it is written",
+                        );
+                    }
+                    return Some(Mounted::Shipped(local));
+                }
+                _ => format!("{path} is missing or empty, so there is nothing to ship; for data, use a named volume"),
+            },
+            _ => format!("the type {kind:?} is not supported, or lacks its source; write volume, bind or tmpfs"),
+        };
+        entry.error("source", why);
+        None
+    }
+}
+
+/// Expands `[SOURCE:]TARGET[:OPTIONS]`.
+fn expand_volume(text: &str) -> Value {
+    let Some((source, rest)) = text.split_once(':') else { return json!({ "type": "volume", "target": text }) };
+    let (target, options) = rest.split_once(':').unwrap_or((rest, ""));
+    let has = |option| options.split(',').any(|it| it == option);
+    let kind = if source.is_empty() || source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
+    json!({ "type": kind, "source": source, "target": target, "read_only": has("ro"), "volume": { "nocopy": has("nocopy") } })
+}
+
+impl Content {
+    fn take(kind: &str, name: String, mut fields: Fields<'_>, project: &Project) -> Self {
+        fields.ignore("labels", "jobs have no labels");
+        fields.refuse("driver driver_opts template_driver", "use file, environment or external");
+        let name = fields.text("name").unwrap_or(name);
+        match (fields.text("file"), fields.text("environment"), fields.text("content"), fields.flag("external")) {
+            (Some(path), None, None, None | Some(false)) => Self::File(absolute(&project.dir.join(path))),
+            (None, Some(variable), None, None | Some(false)) => match project.variables.values.get(&variable) {
+                Some(value) => Self::Text(value.clone()),
+                None => Self::Missing(format!("the variable {variable} is not set")),
+            },
+            (None, None, Some(text), None | Some(false)) => Self::Text(text),
+            (None, None, None, Some(true)) => Self::Key(Path::new("/").join(kind).join(name).display().to_string()),
+            _ => Self::Missing("give it one of file, environment, content and external".into()),
+        }
+    }
+
+    fn mount(&self, entry: &mut Fields<'_>, secret: Option<&String>) -> Result<Mounted, String> {
+        let ids = [entry.number("uid"), entry.number("gid")];
+        let owner = (ids != [None; 2]).then(|| format!("{}:{}", ids[0].unwrap_or(0), ids[1].unwrap_or(0)));
+        // YAML has read a number such as 0440 as an octal one.
+        let radix = if entry.is_text("mode") { 8 } else { 10 };
+        let mode = entry
+            .parsed("mode", "a mode such as 0440", |it| u32::from_str_radix(it.trim_start_matches("0o"), radix).ok());
+        let of = |value: String| {
+            secret.map_or(Text::Plain(value.clone()), |name| Text::Secret { name: name.clone(), value })
+        };
+        let text = match self {
+            Self::File(path) if secret.is_none() && owner.is_none() && mode.is_none() && path.exists() => {
+                return Ok(Mounted::Shipped(path.clone()));
+            }
+            Self::File(path) => of(read_exactly(path)?),
+            Self::Text(text) => of(text.clone()),
+            Self::Key(key) => Text::Key(key.clone()),
+            Self::Missing(why) => return Err(why.clone()),
+        };
+        Ok(Mounted::File { text, owner, mode: mode.unwrap_or(0o444) })
+    }
+}
+
+/// A file's text with its own line ends and byte-order mark.
+fn read_exactly(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read =
+        user_files::open(path).and_then(|file| file.take(TEMPLATES_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+    let is_short = read.map_err(|error| error.to_string())? <= TEMPLATES_BYTES_MAX;
+    let wrong = || format!("{} is not UTF-8 text of at most {TEMPLATES_BYTES_MAX} bytes", path.display());
+    String::from_utf8(bytes).ok().filter(|_| is_short).ok_or_else(wrong)
+}

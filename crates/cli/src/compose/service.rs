@@ -1,0 +1,346 @@
+//! Reads one service of a Compose file.
+
+use std::collections::BTreeMap;
+
+use cairn_drivers::source::build::Builder;
+use cairn_model::rules::package::CAPABILITIES;
+use serde_json::{Map, Value, json};
+
+use super::fields::{Fields, text_of};
+use super::load::{self, Project, absolute, label};
+use super::mounts::{Declared, Mounted};
+use super::network;
+use crate::units::{bytes, span_or_off};
+
+/// Compose's defaults.
+const STOP_GRACE: &str = "10s";
+const CHECK_TIME: &str = "30s";
+/// Of a service that runs once, with `restart: on-failure`. Docker has no limit, but `up` must end.
+const RETRIES: u32 = 5;
+
+pub(super) struct Service {
+    pub(super) name: String,
+    pub(super) job: String,
+    /// Keys of its job's file. Null stands for an absent one.
+    pub(super) keys: Value,
+    /// Its `x-cairn`, whose keys override all others.
+    pub(super) extension: Map<String, Value>,
+    pub(super) mounts: BTreeMap<String, Mounted>,
+    pub(super) dependencies: Vec<Dependency>,
+    /// The arguments of the builder's `build`.
+    pub(super) build: Option<Vec<String>>,
+    /// Its file says that it is not restarted after a success.
+    pub(super) may_end: bool,
+    pub(super) runs_once: bool,
+    /// The job whose first instance has its volumes; empty if it has none.
+    pub(super) volume_owner: String,
+}
+
+pub(super) struct Dependency {
+    pub(super) service: String,
+    pub(super) must_complete: bool,
+    pub(super) is_required: bool,
+    /// The name that a link gives it.
+    pub(super) alias: Option<String>,
+}
+
+impl Service {
+    pub(super) fn take(
+        name: String,
+        mut fields: Fields<'_>,
+        project: &Project,
+        declared: &Declared,
+        builder: Builder,
+    ) -> Self {
+        let service = &mut fields;
+        let job = format!("{}-{}", project.name, label(&name));
+        let platform = service.parsed("platform", "linux/amd64 or linux/arm64", |it| match it {
+            "linux/amd64" | "linux/x86_64" => Some("linux/amd64"),
+            "linux/arm64" | "linux/arm64/v8" | "linux/aarch64" => Some("linux/arm64"),
+            _ => None,
+        });
+        let mut image = service.text("image");
+        let build = service.has("build").then(|| {
+            let tag = format!("localhost/{job}:latest");
+            let tags = [tag.clone()].into_iter().chain(image.replace(format!("{}{tag}", builder.transport)));
+            let options = tags.map(|tag| format!("--tag={tag}")).chain(platform.map(|it| format!("--platform={it}")));
+            options.chain(take_build(service.table("build"), project)).collect()
+        });
+        if image.is_none() {
+            service.error("image", "missing; a service needs image or build");
+        }
+        let (network, ports) = network::take(&name, service);
+        // `[""]` means none, too, and unlike an empty list is not left out of the file.
+        let entrypoint =
+            take_words(service, "entrypoint").map(|it| if it.is_empty() { vec![String::new()] } else { it });
+        let mut keys = json!({
+            "image": {
+                "name": image,
+                "platform": platform,
+                "entrypoint": entrypoint,
+                "user": service.text("user"),
+                "init": service.flag("init").unwrap_or(false),
+                "read_only": service.flag("read_only"),
+                "drop_capabilities": take_capabilities(service),
+            },
+            "command": take_words(service, "command"),
+            "dir": service.text("working_dir"),
+            "env": take_environment(service, project),
+            "network": network,
+            "ports": ports,
+            "health": take_health(service.table("healthcheck")),
+            "kill_signal": service.text("stop_signal"),
+            "kill_grace": take_time(service, "stop_grace_period").unwrap_or(STOP_GRACE.into()),
+        });
+        let mut deploy = service.table("deploy");
+        take_resources(service, deploy.table("resources"), &mut keys);
+        let may_end = take_lifecycle(service, deploy, &mut keys);
+        take_unsupported(service);
+        Self {
+            extension: service.table("x-cairn").take_all(),
+            mounts: declared.take_mounts(&name, service, project),
+            dependencies: take_dependencies(service),
+            name,
+            job,
+            keys,
+            build,
+            may_end,
+            runs_once: false,
+            volume_owner: String::new(),
+        }
+    }
+
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &String> {
+        self.mounts.values().filter_map(|it| if let Mounted::Volume { name, .. } = it { Some(name) } else { None })
+    }
+}
+
+/// Takes a list of words, or a text that is split as a shell would.
+fn take_words(fields: &mut Fields<'_>, key: &str) -> Option<Vec<String>> {
+    match fields.is_text(key) {
+        // Compose knows no comments there, and no argument can have a zero byte.
+        true => fields.parsed(key, "words whose quotes are closed", |text| {
+            Some(shlex::split(&text.replace('#', "\0"))?.iter().map(|word| word.replace('\0', "#")).collect())
+        }),
+        false => fields.has(key).then(|| fields.texts(key)),
+    }
+}
+
+/// Takes a duration; `None` for zero, too.
+fn take_time(fields: &mut Fields<'_>, key: &str) -> Option<String> {
+    fields.parsed(key, "a duration such as 30s or 1m30s", |it| {
+        Some((!span_or_off(it).ok()?.is_zero()).then(|| it.to_owned()))
+    })?
+}
+
+/// Takes variables. One without a value has that of the command's environment, if any.
+fn take_variables(mut fields: Fields<'_>, project: &Project) -> Vec<(String, Option<String>)> {
+    let all = fields.take_all();
+    all.iter()
+        .filter(|(_, it)| it.is_array() || it.is_object())
+        .for_each(|(name, _)| fields.error(name, "write a text"));
+    all.iter().map(|(name, it)| (name.clone(), text_of(it).or(project.variables.values.get(name).cloned()))).collect()
+}
+
+fn take_environment(service: &mut Fields<'_>, project: &Project) -> Value {
+    let mut found = BTreeMap::new();
+    for mut file in service.entries("env_file", |path| json!({ "path": path })) {
+        let path = project.dir.join(file.text("path").unwrap_or_default());
+        let is_raw = file.parsed("format", "raw", |it| (it == "raw").then_some(())).is_some();
+        if file.flag("required") != Some(false) || path.exists() {
+            let text = load::read(&path).map_err(|error| error.to_string());
+            if let Err(why) = text.and_then(|text| project.variables.read_file(&text, is_raw, &mut found)) {
+                file.error("path", format_args!("{}: {why}", path.display()));
+            }
+        }
+    }
+    let all = found
+        .into_iter()
+        .map(|(name, value)| (name, Some(value)))
+        .chain(take_variables(service.table("environment"), project));
+    all.map(|(name, value)| (name, value.map(|text| text.replace("{key:", "\\{key:")))).collect()
+}
+
+fn take_build(mut build: Fields<'_>, project: &Project) -> Vec<String> {
+    let context = build.text("context").unwrap_or(".".into());
+    let is_remote = context.contains("://") || context.starts_with("git@");
+    let local = absolute(&project.dir.join(&context));
+    if !is_remote && !local.is_dir() {
+        build.error("context", format_args!("{} is no directory", local.display()));
+    }
+    let mut arguments = Vec::new();
+    let file = build.text("dockerfile").map(|it| if is_remote { it.into() } else { local.join(it) });
+    arguments.extend(file.map(|path| format!("--file={}", path.display())));
+    for (key, option) in [
+        ("target", "target"),
+        ("network", "network"),
+        ("cache_from", "cache-from"),
+        ("cache_to", "cache-to"),
+        ("ssh", "ssh"),
+        ("tags", "tag"),
+        ("shm_size", "shm-size"),
+    ] {
+        arguments.extend(build.texts(key).iter().map(|value| format!("--{option}={value}")));
+    }
+    for (key, option) in [("no_cache", "--no-cache"), ("pull", "--pull")] {
+        arguments.extend((build.flag(key) == Some(true)).then(|| option.into()));
+    }
+    let variables = take_variables(build.table("args"), project).into_iter();
+    arguments.extend(variables.filter_map(|(name, value)| Some(format!("--build-arg={name}={}", value?))));
+    build.ignore("labels platforms provenance sbom ulimits isolation", "the builder does not get it");
+    build.refuse(
+        "additional_contexts dockerfile_inline entitlements extra_hosts privileged secrets",
+        "build the image yourself, and name it as image",
+    );
+    arguments.push(if is_remote { context } else { local.display().to_string() });
+    arguments
+}
+
+/// Returns the default capabilities that the service lacks.
+fn take_capabilities(service: &mut Fields<'_>) -> Vec<&'static str> {
+    let [added, dropped] = ["cap_add", "cap_drop"].map(|key| {
+        Vec::from_iter(
+            service.texts(key).iter().map(|it| it.to_ascii_uppercase().trim_start_matches("CAP_").to_owned()),
+        )
+    });
+    let held = CAPABILITIES.map(|(name, _)| name);
+    for name in added.iter().filter(|it| !held.contains(&it.as_str())) {
+        match &**name {
+            "SYS_NICE" | "IPC_LOCK" | "SYS_RESOURCE" | "SYS_PTRACE" | "MKNOD" => {
+                service.warn("cap_add", format_args!("{name} is not granted"))
+            }
+            _ => service
+                .error("cap_add", format_args!("{name} is not supported; a container has at most {}", held.join(", "))),
+        }
+    }
+    held.into_iter()
+        .filter(|name| dropped.iter().any(|it| it == name || it == "ALL") && added.iter().all(|it| it != name))
+        .collect()
+}
+
+fn take_health(mut check: Fields<'_>) -> Value {
+    // Docker restarts no container for its health. Cairn checks often at the start anyway.
+    let mut health = json!({ "restart_after": "off", "retries": check.number("retries") });
+    check.take("start_interval");
+    for key in ["interval", "timeout", "start_period"] {
+        health[key] = take_time(&mut check, key).into();
+    }
+    let mut test = Vec::from_iter(check.is_text("test").then(|| "CMD-SHELL".to_owned()));
+    test.extend(check.texts("test"));
+    match test.split_first().map(|(kind, words)| (kind.as_str(), words)) {
+        _ if check.flag("disable") == Some(true) => return Value::Null,
+        Some(("NONE", _)) => return Value::Null,
+        Some(("CMD", words @ [_, ..])) => health["exec"] = words.into(),
+        Some(("CMD-SHELL", words @ [_, ..])) => {
+            health["exec"] = [&["/bin/sh".into(), "-c".into()], words].concat().into()
+        }
+        Some(_) => check.error("test", "write NONE, or CMD or CMD-SHELL and a command"),
+        None => (health["image"], health["optional"]) = (true.into(), true.into()),
+    }
+    for key in ["interval", "timeout"].into_iter().filter(|_| !test.is_empty()) {
+        health[key] = health[key].as_str().unwrap_or(CHECK_TIME).into();
+    }
+    health
+}
+
+fn take_resources(service: &mut Fields<'_>, mut resources: Fields<'_>, keys: &mut Value) {
+    // Docker's units are binary.
+    let size = |fields: &mut Fields<'_>, key| {
+        fields.parsed(key, "a size such as 512m or 1.5g", |text| {
+            let text = text.to_ascii_uppercase().replace(' ', "").trim_end_matches(['B', 'I']).to_owned();
+            let text = if text.ends_with(char::is_alphabetic) { text + "i" } else { text };
+            Some((bytes(&text).ok()? > 0).then_some(text))
+        })?
+    };
+    // 0 and -1 mean no limit.
+    let cpus = |fields: &mut Fields<'_>| {
+        fields.parsed("cpus", "a number", |it| it.parse::<f64>().ok()).filter(|it| *it > 0.0).map(|it| it.to_string())
+    };
+    let count = |fields: &mut Fields<'_>, key| {
+        fields.parsed(key, "a whole number", |it| it.parse::<i32>().ok()).filter(|it| *it > 0)
+    };
+    let (mut limits, mut reservations) = (resources.table("limits"), resources.table("reservations"));
+    keys["cpu"] = cpus(&mut reservations).into();
+    keys["cpu_max"] = cpus(&mut limits).or(cpus(service)).into();
+    keys["memory"] = size(&mut reservations, "memory").or(size(service, "mem_reservation")).into();
+    keys["memory_max"] = size(&mut limits, "memory").or(size(service, "mem_limit")).into();
+    keys["pids_max"] = count(&mut limits, "pids").or(count(service, "pids_limit")).into();
+    reservations.refuse("devices generic_resources", "a container gets no devices");
+}
+
+/// Takes the count, the updates and the restarts. Returns whether the service is not to be restarted after a success.
+fn take_lifecycle(service: &mut Fields<'_>, mut deploy: Fields<'_>, keys: &mut Value) -> bool {
+    keys["count"] = deploy.number("replicas").or(service.number("scale")).into();
+    if deploy
+        .parsed("mode", "replicated or global", |it| ["replicated", "global"].contains(&it).then_some(it == "global"))
+        == Some(true)
+    {
+        keys["count"] = "all".into();
+    }
+    let mut update = deploy.table("update_config");
+    let parallel = update
+        .number("parallelism")
+        .map(|it| if it == 0 { keys["count"].as_u64().unwrap_or(1).max(1) } else { it.into() });
+    keys["update"] = json!({ "parallel": parallel, "min_healthy": take_time(&mut update, "monitor") });
+    let order = update.parsed("order", "start-first or stop-first", |it| {
+        ["start-first", "stop-first"].into_iter().find(|one| *one == it)
+    });
+    keys["exclusive"] = (order == Some("stop-first")).then_some(true).into();
+    update.ignore("delay failure_action max_failure_ratio", "a failed update is rolled back");
+    deploy.ignore("rollback_config", "a failed update is rolled back");
+    deploy.ignore("placement endpoint_mode labels", "for placement, write a job's keys under x-cairn");
+    let mut policy = deploy.table("restart_policy");
+    policy.ignore("delay max_attempts window", "an instance is restarted with a backoff of up to a minute");
+    let may_end = |text: &str| match text.split(':').next()? {
+        "no" | "false" | "none" | "on-failure" => Some(true),
+        "always" | "unless-stopped" | "any" | "" => Some(false),
+        _ => None,
+    };
+    let restart =
+        service.parsed("restart", "no, always, on-failure or unless-stopped", |it| may_end(it).map(|_| it.to_owned()));
+    let restart = policy
+        .parsed("condition", "none, on-failure or any", |it| may_end(it).map(|_| it.to_owned()))
+        .or(restart)
+        .unwrap_or_default();
+    keys["retries"] =
+        restart.strip_prefix("on-failure").map(|rest| rest.trim_start_matches(':').parse().unwrap_or(RETRIES)).into();
+    may_end(&restart) == Some(true)
+}
+
+fn take_dependencies(service: &mut Fields<'_>) -> Vec<Dependency> {
+    const CONDITIONS: [&str; 3] = ["service_started", "service_healthy", "service_completed_successfully"];
+    let mut all = Vec::new();
+    for (name, mut fields) in service.tables("depends_on") {
+        let condition =
+            fields.parsed("condition", &CONDITIONS.join(" or "), |it| CONDITIONS.into_iter().find(|one| *one == it));
+        fields.ignore("restart", "a service keeps its address through an update");
+        let (must_complete, is_required) = (condition == Some(CONDITIONS[2]), fields.flag("required").unwrap_or(true));
+        all.push(Dependency { service: name, must_complete, is_required, alias: None });
+    }
+    for link in service.texts("links") {
+        let (name, alias) = link.split_once(':').map_or((&*link, None), |(name, alias)| (name, Some(alias.into())));
+        all.push(Dependency { service: name.into(), must_complete: false, is_required: true, alias });
+    }
+    all
+}
+
+fn take_unsupported(service: &mut Fields<'_>) {
+    service.ignore("labels label_file annotations", "jobs have no labels");
+    service.ignore("logging attach", "see the output with cairn job logs");
+    service.ignore("stdin_open tty", "for a terminal, use cairn task exec");
+    service.ignore("pull_policy pull_refresh_after develop", "each up builds, and asks the registry for the tag");
+    service.ignore("shm_size", "/dev/shm can take half of the worker's memory");
+    service.ignore("security_opt", "every container has Cairn's own seccomp filter");
+    service.ignore("group_add", "a user has the groups that the image gives it");
+    service.ignore(
+        "ulimits sysctls blkio_config cgroup_parent cpu_count cpu_percent cpu_period cpu_quota cpu_rt_period cpu_rt_runtime \
+         cpu_shares cpuset mem_swappiness memswap_limit oom_kill_disable oom_score_adj storage_opt",
+        "the worker's defaults apply",
+    );
+    service.refuse(
+        "privileged devices device_cgroup_rules gpus pid ipc uts cgroup userns_mode runtime isolation credential_spec use_api_socket",
+        "a container runs under runc, without access to its worker",
+    );
+    service.refuse("volumes_from", "name the volumes in both services");
+    service.refuse("post_start pre_stop provider models", "a job has nothing like it");
+}

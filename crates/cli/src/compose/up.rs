@@ -1,0 +1,222 @@
+//! `cairn compose up`: checks every job, and only then runs them, each after its dependencies.
+
+use std::collections::BTreeMap;
+
+use cairn_drivers::source::build::Builder;
+use cairn_model::error::Context as _;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{self, JobSpec, PutJob, TaskOptions};
+use cairn_model::rules::job::check_put;
+use cairn_model::rules::service::{check_change, lender};
+use cairn_sdk::client::{Client, ClientError};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use super::application::{Stored, assign_volumes};
+use super::cluster::{Cluster, POLL};
+use super::load::Project;
+use super::secrets::Secrets;
+use super::service::Service;
+use super::{job_file, parse};
+use crate::upload::{self, Sources};
+use crate::{Connection, Failure, Output, job, output};
+
+/// How many polls the creation of a volume may take, with the download of its image: ten minutes.
+const CREATION_POLLS: u32 = 3_000;
+
+/// `builder` is `None` if nothing is to be built. Returns the exit status.
+pub(super) async fn up(
+    connection: &Connection,
+    project: &Project,
+    mut services: Vec<Service>,
+    builder: Option<Builder>,
+    removes_orphans: bool,
+) -> Result<i32, Failure> {
+    let cluster = Cluster::read(connection, &project.name).await?;
+    let client = &cluster.client;
+    let stored = cluster.stored().await?;
+    assign_volumes(&mut services, &stored).map_err(Failure::Refused)?;
+    let orphans = cluster.orphans(project);
+    check_neighbours(&cluster, &services, &stored, &orphans, removes_orphans)?;
+    let secrets = Secrets::plan(client, cluster.secrets_prefix(), &services).await?;
+    let read = |it| parse(it, &job_file::text(it, &project.name, &project.dir, &secrets.keys), &project.dir);
+    let files = services.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    for service in &services {
+        if let Some((builder, arguments)) = builder.zip(service.build.as_ref()) {
+            builder.build(arguments).context(|| format!("build the service {}", service.name))?;
+        }
+    }
+    let (mut specs, mut sources) = (Vec::new(), Sources::new());
+    for (service, (spec, local)) in services.iter().zip(files) {
+        let (spec, more) = local.pin(client, JobSpec { name: client.qualified(&spec.name), ..spec }).await?;
+        if let Some(why) = objection(client, &spec, cluster.jobs.get(&service.job)).await? {
+            return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
+        }
+        specs.push(spec);
+        sources.extend(more);
+    }
+    upload::send(client, &sources).await?;
+
+    secrets.store(client).await?;
+    if removes_orphans {
+        cluster.remove(&orphans).await?;
+    }
+    for (_, spec) in services.iter().zip(&specs).filter(|(it, _)| needs_early_volume(it, &services, &stored)) {
+        create_volume(&cluster, spec).await?;
+    }
+    let failed = run_all(connection, client, &services, &specs).await?;
+    secrets.prune(client, cluster.own().map(|(name, _)| name)).await?;
+    match failed.is_empty() {
+        true => Ok(0),
+        false => Err(Failure::Refused(format!("project {} is not up to date: {}", project.name, failed.join("; ")))),
+    }
+}
+
+/// Whether a service's volume must exist before it runs, for a job that runs once and cannot create it.
+fn needs_early_volume(owner: &Service, all: &[Service], stored: &Stored) -> bool {
+    !stored.owners.contains(&owner.job) && all.iter().any(|it| it.runs_once && it.volume_owner == owner.job)
+}
+
+/// Refuses what would harm the cluster's other jobs, and warns of what is left behind.
+fn check_neighbours(
+    cluster: &Cluster,
+    services: &[Service],
+    stored: &Stored,
+    orphans: &[String],
+    removes_orphans: bool,
+) -> Result<(), Failure> {
+    for service @ Service { name, job, volume_owner, .. } in services {
+        let refuse = |why: String| Err(Failure::Refused(format!("service {name}: {why}")));
+        if cluster.jobs.contains_key(job) && cluster.own().all(|(own, _)| own != job) {
+            return refuse(format!("the job {job} exists, and is not of this project; choose another name with -p"));
+        }
+        if cluster.jobs.get(job).is_some_and(|it| it.service.is_some()) && needs_early_volume(service, services, stored)
+        {
+            return refuse(format!(
+                "its new volume must be created while it does not run; first: cairn job stop --remove {job}"
+            ));
+        }
+        if orphans.contains(volume_owner) {
+            return refuse(format!(
+                "its data is in the volume of {volume_owner}/0, whose service has left the file; keep that service's name, \
+                 or after cairn compose down, move the data to {job}/0 with cairn volume export and import"
+            ));
+        }
+        let is_unused =
+            |it: &&String| it.starts_with(&format!("{}-", cluster.project)) && !cluster.jobs.contains_key(*it);
+        if volume_owner == job
+            && !stored.owners.contains(job)
+            && let Some(other) = stored.owners.iter().find(is_unused)
+        {
+            tell!(
+                "warning: {name} starts with new volumes; if its data is in that of {other}/0, see: cairn volume export --help"
+            );
+        }
+    }
+    if !orphans.is_empty() && !removes_orphans {
+        tell!("warning: the file has no service for {}; to remove such jobs, add --remove-orphans", orphans.join(", "));
+    }
+    Ok(())
+}
+
+/// Why the cluster would refuse a job, or could never run it.
+async fn objection(client: &Client, spec: &JobSpec, before: Option<&JobSpec>) -> Result<Option<String>, Failure> {
+    let checked = check_put(&PutJob { spec: Some(spec.clone()), replaces: None });
+    if let Err(reject) = checked.and_then(|()| before.map_or(Ok(()), |before| check_change(before, spec, false))) {
+        return Ok(Some(reject.to_string()));
+    }
+    let plan = job::plan::placement(client, spec).await?.unwrap_or_default();
+    let never = plan.unplaceable.iter().find(|it| it.is_permanent).map(|it| {
+        let hint = "; a network for containers needs a worker that runs as root, with iproute2 and nftables";
+        let is_rootless = it.why.contains(cairn_model::rules::network::container::FEATURE);
+        format!("it fits on no worker ({}){}", it.why, if is_rootless { hint } else { "" })
+    });
+    Ok(Some(plan.refusal).filter(|why| !why.is_empty()).or(never))
+}
+
+/// Only an instance creates a volume. This starts one whose program does nothing, and removes its job again.
+async fn create_volume(cluster: &Cluster, owner: &JobSpec) -> Result<(), Failure> {
+    let (client, name) = (&cluster.client, lender(owner).map_or("", |(job, _)| job));
+    let service = Some(v1::Service { count: 1, ..v1::Service::default() });
+    let mut spec = JobSpec { name: owner.name.clone(), steps: owner.steps.clone(), service, ..JobSpec::default() };
+    for step in &mut spec.steps {
+        step.task.iter_mut().for_each(|task| task.command = ["/dev/init", "--version"].map(String::from).into());
+        step.options = step.options.take().map(|options| TaskOptions { health: None, ..options });
+    }
+    tell!("creating the volume of {name}/0");
+    client.put_job(spec, None).await?;
+    let mut why = "no worker has started it; see: cairn job plan".to_owned();
+    for _ in 0..CREATION_POLLS {
+        let attempts = client.get_job(name).await?.instances.into_iter().flat_map(|task| task.attempts);
+        match attempts.filter_map(|attempt| attempt.exit).last() {
+            Some(exit) if exit.reason() == Reason::NotStarted => {
+                why = exit.message;
+                break;
+            }
+            Some(_) if client.get_volume(&format!("{name}/0")).await?.is_some_and(|volume| volume.is_made) => {
+                return cluster.remove(&[name.into()]).await;
+            }
+            _ => client.pause(POLL).await,
+        }
+    }
+    cluster.remove(&[name.into()]).await?;
+    Err(Failure::Refused(format!("cannot create the volume of {name}/0: {why}")))
+}
+
+/// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed.
+async fn run_all(
+    connection: &Connection,
+    client: &Client,
+    services: &[Service],
+    specs: &[JobSpec],
+) -> Result<Vec<String>, Failure> {
+    let run = |at: usize| async move { (at, job::deploy(client, specs[at].clone(), None).await) };
+    let mut waiting = Vec::from_iter(0..services.len());
+    let (mut running, mut results) = (FuturesUnordered::new(), BTreeMap::<&String, bool>::new());
+    // First deploys that have failed. They may only lack a service that their `depends_on` does not name.
+    let mut failing = Vec::new();
+    let mut documents = serde_json::Map::new();
+    loop {
+        let is_ready = |at: &mut usize| {
+            services[*at]
+                .dependencies
+                .iter()
+                .all(|it| results.get(&it.service).is_some_and(|is_up| *is_up || !it.is_required))
+        };
+        running.extend(waiting.extract_if(.., is_ready).map(run));
+        let Some((at, report)) = running.next().await else { break };
+        // The project's jobs may fit into a quota one by one, and not together.
+        if let Err(Failure::Client(ClientError::Rejected(reject))) = &report {
+            tell!("error: service {}: {reject}", services[at].name);
+            results.insert(&services[at].name, false);
+            continue;
+        }
+        let report = report?;
+        let is_up = report.is_success;
+        match connection.output {
+            Output::Json => drop(documents.insert(services[at].name.clone(), report.document)),
+            output => drop(report.print(output)),
+        }
+        results.insert(&services[at].name, is_up);
+        if is_up {
+            waiting.append(&mut failing);
+        } else if !services[at].runs_once
+            && client
+                .get_job(&services[at].job)
+                .await?
+                .job
+                .is_some_and(|it| it.good_version == 0 && it.version == 1 && !it.stopped)
+        {
+            failing.push(at);
+        }
+    }
+    if connection.output == Output::Json {
+        output::json(&serde_json::json!({ "services": documents }));
+    }
+    let failure = |Service { name, job, .. }: &Service| match results.get(name) {
+        Some(true) => None,
+        Some(false) => Some(format!("{name} has failed (see: cairn job logs {})", client.qualified(job))),
+        None => Some(format!("{name} is unchanged, because a dependency has failed")),
+    };
+    Ok(services.iter().filter_map(failure).collect())
+}
