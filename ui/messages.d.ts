@@ -89,6 +89,8 @@ interface WorkerReading extends Reading {
 interface Network {
   spec: { name: string; range: string; namespace?: string; reserved?: string[]; dns?: string[] };
   allocations?: { address: number; job?: string; worker?: string; lost_on?: string }[];
+  endpoints?: { address: number; task: string; worker?: string; held_until_ms?: string }[];
+  services?: { address: number; name: string }[];
 }
 interface StoredFile {
   hash: string;

@@ -7,6 +7,19 @@ import { facts, link, state, table, workerLink } from "./widgets.js";
 /** @param {number} address */
 const dotted = (address) => [24, 16, 8, 0].map((shift) => (address >>> shift) & 255).join(".");
 
+/**
+ * The addresses of VMs, services and containers. One without a name is held.
+ * @param {Network} network
+ * @returns {{ address: number, name?: string, isVm?: boolean, worker?: string, lost_on?: string }[]}
+ */
+const taken = ({ allocations = [], services = [], endpoints = [] }) => [
+  ...allocations.map((it) => ({ ...it, name: it.job, isVm: true })),
+  ...services,
+  ...endpoints.map(({ address, task, worker, held_until_ms }) =>
+    held_until_ms ? { address, lost_on: worker } : { address, name: task, worker },
+  ),
+];
+
 /** @type {Page} */
 export async function networks(params) {
   const { networks = [] } = await query("list_networks", {});
@@ -18,11 +31,11 @@ export async function networks(params) {
   const { shown, head, foot } = select({ page: "networks", params, noun: "network" }, networks, ({ spec }) => [
     `${spec.name} ${spec.range}`,
   ]);
-  const rows = shown.map(({ spec: { name, range, namespace = "default" }, allocations = [] }) => [
-    link(name, "networks", { name }),
-    range,
-    namespace,
-    allocations.length,
+  const rows = shown.map((network) => [
+    link(network.spec.name, "networks", { name: network.spec.name }),
+    network.spec.range,
+    network.spec.namespace ?? "default",
+    taken(network).length,
   ]);
   const empty = nothing(params, "No networks. Create one with: cairn network create");
   return {
@@ -35,15 +48,16 @@ export async function networks(params) {
  * @param {Network} network
  * @param {Params} params
  */
-function networkPage({ spec, allocations = [] }, params) {
+function networkPage(network, params) {
+  const { spec } = network;
   const { shown, head, foot } = select(
     { page: "networks", params, noun: "allocation" },
-    allocations,
-    ({ address, job = "" }) => [`${dotted(address)} ${job}`, job ? "taken" : "held"],
+    taken(network),
+    ({ address, name = "" }) => [`${dotted(address)} ${name}`, name ? "taken" : "held"],
   );
-  const rows = shown.map(({ address, job, worker, lost_on }) => [
+  const rows = shown.map(({ address, name, isVm, worker, lost_on }) => [
     dotted(address),
-    job ? link(job, "machines", { name: job }) : [state("held"), ` since worker ${lost_on} was removed`],
+    name && isVm ? link(name, "machines", { name }) : (name ?? [state("held"), ` since worker ${lost_on} was removed`]),
     workerLink(worker),
   ]);
   const body = [
@@ -54,7 +68,7 @@ function networkPage({ spec, allocations = [] }, params) {
       "Name servers": spec.dns?.join(", ") ?? "those of each worker",
     }),
     head,
-    table(["Address", "VM", "Worker"], rows, nothing(params, "No VM is in it.")),
+    table(["Address", "Used by", "Worker"], rows, nothing(params, "Nothing is in it.")),
     foot,
   ];
   return { title: `Network ${spec.name}`, body };

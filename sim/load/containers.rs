@@ -180,7 +180,10 @@ async fn roll_out(
             Ok(calls) if is_settled && calls.labels.iter().eq([&label]) && !calls.open_on.is_empty() => {
                 return Ok(calls);
             }
-            calls => patience.pause(&format!("{FRONT} does not answer with {label}: {calls:?}")).await?,
+            calls => {
+                let attempts = Vec::from_iter(live.iter().map(|task| task.attempts.last()));
+                patience.pause(&format!("{FRONT} does not answer with {label}: {calls:?}; {attempts:?}")).await?;
+            }
         }
     }
 }

@@ -107,7 +107,8 @@ pub(crate) struct Calls {
 /// kernels may choose. Fails if any call would.
 pub(crate) fn call(cluster: &Cluster, job: &str, port: u16) -> Result<Calls, String> {
     let mut calls = Calls::default();
-    for (host, overlay) in cluster.staying().filter_map(|member| Some((member.host.id, member.host.overlay()?))) {
+    let members = cluster.members.iter().filter(|member| !member.is_removed());
+    for (host, overlay) in members.filter_map(|member| Some((member.host.id, member.host.overlay()?))) {
         let topology = overlay.kernel().topology.clone();
         let Some(network) = topology.guests.iter().find(|it| it.is_container).map(|it| it.interface.id()) else {
             continue;

@@ -124,11 +124,14 @@ fn an_image_is_pinned_run_updated_and_rolled_back() {
     root.does(&again);
     assert_eq!(root.does("task exec web/0 -- echo $OTHER $BOTH"), "job image\n", "a digest needs no registry");
 
-    assert_eq!(root.json(&format!("snapshot save {} --with-blobs", cluster.path("backup")))["blobs"], 4);
+    assert_eq!(root.json(&format!("snapshot save {} --with-blobs", cluster.path("backup")))["blobs"], 3);
     root.does(&format!("snapshot check {}", cluster.path("backup")));
     root.does(&format!("snapshot restore {} --data-dir {}", cluster.path("backup"), cluster.path("restored")));
-    cluster.shell("diff -r n1/files restored/files; truncate -s -4 backup");
+    cluster.shell("test $(diff -rs n1/files restored/files | grep -c identical) = 3; truncate -s -4 backup");
     root.is_refused(&format!("snapshot status {}", cluster.path("backup")), "truncated");
+    cluster.shell("for blob in n1/files/*; do echo >> $blob; done");
+    root.is_refused(&format!("snapshot save {} --with-blobs", cluster.path("holes")), "lacks 3 of its blobs");
+    assert_eq!(root.json(&format!("snapshot status {}", cluster.path("holes")))["blobs_missing"], 3);
     root.does("job stop web");
 }
 
@@ -300,4 +303,14 @@ fn a_worker_without_root_runs_containers() {
     assert_eq!(fs::metadata(cluster.path(cluster.shell("find w/volumes -name file").trim())).unwrap().uid(), NOBODY);
     root.does("job stop web");
     check_kills(&harbour, &root, "default");
+}
+
+#[test]
+fn a_container_that_fills_the_disk_is_killed_even_if_it_has_deleted_its_file() {
+    let harbour = Harbour::start(&[]);
+    harbour.cluster.shell("mount -t tmpfs -o size=1g,mode=700 tmpfs n1/tasks");
+    let script = "exec 3> big; rm big; while head -c 4000000 /dev/zero >&3; do usleep 20000; done";
+    let ran = harbour.cluster.root().runs(&harbour.run("", script));
+    harbour.cluster.shell("umount --lazy n1/tasks");
+    assert!(ran.status.code() == Some(137) && text(&ran.stderr).contains("MiB outside its volumes"), "{ran:?}");
 }

@@ -103,7 +103,9 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
     RegisterWorker {
         worker: 1 + it.below(3),
         capacity: Some(Resources { cpu_milli: 2_000, memory_bytes: 4 << 30, disk_bytes: 1 << 40 }),
-        features: [task::NAMESPACES, "qemu", cairn_state::network::FEATURE].map(String::from).into(),
+        features: [task::NAMESPACES, "qemu", cairn_state::network::FEATURE, "container", "container-network"]
+            .map(String::from)
+            .into(),
         life: it.pick(&[1, 1, 1, 2]),
         understands: u32::MAX,
         volumes: it.rarely(3, || vec![volume(it).name]),
@@ -189,7 +191,12 @@ fn service(it: &Source<'_, '_>) -> JobSpec {
         2 | 3 => service.deployment = "http".into(),
         4 | 5 => options.volumes = vec!["data".into()],
         6 => options.ports[0].number = 80,
+        7 => (options.volumes, options.volumes_of) = (vec!["data".into()], name(it) + "/0"),
         _ => {}
+    }
+    if it.one_in(4) {
+        options.package.get_or_insert_default().image = Some(Image { layers: Vec::from_iter(file()), ..default() });
+        options.network = Some(default());
     }
     JobSpec {
         service: Some(service),
@@ -300,6 +307,7 @@ pub(crate) fn network(it: &Source<'_, '_>) -> ChangeNetwork {
             0..3 => Change::Create(NetworkSpec {
                 name,
                 range: "10.0.0.0/29".into(),
+                is_for_containers: it.one_in(3),
                 namespace: "default".into(),
                 ..default()
             }),

@@ -22,24 +22,34 @@ pub(super) async fn save(
     path: &Path,
     encryption: &Encryption,
 ) -> Result<(), Failure> {
+    let checked = match write(connection, serializable, path, encryption).await?.finish() {
+        Ok(checked) => checked,
+        // A server notices that its copy of a blob is damaged only when it has sent all of it, and then drops that.
+        Err(fault) => {
+            tell!("warning: {fault}; trying once more");
+            write(connection, serializable, path, encryption).await?.finish()?
+        }
+    };
+    print(path, &checked, connection.output);
+    checked.lacks().map_or(Ok(()), |lacks| Err(Failure::Refused(format!("{} {lacks}", path.display()))))
+}
+
+async fn write<'a>(
+    connection: &Connection,
+    serializable: bool,
+    path: &'a Path,
+    encryption: &Encryption,
+) -> Result<BackupFile<'a>, Failure> {
     let mut backup = BackupFile::create(path, &encryption.recipients()?)?;
-    let needed = add_state(connection, serializable, &mut backup).await?;
-    let (client, mut missing) = (connection.client()?, 0);
-    for (file, user) in needed {
+    let client = connection.client()?;
+    for (file, user) in add_state(connection, serializable, &mut backup).await? {
         if !add_blob(&client, &file, &mut backup).await? {
             tell!("warning: no server that answers has {:.200} of {user}", file.name);
-            missing += 1;
+            backup.write(&bundle::frame(bundle::MISSING))?;
         }
     }
     backup.write(&bundle::END)?;
-    print(path, &backup.finish()?, connection.output);
-    match missing {
-        0 => Ok(()),
-        _ => Err(Failure::Refused(format!(
-            "{} can be restored, but lacks {missing} blobs; run their jobs from their files",
-            path.display()
-        ))),
-    }
+    Ok(backup)
 }
 
 /// Returns the blobs that the state needs, each with a job or task that needs it.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use age::x25519::Identity;
 use cairn_cli::units::{bytes_text, whole};
 use cairn_cli::{Connection, Failure, Output, output, tell};
-use cairn_drivers::storage::bundle::{self, Bundle};
+use cairn_drivers::storage::bundle::{self, Blobs, Bundle};
 use cairn_drivers::storage::encrypted::{self, open_plain};
 use cairn_drivers::storage::user_files::open_seekable;
 use cairn_model::error::{Context, Fault, ImportError};
@@ -145,7 +145,9 @@ impl Source {
             return Err(Fault::new(format!("{}: it is compressed; unpack it first", path.display())));
         }
         if !bolt::is_bolt(&start) {
-            return check(path, Cursor::new(start).chain(plain)).map(Verified::Backup);
+            let checked = check(path, Cursor::new(start).chain(plain))?;
+            checked.lacks().iter().for_each(|lacks| tell!("warning: {} {lacks}", path.display()));
+            return Ok(Verified::Backup(checked));
         }
         let mut file = open_seekable(path).context(what)?;
         if file.rewind().is_err() || start_of(&mut file)? != start {
@@ -168,11 +170,16 @@ struct Checked {
     bytes: u64,
     version: String,
     executors: Vec<ExecutorRow>,
-    /// The number of blobs that follow the state, and their bytes.
-    blobs: (u64, u64),
+    blobs: Blobs,
 }
 
 impl Checked {
+    /// The blobs that were asked for and are not there, in words.
+    fn lacks(&self) -> Option<String> {
+        let missing = Some(self.blobs.missing).filter(|count| *count > 0)?;
+        Some(format!("lacks {missing} of its blobs; after a restore, run their jobs from their files"))
+    }
+
     /// The executors that a node needs for this backup, in words.
     fn needs(&self) -> Option<String> {
         let each = self.executors.iter().map(|it| format!("executor {} in version {}", it.name, it.version));
@@ -208,8 +215,8 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
 }
 
 fn print(file: &Path, checked: &Checked, output: Output) {
-    let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs: (blobs, blob_bytes) } =
-        checked;
+    let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs } = checked;
+    let Blobs { count: blobs, bytes: blob_bytes, missing } = blobs;
     let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
     let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
     let with = if *blobs > 0 { format!(", and {blobs} blobs of {blob_bytes} bytes") } else { String::new() };
@@ -217,6 +224,7 @@ fn print(file: &Path, checked: &Checked, output: Output) {
     let document = json!({
         "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
         "version": version, "executors": executors, "term": term, "blobs": blobs, "blob_bytes": blob_bytes,
+        "blobs_missing": missing,
     });
     let numbers = [revision, index, rows, bytes].map(u64::to_string);
     let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();

@@ -41,8 +41,8 @@ fn add_mounts(keys: &mut Value, service: &Service, dir: &Path, secrets: &BTreeMa
         // The dot keeps it apart from the names of volumes.
         let file = format!("{}.{:.50}", mounts.len(), label(path));
         let (name, is_read_only) = match mounted {
-            Mounted::Tmpfs => {
-                tmpfs.push(path);
+            Mounted::Tmpfs(options) => {
+                tmpfs.push(if options.is_empty() { path.clone() } else { format!("{path}:{options}") });
                 continue;
             }
             Mounted::Volume { name, is_read_only } => (name.clone(), *is_read_only),

@@ -140,6 +140,7 @@ fn parse(path: &Path) -> Result<Value, Fault> {
             legacy_octal_numbers: true,
             strict_indentation: false,
             with_snippet: false,
+            non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
             local_tags_as_maps: shows_tags,
         };
         serde_saphyr::from_str_with_options::<Value>(&text, options).map_err(|error| error.to_string()).context(what)
@@ -219,20 +220,40 @@ fn extended(
     let mut service =
         document["services"].get(name).ok_or_else(|| format!("extends: there is no service {name:?}"))?.clone();
     let Some(extends) = service.as_object_mut().and_then(|it| it.remove("extends")) else { return Ok(service) };
-    let other = match extends["file"].as_str().map(|file| absolute(&dir.join(file))) {
+    let base = extends["service"].as_str().unwrap_or_default();
+    let mut merged = match extends["file"].as_str().map(Path::new) {
         _ if depth == EXTENDS_MAX => {
             return Err(format!("services.{name}.extends: a cycle, or more than {EXTENDS_MAX} levels"));
         }
-        Some(path) if path.parent() != Some(dir) => {
-            return Err(format!("services.{name}.extends.file: not supported outside the project's directory"));
+        Some(file) => {
+            let other = prepare(parse(&dir.join(file)).map_err(|fault| fault.to_string())?, variables)?;
+            let beside = Path::new(".").join(file.parent().unwrap_or(file));
+            rebased(extended(&other, base, (&dir.join(&beside), variables), depth + 1)?, &beside)
         }
-        Some(path) => Some(prepare(parse(&path).map_err(|fault| fault.to_string())?, variables)?),
-        None => None,
+        None => extended(document, base, (dir, variables), depth + 1)?,
     };
-    let base = extends["service"].as_str().unwrap_or_default();
-    let mut merged = extended(other.as_ref().unwrap_or(document), base, (dir, variables), depth + 1)?;
     merge(&mut merged, service, "");
     Ok(merged)
+}
+
+/// A service of a file in `dir`, with its relative paths starting there.
+fn rebased(mut service: Value, dir: &Path) -> Value {
+    let moved = |path: &str| Value::from(dir.join(path).display().to_string());
+    if let Some(build) = service.get_mut("build").filter(|it| it.is_object())
+        && let Some(context) = Some(build["context"].as_str().unwrap_or(".")).filter(|it| !it.contains(':'))
+    {
+        build["context"] = moved(context);
+    }
+    for (key, field) in [("env_file", "path"), ("volumes", "source")] {
+        for entry in service.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten() {
+            let is_path = key == "env_file" || entry["type"] == "bind";
+            let value = if entry.is_object() { &mut entry[field] } else { entry };
+            if let Some(path) = value.as_str().filter(|it| is_path || it.starts_with('.')) {
+                *value = moved(path);
+            }
+        }
+    }
+    service
 }
 
 fn merge(base: &mut Value, over: Value, key: &str) {

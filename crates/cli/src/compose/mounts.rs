@@ -32,10 +32,18 @@ enum Content {
 
 /// What a container has at a path.
 pub(super) enum Mounted {
-    Volume { name: String, is_read_only: bool },
+    Volume {
+        name: String,
+        is_read_only: bool,
+    },
     Shipped(PathBuf),
-    Tmpfs,
-    File { text: Text, owner: Option<String>, mode: u32 },
+    /// With its options.
+    Tmpfs(String),
+    File {
+        text: Text,
+        owner: Option<String>,
+        mode: u32,
+    },
 }
 
 /// The contents of a template.
@@ -81,10 +89,7 @@ impl Declared {
         let mut add = |path: &Path, what| all.insert(absolute(&Path::new("/").join(path)).display().to_string(), what);
         for entry in service.texts("tmpfs") {
             let (path, options) = entry.split_once(':').unwrap_or((&entry, ""));
-            if !options.is_empty() {
-                service.warn("tmpfs", "its options are ignored");
-            }
-            add(Path::new(path), Mounted::Tmpfs);
+            add(Path::new(path), Mounted::Tmpfs(options.into()));
         }
         let mut volumes = BTreeMap::new();
         for mut entry in service.entries("volumes", expand_volume) {
@@ -116,7 +121,10 @@ impl Declared {
         let (kind, source) = (entry.text("type").unwrap_or_default(), entry.text("source"));
         let is_read_only = entry.flag("read_only").unwrap_or(false);
         entry.take("consistency");
-        entry.ignore("tmpfs", "it has no size or mode of its own");
+        let mut tmpfs = entry.table("tmpfs");
+        let size = tmpfs.text("size").map(|size| format!("size={}", size.trim_end_matches(['b', 'B'])));
+        let options =
+            Vec::from_iter(size.into_iter().chain(take_mode(&mut tmpfs).map(|mode| format!("mode={mode:o}"))));
         entry.table("bind").take_set("create_host_path selinux propagation recursive");
         let mut volume = entry.table("volume");
         volume.ignore("nocopy labels", "a new volume gets what the image has at its path");
@@ -125,7 +133,7 @@ impl Declared {
             entry.error("target", format_args!("{target:?}; write an absolute path"));
         }
         let why = match (&*kind, source) {
-            ("tmpfs", _) => return Some(Mounted::Tmpfs),
+            ("tmpfs", _) => return Some(Mounted::Tmpfs(options.join(","))),
             ("volume", None) => {
                 return Some(Mounted::Volume { name: label(&format!("{service}-{target}")), is_read_only });
             }
@@ -190,10 +198,7 @@ impl Content {
     fn mount(&self, entry: &mut Fields<'_>, secret: Option<&String>) -> Result<Mounted, String> {
         let ids = [entry.number("uid"), entry.number("gid")];
         let owner = (ids != [None; 2]).then(|| format!("{}:{}", ids[0].unwrap_or(0), ids[1].unwrap_or(0)));
-        // YAML has read a number such as 0440 as an octal one.
-        let radix = if entry.is_text("mode") { 8 } else { 10 };
-        let mode = entry
-            .parsed("mode", "a mode such as 0440", |it| u32::from_str_radix(it.trim_start_matches("0o"), radix).ok());
+        let mode = take_mode(entry);
         let of = |value: String| {
             secret.map_or(Text::Plain(value.clone()), |name| Text::Secret { name: name.clone(), value })
         };
@@ -208,6 +213,12 @@ impl Content {
         };
         Ok(Mounted::File { text, owner, mode: mode.unwrap_or(0o444) })
     }
+}
+
+fn take_mode(fields: &mut Fields<'_>) -> Option<u32> {
+    // YAML has read a number such as 0440 as an octal one.
+    let radix = if fields.is_text("mode") { 8 } else { 10 };
+    fields.parsed("mode", "a mode such as 0440", |it| u32::from_str_radix(it.trim_start_matches("0o"), radix).ok())
 }
 
 /// A file's text with its own line ends and byte-order mark.

@@ -1,6 +1,6 @@
 //! A service's ports and names.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use cairn_model::limits::PORTS_MAX;
@@ -76,13 +76,20 @@ fn take_ports(service: &mut Fields<'_>) -> Vec<Value> {
         }
         let protocol = |it: &str| ["tcp", "udp"].into_iter().find(|known| known.eq_ignore_ascii_case(it));
         let protocol = port.parsed("protocol", "tcp or udp", protocol).unwrap_or("tcp");
-        let address = port
-            .parsed("host_ip", "an IPv4 address", |it| it.parse::<Ipv4Addr>().ok())
-            .filter(|it| !it.is_unspecified());
+        let address = match port.parsed("host_ip", "an IP address", |it| it.trim_matches(['[', ']']).parse().ok()) {
+            Some(IpAddr::V6(_)) => {
+                port.warn("host_ip", "this port is not published, because containers have no IPv6");
+                port.take_all();
+                continue;
+            }
+            address => address.filter(|it| !it.is_unspecified()),
+        };
         let mut published = port.parsed("published", &expected, range);
         let Some(targets) = port.parsed("target", &expected, range) else { continue };
-        if published.as_ref().is_some_and(|it| it.len() != targets.len()) {
-            port.error("published", "write as many ports as the container has; replicas can share one");
+        match (published.as_ref().map_or(targets.len(), ExactSizeIterator::len), targets.len()) {
+            (outer, inner) if outer == inner => {}
+            (_, 1) => port.warn("published", "the replicas share the first port of this range"),
+            _ => port.error("published", "write as many ports as the container has"),
         }
         for target in targets {
             let number = published.as_mut().and_then(Iterator::next).unwrap_or(0);

@@ -1,9 +1,12 @@
 //! Reads one service of a Compose file.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cairn_drivers::source::build::Builder;
+use cairn_model::limits::{KILL_GRACE_MAX, SERVICE_TIME_MAX};
 use cairn_model::rules::package::CAPABILITIES;
+use jiff::SignedDuration;
 use serde_json::{Map, Value, json};
 
 use super::fields::{Fields, text_of};
@@ -90,7 +93,7 @@ impl Service {
             "ports": ports,
             "health": take_health(service.table("healthcheck")),
             "kill_signal": service.text("stop_signal"),
-            "kill_grace": take_time(service, "stop_grace_period").unwrap_or(STOP_GRACE.into()),
+            "kill_grace": take_time(service, "stop_grace_period", KILL_GRACE_MAX).unwrap_or(STOP_GRACE.into()),
         });
         let mut deploy = service.table("deploy");
         take_resources(service, deploy.table("resources"), &mut keys);
@@ -126,11 +129,18 @@ fn take_words(fields: &mut Fields<'_>, key: &str) -> Option<Vec<String>> {
     }
 }
 
-/// Takes a duration; `None` for zero, too.
-fn take_time(fields: &mut Fields<'_>, key: &str) -> Option<String> {
-    fields.parsed(key, "a duration such as 30s or 1m30s", |it| {
-        Some((!span_or_off(it).ok()?.is_zero()).then(|| it.to_owned()))
-    })?
+/// Takes a duration, and shortens it to `max`; `None` for zero, too.
+fn take_time(fields: &mut Fields<'_>, key: &str, max: Duration) -> Option<String> {
+    let parse = |text: &str| span_or_off(text).ok().or_else(|| text.parse::<SignedDuration>().ok()?.try_into().ok());
+    let time = fields.parsed(key, "a duration such as 30s or 1m30s", parse)?;
+    if time > max {
+        fields.warn(key, format_args!("shortened to {max:?}, which is the limit"));
+    }
+    match time.min(max).as_millis() {
+        0 => None,
+        millis if millis % 1_000 == 0 => Some(format!("{}s", millis / 1_000)),
+        millis => Some(format!("{millis}ms")),
+    }
 }
 
 /// Takes variables. One without a value has that of the command's environment, if any.
@@ -219,11 +229,11 @@ fn take_capabilities(service: &mut Fields<'_>) -> Vec<&'static str> {
 }
 
 fn take_health(mut check: Fields<'_>) -> Value {
-    // Docker restarts no container for its health. Cairn checks often at the start anyway.
+    // Docker restarts no container for its health.
     let mut health = json!({ "restart_after": "off", "retries": check.number("retries") });
-    check.take("start_interval");
+    check.ignore("start_interval", "a starting instance is checked at least every 2s");
     for key in ["interval", "timeout", "start_period"] {
-        health[key] = take_time(&mut check, key).into();
+        health[key] = take_time(&mut check, key, SERVICE_TIME_MAX).into();
     }
     let mut test = Vec::from_iter(check.is_text("test").then(|| "CMD-SHELL".to_owned()));
     test.extend(check.texts("test"));
@@ -281,7 +291,8 @@ fn take_lifecycle(service: &mut Fields<'_>, mut deploy: Fields<'_>, keys: &mut V
     let parallel = update
         .number("parallelism")
         .map(|it| if it == 0 { keys["count"].as_u64().unwrap_or(1).max(1) } else { it.into() });
-    keys["update"] = json!({ "parallel": parallel, "min_healthy": take_time(&mut update, "monitor") });
+    keys["update"] =
+        json!({ "parallel": parallel, "min_healthy": take_time(&mut update, "monitor", SERVICE_TIME_MAX) });
     let order = update.parsed("order", "start-first or stop-first", |it| {
         ["start-first", "stop-first"].into_iter().find(|one| *one == it)
     });

@@ -9,6 +9,7 @@ struct Converted {
 
 fn convert(files: &[(&str, &str)]) -> Converted {
     let dir = tempfile::tempdir().unwrap();
+    cairn_sys::text::make_dir(&dir.path().join("sub")).unwrap();
     files.iter().for_each(|(name, text)| cairn_sys::text::write_new(&dir.path().join(name), text, false).unwrap());
     let files = files.iter().filter(|it| it.0.ends_with(".yaml")).map(|(name, _)| dir.path().join(name)).collect();
     let project = Source { files, project_name: Some("My_Shop".into()), ..Source::default() }.load().unwrap();
@@ -35,6 +36,7 @@ services:
   web_1:
     <<: *base
     command: serve --colour '#fff' 'two words'
+    entrypoint:
     env_file: web.env
     environment: { DEBUG: no, PORT: 80 }
     ports: ['127.0.0.1:8080:80', 53/udp]
@@ -56,7 +58,7 @@ secrets: { password: { file: .env } }
         env = { DEBUG = "no", PORT = "80", TAG = "2" }
         network = { aliases = ["web_1"] }
         ports = [{ "tcp-80" = 8080, container = 80, address = "127.0.0.1" }, { "udp-53" = 0, container = 53, protocol = "udp" }]
-        health = { exec = ["/bin/sh", "-c", "check"], interval = "1m30s", timeout = "30s", retries = 5, restart_after = "off" }
+        health = { exec = ["/bin/sh", "-c", "check"], interval = "90s", timeout = "30s", retries = 5, restart_after = "off" }
         kill_grace = "10s"
         cpu_max = "0.5"
         memory_max = "1.5Gi"
@@ -83,6 +85,14 @@ fn later_files_override_and_reset() {
     let seen = ["command", "ports", "env", "image"].map(|key| json!(job[key]));
     let image = json!({ "name": "a", "init": false, "tmpfs": ["/a", "/b"] });
     assert_eq!(seen, [json!(["y"]), json!([{ "tcp-2": 0, "container": 2 }]), json!({ "A": "1", "B": "3" }), image]);
+}
+
+#[test]
+fn the_paths_of_an_extended_service_start_at_its_file() {
+    let base = "services: { base: { image: a, env_file: vars, volumes: ['./vars:/vars:ro'] } }";
+    let main = "services: { web: { extends: { file: sub/base.yml, service: base } } }";
+    let (job, _) = convert(&[("a.yaml", main), ("sub/base.yml", base), ("sub/vars", "A=1")]).job("web");
+    assert_eq!([job["env"]["A"].as_str(), job["artifacts"][0]["path"].as_str()], [Some("1"), Some("./sub/vars")]);
 }
 
 #[test]

@@ -189,7 +189,8 @@ impl ImageFile {
     }
 
     fn warn_of_volumes(&self, process: &Process, mounts: &[Mount], options: &TaskOptions) {
-        let covers = || mounts.iter().map(|mount| &mount.path).chain(&self.tmpfs);
+        let covers =
+            || mounts.iter().map(|mount| &*mount.path).chain(self.tmpfs.iter().flat_map(|it| it.split(':').next()));
         let is_lost = |path: &&String| !covers().any(|cover| Path::new("/").join(path).starts_with(cover));
         for path in process.volumes.iter().filter(|_| self.is_service).flat_map(BTreeMap::keys).filter(is_lost) {
             let remedy = match options.project.is_empty() {

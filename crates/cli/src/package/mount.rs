@@ -32,6 +32,8 @@ pub(crate) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mo
 }
 
 pub(crate) fn parse_mount(text: &str) -> Result<Mount, String> {
-    let (name, path) = text.split_once('=').ok_or_else(|| format!("{text:?}: write NAME=PATH, such as data=/data"))?;
-    Ok(mount(name, path.trim_end_matches(":ro"), Some(path.ends_with(":ro"))))
+    match text.split_once('=').map(|(name, rest)| (name, rest.split_once(':').unwrap_or((rest, "rw")))) {
+        Some((name, (path, access @ ("ro" | "rw")))) => Ok(mount(name, path, Some(access == "ro"))),
+        _ => Err(format!("{text:?}: write NAME=PATH or NAME=PATH:ro, such as data=/data")),
+    }
 }

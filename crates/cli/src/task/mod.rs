@@ -322,7 +322,9 @@ pub(crate) fn status_of(task: &Task) -> i32 {
                 NOT_STARTED
             }
             _ => {
-                if Cause::of_exit(&exit) == Some(Cause::OutOfMemory) {
+                // A killed program has had no chance to say why.
+                let is_killed = exit.signal == Some(nix::libc::SIGKILL) && !exit.message.is_empty();
+                if is_killed || Cause::of_exit(&exit) == Some(Cause::OutOfMemory) {
                     tell!("error: task {}: {}", name(task), exit.message);
                 }
                 exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1)

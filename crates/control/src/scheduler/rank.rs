@@ -255,8 +255,12 @@ impl<'a> Ranker<'a> {
 
     pub(super) fn score_anyway(&self, worker: &Worker) -> Score {
         let is_suspect = |attempt: &&Attempt| {
-            let is_meant = |reason| matches!(reason, Reason::Drained | Reason::Preempted);
-            attempt.worker == worker.id && attempt.exit.as_ref().is_some_and(|exit| !is_meant(exit.reason()))
+            let is_blameless = |reason| match reason {
+                // A crash is no reason to take a published port from the address that clients know.
+                Reason::Exited | Reason::Unhealthy => task::shares_ports(self.task),
+                other => matches!(other, Reason::Drained | Reason::Preempted),
+            };
+            attempt.worker == worker.id && attempt.exit.as_ref().is_some_and(|exit| !is_blameless(exit.reason()))
         };
         let ended = self.task.attempts.iter().filter(is_suspect).count() as u32;
         let wanted = amounts(Some(task::wanted(self.task)));

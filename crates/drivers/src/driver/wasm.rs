@@ -58,7 +58,9 @@ fn add_temporary(shares: &mut Vec<Share>) -> io::Result<()> {
     let at = |path: &Path| shares.iter().find(|it| it.to == path).map(|it| it.from.clone());
     let work = at(&Path::new(MOUNT_POINT).join(WORK)).unwrap_or_default();
     let root = at(Path::new("/")).unwrap_or_else(|| work.clone());
-    if at(Path::new(TEMPORARY)).is_none() && !root.join(&TEMPORARY[1..]).exists() {
+    // Go's runtime would look for `/tmpl` in `/tmp`, too.
+    let would_hide = fs::read_dir(root)?.flatten().any(|it| it.file_name().as_encoded_bytes().starts_with(b"tmp"));
+    if at(Path::new(TEMPORARY)).is_none() && !would_hide {
         let (owner, from) = (fs::metadata(&work)?, work.join(".cairn-tmp"));
         fs::create_dir(&from)?;
         lchown(&from, Some(owner.uid()), Some(owner.gid()))?;

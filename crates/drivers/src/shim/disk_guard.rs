@@ -1,15 +1,19 @@
 //! Ends a container or a WebAssembly program that fills its worker's disk, which may be the one with the cluster's log.
 //! No quota bounds their files, so this watches the free space, and measures the attempt only while that is short.
 
-use std::io;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::signal::{Signal, killpg};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::Pid;
 
+use super::descendants;
 use crate::attempt::{SCRATCH, WORK};
 use crate::storage::blobs::SPARE;
 use crate::storage::prepared::measure;
@@ -40,7 +44,7 @@ impl DiskGuard {
                     before = None;
                     continue;
                 }
-                let written: u64 = [SCRATCH, WORK].iter().map(|name| measure(&dir.join(name))).sum();
+                let written = measure(&dir.join(SCRATCH)) + measure(&dir.join(WORK)) + deleted_bytes(group);
                 if written > ALLOWED_BYTES.max(*before.get_or_insert(written) + ALLOWED_BYTES / 4) {
                     let (written, free) = (written >> 20, free >> 20);
                     let _ = shared.set(format!(
@@ -53,6 +57,16 @@ impl DiskGuard {
         });
         Self { verdict, _watching }
     }
+}
+
+/// The space of the files that a program's processes have deleted, and still hold open.
+fn deleted_bytes(program: Pid) -> u64 {
+    let processes = descendants(program).into_iter().chain([program]);
+    let descriptors = processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
+    let is_on_disk = |path: &PathBuf| statfs(path).is_ok_and(|it| it.filesystem_type() != TMPFS_MAGIC);
+    let files = descriptors.map(|entry| entry.path()).filter(is_on_disk).flat_map(fs::metadata);
+    let sizes = files.filter(|it| it.nlink() == 0).map(|it| ((it.dev(), it.ino()), it.blocks() * 512));
+    BTreeMap::from_iter(sizes).values().sum()
 }
 
 /// The free bytes of a file system, and those below which it is short.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   bundle = magic ‖ length of the backup (8 bytes) ‖ backup of the state ‖ blobs ‖ empty frame
-//!   blob   = frame of its SHA-256 in hexadecimal ‖ frames of its data ‖ empty frame
+//!   blob   = frame of its SHA-256 in hexadecimal ‖ frames of its data ‖ empty frame, or the frame `missing`
 //!   frame  = length (4 bytes) ‖ payload
 //! ```
 
@@ -24,6 +24,20 @@ use super::volumes::sync_dir;
 const MAGIC: &[u8] = b"cairn backup with blobs 1\n";
 /// The empty frame.
 pub const END: [u8; 4] = [0; 4];
+
+/// Stands in place of a blob that the cluster has lost.
+pub const MISSING: &[u8] = b"missing";
+
+/// The blobs that follow a state.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Blobs {
+    /// Those that are there.
+    pub count: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// Those that are not.
+    pub missing: u64,
+}
 
 /// What precedes a backup of this length.
 pub fn head(backup_bytes: u64) -> Vec<u8> {
@@ -61,11 +75,11 @@ fn damaged(why: impl Into<String>) -> io::Error {
 }
 
 impl<R: Read> Bundle<R> {
-    /// Verifies the blobs after the state, and stores them in a data directory. Returns their number and their bytes.
-    pub fn read_blobs(&mut self, data_dir: Option<&Path>) -> io::Result<(u64, u64)> {
-        let (mut count, mut bytes) = (0, 0);
+    /// Verifies the blobs after the state, and stores them in a data directory.
+    pub fn read_blobs(&mut self, data_dir: Option<&Path>) -> io::Result<Blobs> {
+        let mut blobs = Blobs::default();
         if !self.has_blobs {
-            return Ok((count, bytes));
+            return Ok(blobs);
         }
         io::copy(&mut self.from, &mut io::sink())?;
         if let Some(dir) = data_dir {
@@ -73,23 +87,27 @@ impl<R: Read> Bundle<R> {
             sync_dir(dir)?;
         }
         while let Some(name) = self.read_frame()? {
+            if name == MISSING {
+                blobs.missing += 1;
+                continue;
+            }
             let hash = String::from_utf8(name).ok().filter(|it| check_hash("", it).is_ok());
             let hash = hash.ok_or_else(|| damaged("the name of a blob is damaged"))?;
             let path = data_dir.map(|dir| dir.join(FILES).join(&hash)).filter(|path| !path.exists());
             let (mut file, mut digest) = (path.as_deref().map(NewFile::create).transpose()?, Context::new(&SHA256));
             while let Some(data) = self.read_frame()? {
                 digest.update(&data);
-                bytes += data.len() as u64;
+                blobs.bytes += data.len() as u64;
                 file.iter_mut().try_for_each(|file| file.write(&data))?;
             }
             if hex(digest.finish().as_ref()) != hash {
                 return Err(damaged(format!("the blob {hash} is damaged")));
             }
             file.map_or(Ok(()), |mut file| file.sync().and_then(|_| file.finish()))?;
-            count += 1;
+            blobs.count += 1;
         }
         match self.from.get_mut().read(&mut [0])? {
-            0 => Ok((count, bytes)),
+            0 => Ok(blobs),
             _ => Err(damaged("more bytes follow the last blob")),
         }
     }
@@ -118,10 +136,11 @@ mod tests {
     fn every_cut_and_every_flipped_byte_among_the_blobs_is_noticed() {
         let hash = hex(ring::digest::digest(&SHA256, b"hello").as_ref());
         let state = [head(5), b"state".into()].concat();
-        let whole = [&state[..], &frame(hash.as_bytes()), &frame(b"hel"), &frame(b"lo"), &END, &END].concat();
+        let whole =
+            [&state[..], &frame(hash.as_bytes()), &frame(b"hel"), &frame(b"lo"), &END, &frame(MISSING), &END].concat();
         let read = |bytes: &[u8]| open(bytes).unwrap().read_blobs(None).ok();
         assert_eq!(io::read_to_string(open(&whole[..]).unwrap()).unwrap(), "state");
-        assert_eq!(read(&whole), Some((1, 5)));
+        assert_eq!(read(&whole), Some(Blobs { count: 1, bytes: 5, missing: 1 }));
         for at in state.len()..whole.len() {
             let mut flipped = whole.clone();
             flipped[at] ^= 64;

@@ -185,9 +185,7 @@ fn check_image(image: &Image, options: &TaskOptions) -> Result<(), Reject> {
         return invalid("image", format!("its working directory {:?} is not an absolute path", image.dir));
     }
     check_count("image.tmpfs", image.tmpfs.len(), ARTIFACTS_MAX)?;
-    if let Some(path) = image.tmpfs.iter().find(|path| !is_mount_point(path)) {
-        return invalid("image.tmpfs", format!("{path:?}; write an absolute path below /, without . or .."));
-    }
+    image.tmpfs.iter().try_for_each(|entry| check_tmpfs(entry))?;
     let known = CAPABILITIES.map(|(name, _)| name);
     if let Some(name) = image.drop_capabilities.iter().find(|name| !known.contains(&name.as_str())) {
         return invalid("image.drop_capabilities", format!("{name:?}; a container has {}", known.join(", ")));
@@ -199,6 +197,23 @@ fn check_image(image: &Image, options: &TaskOptions) -> Result<(), Reject> {
         return invalid("run_as", "it names a user of the worker; for one of the image, write image.user".into());
     }
     Ok(())
+}
+
+fn check_tmpfs(entry: &str) -> Result<(), Reject> {
+    let (path, options) = entry.split_once(':').unwrap_or((entry, "rw"));
+    let is_known = |option: &str| match option.split_once('=') {
+        Some(("size", value)) => value.strip_suffix(|it| "kKmMgG".contains(it)).unwrap_or(value).parse::<u64>().is_ok(),
+        Some(("uid" | "gid", value)) => value.parse::<u32>().is_ok(),
+        Some(("mode", value)) => u16::from_str_radix(value, 8).is_ok(),
+        _ => ["rw", "ro", "exec", "noexec", "nosuid", "nodev", "noatime"].contains(&option),
+    };
+    if is_mount_point(path) && options.split(',').all(is_known) {
+        return Ok(());
+    }
+    invalid(
+        "image.tmpfs",
+        format!("{entry:?}; write an absolute path, with options as in /run:size=64m,uid=1,gid=1,mode=700,noexec"),
+    )
 }
 
 fn check_wasm(wasm: &Wasm, options: &TaskOptions) -> Result<(), Reject> {

@@ -12,7 +12,7 @@ use cairn_model::table::Read;
 use super::{in_place, note, on_put, preparation, reserve, rollout, write};
 use crate::machine::Apply;
 use crate::workflow::object;
-use crate::{job, room, task, volume, worker};
+use crate::{job, publish, room, task, volume, worker};
 
 /// The task that an instance of a version would be in a place.
 pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, place: u32) -> Result<Task, Fault> {
@@ -39,8 +39,10 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
     if task::shares_ports(&task) {
         // Clients know the published port by its worker's address.
         let stays = |old: &&Task| old.instance.as_ref().is_some_and(|it| !it.is_misplaced && !it.silent);
-        let worker =
-            in_place(rows, &job.name, place)?.iter().rev().filter(stays).find_map(task::current).map(|it| it.worker);
+        let there = in_place(rows, &job.name, place)?;
+        let running =
+            there.iter().filter(stays).filter_map(|old| Some((!publish::is_fit(old), old.id, task::current(old)?)));
+        let worker = running.min_by_key(|(is_unfit, id, _)| (*is_unfit, *id)).map(|(.., attempt)| attempt.worker);
         task.instance.iter_mut().for_each(|instance| instance.follows_on = worker.unwrap_or(0));
     }
     Ok(task)

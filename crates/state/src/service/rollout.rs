@@ -3,6 +3,7 @@
 
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{
     Exit, Job, JobSpec, JobVersion, Port, Resources, Rollout, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec,
@@ -176,6 +177,9 @@ pub(crate) fn on_hook_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fa
     let how = match task.attempts.last().and_then(|attempt| attempt.exit.clone()) {
         _ if has_succeeded => "has succeeded".into(),
         _ if task.phase() == TaskPhase::Stopped => "was stopped".into(),
+        Some(exit) if exit.reason() == Reason::TimedOut && apply.has(format::RELEASES) => {
+            "has failed: it has reached its time limit".into()
+        }
         Some(Exit { code: Some(code), message, .. }) => format!("has failed with exit status {code}: {message}"),
         exit => format!("has failed: {}", exit.unwrap_or_default().message),
     };

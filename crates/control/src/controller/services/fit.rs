@@ -141,7 +141,8 @@ impl<'a> Room<'a> {
         let after = stays.or_else(|| afterwards.best(new)).filter(|_| !outlasts);
         let is_single = service::is_single(new) || service::is_single(&old.task);
         // A gap at a published port does less harm than its move to another address.
-        let keeps_port = |it: &Score| it.worker == old.worker || stays.is_none() || !task::shares_ports(new);
+        let keeps_port =
+            |it: &Score| it.worker == old.worker || stays.is_none() || scheduling::expected_on(new) != old.worker;
         let beside = if is_single { None } else { self.scene.best(new).filter(keeps_port) };
 
         let has_successor =

@@ -26,6 +26,25 @@ pub struct Cluster {
     printed: Option<u64>,
 }
 
+/// What the leader proposes once an instance has named its services.
+fn registration(job: &str, asked: v1::JobDeployment) -> Command {
+    let handlers = vec![v1::DurableHandler {
+        name: "send".into(),
+        access: v1::HandlerAccess::Stateless.into(),
+        ..Default::default()
+    }];
+    let services = vec![v1::DurableService {
+        name: "mail".into(),
+        kind: v1::durable_service::Kind::Service.into(),
+        handlers,
+        ..Default::default()
+    }];
+    let found = Some(v1::PutDeployment { deployment: Some(Default::default()), services });
+    let register = v1::RegisterJob { job: job.into(), asked: Some(asked), found, ..Default::default() };
+    let change = Some(v1::change_deployment::Change::Register(register));
+    command::plain(ROOT, Kind::ChangeDeployment(v1::ChangeDeployment { change }))
+}
+
 impl Cluster {
     /// One server, and these workers.
     pub fn new(workers: impl Iterator<Item = u64>) -> Self {
@@ -89,6 +108,7 @@ impl Cluster {
     pub fn control(&mut self) -> bool {
         let ((head, rows), now) = (self.view(), ClusterTime(self.now_ms));
         let mut due = self.services.due(&head, &rows, now).unwrap();
+        due.extend(self.services.discoveries.iter().map(|(job, discovery)| registration(job, discovery.asked)));
         let workers = self.services.workers.all();
         due.extend(controller::expire_among(&head, &rows, workers, Default::default(), now, false).unwrap());
         drop(rows);

@@ -2,7 +2,7 @@
 //!
 //! A case is a kind of service, the room that it has, the moment that its rollout has reached, and a list of actions.
 //! `SHARE=I/N` runs every Nth case of all pairs, from the Ith on. `CASE="Plain Ample Rolling ScaleUp Revert"` runs one
-//! case with any number of actions, and prints its events.
+//! case with any number of actions, and prints its events. `KIND=Vm` runs only the cases of one kind.
 //!
 //! | file | owns |
 //! |---|---|
@@ -49,7 +49,10 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 fn starts() -> impl Iterator<Item = (Kind, Room, Moment)> {
-    let rooms = Kind::ALL.iter().flat_map(|kind| Room::ALL.iter().map(move |room| (*kind, *room)));
+    let is_chosen = |kind: &&Kind| std::env::var("KIND").ok().is_none_or(|name| name == format!("{kind:?}"));
+    let rooms = Kind::ALL.iter().filter(is_chosen).flat_map(|kind| Room::ALL.iter().map(move |room| (*kind, *room)));
+    // Versions that run side by side cannot be updated in room for one, so no moment of an update is reached.
+    let rooms = rooms.filter(|start| *start != (Kind::Deployment, Room::Scarce));
     rooms.flat_map(|(kind, room)| Moment::ALL.iter().map(move |moment| (kind, room, *moment)))
 }
 

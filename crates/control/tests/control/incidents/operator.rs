@@ -107,7 +107,7 @@ impl Incident {
         let mut it = Self { cluster, machines, kind, room, intent: Intent { count, ..Intent::default() }, parallel: 1 };
         let namespace = v1::Namespace {
             name: "team".into(),
-            drivers: vec!["process".into(), "qemu".into()],
+            drivers: vec!["process".into(), "qemu".into(), "container".into()],
             quota: (room == Room::Scarce).then(|| v1::Quota { cpu_milli: Some(QUOTA), ..Default::default() }),
             ..Default::default()
         };

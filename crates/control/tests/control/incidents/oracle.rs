@@ -94,7 +94,8 @@ impl Incident {
             return;
         }
         let (after, wanted) = (self.sound_places(), self.wanted().len());
-        let has_spare_room = self.room == Room::Ample && matches!(self.kind, Kind::Plain | Kind::Networked);
+        let has_spare_room =
+            self.room == Room::Ample && matches!(self.kind, Kind::Plain | Kind::Networked | Kind::Deployment);
         let least = wanted.saturating_sub(if has_spare_room { 0 } else { self.parallel });
         assert!(
             before.is_subset(&after) || after.len() >= least,
@@ -165,6 +166,8 @@ impl Incident {
             Some(format!("the places {places:?} serve, and not {:?}", self.wanted()))
         } else if let Some(process) = serving.values().find(is_wrong) {
             Some(format!("{process:?} serves"))
+        } else if self.kind == Kind::Deployment && !places.is_empty() && job.deployments.len() != 1 {
+            Some(format!("it has the deployments {:?}", job.deployments))
         } else if instances.iter().filter(is_reachable).count() > places.len() {
             Some("surplus instances are left".into())
         } else {
@@ -190,7 +193,7 @@ impl Incident {
         let lacks_worker = is_down || !intent.drained.is_empty();
         let lacks_place = match self.kind {
             _ if self.room == Room::Scarce => lacks_worker || intent.count > 3 || !intent.tasks.is_empty(),
-            Kind::Plain | Kind::Exclusive | Kind::AllWorkers | Kind::Networked => false,
+            Kind::Plain | Kind::Exclusive | Kind::AllWorkers | Kind::Networked | Kind::Deployment => false,
             Kind::Volumes | Kind::Vm => is_down || lacks_worker && !intent.moves_volumes,
             Kind::FixedPort => intent.count + u32::from(lacks_worker) > 4,
             // Two of the four workers share a zone.

@@ -25,6 +25,8 @@ listed! {
         Vm,
         /// Containers in a network, which share a fixed port.
         Networked,
+        /// Its versions serve durable objects, and run side by side.
+        Deployment,
     }
 }
 
@@ -115,6 +117,7 @@ impl Kind {
                 options.scheduling = Some(Scheduling { affinities: vec![apart], ..Scheduling::default() });
             }
             Self::AllWorkers => (service.count, service.on_all_workers) = (0, true),
+            Self::Deployment => service.deployment = "http".into(),
             Self::Networked => {
                 let layers = vec![File { hash: "a".repeat(64), bytes: 1, name: "layer".into() }];
                 options.package =

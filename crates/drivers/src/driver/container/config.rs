@@ -101,7 +101,9 @@ fn mounts(settings: &Settings, binds: &[Bind]) -> Vec<Value> {
     all.extend(
         binds.iter().map(|it| mount("bind", &it.from, &it.to, if it.is_writable { "rbind" } else { "rbind ro" })),
     );
-    all.extend(settings.tmpfs.iter().map(|path| new("tmpfs", path, "nosuid nodev mode=1777")));
+    for (path, options) in settings.tmpfs.iter().map(|entry| entry.split_once(':').unwrap_or((entry, ""))) {
+        all.push(new("tmpfs", path, &format!("nosuid nodev {}", options.replace(',', " "))));
+    }
     // A mount would hide the earlier ones below it.
     all.sort_by_key(|it| it["destination"].as_str().map(|path| Path::new(path).components().count()));
     all
