@@ -116,7 +116,7 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     let answers = Mutex::new(Vec::new());
     under_orders(&lab, &answers, || {
         lab.write(".env", "RELEASE=bad\nAPP_PORT=none");
-        lab.refused("compose up", "proxy is unchanged, because a dependency has failed");
+        lab.refused("compose up", "proxy is unchanged, because a dependency is not up");
         lab.write(".env", "RELEASE=two");
         lab.done("compose up");
         until("the old instances have ended", || {
@@ -135,8 +135,9 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     });
     assert!(lab.done("compose down").contains("shop-db/0 are kept"));
     assert_eq!([lab.done("job list -o simple"), lab.done("kv list --prefix /secrets/ -o simple")], ["", ""]);
-    lab.done("compose up");
-    let rows = lab.done("task exec shop-db/0 -- env PGPASSWORD=sesame psql -Atc 'select id from orders'");
+    lab.write("compose.yaml", &FILE.replace(" db:", " renamed:").replace("PGHOST: db", "PGHOST: renamed"));
+    lab.done("compose up -n default");
+    let rows = lab.done("task exec shop-renamed/0 -- env PGPASSWORD=sesame psql -Atc 'select id from orders'");
     let rows: BTreeSet<usize> = rows.lines().map(|id| id.parse().unwrap()).collect();
     let answers = answers.into_inner().unwrap();
     assert_eq!((0..answers.len()).find(|id| !answers[*id].is_empty() && !rows.contains(id)), None);

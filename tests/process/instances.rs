@@ -62,12 +62,14 @@ fn an_instance_that_was_never_healthy_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let node = alone(dir.path());
     let file = dir.path().join("s.toml");
-    let health = "health.exec = ['sh', '-c', 'exit 3']";
+    let health = "health.exec = ['sh', '-c', 'echo no luck; exit 3']";
     fs::write(&file, format!("name = 's'\nrun = 'always'\ncommand = ['sleep', '1000']\n{health}")).unwrap();
     let mut put = super::node();
     put.args(["job", "--endpoints", &node.address, "run"]).arg(file).stdout(Stdio::null()).stderr(Stdio::null());
     let _waiting = Running { child: put.spawn().unwrap(), address: String::new() };
-    until("the cause is shown", || text(&cairn(&node, &["job", "status", "s"]).stdout).contains("sh: exit status: 3"));
+    until("the cause is shown", || {
+        text(&cairn(&node, &["job", "status", "s"]).stdout).contains("sh: exit status: 3: no luck")
+    });
     assert!(cairn(&node, &["job", "stop", "s"]).status.success());
 }
 

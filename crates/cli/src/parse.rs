@@ -12,7 +12,8 @@ use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 9] = ["run", "task", "job", "vm", "network", "volume", "events", "deployment", "app"];
+const NAMESPACED: [&str; 10] =
+    ["run", "task", "job", "compose", "vm", "network", "volume", "events", "deployment", "app"];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 

@@ -23,6 +23,9 @@ pub const VIEW: &str = "cairn-view";
 pub const OWN: &str = "own";
 /// A state with everything that was committed before the request.
 pub const CONFIRMED: &str = "confirmed";
+/// On the refusal of a blob: the server lacks disk space, so waiting does not help.
+#[doc(hidden)]
+pub const NO_SPACE: &str = "cairn-no-space";
 
 /// Parses gRPC's timeout header: up to eight digits and a unit.
 pub fn parse_timeout(text: &str) -> Option<Duration> {
@@ -71,6 +74,3 @@ mod tests {
         }
     }
 }
-/// On the refusal of a blob: the server lacks disk space, so waiting does not help.
-#[doc(hidden)]
-pub const NO_SPACE: &str = "cairn-no-space";

@@ -492,6 +492,9 @@ pub const SERVICE_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Named volumes of a service.
 #[doc(hidden)]
 pub const VOLUME_NAMES_MAX: usize = 8;
+/// Names of directories that the row of a project's volume remembers.
+#[doc(hidden)]
+pub const VOLUME_DIRECTORIES_KEPT: usize = 64;
 /// Volumes of all services' instances. They outlive their jobs.
 #[doc(hidden)]
 pub const SERVICE_VOLUMES_MAX: usize = 10_000;

@@ -113,8 +113,8 @@ fn sorted(mut left: Vec<Service>, top: &Fields<'_>) -> Vec<Service> {
 pub(super) struct Stored {
     /// The jobs whose first instance has a volume.
     pub(super) owners: BTreeSet<String>,
-    /// Which of those has each named volume that a job of the project mounts.
-    pub(super) by_name: BTreeMap<String, String>,
+    /// The project's named volumes, each with one of those jobs that has it.
+    pub(super) directories: Vec<(String, String)>,
 }
 
 /// Gives all services that are connected by shared volumes one owner: the one that has their data already, or else the
@@ -129,7 +129,8 @@ pub(super) fn assign_volumes(services: &mut [Service], stored: &Stored) -> Resul
     for group in groups {
         let mut members: Vec<_> =
             services.iter_mut().filter(|it| it.volumes().any(|name| group.contains(name))).collect();
-        let mut holders: BTreeSet<&String> = group.iter().filter_map(|name| stored.by_name.get(name)).collect();
+        let mut holders: BTreeSet<&String> =
+            stored.directories.iter().filter(|(name, _)| group.contains(name)).map(|(_, job)| job).collect();
         if holders.is_empty() {
             holders = members.iter().filter_map(|it| stored.owners.get(&it.job)).collect();
         }
@@ -139,7 +140,7 @@ pub(super) fn assign_volumes(services: &mut [Service], stored: &Stored) -> Resul
             [one, other, ..] => {
                 let names = Vec::from_iter(group).join(", ");
                 return Err(format!(
-                    "the volumes {names} must be on one worker, because services share them, but both {one}/0 and \
+                    "the volumes {names} must be in one place, but both {one}/0 and \
                      {other}/0 have data; join them with cairn volume export, import and delete"
                 ));
             }

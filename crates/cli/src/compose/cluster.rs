@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_model::proto::v1::{JobSpec, Task, TaskOptions, Volume};
-use cairn_model::rules::service::lender;
+use cairn_model::rules::job::check_name;
 use cairn_model::rules::task::is_ended;
 use cairn_model::rules::{format, namespace};
 use cairn_sdk::client::Client;
@@ -38,6 +38,7 @@ fn job_names(project: &Project) -> Vec<String> {
 
 impl Cluster {
     pub(super) async fn read(connection: &Connection, project: &str) -> Result<Self, Failure> {
+        check_name("project", project).map_err(Failure::usage)?;
         let namespace = super::namespace(connection).to_owned();
         let client = connection.client()?.in_namespace(&namespace);
         let specs = job::all(&client).await?.into_iter().flat_map(|summary| summary.spec);
@@ -56,9 +57,7 @@ impl Cluster {
 
     /// The project's jobs.
     pub(super) fn own(&self) -> impl Iterator<Item = (&String, &JobSpec)> {
-        self.jobs
-            .iter()
-            .filter(|(_, spec)| options(spec).is_some_and(|it| !it.project.is_empty() && it.project == self.project))
+        self.jobs.iter().filter(|(_, spec)| options(spec).is_some_and(|it| it.project == self.project))
     }
 
     /// Those of them that have no service in the file.
@@ -78,14 +77,12 @@ impl Cluster {
     }
 
     pub(super) async fn stored(&self) -> Result<Stored, Failure> {
-        let first = self.volumes().await?.into_iter().filter(|(_, volume)| volume.place == Some(0) && volume.is_made);
-        let mut stored = Stored { owners: first.map(|(job, _)| job).collect(), ..Stored::default() };
-        for (name, spec) in self.own() {
-            if let Some((owner, options)) =
-                stored.owners.get(lender(spec).map_or(&**name, |(job, _)| job)).zip(options(spec))
-            {
-                stored.by_name.extend(options.volumes.iter().map(|volume| (volume.clone(), owner.clone())));
+        let mut stored = Stored::default();
+        for (job, volume) in self.volumes().await?.into_iter().filter(|(_, it)| it.place == Some(0) && it.is_made) {
+            if volume.project == self.project {
+                stored.directories.extend(volume.directories.into_iter().map(|name| (name, job.clone())));
             }
+            stored.owners.insert(job);
         }
         Ok(stored)
     }
@@ -117,13 +114,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// `cairn compose down`. `file` names the volumes of jobs that are removed already.
-    pub(super) async fn down(
-        &self,
-        file: Option<&Project>,
-        deletes_volumes: bool,
-        output: Output,
-    ) -> Result<(), Failure> {
+    /// `cairn compose down`.
+    pub(super) async fn down(&self, deletes_volumes: bool, output: Output) -> Result<(), Failure> {
         let secrets = Secrets::plan(&self.client, self.secrets_prefix(), &[]).await?;
         let jobs: Vec<String> = self.own().map(|(name, _)| name.clone()).collect();
         // Databases go last, so that their clients can finish.
@@ -134,11 +126,10 @@ impl Cluster {
             self.remove(some).await?;
         }
         secrets.prune(&self.client, jobs.iter()).await?;
-        let is_own = |job: &String| {
-            jobs.contains(job) || !self.jobs.contains_key(job) && file.is_some_and(|it| job_names(it).contains(job))
-        };
         let mut volumes = Vec::new();
-        for (_, volume) in self.volumes().await?.into_iter().filter(|(job, _)| is_own(job)) {
+        for (_, volume) in
+            self.volumes().await?.into_iter().filter(|(job, it)| it.project == self.project || jobs.contains(job))
+        {
             if deletes_volumes {
                 self.client.delete_volume(&volume.name, false).await?;
             }

@@ -96,15 +96,11 @@ impl ComposeCommand {
                 up::up(connection, &project, services, Some(builder).filter(|_| !no_build), *remove_orphans).await
             }
             Self::Down { volumes } => {
-                let (name, file) = match &source.project_name {
-                    Some(name) => (label(name), source.load().ok()),
-                    None => source.load().map(|project| (project.name.clone(), Some(project)))?,
-                };
-                Cluster::read(connection, &name)
-                    .await?
-                    .down(file.as_ref(), *volumes, connection.output)
-                    .await
-                    .map(|()| 0)
+                let name = source
+                    .project_name
+                    .as_deref()
+                    .map_or_else(|| source.load().map(|it| it.name), |it| Ok(label(it)))?;
+                Cluster::read(connection, &name).await?.down(*volumes, connection.output).await.map(|()| 0)
             }
             Self::Convert { dir, builder } => {
                 convert(connection, &source.load()?, dir, builder.unwrap_or_else(Builder::find)).map(|()| 0)
@@ -153,6 +149,12 @@ fn convert(connection: &Connection, project: &Project, dir: &Path, builder: Buil
                 "warning: {} waits until {}/0 has a volume, which cairn volume import can create",
                 service.job,
                 service.volume_owner
+            );
+        }
+        if !["", &service.job].contains(&&*service.volume_owner) {
+            let (job, owner) = (&service.job, &service.volume_owner);
+            tell!(
+                "warning: {job} uses the volume of {owner}/0; if cairn volume list has their data elsewhere, change volumes_of"
             );
         }
         files.push((path.display().to_string(), text));

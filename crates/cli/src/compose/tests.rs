@@ -149,4 +149,7 @@ volumes: { x: , y: , z: }
             .map(|()| String::from_iter(services.iter().map(|it| &it.volume_owner[8..])))
     };
     assert_eq!([owners(""), owners("cd"), owners("bc")], [Some("bbbd".into()), Some("cccd".into()), None]);
+    let directories = vec![("z".into(), "my-shop-renamed".into())];
+    assign_volumes(&mut services, &Stored { directories, ..Stored::default() }).unwrap();
+    assert_eq!(services[3].volume_owner, "my-shop-renamed");
 }

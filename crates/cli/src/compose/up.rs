@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cairn_drivers::source::build::Builder;
 use cairn_model::error::Context as _;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{self, JobSpec, PutJob, TaskOptions};
+use cairn_model::proto::v1::{self, JobSpec, PutJob, RunPhase, TaskOptions};
 use cairn_model::rules::job::check_put;
 use cairn_model::rules::service::{check_change, lender};
 use cairn_sdk::client::{Client, ClientError};
@@ -18,8 +18,7 @@ use super::load::Project;
 use super::secrets::Secrets;
 use super::service::Service;
 use super::{job_file, parse};
-use crate::upload::{self, Sources};
-use crate::{Connection, Failure, Output, job, output};
+use crate::{Connection, Failure, Output, job, output, upload};
 
 /// How many polls the creation of a volume may take, with the download of its image: ten minutes.
 const CREATION_POLLS: u32 = 3_000;
@@ -46,16 +45,16 @@ pub(super) async fn up(
             builder.build(arguments).context(|| format!("build the service {}", service.name))?;
         }
     }
-    let (mut specs, mut sources) = (Vec::new(), Sources::new());
+    let mut specs = Vec::new();
     for (service, (spec, local)) in services.iter().zip(files) {
-        let (spec, more) = local.pin(client, JobSpec { name: client.qualified(&spec.name), ..spec }).await?;
+        let (spec, sources) = local.pin(client, JobSpec { name: client.qualified(&spec.name), ..spec }).await?;
         if let Some(why) = objection(client, &spec, cluster.jobs.get(&service.job)).await? {
             return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
         }
         specs.push(spec);
-        sources.extend(more);
+        // The next service then pulls no layer again.
+        upload::send(client, &sources).await?;
     }
-    upload::send(client, &sources).await?;
 
     secrets.store(client).await?;
     if removes_orphans {
@@ -96,21 +95,12 @@ fn check_neighbours(
                 "its new volume must be created while it does not run; first: cairn job stop --remove {job}"
             ));
         }
-        if orphans.contains(volume_owner) {
-            return refuse(format!(
-                "its data is in the volume of {volume_owner}/0, whose service has left the file; keep that service's name, \
-                 or after cairn compose down, move the data to {job}/0 with cairn volume export and import"
-            ));
-        }
-        let is_unused =
-            |it: &&String| it.starts_with(&format!("{}-", cluster.project)) && !cluster.jobs.contains_key(*it);
-        if volume_owner == job
-            && !stored.owners.contains(job)
-            && let Some(other) = stored.owners.iter().find(is_unused)
+        // Two databases must not open the same files.
+        let shares = |orphan: &&String| lender(&cluster.jobs[*orphan]).is_some_and(|(owner, _)| owner == volume_owner);
+        if let Some(orphan) =
+            orphans.iter().find(shares).filter(|_| !removes_orphans && !cluster.jobs.contains_key(job))
         {
-            tell!(
-                "warning: {name} starts with new volumes; if its data is in that of {other}/0, see: cairn volume export --help"
-            );
+            return refuse(format!("{orphan} has left the file, and still uses its volume; add --remove-orphans"));
         }
     }
     if !orphans.is_empty() && !removes_orphans {
@@ -163,6 +153,18 @@ async fn create_volume(cluster: &Cluster, owner: &JobSpec) -> Result<(), Failure
     Err(Failure::Refused(format!("cannot create the volume of {name}/0: {why}")))
 }
 
+async fn deploy(client: &Client, spec: &JobSpec) -> Result<job::Report, Failure> {
+    let earlier = client.get_job(&spec.name).await?.runs.pop().filter(|it| it.phase() == RunPhase::Running);
+    // A run that has not begun gives way to the new one.
+    if let Some(run) = earlier
+        .filter(|it| spec.schedule.is_empty() && it.steps.iter().any(|step| step.phase() == v1::TaskPhase::Running))
+    {
+        tell!("{0}: an earlier run comes first; to end it: cairn job stop {0}", spec.name);
+        job::await_run(client, &spec.name, run.run).await?;
+    }
+    job::deploy(client, spec.clone(), None).await
+}
+
 /// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed.
 async fn run_all(
     connection: &Connection,
@@ -170,9 +172,9 @@ async fn run_all(
     services: &[Service],
     specs: &[JobSpec],
 ) -> Result<Vec<String>, Failure> {
-    let run = |at: usize| async move { (at, job::deploy(client, specs[at].clone(), None).await) };
+    let run = |at: usize| async move { (at, deploy(client, &specs[at]).await) };
     let mut waiting = Vec::from_iter(0..services.len());
-    let (mut running, mut results) = (FuturesUnordered::new(), BTreeMap::<&String, bool>::new());
+    let (mut running, mut results) = (FuturesUnordered::new(), BTreeMap::<&String, Result<(), String>>::new());
     // First deploys that have failed. They may only lack a service that their `depends_on` does not name.
     let mut failing = Vec::new();
     let mut documents = serde_json::Map::new();
@@ -181,14 +183,13 @@ async fn run_all(
             services[*at]
                 .dependencies
                 .iter()
-                .all(|it| results.get(&it.service).is_some_and(|is_up| *is_up || !it.is_required))
+                .all(|it| results.get(&it.service).is_some_and(|result| result.is_ok() || !it.is_required))
         };
         running.extend(waiting.extract_if(.., is_ready).map(run));
         let Some((at, report)) = running.next().await else { break };
         // The project's jobs may fit into a quota one by one, and not together.
         if let Err(Failure::Client(ClientError::Rejected(reject))) = &report {
-            tell!("error: service {}: {reject}", services[at].name);
-            results.insert(&services[at].name, false);
+            results.insert(&services[at].name, Err(reject.to_string()));
             continue;
         }
         let report = report?;
@@ -197,7 +198,7 @@ async fn run_all(
             Output::Json => drop(documents.insert(services[at].name.clone(), report.document)),
             output => drop(report.print(output)),
         }
-        results.insert(&services[at].name, is_up);
+        results.insert(&services[at].name, if is_up { Ok(()) } else { Err(report.words) });
         if is_up {
             waiting.append(&mut failing);
         } else if !services[at].runs_once
@@ -213,10 +214,10 @@ async fn run_all(
     if connection.output == Output::Json {
         output::json(&serde_json::json!({ "services": documents }));
     }
-    let failure = |Service { name, job, .. }: &Service| match results.get(name) {
-        Some(true) => None,
-        Some(false) => Some(format!("{name} has failed (see: cairn job logs {})", client.qualified(job))),
-        None => Some(format!("{name} is unchanged, because a dependency has failed")),
+    let failure = |Service { name, .. }: &Service| match results.get(name) {
+        Some(Ok(())) => None,
+        Some(Err(why)) => Some(format!("{name}: {why}")),
+        None => Some(format!("{name} is unchanged, because a dependency is not up")),
     };
     Ok(services.iter().filter_map(failure).collect())
 }

@@ -284,7 +284,7 @@ pub(crate) async fn run(
 pub(crate) struct Report {
     pub(crate) document: Value,
     row: Vec<String>,
-    words: String,
+    pub(crate) words: String,
     pub(crate) is_success: bool,
 }
 
@@ -330,7 +330,7 @@ pub(crate) async fn start(connection: &Connection, client: &Client, name: &str) 
     run(connection, newest(&reply), Some(job.version), &Vec::new()).await
 }
 
-async fn await_run(client: &Client, job: &str, number: u64) -> Result<Report, Failure> {
+pub(crate) async fn await_run(client: &Client, job: &str, number: u64) -> Result<Report, Failure> {
     let run = runs::wait(client, job, number).await?;
     let row = run_row(&run);
     let words = format!("run {number} of job {job} {}; see: cairn job logs {job}", row[1]);

@@ -7,7 +7,7 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{GetJobReply, Job, ListEvents, Task, TaskPhase};
 use cairn_model::rules::service::{awaits_promotion, is_alike, wanted};
-use cairn_model::rules::task::{is_ended, progress};
+use cairn_model::rules::task::{current, is_ended, progress};
 use cairn_sdk::client::Client;
 use serde_json::json;
 
@@ -78,7 +78,10 @@ pub(super) async fn follow(
         let (job, reply) = find(client, name).await?;
         let events = client.list_events(ListEvents { after, job: name.into(), ..ListEvents::default() }).await?;
         after = events.last().map_or(after, |event| event.number);
-        events.iter().for_each(|event| tell!("{}: {}", event.kind, event.text));
+        // The jobs of a project report at the same time.
+        let has_project = newest(&reply).steps.iter().flat_map(|step| &step.options).any(|it| !it.project.is_empty());
+        let prefix = if has_project { format!("{name}: ") } else { String::new() };
+        events.iter().for_each(|event| tell!("{prefix}{}: {}", event.kind, event.text));
         if let Some(Outcome { result, why, is_success }) = outcome(&job, &reply, (version, goal), before) {
             let changed = goal == Goal::Update;
             let document =
@@ -109,6 +112,16 @@ pub(super) async fn follow(
             let error = job.rollout.as_ref().map(|it| &it.deployment_error).filter(|error| !error.is_empty());
             if let Some(error) = error.filter(|error| told.insert(0, (*error).clone()).as_ref() != Some(error)) {
                 tell!("{error}; this is tried again");
+            }
+            for task in reply.instances.iter().filter(|task| is_newest(task, &reply)) {
+                let text = match (health(task), current(task)) {
+                    ("silent", Some(attempt)) => format!("is on worker {}, which does not answer", attempt.worker),
+                    ("unhealthy", _) if !trouble(task).is_empty() => format!("is not healthy yet: {}", trouble(task)),
+                    _ => continue,
+                };
+                if told.insert(task.id, text.clone()).as_ref() != Some(&text) {
+                    tell!("{} {text}", task::name(task));
+                }
             }
             let tasks = reply.hook.iter().chain(&reply.preparations).chain(&reply.instances);
             for (id, name, text) in tasks.clone().filter_map(|it| Some((it.id, task::name(it), progress(it)?))) {

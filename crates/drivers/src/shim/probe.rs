@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
-use std::sync::mpsc::{self, Sender};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
 
 use cairn_model::io::Clock;
@@ -21,6 +21,9 @@ use crate::driver::Attempt;
 
 /// How often the process of a probe is polled.
 const EXIT_POLL: Duration = Duration::from_millis(20);
+/// How much of a probe's output is searched for the cause of its failure, and how long after its end.
+const OUTPUT_BYTES_MAX: u64 = 4_096;
+const LAST_OUTPUT: Duration = Duration::from_millis(200);
 /// How a TLS record with an alert begins (RFC 8446, section 5.1).
 const TLS_ALERT: &[u8] = &[21, 3];
 
@@ -63,10 +66,16 @@ impl Check {
             Kind::Exec(words) => {
                 let group = cgroup.and_then(|parent| Group::below(parent, "probe"));
                 let mut command = child::beside(attempt, group.as_ref().map(|it| &*it.path).or(cgroup), words, false);
-                let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+                let (output, writer) = io::pipe()?;
+                let said = read_last_line(output)?;
+                let child = command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
+                drop(command);
                 match wait(child, self.timeout())? {
                     status if status.success() => Ok(()),
-                    status => Err(io::Error::other(format!("{}: {status}", words[0]))),
+                    status => {
+                        let said = said.recv_timeout(LAST_OUTPUT).map(|line| format!(": {line}")).unwrap_or_default();
+                        Err(io::Error::other(format!("{}: {status}{said}", words[0])))
+                    }
                 }
             }
         }
@@ -143,6 +152,21 @@ impl Check {
         };
         if (200..400).contains(&code) { Ok(()) } else { Err(at(io::Error::other(format!("status {code}")))) }
     }
+}
+
+/// Drains a probe's output, and sends the last line of a short one.
+fn read_last_line(mut output: io::PipeReader) -> io::Result<Receiver<String>> {
+    let (sender, line) = mpsc::channel();
+    let read = move || {
+        let mut start = Vec::new();
+        // A line that is cut off could end with a part of a secret, which no mask matches.
+        if output.by_ref().take(OUTPUT_BYTES_MAX).read_to_end(&mut start).is_ok()
+            && matches!(io::copy(&mut output, &mut io::sink()), Ok(0))
+        {
+            let _ = String::from_utf8_lossy(&start).trim().lines().last().map(|line| sender.send(line.to_owned()));
+        }
+    };
+    std::thread::Builder::new().spawn(read).map(|_| line)
 }
 
 /// Waits for a probe's process for at most `timeout`, and then kills whatever is left of its process group.

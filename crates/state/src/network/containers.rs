@@ -140,10 +140,14 @@ fn locate(rows: &impl Read, task: &Task) -> Result<Option<(Network, usize)>, Fau
 
 /// Follows an instance's health.
 pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
-    let differs = |(network, at): &(Network, usize)| network.endpoints[*at].standing() != standing(task);
-    let Some((mut network, at)) = locate(&apply.rows, task)?.filter(differs) else { return Ok(()) };
-    network.endpoints[at].set_standing(standing(task));
-    network.endpoints[at].has_served = true;
+    let Some((mut network, at)) = locate(&apply.rows, task)? else { return Ok(()) };
+    let (endpoint, is_silent) = (&mut network.endpoints[at], task.instance.as_ref().is_some_and(|it| it.silent));
+    if (endpoint.standing(), endpoint.is_silent) == (standing(task), is_silent) {
+        return Ok(());
+    }
+    endpoint.set_standing(standing(task));
+    endpoint.is_silent = is_silent;
+    endpoint.has_served |= standing(task) != Standing::None;
     write(apply, &network)
 }
 
@@ -169,10 +173,12 @@ pub(super) fn directory(network: &Network) -> impl Iterator<Item = NetworkServic
     network.services.iter().map(move |service| {
         let all = by_job.remove(&*service.name).unwrap_or_default();
         let best = all.iter().map(|it| it.standing()).fold(Standing::Fallback, Ord::max);
+        let is_replaced =
+            |old: &Endpoint| all.iter().any(|it| it.task == old.task && it.standing() == Standing::Serving);
         NetworkService {
             network_id: network.id,
             backends: all.iter().filter(|it| it.standing() == best).map(|it| it.address).collect(),
-            connected: all.iter().map(|it| it.address).collect(),
+            connected: all.iter().filter(|it| !it.is_silent || !is_replaced(it)).map(|it| it.address).collect(),
             ..service.clone()
         }
     })

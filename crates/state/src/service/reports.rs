@@ -109,8 +109,11 @@ pub(crate) fn report_away(
     let Some(row) = worker::find(&apply.rows, id)?.filter(|worker| worker.life == report.life) else {
         return Ok(Err(Reject::Conflict(format!("worker {id} has started again"))));
     };
-    let was_silent = row.was_silent;
-    worker::write(apply, &Worker { watched_ms: apply.head.cluster_time_ms.max(1), was_silent: false, ..row })?;
+    let row = Worker { watched_ms: apply.head.cluster_time_ms.max(1), ..row };
+    // Past the time that its node has announced, the leader would mark its instances as silent again at once.
+    let is_awaited = !apply.has(format::RELEASES) || silent_from(&row) > ClusterTime(row.watched_ms);
+    let is_back = row.was_silent && is_awaited;
+    worker::write(apply, &Worker { was_silent: row.was_silent && !is_back, ..row })?;
     for task in task::ids_of_worker(&apply.rows, id)? {
         let Some(mut task) = task::find(&apply.rows, task)?.filter(|task| task.instance.is_some()) else { continue };
         let token = task::current(&task).map(|attempt| attempt.token);
@@ -124,7 +127,7 @@ pub(crate) fn report_away(
             None => {}
         }
     }
-    if was_silent {
+    if is_back {
         on_heard(apply, id)?;
     }
     Ok(Ok(v1::ReportAwayReply {}))

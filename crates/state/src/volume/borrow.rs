@@ -6,7 +6,7 @@ use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::{Borrowed, Task, Volume};
 use cairn_model::table::Read;
 
-use super::{find, obstacle, of_owner, write};
+use super::{find, obstacle, of_owner, used_by, write};
 use crate::machine::Apply;
 use crate::{namespace, task};
 
@@ -29,7 +29,8 @@ pub(super) fn note(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(mut volume) = find(&apply.rows, name)? else { return Ok(()) };
     volume.borrowers.retain(|id| *id != task.id);
     volume.borrowers.extend(task.attempts.last().filter(|attempt| attempt.exit.is_none()).map(|_| task.id));
-    write(apply, &volume)
+    // A borrower does not make a volume its project's, whose removal could then delete it.
+    write(apply, &if volume.project.is_empty() { volume } else { used_by(volume, task) })
 }
 
 /// A task that uses a volume; an instance, if there is one.

@@ -31,9 +31,9 @@ mod target;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
-use cairn_model::limits::VOLUMES_DELETED_KEPT;
+use cairn_model::limits::{VOLUME_DIRECTORIES_KEPT, VOLUMES_DELETED_KEPT};
 use cairn_model::proto::v1::volume_order::Verb;
-use cairn_model::proto::v1::{Job, JobSpec, Placement, Shape, Task, Volume};
+use cairn_model::proto::v1::{Job, JobSpec, Placement, Shape, Task, TaskOptions, Volume};
 pub use cairn_model::rules::volume::orders::check_snapshot_name;
 use cairn_model::table::{Read, Table};
 use prost::Message;
@@ -266,7 +266,19 @@ pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Faul
     borrow::note(apply, task)?;
     let (Some(volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
     let takes_orders = copies::understands(&apply.rows, attempt.worker)?;
-    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..volume })
+    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..used_by(volume, task) })
+}
+
+/// Notes which data of a project a volume has, so that it is found after the project's jobs were removed.
+fn used_by(mut volume: Volume, task: &Task) -> Volume {
+    let is_own = |it: &&TaskOptions| !it.project.is_empty() && ["", &it.project].contains(&&*volume.project);
+    if let Some(TaskOptions { project, volumes, .. }) = task.options.as_ref().filter(is_own) {
+        volume.project.clone_from(project);
+        volume.directories.retain(|name| !volumes.contains(name));
+        volume.directories.extend_from_slice(volumes);
+        volume.directories.drain(..volume.directories.len().saturating_sub(VOLUME_DIRECTORIES_KEPT));
+    }
+    volume
 }
 
 /// An attempt has ended without creating its volume, so the next may run on any worker.

@@ -344,3 +344,13 @@ fn a_queued_task_takes_no_room_that_a_rollback_needs() {
         assert_eq!(it.tasks().len(), 3, "{kind:?}");
     }
 }
+
+#[test]
+fn the_watchdog_of_a_node_that_is_not_awaited_brings_no_instance_back() {
+    let mut it = Incident::at(Kind::Volumes, Room::Ample, Moment::Steady);
+    let worker = it.volume(0).home;
+    it.machines.power_off(worker);
+    it.wait(20_000);
+    it.cluster.execute(Command::ReportAway(v1::ReportAway { worker, ..Default::default() })).unwrap();
+    assert!(it.task("team:web/0").instance.unwrap().silent);
+}

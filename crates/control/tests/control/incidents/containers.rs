@@ -52,6 +52,18 @@ fn a_silent_instance_is_called_only_while_no_other_is_healthy() {
 }
 
 #[test]
+fn connections_to_a_silent_instance_last_until_it_is_replaced() {
+    for (room, is_kept) in [(Room::Scarce, true), (Room::Ample, false)] {
+        let mut it = Incident::at(Kind::Networked, room, Moment::Steady);
+        let address = task::of_worker(&it.cluster.view().1, NodeId(2)).unwrap()[0].interface.clone().unwrap().address;
+        it.machines.power_off(2);
+        it.wait(20_000);
+        let service = network::peers(&it.cluster.view().1, NodeId(3)).unwrap().services.remove(0);
+        assert_eq!(service.connected.contains(&address), is_kept);
+    }
+}
+
+#[test]
 fn a_network_goes_with_its_namespace() {
     let mut it = Incident::at(Kind::Networked, Room::Ample, Moment::Steady);
     it.cluster.execute(Command::StopJob(v1::StopJob { name: NAME.into(), remove: true, suspend: false })).unwrap();
@@ -75,6 +87,8 @@ fn a_service_runs_where_the_volume_is_that_it_shares() {
         let worker = |name: &str| task::current(&it.task(&format!("team:{name}"))).unwrap().worker;
         assert_eq!([0, 1].map(|place| worker(&format!("{name}/{place}"))), [worker(owner); 2]);
     }
+    let own = v1::PutJob { spec: Some(other(Kind::Volumes, "team:sidecar")), replaces: None };
+    assert!(it.cluster.execute(Command::PutJob(own)).unwrap_err().contains("in the volume of web/1"));
     assert!(it.order(1, Verb::Move, 0).unwrap_err().contains("cairn job stop team:sidecar"));
     it.conclude();
 }

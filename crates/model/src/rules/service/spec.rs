@@ -317,6 +317,14 @@ pub fn check_change(before: &JobSpec, spec: &JobSpec, is_live: bool) -> Result<(
         )));
     }
     let (had, has) = (volume_names(before), volume_names(spec));
+    let [old, new] = [before, spec].map(|it| lender(it).unwrap_or((namespace::split(name).1, 0)));
+    if let Some(kept) = had.iter().find(|one| has.contains(one) && old != new) {
+        return Err(Reject::Conflict(format!(
+            "job {name} has its {kept:?} in the volume of {}/{}, and would get that of {}/{}; keep volumes_of, or first: \
+             cairn job stop --remove {name}",
+            old.0, old.1, new.0, new.1
+        )));
+    }
     match (had.iter().find(|one| !has.contains(one)), has.iter().find(|one| !had.contains(one))) {
         (Some(old), Some(new)) => Err(Reject::Conflict(format!(
             "job {name} would lose its volume {old:?} and start with an empty {new:?}; keep the name, or list both \
