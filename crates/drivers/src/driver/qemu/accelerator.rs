@@ -22,12 +22,19 @@ pub(super) fn choose(volumes: &Path, emulator: &str) -> &'static str {
     let runs = match cached.split_once(' ') {
         Some((word, at)) if at == boot => word == "kvm",
         _ => {
-            let runs = kvm::is_accessible() && has_kvm(emulator);
+            let cpuinfo = fs::read_to_string("/proc/cpuinfo");
+            let runs = kvm::is_accessible() && !cpuinfo.is_ok_and(|it| lacks_virtualization(&it)) && has_kvm(emulator);
             let _ = replace(volumes, CACHE, format!("{} {boot}", if runs { "kvm" } else { "tcg" }).as_bytes(), false);
             runs
         }
     };
     if runs { "kvm" } else { "tcg" }
+}
+
+/// Without Intel VT-x or AMD-V, KVM runs in software. The firmware may then finish in time, but a stock kernel does not.
+fn lacks_virtualization(cpuinfo: &str) -> bool {
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
+    flags.is_some_and(|line| !line.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm")))
 }
 
 /// Whether the firmware of an empty VM finishes in time under KVM.
@@ -51,4 +58,16 @@ fn has_kvm(emulator: &str) -> bool {
     let _ = child.kill();
     let _ = child.wait();
     runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::lacks_virtualization;
+
+    #[test]
+    fn kvm_needs_hardware_support() {
+        assert!(lacks_virtualization("processor\t: 0\nflags\t\t: fpu svm_lock hypervisor\n"));
+        assert!(!lacks_virtualization("processor\t: 0\nflags\t\t: fpu vmx hypervisor\nvmx flags\t: ept\n"));
+        assert!(!lacks_virtualization("flags\t\t: fpu svm\n"));
+    }
 }
