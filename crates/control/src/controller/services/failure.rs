@@ -179,7 +179,9 @@ impl ServiceView<'_> {
             && newest().filter(|seen| seen.is_healthy() && !self.awaits_registration(seen)).count() >= canaries;
         let is_preparing = self.newest_preparations().any(|task| task::current(task).is_some())
             || newest().any(|seen| !seen.is_silent() && task::progress(&seen.task).is_some());
-        if is_hook_running || waits_for_end || awaits_operator || is_preparing {
+        // The deadline of an old canary has long passed. Its end starts a new one.
+        let is_canary_ending = has_canaries && self.instances.iter().any(|seen| seen.is_newest && is_ending(seen));
+        if is_hook_running || waits_for_end || is_canary_ending || awaits_operator || is_preparing {
             return Ok(None);
         }
         let of_instance = |seen: &Seen| {

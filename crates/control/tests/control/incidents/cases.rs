@@ -354,3 +354,14 @@ fn the_watchdog_of_a_node_that_is_not_awaited_brings_no_instance_back() {
     it.cluster.execute(Command::ReportAway(v1::ReportAway { worker, ..Default::default() })).unwrap();
     assert!(it.task("team:web/0").instance.unwrap().silent);
 }
+
+#[test]
+fn a_drained_canary_is_not_rolled_back_while_its_successor_waits_for_its_turn() {
+    let mut it = Incident::at(Kind::AllWorkers, Room::Scarce, Moment::AwaitingPromotion);
+    for action in [Action::PowerOn, Action::Start, Action::Crash, Action::Crash, Action::Drain] {
+        it.act(action);
+    }
+    it.wait(2 * DEADLINE_MS);
+    assert!(!it.intent.has_rolled_back);
+    it.conclude();
+}
