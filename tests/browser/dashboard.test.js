@@ -70,7 +70,7 @@ test("tuples and networks are listed", async () => {
   await see("10.42.0.0/24", "td");
   await picture("networks");
   await open("lan");
-  await see("No VM is in it.");
+  await see("Nothing is in it.");
   await picture("network");
 });
 
