@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use cairn_model::io::NamedPort;
 use cairn_model::proto::v1::TaskOptions;
 use cairn_model::rules::service::PORT_TAKEN;
 use cairn_model::time::Monotonic;
+use socket2::{Domain, Socket, Type};
 
 use crate::driver::container::network::bind;
 
@@ -32,11 +33,19 @@ impl Default for Ports {
     }
 }
 
+/// Binds without listening. A child that another thread forks has the socket until its `exec`, and a listening one
+/// would keep the port taken for that long.
+fn probe(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into()).map(|()| socket)
+}
+
 fn is_free(port: u16) -> io::Result<()> {
     // The machine may have no IPv6.
-    match TcpListener::bind(("::", port)) {
-        Err(error) if error.kind() != io::ErrorKind::AddrInUse => TcpListener::bind(("0.0.0.0", port)).map(|_| ()),
-        bound => bound.map(|_| ()),
+    match probe((Ipv6Addr::UNSPECIFIED, port).into()) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => probe((Ipv4Addr::UNSPECIFIED, port).into()).map(drop),
+        bound => bound.map(drop),
     }
 }
 
@@ -115,6 +124,8 @@ impl Ports {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
 
     #[test]
@@ -130,6 +141,14 @@ mod tests {
         assert!(second.iter().all(|port| !first.contains(port)), "{first:?} {second:?}");
         let third = ports.choose(again, &wanted, &TaskOptions::default(), now + REUSE_DELAY).unwrap();
         assert_eq!(third[0].1, first[0].1);
+    }
+
+    #[test]
+    fn a_probe_that_a_child_has_inherited_takes_no_port() {
+        let inherited = probe((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        let address = inherited.local_addr().unwrap().as_socket().unwrap();
+        is_free(address.port()).unwrap();
+        TcpListener::bind(address).unwrap();
     }
 
     #[test]
