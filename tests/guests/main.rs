@@ -21,8 +21,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use running::{Running, node, run, text, until};
-use small::{boot, free_port, small_guest};
+use running::{Running, free_port, node, run, text, until};
+use small::{boot, small_guest};
 
 /// For a guest that boots, starts a node and runs tasks on it, without KVM.
 const EMULATED_NODE_PATIENCE: Duration = Duration::from_secs(300);

@@ -23,7 +23,7 @@ impl Harbour {
     fn start(options: &[&str]) -> Self {
         let cluster = Secured::start(options);
         fs::write(cluster.path("entrypoint"), ENTRYPOINT).unwrap();
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let address = format!("127.0.0.1:{}", crate::running::free_port());
         let (store, users) = (cluster.path("registry"), cluster.path("users"));
         let settings = serde_json::json!({
             "version": "0.1",

@@ -1,7 +1,6 @@
 //! The key quota, history retention and member promotion, through the CLI.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 
 use cairn::state::format::NEWEST;
 use serde_json::Value;
@@ -187,7 +186,7 @@ fn who_is_expected_joins_and_who_stands_by_is_promoted() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = three(dir.path());
     let at = &nodes[1].address;
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let free = format!("127.0.0.1:{}", crate::running::free_port());
     for nowhere in ["0.0.0.0:7400", "127.0.0.1:0"] {
         fails(1, &[nowhere, "cannot reach a member"], &["cluster", "add", nowhere, "--endpoints", at]);
     }

@@ -20,7 +20,7 @@ fn prometheus(dir: &std::path::Path, nodes: &[&Running]) -> Running {
         "scrape_configs": [{ "job_name": "cairn", "static_configs": [{ "targets": targets }] }],
     });
     fs::write(dir.join("prometheus.yml"), config.to_string()).unwrap();
-    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = format!("127.0.0.1:{}", crate::running::free_port());
     let mut command = Command::new("prometheus");
     command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=series", "--web.listen-address", &address]);
     let running =

@@ -3,12 +3,20 @@
 use std::io::{BufRead, BufReader, Read, Seek};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 /// How long anything may take on a busy machine before a test fails.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A port for a program to bind later. It is below the workers' and the kernel's ranges, so nothing takes it meanwhile.
+pub fn free_port() -> u16 {
+    static GIVEN: AtomicU32 = AtomicU32::new(0);
+    let next = || 12_000 + ((std::process::id() % 80 * 100 + GIVEN.fetch_add(1, Ordering::Relaxed)) % 8_000) as u16;
+    std::iter::repeat_with(next).find(|port| std::net::TcpStream::connect(("127.0.0.1", *port)).is_err()).unwrap()
+}
 
 pub fn node() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_node"));

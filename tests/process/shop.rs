@@ -1,7 +1,6 @@
 //! `examples/shop` with Debian's PostgreSQL and nginx, through updates, drains and a lost quorum.
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -84,7 +83,7 @@ fn the_shop_loses_no_order() {
     let first = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--feature", "edge"]);
     let others = ["n2", "n3"].map(|name| Running::member(dir.path(), name, "127.0.0.1:0", &["--join", &first.address]));
     until("three voters", || voters(&first.status()) == 3 && first.status()["joint"] == false);
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = crate::running::free_port();
     let mut shop = Shop { endpoints: first.address.clone(), port, orders: BTreeSet::new() };
     shop.cairn(0, &["kv", "put", "/secrets/shop/db", "open sesame"]);
     shop.put(0, "db", &[]);

@@ -15,9 +15,9 @@ use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use running::{Running, text, until, voters};
+use running::{Running, free_port, text, until, voters};
 use serde_json::Value;
-use small::{boot, free_port, small_guest};
+use small::{boot, small_guest};
 
 /// Three members, and a worker-only node.
 const ROLES: [&str; 4] = ["both", "both", "both", "worker"];
