@@ -185,9 +185,11 @@ impl<'a> Decision<'a> {
         {
             rebalance::choose(view, &mut self.change)?;
         }
-        // Those that serve nothing go first, and then those that may yet fail.
+        // Those that serve nothing go first, and then those that may yet fail, the youngest first.
         moves.sort_by_key(|one| {
-            (one.stuck.is_none(), one.old.is_healthy(), view.is_proven(one.old), !one.old.must_leave())
+            let is_on_trial = one.old.is_healthy() && !view.is_proven(one.old);
+            let youth = task::current(&one.old.task).filter(|_| is_on_trial).map(|it| (it.started_ms, it.token));
+            (one.stuck.is_none(), one.old.is_healthy(), std::cmp::Reverse(youth), !one.old.must_leave())
         });
         moves.iter().try_for_each(|one| self.replace(one, &mut room, &mut progress))?;
         self.retire_surplus(is_complete && !awaits_promotion, progress.lacks_room || view.is_crowded(&mut room)?)

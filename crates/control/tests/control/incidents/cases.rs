@@ -365,3 +365,10 @@ fn a_drained_canary_is_not_rolled_back_while_its_successor_waits_for_its_turn() 
     assert!(!it.intent.has_rolled_back);
     it.conclude();
 }
+
+#[test]
+fn a_second_bad_key_takes_no_second_instance() {
+    let mut it = Incident::at(Kind::FixedPort, Room::Scarce, Moment::RollingBack);
+    [Action::Crash, Action::BadKey, Action::BadKey].into_iter().for_each(|action| it.act(action));
+    it.conclude();
+}
