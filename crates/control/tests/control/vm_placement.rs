@@ -219,7 +219,7 @@ fn an_empty_disk_of_a_failed_start_is_never_booted() {
 #[test]
 fn a_successor_follows_the_disk_that_its_predecessor_has_made_late() {
     let mut world = World::new(6);
-    // One round creates the successor, and assigns the instance that it has retired.
+    // One round retires an instance, and assigns it.
     let (put, work) = (|mebibytes| Step::Put { mebibytes }, || Step::Work { worker: 3 });
     [put(32), Step::Lead, put(64), work(), Step::Lead, work(), Step::Lead].iter().for_each(|step| world.step(step));
     for _ in 0..10 {
@@ -228,6 +228,18 @@ fn a_successor_follows_the_disk_that_its_predecessor_has_made_late() {
         world.time += 2_000;
     }
     assert_eq!((world.begun, world.hosts[&3].runs.len()), (2, 1));
+}
+
+#[test]
+fn a_successor_does_not_boot_the_disk_that_a_late_failure_has_discarded() {
+    let mut world = World::new(6);
+    let (put, work) = (|mebibytes| Step::Put { mebibytes }, || Step::Work { worker: 1 });
+    [put(32), Step::Lead, work(), put(64), Step::Lead, work()].iter().for_each(|step| world.step(step));
+    world.end(1, Reason::NotStarted);
+    for _ in 0..10 {
+        [Step::Lead, Step::Lead, work(), Step::Wait { ms: 2_000 }].iter().for_each(|step| world.step(step));
+    }
+    assert_eq!(world.hosts[&1].runs.len(), 1);
 }
 
 proptest! {

@@ -132,7 +132,9 @@ impl<'a> ServiceView<'a> {
                 // A single instance ends with its lease or stays with its volume, however silent its worker is.
                 let is_single = service::is_single(&self.prototype(version, place)?);
                 let holds = |seen: &&Seen| {
-                    seen.worker > 0 && (service::is_single(&seen.task) || is_single && !seen.is_silent())
+                    // Before format 7, a pending VM may yet be assigned, and rename the disk that its successor has named.
+                    let may_run = seen.worker > 0 || !self.cluster.has_rollouts() && service::has_volume(&seen.task);
+                    may_run && (service::is_single(&seen.task) || is_single && !seen.is_silent())
                 };
                 self.in_place(place).find(holds).map_or(Place::Vacant, |holder| Place::Fenced { holder })
             }
