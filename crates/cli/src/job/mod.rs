@@ -243,7 +243,7 @@ pub(crate) fn newest(reply: &GetJobReply) -> JobSpec {
     reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
 }
 
-/// The same file is the same version, also if a command line has put it that keeps no configurations of images.
+/// Returns the stored specification if it differs only in its images' configurations, which released clients omit.
 fn as_stored(spec: JobSpec, reply: &GetJobReply) -> JobSpec {
     let stored = newest(reply);
     if stored == (JobSpec { images: stored.images.clone(), ..spec.clone() }) { stored } else { spec }
