@@ -157,9 +157,23 @@ pub(crate) fn tuples(it: &Source<'_, '_>) -> v1::ChangeTuples {
     let span_ms = it.pick(&[0, 1_000, 60_000]);
     let field = || v1::TupleField { value: Some(v1::tuple_field::Value::Integer(it.below(2) as i64)) };
     let held = it.row(Table::Tuples, |row: &v1::Tuple| row.held_until_ms > 0);
-    let change = match it.below(3) {
-        0 => Change::Write(v1::WriteTuple { fields: it.some(2, field), ttl_ms: span_ms }),
-        1 => Change::Take(v1::TakeTuple { pattern: it.some(2, default), hold_ms: span_ms, from: 0 }),
+    let write = || v1::WriteTuple { fields: it.some(2, field), ttl_ms: span_ms };
+    let take = || v1::TakeTuple { pattern: it.some(2, default), hold_ms: span_ms, from: 0 };
+    let change = match it.below(8) {
+        0 | 1 => Change::Write(write()),
+        2 | 3 => Change::Take(take()),
+        4 => Change::TakeWithLimit(v1::TakeTupleWithLimit {
+            take: Some(take()),
+            deliveries_max: it.pick(&[1, 2]),
+            dead_letter_space: it.text(&["b"]),
+        }),
+        5 => Change::Delay(v1::DelayTuple { id: held.id, delivery: held.deliveries, delay_ms: span_ms }),
+        6 => Change::Forward(v1::ForwardTuple {
+            id: held.id,
+            delivery: held.deliveries,
+            space: it.text(&["a", "b"]),
+            write: Some(write()),
+        }),
         _ => Change::Settle(v1::SettleTuple {
             id: held.id,
             delivery: held.deliveries,

@@ -4,6 +4,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The bytes of superseded versions and tombstones, which a compaction would free.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Superseded {
+    /// Of the keys that Cairn writes: actors' states, their directory, and services' addresses.
+    pub own: u64,
+    /// Of all other keys.
+    pub others: u64,
+}
+
 /// How much of the keys' history automatic compaction keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum History {

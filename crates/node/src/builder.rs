@@ -65,7 +65,7 @@ pub struct NodeBuilder {
     pub(crate) keys_quota: u64,
     pub(crate) txn_operations: usize,
     pub(crate) password_rounds: NonZeroU32,
-    pub(crate) history: History,
+    pub(crate) history: Option<History>,
     pub(crate) standby: bool,
     pub(crate) lease_reads: bool,
     pub(crate) newest_format: u32,
@@ -106,7 +106,7 @@ impl NodeBuilder {
             keys_quota: limits::KEYS_QUOTA,
             txn_operations: limits::TXN_OPERATIONS_MAX,
             password_rounds: limits::PASSWORD_ROUNDS,
-            history: History::default(),
+            history: None,
             standby: false,
             lease_reads: false,
             newest_format: format::NEWEST,
@@ -237,9 +237,9 @@ impl NodeBuilder {
     }
 
     /// Sets how much key history automatic compaction retains while this node leads. With none, only the latest
-    /// revision is readable.
+    /// revision is readable. By default all is kept, unless it is mostly of Cairn's own keys and would fill the quota.
     pub fn history(mut self, history: History) -> Self {
-        self.history = history;
+        self.history = Some(history);
         self
     }
 

@@ -34,7 +34,12 @@ pub(crate) type Overload = Arc<AtomicBool>;
 
 /// Runs the controllers, once in each control period and when a user has changed a service: expiry, jobs, compaction,
 /// formats, promotion of learners.
-pub(crate) async fn control(server: Arc<Server>, voters_max: usize, mut historian: Historian, overload: Overload) {
+pub(crate) async fn control(
+    server: Arc<Server>,
+    voters_max: usize,
+    mut historian: Option<Historian>,
+    overload: Overload,
+) {
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
     let mut registrar = Registrar::default();
@@ -53,7 +58,16 @@ pub(crate) async fn control(server: Arc<Server>, voters_max: usize, mut historia
             }
         }
         let (oldest, has_leases) = match server.reader.view() {
-            Ok((head, _)) => (historian.look(server.io.clock.now(), &head), head.leases_live > 0),
+            Ok((head, _)) => {
+                let oldest = match &mut historian {
+                    Some(historian) => historian.look(server.io.clock.now(), &head),
+                    None => {
+                        let free = server.bounds.keys_quota.saturating_sub(server.reader.keys_bytes());
+                        controller::own_history(&head, server.reader.superseded(), free)
+                    }
+                };
+                (oldest, head.leases_live > 0)
+            }
             Err(fault) => return server.io.spawn.fail_stop(fault),
         };
         if server.raft.leader_time().is_none() {

@@ -140,7 +140,7 @@ impl NodeBuilder {
         let health = Health::default();
         let handler = api::handler(&server, &health, self.events_max, self.program);
         let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
-        let (historian, overload) = (Historian::new(self.history), controllers::Overload::default());
+        let (historian, overload) = (self.history.map(Historian::new), controllers::Overload::default());
         let mut tasks = vec![
             manager,
             listening,

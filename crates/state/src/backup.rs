@@ -14,7 +14,9 @@ use std::io::{self, Read};
 
 use cairn_model::error::{Fault, ImportError};
 use cairn_model::limits::MESSAGE_BYTES_MAX;
+use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1;
+use cairn_model::rules::actor::{ACTIVATIONS, STATES};
 use cairn_model::table::TABLES;
 use prost::Message;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
@@ -129,6 +131,7 @@ struct Digest {
     head: Option<v1::Head>,
     rows: u64,
     count: u64,
+    has_actors: bool,
 }
 
 fn invalid(why: impl Into<String>) -> ImportError {
@@ -168,6 +171,16 @@ impl<R: Read> Reader<R> {
         self.digest.head.as_ref().map_or(&[], |head| &head.executors)
     }
 
+    /// Whether the chunks so far have virtual actors, whose fencing tokens are revisions.
+    pub fn has_actors(&self) -> bool {
+        self.digest.has_actors
+    }
+
+    /// Whether its state has tuples, once the first chunk is read.
+    pub fn has_tuples(&self) -> bool {
+        self.digest.head.as_ref().is_some_and(|head| crate::tuple::counters(head).spaces > 0)
+    }
+
     /// Rows and bytes read so far.
     pub fn read(&self) -> (u64, u64) {
         (self.digest.count, self.bytes)
@@ -191,6 +204,11 @@ impl<R: Read> Reader<R> {
             let table = table.ok_or_else(|| invalid(format!("table {} is unknown to this version", row.table)))?;
             self.digest.rows = self.digest.rows.wrapping_add(row_digest(*table, &row.key, &row.value));
             self.digest.count += 1;
+            if *table == cairn_model::table::Table::Versions && !self.digest.has_actors {
+                self.digest.has_actors = KeyValue::decode(&*row.value).is_ok_and(|it| {
+                    it.key.starts_with(STATES.as_bytes()) || it.key.starts_with(ACTIVATIONS.as_bytes())
+                });
+            }
         }
         Ok(Some(payload))
     }

@@ -14,7 +14,7 @@
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
-//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed; containers have networks, and share published ports |
+//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed; containers have networks, and share published ports; tuples are delayed, forwarded and dead-lettered, and each space keeps its own removals; a new cluster compacts its own history |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -30,10 +30,15 @@ pub use cairn_model::rules::format::{
     ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, MOVES, NEWEST, RELEASES, ROLLOUTS,
     SCHEDULING, SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
 };
-pub(crate) use cairn_model::rules::format::{ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, UNIQUE_DISKS, check};
+pub(crate) use cairn_model::rules::format::{
+    ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, OWN_HISTORY, TUPLE_QUEUES, UNIQUE_DISKS, check,
+};
 
 use crate::machine::Apply;
 use crate::{member, namespace, volume, workflow};
+
+/// The term in which a founder first leads. The founding entry has term 1.
+const FIRST_TERM: u64 = 2;
 
 /// Activates a format, if the servers are still those that the leader checked. A member that does not support the
 /// format stops either way, as do older versions that do not know the command.
@@ -49,6 +54,9 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
             // Holders may have been told a time to live that includes this term's grace.
             apply.head.grace_floor_ms = apply.head.term_began_ms;
         }
+        // An upgrade restarts the leader, so only a new cluster gets here in its first term.
+        let is_new = apply.head.format == FIRST && (apply.head.applied_term <= FIRST_TERM || apply.head.revision <= 1);
+        apply.head.compacts_own_history |= is_new && raise.to >= OWN_HISTORY;
         apply.head.format = raise.to;
         if !had_access && apply.has(ACCESS) {
             namespace::count_all_tasks(apply)?;
@@ -63,6 +71,7 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
             workflow::object::migrate_results(apply)?;
             namespace::account::migrate(apply)?;
             crate::session::migrate(apply)?;
+            crate::tuple::migrate(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })
@@ -95,6 +104,7 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
         Some(Kind::ChangeNetwork(v1::ChangeNetwork { change: Some(v1::change_network::Change::Create(spec)) })) => {
             spec.is_for_containers = false
         }
+        Some(Kind::ChangeTuples(it)) if cairn_model::rules::tuple::format(it) > ACTORS => it.change = None,
         Some(Kind::SetWorkerStatus(set)) => set.moves_volumes = false,
         Some(
             Kind::RegisterWorker(register) | Kind::RenewWorker(v1::RenewWorker { registered: Some(register), .. }),

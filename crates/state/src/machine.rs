@@ -723,6 +723,12 @@ impl StateReader {
         index.read().expect("no code panics while it holds the index").bytes()
     }
 
+    /// The part of [`Self::keys_bytes`] that is history.
+    pub fn superseded(&self) -> cairn_model::history::Superseded {
+        let index = self.current.lock().expect("no code panics while it holds the database").index.clone();
+        index.read().expect("no code panics while it holds the index").superseded()
+    }
+
     /// Recomputes the state's digest from every row. It equals [`State::digest`] unless rows were changed outside
     /// apply.
     ///

@@ -216,6 +216,9 @@ pub fn refound(
         if head.format >= format::VOLUMES {
             volume::on_restored(&mut rows)?;
         }
+        if head.format >= format::ACTORS {
+            crate::tuple::on_restored(&mut head, &mut rows, skipped > 0)?;
+        }
         // Skip the fencing tokens issued since the copy was made: attempts, and the systems they wrote to, have seen
         // them.
         head.attempts_assigned = head.attempts_assigned.saturating_add(TOKENS_BEYOND_A_COPY);

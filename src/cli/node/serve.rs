@@ -57,7 +57,7 @@ pub struct Options {
     pub floor: u64,
     pub keys_quota: u64,
     pub txn_operations: usize,
-    pub history: History,
+    pub history: Option<History>,
     pub progress_interval: Duration,
     pub standby: bool,
     pub lease_reads: bool,
@@ -112,7 +112,10 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
     if let Some(launcher) = &io.launcher {
         options.offer.warnings(&options.worker, launcher.resources()).iter().for_each(|text| tracing::warn!("{text}"));
     }
-    let mut builder = NodeBuilder::new(io, options.listen)
+    let mut builder = options
+        .history
+        .into_iter()
+        .fold(NodeBuilder::new(io, options.listen), NodeBuilder::history)
         .connection_threads(options.threads)
         .program(program)
         .origin(options.origin)
@@ -121,7 +124,6 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
         .free_space_floor(options.floor)
         .keys_quota(options.keys_quota)
         .txn_operations_max(options.txn_operations)
-        .history(options.history)
         .watch_progress_interval(options.progress_interval)
         .standby(options.standby)
         .lease_reads(options.lease_reads)

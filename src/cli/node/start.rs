@@ -224,9 +224,11 @@ pub struct Start {
     /// Operations in a transaction that a client sends to this member, from 1 to 10000 [default: 128]
     #[arg(long, help_heading = STORAGE, value_parser = whole::<usize>("number of operations", 1..=TXN_OPERATIONS_CEILING as u64))]
     max_txn_ops: Option<usize>,
-    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h [default: all]
+    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h
     ///
     /// Older versions are compacted automatically. The leader's value counts: give it to all members, at each start.
+    /// By default all is kept, except that a history mostly of actors' saves and services' addresses is compacted before
+    /// it fills the quota. A cluster that was founded before format 8 keeps that, too.
     #[arg(long, help_heading = STORAGE, value_parser = history)]
     history: Option<History>,
     /// Time between progress notifications of an idle watch, at least 100ms [default: 10m]
@@ -322,7 +324,7 @@ impl Dev {
             floor: FREE_SPACE_FLOOR,
             keys_quota: KEYS_QUOTA,
             txn_operations: TXN_OPERATIONS_MAX,
-            history: History::default(),
+            history: None,
             progress_interval: PROGRESS_INTERVAL,
             standby: false,
             lease_reads: false,
@@ -533,7 +535,7 @@ impl Start {
             floor: floor.unwrap_or(FREE_SPACE_FLOOR),
             keys_quota: keys_quota.unwrap_or(KEYS_QUOTA),
             txn_operations: self.max_txn_ops.or(config.max_txn_ops).unwrap_or(TXN_OPERATIONS_MAX),
-            history: past.unwrap_or_default(),
+            history: past,
             progress_interval: progress_interval.unwrap_or(PROGRESS_INTERVAL),
             standby,
             lease_reads,

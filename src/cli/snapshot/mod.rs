@@ -170,6 +170,8 @@ struct Checked {
     bytes: u64,
     version: String,
     executors: Vec<ExecutorRow>,
+    has_actors: bool,
+    has_tuples: bool,
     blobs: Blobs,
 }
 
@@ -178,6 +180,17 @@ impl Checked {
     fn lacks(&self) -> Option<String> {
         let missing = Some(self.blobs.missing).filter(|count| *count > 0)?;
         Some(format!("lacks {missing} of its blobs; after a restore, run their jobs from their files"))
+    }
+
+    /// Warns of what a restore without `--bump-revision` issues a second time.
+    fn warn_of_reuse(&self) {
+        let reused = [(self.has_actors, "virtual actors' fencing tokens"), (self.has_tuples, "its tuples' receipts")];
+        for (_, what) in reused.into_iter().filter(|(has, _)| *has) {
+            tell!(
+                "warning: {what} from after the backup will be issued again; if any may still be in use, restore \
+                 to an empty directory with --bump-revision 1000000000 --mark-compacted"
+            );
+        }
     }
 
     /// The executors that a node needs for this backup, in words.
@@ -210,12 +223,14 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         bytes,
         version: head.version.clone(),
         executors: reader.executors().into(),
+        has_actors: reader.has_actors(),
+        has_tuples: reader.has_tuples(),
         blobs: bundle.read_blobs(None).context(|| format!("read the blobs of {}", file.display()))?,
     })
 }
 
 fn print(file: &Path, checked: &Checked, output: Output) {
-    let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs } = checked;
+    let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs, .. } = checked;
     let Blobs { count: blobs, bytes: blob_bytes, missing } = blobs;
     let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
     let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
@@ -293,6 +308,9 @@ impl Snapshot {
                         let (identity, head) = cairn_node::restore(&io, &mut from, advertise, skipped)?;
                         let what = || format!("restore the blobs; delete {} before you try again", data_dir.display());
                         from.read_blobs(Some(data_dir)).context(what)?;
+                        if skipped == 0 {
+                            checked.warn_of_reuse();
+                        }
                         (identity, head.revision, checked.needs())
                     }
                     Verified::Etcd(snapshot) => {

@@ -41,11 +41,32 @@ pub enum TupleCommand {
         /// Only hide it for this long, and print a receipt before it; it returns unless `ack` follows in time
         #[arg(long, value_parser = span)]
         hold: Option<Duration>,
+        /// Move matches that were delivered this often to the dead-letter space, instead of taking them
+        #[arg(long, value_name = "COUNT", requires = "dead_letters")]
+        max_deliveries: Option<u64>,
+        /// The dead-letter space
+        #[arg(long, value_name = "SPACE", requires = "max_deliveries")]
+        dead_letters: Option<String>,
     },
     /// Remove a held tuple
-    Ack(Held),
+    Ack {
+        #[command(flatten)]
+        held: Held,
+        /// Add this tuple in the same step, and print its id
+        #[arg(long, value_name = "TUPLE", value_parser = array)]
+        write: Option<Value>,
+        /// The space of the added tuple [default: the same]
+        #[arg(long, value_name = "SPACE", requires = "write")]
+        to: Option<String>,
+    },
     /// Make a held tuple available again
-    Release(Held),
+    Release {
+        #[command(flatten)]
+        held: Held,
+        /// Only after this time
+        #[arg(long, value_parser = span_or_off)]
+        delay: Option<Duration>,
+    },
     /// Keep a tuple held
     Extend {
         #[command(flatten)]
@@ -110,17 +131,30 @@ impl TupleCommand {
             Self::Read { matching, wait } => {
                 found(client.tuples(&matching.space).read(&matching.pattern, *wait).await?, matching, false)?;
             }
-            Self::Take { matching, wait, hold } => {
-                let (space, pattern) = (client.tuples(&matching.space), &matching.pattern);
+            Self::Take { matching, wait, hold, max_deliveries, dead_letters } => {
+                let (mut space, pattern) = (client.tuples(&matching.space), &matching.pattern);
+                if let (Some(other), Some(most)) = (dead_letters, max_deliveries) {
+                    space = space.with_dead_letters(other, *most);
+                }
                 match hold {
                     Some(hold) => found(space.take_held(pattern, *wait, *hold).await?, matching, true)?,
                     None => found(space.take(pattern, *wait).await?, matching, false)?,
                 }
             }
-            Self::Ack(it) => {
+            Self::Ack { held: Held { space, receipt }, write: Some(tuple), to } => {
+                let id =
+                    client.tuples(space).acknowledge_and_write(*receipt, to.as_ref().unwrap_or(space), tuple).await?;
+                output::told(output, &json!({ "done": true, "id": id }), &[id.to_string()], format_args!("{id}"));
+            }
+            Self::Ack { held: it, .. } => {
                 client.tuples(&it.space).acknowledge(it.receipt).await.map(|()| done("acknowledged", it))?
             }
-            Self::Release(it) => client.tuples(&it.space).release(it.receipt).await.map(|()| done("released", it))?,
+            Self::Release { held: it, delay: Some(delay) } => {
+                client.tuples(&it.space).release_after(it.receipt, *delay).await.map(|()| done("released", it))?
+            }
+            Self::Release { held: it, delay: None } => {
+                client.tuples(&it.space).release(it.receipt).await.map(|()| done("released", it))?
+            }
             Self::Extend { held, hold } => {
                 client.tuples(&held.space).extend(held.receipt, *hold).await.map(|()| done("extended", held))?;
             }

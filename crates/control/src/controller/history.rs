@@ -3,13 +3,23 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use cairn_model::history::History;
+use cairn_model::history::{History, Superseded};
 use cairn_model::proto::v1;
 use cairn_model::time::Monotonic;
 use cairn_state::kv;
 
 /// Compaction advances in steps of a tenth of the retention.
 const PARTS: u32 = 10;
+/// Bounds the default history under a large quota, or none.
+const OWN_HISTORY_BYTES_MAX: u64 = 512 * 1024 * 1024;
+
+/// The default of a cluster without a setting: returns the revision to compact at, if the history is mostly of Cairn's
+/// own keys, and takes a quarter of the quota that the live keys leave. `free` is the unused quota.
+pub fn own_history(head: &v1::Head, Superseded { own, others }: Superseded, free: u64) -> Option<u64> {
+    let is_due = head.compacts_own_history && own > others && own + others > (free / 3).min(OWN_HISTORY_BYTES_MAX);
+    let oldest = head.revision - head.revision.saturating_sub(head.compacted) / 4;
+    (is_due && oldest > head.compacted && !kv::is_sweeping(head)).then_some(oldest)
+}
 
 /// Tracks the store's revision over time, and decides when to compact.
 pub struct Historian {
@@ -76,6 +86,16 @@ mod tests {
         assert_eq!(historian.look(at(0), &head(500, 3)), Some(480));
         assert_eq!(Historian::new(History::Revisions(0)).look(at(0), &head(7, 6)), Some(7));
         assert_eq!(Historian::new(History::Revisions(0)).look(at(0), &head(7, 7)), None);
+    }
+
+    #[test]
+    fn by_default_only_a_new_cluster_compacts_and_only_for_its_own_keys() {
+        let new = v1::Head { compacts_own_history: true, ..head(100, 20) };
+        let history = Superseded { own: 60, others: 40 };
+        assert_eq!(own_history(&new, history, 290), Some(80));
+        assert_eq!(own_history(&new, history, 300), None);
+        assert_eq!(own_history(&new, Superseded { own: 40, others: 60 }, 0), None);
+        assert_eq!(own_history(&head(100, 20), history, 0), None);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use cairn_model::time::{ClusterTime, WallTime};
 use cairn_state::table::View;
 use cairn_state::{calendar, command, format, kv, lease, member, session, tuple, worker, workflow};
 
-pub use self::history::Historian;
+pub use self::history::{Historian, own_history};
 pub use self::renewals::Renewals;
 pub use self::schedules::Schedules;
 pub use self::services::{Discovery, Services, plan};

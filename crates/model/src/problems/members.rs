@@ -136,7 +136,8 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
         problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
     }
     if leader.keys_bytes > leader.keys_quota / 5 * 4 && leader.alarms_no_space == 0 {
-        let text = "Keys take more than 80% of their quota. Compact, or set --history.";
+        let text = "Keys take more than 80% of their quota. Each write, an actor's save included, adds to their history. \
+                    Run `cairn kv compact REVISION`, and start all servers with --history, such as --history 1h.";
         problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", text));
     }
     problems

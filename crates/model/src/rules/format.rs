@@ -48,6 +48,10 @@ pub const RELEASES: u32 = 8;
 pub const MOVES: u32 = 8;
 /// The first format in which containers have networks.
 pub const CONTAINER_NETWORKS: u32 = 8;
+/// The first format with delayed, forwarded and dead-lettered tuples, and in which each space keeps its own removals.
+pub const TUPLE_QUEUES: u32 = 8;
+/// A cluster that is founded in this format or a later one compacts the history of its own keys by default.
+pub const OWN_HISTORY: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -185,7 +185,7 @@ use self::Visibility::Visible;
         Kind::ReportAway(_)      => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ReportVolumes(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ChangeActors(it)   => row(User,                                      of_actors(it), Applied, Single,  LONG,            Visible, 7),
-        Kind::ChangeTuples(it)   => row(User,                                      of_tuples(it), Applied, Single,  SHORT,           Visible, 7),
+        Kind::ChangeTuples(it)   => row(User,                                      of_tuples(it), Applied, Single,  SHORT,           Visible, super::tuple::format(it)),
         Kind::NoteLeader(_)      => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ExpireTuples(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ChangeDeployment(_) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, 7),
@@ -275,7 +275,11 @@ fn of_actors(request: &ChangeActors) -> Growth {
 }
 
 fn of_tuples(request: &ChangeTuples) -> Growth {
-    if matches!(request.change, Some(change_tuples::Change::Write(_))) { Growth::Tasks } else { Growth::None }
+    if matches!(request.change, Some(change_tuples::Change::Write(_) | change_tuples::Change::Forward(_))) {
+        Growth::Tasks
+    } else {
+        Growth::None
+    }
 }
 
 /// Scaling to zero stays possible while space is short.

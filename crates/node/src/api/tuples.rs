@@ -113,6 +113,12 @@ impl Tuples for TuplesService {
         call.change(space, Change::Settle(settle)).await.map(Response::new)
     }
 
+    async fn change(&self, request: Request<ChangeTuples>) -> Result<Response<TupleReply>, Status> {
+        let (call, ChangeTuples { space, change }) = (Call::of(&self.0, &request), request.into_inner());
+        let change = change.ok_or_else(|| Status::invalid_argument("change: missing, or from a newer version"))?;
+        call.change(space, change).await.map(Response::new)
+    }
+
     async fn subscribe(&self, request: Request<MatchRequest>) -> Result<Response<Self::SubscribeStream>, Status> {
         let (call, asked) = (Call::of(&self.0, &request), request.into_inner());
         let newest = call.find(&asked, Purpose::Follow, Duration::ZERO).await?.cursor;

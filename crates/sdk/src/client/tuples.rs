@@ -43,6 +43,8 @@ const POLL: Duration = Duration::from_secs(2);
 pub struct TupleSpace {
     client: Client,
     name: String,
+    /// Without its take.
+    limit: Option<v1::TakeTupleWithLimit>,
 }
 
 /// A tuple of a [`TupleSpace`].
@@ -74,7 +76,7 @@ pub struct Subscription {
 impl Client {
     /// The tuple space of this name. It exists as long as it has tuples.
     pub fn tuples(&self, space: &str) -> TupleSpace {
-        TupleSpace { client: self.clone(), name: space.into() }
+        TupleSpace { client: self.clone(), name: space.into(), limit: None }
     }
 
     /// Lists the spaces that have tuples, and that the caller may read.
@@ -90,6 +92,18 @@ impl Client {
 }
 
 impl TupleSpace {
+    /// Limits the deliveries of this handle's takes. A match that was delivered `deliveries_max` times is not delivered
+    /// again: the take moves it to the dead-letter `space`, without its time to live, and looks for the next.
+    ///
+    /// Such a take needs write permission for that space, and fails if that is full.
+    #[must_use]
+    pub fn with_dead_letters(self, space: &str, deliveries_max: u64) -> Self {
+        Self {
+            limit: Some(v1::TakeTupleWithLimit { take: None, deliveries_max, dead_letter_space: space.into() }),
+            ..self
+        }
+    }
+
     /// Adds a tuple, and returns its id.
     ///
     /// # Errors
@@ -154,6 +168,32 @@ impl TupleSpace {
     /// See [`Self::acknowledge`].
     pub async fn release(&self, receipt: Receipt) -> Result<(), ClientError> {
         self.settle(receipt, Verb::Release, 0).await
+    }
+
+    /// Ends a hold, and makes the tuple available again after `delay`. Until then it counts as held.
+    ///
+    /// # Errors
+    /// See [`Self::acknowledge`].
+    pub async fn release_after(&self, receipt: Receipt, delay: Duration) -> Result<(), ClientError> {
+        let Receipt { id, delivery } = receipt;
+        let delay_ms = if delay.is_zero() { 0 } else { millis(delay) };
+        self.change(Change::Delay(v1::DelayTuple { id, delivery, delay_ms })).await.map(drop)
+    }
+
+    /// Removes a held tuple and adds `tuple` to `space`, or does neither. Returns the new tuple's id.
+    ///
+    /// # Errors
+    /// See [`Self::acknowledge`] and [`Self::write`].
+    pub async fn acknowledge_and_write(
+        &self,
+        receipt: Receipt,
+        space: &str,
+        tuple: impl Serialize,
+    ) -> Result<u64, ClientError> {
+        let Receipt { id, delivery } = receipt;
+        let write = Some(v1::WriteTuple { fields: fields("tuple", tuple, scalar)?, ttl_ms: 0 });
+        let forward = v1::ForwardTuple { id, delivery, space: space.into(), write };
+        Ok(self.change(Change::Forward(forward)).await?.unwrap_or_default().id)
     }
 
     /// Keeps a tuple held for `hold` from now.
@@ -225,7 +265,13 @@ impl TupleSpace {
 
     /// Waits outside the log for a match. For a take, it then proposes; another taker may be faster.
     async fn obtain(&self, find: v1::FindTuples, wait: Duration, hold_ms: u64) -> Result<Option<Tuple>, ClientError> {
-        let take = |from| Change::Take(v1::TakeTuple { pattern: find.pattern.clone(), hold_ms, from });
+        let take = |from| {
+            let take = v1::TakeTuple { pattern: find.pattern.clone(), hold_ms, from };
+            match self.limit.clone() {
+                Some(limit) => Change::TakeWithLimit(v1::TakeTupleWithLimit { take: Some(take), ..limit }),
+                None => Change::Take(take),
+            }
+        };
         self.command(take(0))?;
         let clock = &self.client.io.clock;
         let until = clock.now() + wait;
@@ -233,7 +279,11 @@ impl TupleSpace {
             let wait_ms = until.since(clock.now()).min(self.poll()).as_micros().div_ceil(1_000) as u64;
             let found = match self.find(v1::FindTuples { wait_ms, ..find.clone() }).await {
                 Ok(reply) if find.purpose() == Purpose::Take && reply.count > 0 => {
-                    self.change(take(reply.cursor)).await
+                    match self.change(take(reply.cursor)).await {
+                        // The match may have been a dead letter, with others behind it.
+                        Ok(None) if self.limit.is_some() => continue,
+                        taken => taken,
+                    }
                 }
                 found => found.map(|mut reply| reply.tuples.pop()),
             };
@@ -251,7 +301,7 @@ impl Subscription {
     ///
     /// # Errors
     /// `Rejected` if permission is denied, or if the subscriber fell so far behind that tuples may be missing: the
-    /// cluster keeps the last 10,000 removed tuples, up to 16 MiB.
+    /// space keeps its last 10,000 removed tuples, up to 16 MiB.
     pub async fn next(&mut self) -> Result<Tuple, ClientError> {
         loop {
             if let Some(tuple) = self.ready.pop_front() {

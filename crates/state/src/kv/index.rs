@@ -6,10 +6,12 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 use cairn_model::error::{Context, Fault};
+use cairn_model::history::Superseded;
 use cairn_model::ids::LeaseId;
 use cairn_model::limits::{PAGED_RANGES_KEPT, SELECT_KEYS_MAX};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::rules::kv::bounds;
+use cairn_model::rules::{actor, publish};
 use cairn_model::table::{Read, Table};
 use prost::Message;
 
@@ -111,6 +113,7 @@ pub struct KeyIndex {
     swept: u64,
     /// Total bytes of all rows' keys and values.
     bytes: u64,
+    superseded: Superseded,
     /// Cached counts of the remaining keys of recent paginated ranges, oldest first.
     rests: Mutex<VecDeque<(Rest, usize)>>,
 }
@@ -118,6 +121,12 @@ pub struct KeyIndex {
 /// The size of a row with a value of `len` bytes.
 fn row_bytes(len: usize) -> u64 {
     (POSITION_BYTES + len) as u64
+}
+
+/// The counter of a key's superseded versions.
+fn share<'a>(superseded: &'a mut Superseded, key: &[u8]) -> &'a mut u64 {
+    let is_own = [actor::STATES, actor::DIRECTORY, publish::SERVICES].iter().any(|it| key.starts_with(it.as_bytes()));
+    if is_own { &mut superseded.own } else { &mut superseded.others }
 }
 
 /// The newest version at a revision, unless the key does not exist there.
@@ -153,6 +162,11 @@ impl KeyIndex {
     /// The total size of the rows, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The part of [`Self::bytes`] that is history.
+    pub fn superseded(&self) -> Superseded {
+        self.superseded
     }
 
     /// Accounts for a new row with a value of `len` bytes.
@@ -203,7 +217,9 @@ impl KeyIndex {
     pub(super) fn add(&mut self, key: &[u8], lease: LeaseId, next: impl FnOnce(Option<Version>) -> Version) -> Version {
         let (version, before) = match self.keys.get_mut(key) {
             Some(versions) => {
-                let version = next(live(&versions.all, u64::MAX));
+                let current = live(&versions.all, u64::MAX);
+                *share(&mut self.superseded, key) += current.map_or(0, |it| row_bytes(it.bytes as usize));
+                let version = next(current);
                 versions.all.push(version);
                 (version, std::mem::replace(&mut versions.lease, lease))
             }
@@ -214,6 +230,9 @@ impl KeyIndex {
                 (version, LeaseId(0))
             }
         };
+        if version.count == 0 {
+            *share(&mut self.superseded, key) += row_bytes(version.bytes as usize);
+        }
         if before != lease {
             self.note_lease(key, before, lease);
         }
@@ -319,6 +338,7 @@ impl KeyIndex {
             let mut now = 0;
             while now < gone.min(rows_max - swept.rows.len()) && bytes < bytes_max {
                 bytes += u64::from(versions[now].bytes);
+                *share(&mut self.superseded, key) -= row_bytes(versions[now].bytes as usize);
                 now += 1;
             }
             swept.rows.extend(versions.drain(..now).map(|version| version.at));

@@ -19,8 +19,8 @@ use cairn_model::proto::v1::change_tuples::Change;
 use cairn_model::proto::v1::find_tuples::Purpose;
 use cairn_model::proto::v1::settle_tuple::Verb;
 use cairn_model::proto::v1::{
-    ChangeTuples, ExpireTuplesReply, FindTuples, FindTuplesReply, Head, ListTupleSpacesReply, SettleTuple, TakeTuple,
-    Tuple, TupleReply, WriteTuple,
+    ChangeTuples, ExpireTuplesReply, FindTuples, FindTuplesReply, ForwardTuple, Head, ListTupleSpacesReply,
+    SettleTuple, TakeTuple, TakeTupleWithLimit, Tuple, TupleReply, WriteTuple,
 };
 use cairn_model::rules::actor::check_name;
 use cairn_model::rules::auth::Rights;
@@ -29,8 +29,8 @@ use cairn_model::rules::tuple::{check, invalid, pattern};
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
-pub(crate) use self::rows::check as check_rows;
 pub use self::rows::counters;
+pub(crate) use self::rows::{check as check_rows, migrate, on_restored};
 use crate::machine::Apply;
 
 /// A subscriber's page ends after this many rows, or bytes of matches.
@@ -67,40 +67,82 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeTuples, user: &str) 
     if !matches!(change, Change::Write(_)) {
         rights.read(&path(space), b"")?;
     }
+    if let Change::TakeWithLimit(TakeTupleWithLimit { dead_letter_space: other, .. })
+    | Change::Forward(ForwardTuple { space: other, .. }) = change
+    {
+        rights.write(&path(other), b"")?;
+    }
     let tuple = match change {
-        Change::Write(new) => Some(write(apply, space, new)?),
-        Change::Take(wanted) => take(apply, space, wanted)?,
+        Change::Write(new) => Some(write(apply, space, new, None)?),
+        Change::Take(wanted) => take(apply, space, wanted, None)?,
+        Change::TakeWithLimit(it) => take(apply, space, it.take.as_ref().expect("it was checked"), Some(it))?,
+        Change::Delay(it) => {
+            let before = held(apply, space, it.id, it.delivery)?;
+            let held_until_ms = after(apply.head.cluster_time_ms, it.delay_ms);
+            let tuple = Tuple { held_until_ms, is_delayed: it.delay_ms > 0, ..before.clone() };
+            rows::update(apply, space, &before, &tuple)?;
+            Some(Tuple { fields: Vec::new(), ..tuple })
+        }
+        Change::Forward(it) => {
+            let before = held(apply, space, it.id, it.delivery)?;
+            Some(write(apply, &it.space, it.write.as_ref().expect("it was checked"), Some((space, &before)))?)
+        }
         Change::Settle(hold) => Some(settle(apply, space, hold)?),
     };
     Ok(TupleReply { tuple })
 }
 
-fn write(apply: &mut Apply<'_>, space: &str, new: &WriteTuple) -> Result<Tuple, NoAnswer> {
+/// Adds a tuple. If it `replaces` one of any space, that is removed, and its room counts as free.
+fn write(
+    apply: &mut Apply<'_>,
+    space: &str,
+    new: &WriteTuple,
+    replaces: Option<(&str, &Tuple)>,
+) -> Result<Tuple, NoAnswer> {
     let (row, all) = (rows::space(&apply.head, &apply.rows, space)?, counters(&apply.head));
     let bytes = pattern::bytes(&new.fields);
+    let freed = replaces.map_or(0, |(_, old)| pattern::bytes(&old.fields));
+    let here = u64::from(replaces.is_some_and(|(from, _)| from == space));
     let bounds = [
-        ("the tuples of one space", row.count + 1, SPACE_TUPLES_MAX),
-        ("the bytes of one tuple space", row.bytes + bytes, SPACE_BYTES_MAX),
-        ("the bytes of all tuples", all.bytes + bytes, TUPLES_BYTES_MAX),
+        ("the tuples of one space", row.count + 1 - here, SPACE_TUPLES_MAX),
+        ("the bytes of one tuple space", row.bytes + bytes - here * freed, SPACE_BYTES_MAX),
+        ("the bytes of all tuples", all.bytes + bytes - freed, TUPLES_BYTES_MAX),
         ("tuple spaces", all.spaces + u64::from(row.count == 0), SPACES_MAX),
     ];
     if let Some((what, _, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
-        return Err(Reject::LimitReached { what: what.into(), limit }.into());
+        let what = if replaces.is_some() { format!("{what}, for a write to {space}") } else { what.into() };
+        return Err(Reject::LimitReached { what, limit }.into());
+    }
+    if let Some((from, old)) = replaces {
+        rows::remove(apply, from, old)?;
     }
     let tuple = Tuple { expires_ms: after(apply.head.cluster_time_ms, new.ttl_ms), ..Tuple::default() };
     let id = rows::insert(apply, space, Tuple { fields: new.fields.clone(), ..tuple })?;
     Ok(Tuple { id, ..tuple })
 }
 
-fn take(apply: &mut Apply<'_>, space: &str, wanted: &TakeTuple) -> Result<Option<Tuple>, Fault> {
+fn take(
+    apply: &mut Apply<'_>,
+    space: &str,
+    wanted: &TakeTuple,
+    limit: Option<&TakeTupleWithLimit>,
+) -> Result<Option<Tuple>, NoAnswer> {
     let (now, mut found) = (apply.head.cluster_time_ms, None);
     rows::each_match(&apply.rows, (space, &wanted.pattern), wanted.from, |tuple| {
         found = Some(tuple).filter(|tuple| is_available(tuple, now));
         if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
     let Some(before) = found else { return Ok(None) };
-    let tuple =
-        Tuple { deliveries: before.deliveries + 1, held_until_ms: after(now, wanted.hold_ms), ..before.clone() };
+    if let Some(limit) = limit.filter(|limit| before.deliveries >= limit.deliveries_max) {
+        let letter = WriteTuple { fields: before.fields.clone(), ttl_ms: 0 };
+        return write(apply, &limit.dead_letter_space, &letter, Some((space, &before))).map(|_| None);
+    }
+    let tuple = Tuple {
+        deliveries: before.deliveries + 1,
+        held_until_ms: after(now, wanted.hold_ms),
+        is_delayed: false,
+        ..before.clone()
+    };
     match wanted.hold_ms {
         0 => rows::remove(apply, space, &before)?,
         _ => rows::update(apply, space, &before, &tuple)?,
@@ -108,14 +150,19 @@ fn take(apply: &mut Apply<'_>, space: &str, wanted: &TakeTuple) -> Result<Option
     Ok(Some(tuple))
 }
 
+/// The tuple of a hold that has not ended.
+fn held(apply: &Apply<'_>, space: &str, id: u64, delivery: u64) -> Result<Tuple, NoAnswer> {
+    let now = apply.head.cluster_time_ms;
+    let is_current = |tuple: &Tuple| tuple.deliveries == delivery && is_held(tuple, now) && !tuple.is_delayed;
+    rows::find(&apply.rows, space, id)?.filter(is_current).ok_or_else(|| {
+        sometimes!("a tuple was settled after its hold");
+        Reject::Conflict(format!("the hold {id}.{delivery} in the space {space} has ended")).into()
+    })
+}
+
 fn settle(apply: &mut Apply<'_>, space: &str, hold: &SettleTuple) -> Result<Tuple, NoAnswer> {
     let now = apply.head.cluster_time_ms;
-    let is_current = |tuple: &Tuple| tuple.deliveries == hold.delivery && is_held(tuple, now);
-    let Some(before) = rows::find(&apply.rows, space, hold.id)?.filter(is_current) else {
-        sometimes!("a tuple was settled after its hold");
-        let SettleTuple { id, delivery, .. } = hold;
-        return Err(Reject::Conflict(format!("the hold {id}.{delivery} in the space {space} has ended")).into());
-    };
+    let before = held(apply, space, hold.id, hold.delivery)?;
     let held_until_ms = if hold.verb() == Verb::Extend { now + hold.hold_ms } else { 0 };
     let tuple = Tuple { held_until_ms, ..before.clone() };
     match hold.verb() {
@@ -137,7 +184,9 @@ pub(crate) fn expire(apply: &mut Apply<'_>) -> Result<ExpireTuplesReply, Fault> 
         let tuple = rows::find(&apply.rows, &space, id)?.ok_or_else(|| Fault::new("a deadline has no tuple"))?;
         match has_expired(&tuple, now) {
             true => rows::remove(apply, &space, &tuple)?,
-            false => rows::update(apply, &space, &tuple, &Tuple { held_until_ms: 0, ..tuple.clone() })?,
+            false => {
+                rows::update(apply, &space, &tuple, &Tuple { held_until_ms: 0, is_delayed: false, ..tuple.clone() })?
+            }
         }
     }
     Ok(ExpireTuplesReply {})

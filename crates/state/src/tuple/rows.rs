@@ -5,13 +5,14 @@
 //! | `i`, space, 0, arity, depth, hash of the first `depth` fields, id | | matching, oldest first |
 //! | `d`, cluster time, id | space | the next deadline of a tuple: the end of its hold, or else its expiry |
 //! | `r`, number of the removal | key in `Tuples` | removed rows, in the order in which they are deleted |
+//! | `q`, space, 0, number of the removal | | the same for each space, from format 8 on |
 //! | `s`, space | [`TupleSpaceRow`] | bounds |
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
-use cairn_model::error::{Context as _, Fault};
-use cairn_model::limits::{TUPLES_BYTES_KEPT, TUPLES_KEPT};
+use cairn_model::error::Fault;
+use cairn_model::limits::{SPACES_KEPT, TOKENS_BEYOND_A_COPY, TUPLES_BYTES_KEPT, TUPLES_KEPT};
 use cairn_model::proto::v1::{Head, PatternField, Tuple, TupleCounters, TupleField, TupleSpaceRow};
 use cairn_model::rules::tuple::pattern;
 use cairn_model::table::{KeyRange, Read, Table, prefix_range};
@@ -19,8 +20,9 @@ use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::check::{Check, name_in};
+use crate::format::TUPLE_QUEUES;
 use crate::machine::Apply;
-use crate::table::{self, key_number, number_key};
+use crate::table::{self, Rows, key_number, number_key};
 
 /// The leading fields that are indexed.
 const DEPTH_MAX: usize = 3;
@@ -69,6 +71,10 @@ fn index_keys(space: &str, tuple: &Tuple) -> Vec<Vec<u8>> {
 fn deadline_key(tuple: &Tuple) -> Option<Vec<u8>> {
     let at = [tuple.held_until_ms, tuple.expires_ms].into_iter().find(|at| *at > 0 && !tuple.is_removed)?;
     Some(with_id(&with_id(b"d", at), tuple.id))
+}
+
+fn removals_prefix(space: &str) -> Vec<u8> {
+    [b"q", space.as_bytes(), &[0]].concat()
 }
 
 fn space_key(space: &str) -> Vec<u8> {
@@ -130,6 +136,9 @@ fn change_space(apply: &mut Apply<'_>, name: &str, change: impl FnOnce(&mut Tupl
     change(&mut row);
     let counters = counters_mut(apply);
     counters.spaces = counters.spaces + u64::from(row.count > 0) - u64::from(had_tuples);
+    if row.rows == 0 {
+        counters.forgotten = counters.forgotten.max(row.forgotten);
+    }
     match row.rows {
         0 => apply.rows.remove(Table::TupleIndexes, &space_key(name)).map(drop),
         _ => apply.rows.put(Table::TupleIndexes, &space_key(name), &row.encode_to_vec()),
@@ -171,37 +180,111 @@ pub(super) fn remove(apply: &mut Apply<'_>, space: &str, tuple: &Tuple) -> Resul
     counted.bytes -= bytes;
     counted.removed += 1;
     counted.removed_bytes += bytes;
-    let key = with_id(b"r", counted.removed);
+    let removal = counted.removed;
+    let key = with_id(b"r", removal);
     apply.rows.put(Table::TupleIndexes, &key, &with_id(&row_prefix(space), tuple.id))?;
     change_space(apply, space, |row| (row.count, row.bytes) = (row.count - 1, row.bytes - bytes))?;
-    loop {
-        let TupleCounters { removed, deleted, removed_bytes, .. } = counters(&apply.head);
-        if removed - deleted <= TUPLES_KEPT && removed_bytes <= TUPLES_BYTES_KEPT {
-            return Ok(());
+    let exceeds = |count, bytes, spaces| count > TUPLES_KEPT * spaces || bytes > TUPLES_BYTES_KEPT * spaces;
+    let mut spaces_kept = 1;
+    if apply.has(TUPLE_QUEUES) {
+        spaces_kept = SPACES_KEPT;
+        list_removal(apply, space, removal, bytes)?;
+        while self::space(&apply.head, &apply.rows, space).map(|it| exceeds(it.rows - it.count, it.removed_bytes, 1))? {
+            delete_oldest(apply, &removals_prefix(space))?;
         }
-        delete(apply, deleted + 1)?;
     }
+    while apply.head.tuples.is_some_and(|it| exceeds(it.removed - it.deleted, it.removed_bytes, spaces_kept)) {
+        delete_oldest(apply, b"r")?;
+    }
+    Ok(())
 }
 
-/// Deletes the row of a removal.
-fn delete(apply: &mut Apply<'_>, removal: u64) -> Result<(), Fault> {
+fn list_removal(apply: &mut Apply<'_>, space: &str, removal: u64, bytes: u64) -> Result<(), Fault> {
+    apply.rows.put(Table::TupleIndexes, &with_id(&removals_prefix(space), removal), &[])?;
+    change_space(apply, space, |row| row.removed_bytes += bytes)
+}
+
+/// The space and the row of a removal.
+fn of_removal(rows: &impl Read, removal: u64) -> Result<(String, Tuple), Fault> {
     let missing = || Fault::new(format!("removal {removal} of a tuple has no row"));
-    let key = apply.rows.get(Table::TupleIndexes, &with_id(b"r", removal))?.ok_or_else(missing)?;
-    let tuple: Tuple = table::find(&apply.rows, Table::Tuples, &key)?.ok_or_else(missing)?;
-    let space = std::str::from_utf8(&key[..key.len() - 9]).context(|| "read the name of a tuple space".into())?;
+    let key = rows.get(Table::TupleIndexes, &with_id(b"r", removal))?.ok_or_else(missing)?;
+    Ok((name_in(&key), table::find(rows, Table::Tuples, &key)?.ok_or_else(missing)?))
+}
+
+/// Deletes the row of the first removal that an index lists.
+fn delete_oldest(apply: &mut Apply<'_>, index: &[u8]) -> Result<(), Fault> {
+    let mut removal = 0;
+    apply.rows.scan(Table::TupleIndexes, prefix_range(index), &mut |key, _| {
+        removal = id_of(key)?;
+        Ok(ControlFlow::Break(()))
+    })?;
+    let (space, tuple) = &of_removal(&apply.rows, removal)?;
     apply.rows.remove(Table::TupleIndexes, &with_id(b"r", removal))?;
-    apply.rows.remove(Table::Tuples, &key)?;
+    apply.rows.remove(Table::Tuples, &with_id(&row_prefix(space), tuple.id))?;
+    if apply.has(TUPLE_QUEUES) {
+        apply.rows.remove(Table::TupleIndexes, &with_id(&removals_prefix(space), removal))?;
+        change_space(apply, space, |row| row.removed_bytes -= pattern::bytes(&tuple.fields))?;
+    } else {
+        counters_mut(apply).forgotten = counters(&apply.head).forgotten.max(tuple.id);
+    }
     change_space(apply, space, |row| (row.rows, row.forgotten) = (row.rows - 1, row.forgotten.max(tuple.id)))?;
     let counters = counters_mut(apply);
-    counters.deleted = removal;
+    counters.deleted += 1;
     counters.removed_bytes -= pattern::bytes(&tuple.fields);
-    counters.forgotten = counters.forgotten.max(tuple.id);
+
+    Ok(())
+}
+
+/// Lists the removals of earlier formats under their spaces.
+pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let TupleCounters { removed, deleted, .. } = counters(&apply.head);
+    for removal in deleted + 1..=removed {
+        let (space, tuple) = of_removal(&apply.rows, removal)?;
+        list_removal(apply, &space, removal, pattern::bytes(&tuple.fields))?;
+    }
+    Ok(())
+}
+
+/// Skips the ids that were issued after the backup, and ends all subscriptions. If it `renumbers`, the restored tuples
+/// get new ids, too, because their deliveries since the backup are unknown.
+pub(crate) fn on_restored(head: &mut Head, rows: &mut Rows<'_>, renumbers: bool) -> Result<(), Fault> {
+    let counters = head.tuples.get_or_insert_default();
+    let skipped = TOKENS_BEYOND_A_COPY + if renumbers { counters.written } else { 0 };
+    counters.written += skipped;
+    counters.forgotten = counters.written;
+    for row in spaces(rows)? {
+        let space = &row.name;
+        let mut ids = Vec::new();
+        each_row(rows, space, 0, |tuple| {
+            ids.extend((renumbers && !tuple.is_removed).then_some(tuple.id));
+            ControlFlow::Continue(())
+        })?;
+        for id in ids {
+            let old = find(rows, space, id)?.expect("it was just read");
+            // No receipt could end its hold.
+            let held_until_ms = if old.is_delayed { old.held_until_ms } else { old.held_until_ms.min(1) };
+            let new = Tuple { id: id + skipped, held_until_ms, ..old.clone() };
+            for key in index_keys(space, &old).into_iter().chain(deadline_key(&old)) {
+                rows.remove(Table::TupleIndexes, &key)?;
+            }
+            rows.remove(Table::Tuples, &with_id(&row_prefix(space), id))?;
+            index_keys(space, &new).iter().try_for_each(|key| rows.put(Table::TupleIndexes, key, &[]))?;
+            deadline_key(&new).iter().try_for_each(|key| rows.put(Table::TupleIndexes, key, space.as_bytes()))?;
+            rows.put(Table::Tuples, &with_id(&row_prefix(space), new.id), &new.encode_to_vec())?;
+        }
+        rows.put(
+            Table::TupleIndexes,
+            &space_key(space),
+            &TupleSpaceRow { forgotten: counters.written, ..row }.encode_to_vec(),
+        )?;
+    }
     Ok(())
 }
 
 /// Checks the indexes and the counters against the tuples.
 pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     let found = counters(&check.head);
+    let has_queues = check.head.format >= TUPLE_QUEUES;
     let mut right = TupleCounters::default();
     let mut spaces = BTreeMap::<String, TupleSpaceRow>::new();
     let rows = check.each(Table::Tuples, |check, key, tuple: Tuple| {
@@ -210,6 +293,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
         let space = spaces.entry(name.clone()).or_default();
         space.rows += 1;
         if tuple.is_removed {
+            space.removed_bytes += if has_queues { bytes } else { 0 };
             right.removed += 1;
             right.removed_bytes += bytes;
             return Ok(());
@@ -232,13 +316,17 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
             &TupleSpaceRow { name, forgotten, ..row }.encode_to_vec(),
         )?;
     }
-    let removals = check.scan(Table::TupleIndexes, from_id(b"r", found.deleted + 1), |check, key, row| {
+    let removals = check.scan(Table::TupleIndexes, prefix_range(b"r"), |check, key, row| {
         if table::find::<Tuple>(&check.rows, Table::Tuples, row)?.is_some_and(|tuple| tuple.is_removed) {
             check.allow(Table::TupleIndexes, key);
+            if has_queues {
+                check.expect(Table::TupleIndexes, &with_id(&removals_prefix(&name_in(row)), id_of(key)?), &[])?;
+            }
         }
         Ok(())
     })?;
-    check.equal("tuples.written", found.written, found.deleted + rows);
+    // A restore skips ids.
+    check.equal("tuples.written", found.written, found.written.max(found.deleted + rows));
     check.equal("tuples.removed", found.removed, found.deleted + right.removed);
     check.equal("tuples.removed", found.removed, found.deleted + removals);
     check.equal("tuples.removed_bytes", found.removed_bytes, right.removed_bytes);
