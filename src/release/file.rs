@@ -17,6 +17,7 @@ pub(super) struct File {
     pub(super) node: Node,
     pub(super) cluster: Option<Cluster>,
     pub(super) embedded: Option<Embedded>,
+    pub(super) firecracker: Option<cairn_drivers::FirecrackerConfig>,
     #[serde(default)]
     pub(super) applications: BTreeMap<String, App>,
 }
@@ -43,6 +44,8 @@ pub(super) struct Cluster {
 #[serde(deny_unknown_fields)]
 pub(super) struct Embedded {
     pub(super) data_dir: PathBuf,
+    /// The installed `cairn`, which runs as the shim of each VM.
+    pub(super) cairn_path: Option<PathBuf>,
     pub(super) listen: Option<String>,
     #[serde(default)]
     pub(super) join: Vec<String>,

@@ -15,8 +15,10 @@
 mod file;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use cairn_drivers::FirecrackerConfig;
 use cairn_model::error::Fault;
 use cairn_model::ids::Address;
 use cairn_node::{Node, NodeBuilder, Origin};
@@ -55,8 +57,13 @@ pub async fn start(
     let (settings, beside) = (settings(&file.node).map_err(in_file)?, path.parent().unwrap_or(Path::new("")));
     let release = match (file.cluster, file.embedded) {
         (Some(_), Some(_)) => return Err(in_file("it has both [cluster] and [embedded]; keep one".into())),
+        (_, None) if file.firecracker.is_some() => {
+            return Err(in_file(
+                "[firecracker] needs [embedded]; with [cluster], set it in the workers' configuration".into(),
+            ));
+        }
         (None, Some(embedded)) => {
-            let node = embed(&embedded, beside).await.map_err(|error| in_file(error.to_string()))?;
+            let node = embed(&embedded, file.firecracker, beside).await.map_err(|error| in_file(error.to_string()))?;
             Release { system: node.actors_with(settings.of_program()).await?, node: Some(node) }
         }
         (cluster, None) => {
@@ -150,7 +157,7 @@ fn settings(node: &file::Node) -> Result<SystemBuilder, String> {
     settings.check().map(|()| settings).map_err(|error| format!("node: {error}"))
 }
 
-async fn embed(embedded: &Embedded, beside: &Path) -> Result<Node, Error> {
+async fn embed(embedded: &Embedded, firecracker: Option<FirecrackerConfig>, beside: &Path) -> Result<Node, Error> {
     let listen =
         address("embedded.listen", embedded.listen.as_deref().unwrap_or("127.0.0.1:0")).map_err(Error::invalid)?;
     if !listen.is_loopback() {
@@ -160,8 +167,28 @@ async fn embed(embedded: &Embedded, beside: &Path) -> Result<Node, Error> {
     let join: Result<Vec<_>, _> = embedded.join.iter().map(|text| address("embedded.join", text)).collect();
     let origin =
         Some(join.map_err(Error::invalid)?).filter(|join| !join.is_empty()).map_or(Origin::Bootstrap, Origin::Join);
-    let io = os::io(&beside.join(&embedded.data_dir), None).map_err(invalid)?;
+    let dir = beside.join(&embedded.data_dir);
+    let vms = match (firecracker, &embedded.cairn_path) {
+        (Some(config), path) => Some((config, find_cairn(path.as_ref().map(|path| beside.join(path)))?)),
+        (None, Some(_)) => return Err(Error::invalid("embedded.cairn_path has no use without [firecracker]")),
+        (None, None) => None,
+    };
+    let mut io = os::io(&dir, None).map_err(invalid)?;
+    if let Some((mut config, cairn)) = vms {
+        for path in [&mut config.binary_path, &mut config.kernel_path, &mut config.rootfs_path].into_iter().flatten() {
+            *path = beside.join(&path);
+        }
+        let shims = os::shims(&dir).map_err(invalid)?.with_binary(cairn).with_firecracker(config);
+        io.launcher = Some(Arc::new(shims.map_err(|error| Error::invalid(error.to_string()))?));
+    }
     NodeBuilder::new(io, listen).origin(origin).start().await.map_err(invalid)
+}
+
+fn find_cairn(given: Option<PathBuf>) -> Result<PathBuf, Error> {
+    let missing =
+        || Error::invalid("[firecracker] needs the program cairn: put it in PATH, or set embedded.cairn_path");
+    let path = given.or_else(|| cairn_drivers::find_program("cairn")).ok_or_else(missing)?;
+    path.canonicalize().map_err(|error| Error::invalid(format!("embedded.cairn_path {path:?}: {error}")))
 }
 
 fn invalid(fault: Fault) -> Error {

@@ -30,6 +30,7 @@ use std::path::Path;
 use cairn_model::error::{Context, Fault};
 use cairn_sys::process::own_binary;
 
+pub use self::driver::find_program;
 pub use self::driver::firecracker::FirecrackerConfig;
 pub use self::launcher::Shims;
 pub use self::storage::data_dir::DataDir;

@@ -223,7 +223,7 @@ fn mounts(options: &TaskOptions) -> Vec<Mount> {
 }
 
 /// Looks for a program in `PATH`.
-pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
+pub fn find_program(name: &str) -> Option<PathBuf> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     std::path::absolute(std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file())?).ok()
 }
