@@ -49,7 +49,10 @@ async function nodePage(node, params) {
     all.push(...(page.actors ?? []));
     more = Boolean(page.more && page.actors);
   }
-  const phase = (/** @type {Actor} */ actor) => (actor.is_running ? "running" : "restarting");
+  const phase = (/** @type {Actor} */ actor) => {
+    if (actor.awaited_names?.length) return "standby";
+    return actor.is_running ? "running" : "restarting";
+  };
   const { shown, head, foot } = select(
     { page: "actors", params, noun: "actor", isSorted: true },
     tree(all),

@@ -279,6 +279,7 @@ interface Actor {
   restarts?: string;
   last_exit?: string;
   busy_ms?: string;
+  awaited_names?: string[];
 }
 interface Tuple {
   id: string;

@@ -23,6 +23,7 @@
 //! long as actors take time from their [`Context`](cairn_sdk::actor::Context) or [`System`], and use no thread, socket or
 //! tokio timer of their own.
 
+mod deploy;
 #[cfg(test)]
 mod floods;
 mod members;
@@ -131,12 +132,25 @@ struct Shared {
 
 type Boot = dyn Fn(System) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
+fn boxed<F, E>(boot: impl Fn(System) -> F + Send + Sync + 'static) -> Arc<Boot>
+where
+    F: Future<Output = Result<(), E>> + Send + 'static,
+    E: std::fmt::Display,
+{
+    Arc::new(move |system| {
+        let booted = boot(system);
+        Box::pin(async move { booted.await.map_err(|error| error.to_string()) })
+    })
+}
+
 /// An actor node on a simulated machine of its own.
 #[derive(Clone)]
 pub struct SimNode {
     simulation: Simulation,
     host: Arc<Host>,
     settings: Arc<dyn Fn() -> SystemBuilder + Send + Sync>,
+    /// Follows the name in the settings, after a deploy.
+    suffix: String,
     boot: Arc<Boot>,
     running: Arc<Mutex<Option<(System, NodeHandle)>>>,
 }
@@ -179,13 +193,17 @@ impl Simulation {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: std::fmt::Display,
     {
-        let boot: Arc<Boot> = Arc::new(move |system| {
-            let booted = boot(system);
-            Box::pin(async move { booted.await.map_err(|error| error.to_string()) })
-        });
+        let boot = boxed(boot);
         let (simulation, host) = (self.clone(), self.0.world.host());
         self.0.hosts.lock().unwrap().push(host.clone());
-        let node = SimNode { simulation, host, settings: Arc::new(settings), boot, running: Arc::default() };
+        let node = SimNode {
+            simulation,
+            host,
+            settings: Arc::new(settings),
+            suffix: String::new(),
+            boot,
+            running: Arc::default(),
+        };
         node.restart().await;
         node
     }
@@ -295,16 +313,25 @@ impl SimNode {
     /// # Panics
     /// If the node does not start, or its `boot` fails.
     pub async fn restart(&self) {
+        self.start().await.unwrap_or_else(|why| panic!("a node does not start: {why}"));
+    }
+
+    async fn start(&self) -> Result<(), String> {
         self.kill();
         let (io, node) = self.host.boot();
-        let (settings, boot) = ((self.settings)().listen(self.host.address(0)), self.boot.clone());
+        let (settings, boot) =
+            ((self.settings)().name_suffix(&self.suffix).listen(self.host.address(0)), self.boot.clone());
         let client = self.simulation.client(io.clone());
         let started = node.spawn(async move {
             let system = settings.start(io, client).await.map_err(|error| error.to_string())?;
-            boot(system.clone()).await.map(|()| system)
+            let booted = boot(system.clone()).await;
+            if booted.is_err() {
+                system.shutdown().await;
+            }
+            booted.map(|()| system)
         });
         let system = started.await.expect("the node was killed while it started");
-        *self.running.lock().unwrap() =
-            Some((system.unwrap_or_else(|why| panic!("a node does not start: {why}")), node));
+        *self.running.lock().unwrap() = Some((system?, node));
+        Ok(())
     }
 }

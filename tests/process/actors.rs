@@ -76,6 +76,12 @@ fn a_counter_serves_those_who_have_the_permission() {
     allowed.is_refused("actor ask other@node1 5", "node node1 has no actor named \"other\"");
     allowed.is_refused("kv delete /cairn/actors/directory/nodes/node1", "may not");
     assert_eq!((&root.json("actor list")[0]["handled"], none.json("actor list")), (&2.into(), serde_json::json!([])));
+    none.is_refused("actor join counter@node1 pool", "/cairn/actors/directory/groups/pool/");
+    allowed.is_refused("actor link counter@node1 typo@node1", "typo@node1 is not running");
+    allowed.does("actor join counter@node1 pool");
+    assert_eq!(root.json("actor list")[0]["groups"][0], "pool");
+    let port = root.json("actor nodes")[0]["address"].as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap();
+    assert!(shipping::get(port, "/metrics").unwrap().contains("cairn_actor_node_actors 1\n"));
     // After `kill -9` the name is free when the lease has ended.
     drop(first);
     let second = Program::start(cluster.path("second").into(), &mut counter(&allowed.token));
@@ -176,4 +182,35 @@ async fn a_node_whose_token_is_revoked_is_denied_after_its_lease() {
     let refusal = || system.unregister_global("leader").now_or_never().unwrap().err();
     until("the node is denied", || refusal().is_some_and(|error| error.kind() == ErrorKind::Denied));
     assert!(!refusal().unwrap().to_string().contains("it needs"));
+}
+
+#[test]
+fn a_restored_queue_refuses_old_receipts() {
+    let dir = tempfile::tempdir().unwrap();
+    let try_at = |member: &Running, line: &str| {
+        node().args(line.split(' ')).env("CAIRN_ENDPOINTS", &member.address).current_dir(dir.path()).output().unwrap()
+    };
+    let at = |member: &Running, line: &str| {
+        let output = try_at(member, line);
+        assert!(output.status.success(), "{line}: {output:?}");
+        text(&output.stdout).split_whitespace().next().unwrap_or_default().to_owned()
+    };
+    let hold = "tuple take jobs [null] --hold 1h";
+    let old = Running::member(dir.path(), "old", "127.0.0.1:0", &["--bootstrap"]);
+    let [_, _, held, _, later] =
+        ["tuple write jobs [1]", "tuple write jobs [2] --ttl 1h", hold, "snapshot save first", hold]
+            .map(|line| at(&old, line));
+    assert!(text(&try_at(&old, "snapshot restore first --data-dir plain").stderr).contains("--bump-revision"));
+    at(&old, "snapshot restore first --data-dir new --bump-revision 1000 --mark-compacted");
+    let new = Running::member(dir.path(), "new", "127.0.0.1:0", &[]);
+    let [one, two] = [hold; 2].map(|line| at(&new, line));
+    for receipt in [held, later] {
+        assert!(text(&try_at(&new, &format!("tuple ack jobs {receipt}")).stderr).contains("has ended"));
+    }
+    at(&new, &format!("tuple release jobs {one} --delay 0"));
+    at(&new, &format!("tuple ack jobs {two} --write [3]"));
+    assert_eq!(at(&new, "tuple take jobs [null] --max-deliveries 2 --dead-letters failed"), "[3]");
+    assert_eq!(at(&new, "tuple read failed [null]"), "[1]");
+    at(&new, "snapshot save second");
+    at(&new, "snapshot check second");
 }

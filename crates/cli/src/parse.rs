@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use cairn_model::rules::actor::{APPLICATIONS, INBOXES, NODES};
+use cairn_model::rules::actor::{APPLICATIONS, GROUPS, INBOXES, NODES};
 use cairn_model::rules::namespace;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -103,6 +103,13 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         ("tuple", "read" | "count" | "subscribe" | "spaces") => {
             return key("read", "/cairn/tuples/", text(leaf, "space"));
         }
+        ("tuple", _) if let Some(other) = text(leaf, "to").or(text(leaf, "dead_letters")) => {
+            return key(
+                &format!("write permission for /cairn/tuples/{other}, and read and write"),
+                "/cairn/tuples/",
+                text(leaf, "space"),
+            );
+        }
         ("tuple", _) => return key("read and write", "/cairn/tuples/", text(leaf, "space")),
         ("actor", verb @ ("ask" | "tell" | "kill")) => {
             let node = text(leaf, "address").filter(|it| !it.contains('/')).and_then(|it| Some(it.split_once('@')?.1));
@@ -116,6 +123,20 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
                 INBOXES,
                 node.filter(|node| *node != "global").or(Some("NODE of each node that may have the actor")),
             ) + &also;
+        }
+        ("actor", "link" | "unlink" | "monitor") => {
+            return key(
+                "write",
+                INBOXES,
+                Some(&format!("NODE of both actors, and to link a root supervisor {APPLICATIONS}APPLICATION")),
+            );
+        }
+        ("actor", "join" | "leave") => {
+            return key(
+                "write",
+                INBOXES,
+                Some(&format!("NODE, and for the prefix {GROUPS}{}/", text(leaf, "group").unwrap_or("GROUP"))),
+            );
         }
         ("app", "deploy") => "deploy",
         ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),

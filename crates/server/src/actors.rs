@@ -84,7 +84,8 @@ impl Query for v1::LocateActor {
         rights.read(DIRECTORY.as_bytes(), &prefix_end(DIRECTORY.as_bytes()))?;
         let address = ActorAddress::parse(&self.address, None);
         let address = address.map_err(|why| Reject::Invalid { field: "address".into(), why })?;
-        actor::locate(head, rows, &address, self.burst, &self.unreachable)
+        let loads = if self.wants_loads { actor::loads(head, rows, &address)? } else { Vec::new() };
+        Ok(v1::LocateActorReply { loads, ..actor::locate(head, rows, &address, self.burst, &self.unreachable)? })
     }
 }
 

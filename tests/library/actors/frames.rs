@@ -26,12 +26,12 @@ fn frame(sim: &Simulation) -> CallerFrame {
     let (mode, json) = (sim.random(0..4) as i32, pick(&["1", "1", "", "[", "-1"]).into());
     let watch = |address| Watch { id, address, linked_from: String::new(), has_ended: seq == 0, exit: None };
     let kind = match sim.random(0..12) {
-        0..3 => Kind::Open(Open { route: id, address }),
+        0..3 => Kind::Open(Open { may_decline: false, route: id, address }),
         3 => Kind::Close(id),
         4 | 5 => Kind::Watch(watch(address)),
         6 => Kind::Unwatch(id),
         7 => Kind::Synced(true),
-        _ => Kind::Letter(Letter { route: id, seq, mode, json }),
+        _ => Kind::Letter(Letter { is_for_any: true, route: id, seq, mode, json }),
     };
     CallerFrame { kind: Some(kind) }
 }

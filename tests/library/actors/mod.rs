@@ -1,6 +1,8 @@
 //! Actors, applications and tuples through their public interface, on the test kit's simulated nodes.
 
 mod applications;
+mod calls;
+mod deploys;
 mod faults;
 mod frames;
 mod local;
@@ -39,7 +41,7 @@ impl Log {
     }
 
     fn probe(&self) -> Probe {
-        Probe { log: self.clone(), sum: 0 }
+        Probe { log: self.clone(), sum: 0, waiting: None, on_start: Vec::new() }
     }
 }
 
@@ -47,6 +49,8 @@ impl Log {
 struct Probe {
     log: Log,
     sum: u64,
+    waiting: Option<Deferred<Self>>,
+    on_start: Vec<Do>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -64,6 +68,34 @@ enum Do {
     Unlink(String),
     Trap,
     Timers,
+    All(Vec<Do>),
+    Tell(String, Box<Do>),
+    Post(ActorRef<Probe>, Box<Do>),
+    After(u64, Box<Do>),
+    Helper(String),
+    /// Answers two askers when the second has come.
+    Pair,
+}
+
+impl Probe {
+    fn step<'a>(
+        &'a mut self,
+        step: Do,
+        context: &'a mut Context<Self>,
+    ) -> futures_util::future::BoxFuture<'a, Result<u64, ActorError>> {
+        Box::pin(self.handle(step, context))
+    }
+}
+
+fn note(line: impl ToString) -> Box<Do> {
+    Box::new(Do::Note(line.to_string()))
+}
+
+/// Serves probes as a kind, with an idle timeout of a second.
+async fn serve_probes(system: &System, kind: &str, log: &Log, on_start: Vec<Do>) {
+    let log = log.clone();
+    let factory = move |_| std::future::ready(Ok(Probe { on_start: on_start.clone(), ..log.probe() }));
+    system.register_kind_with(kind, factory, Options::new().idle_timeout(seconds(1))).await.unwrap();
 }
 
 impl Actor for Probe {
@@ -72,6 +104,9 @@ impl Actor for Probe {
 
     async fn started(&mut self, context: &mut Context<Self>) -> Result<(), ActorError> {
         self.log.add(format_args!("start {}", context.address()));
+        for step in std::mem::take(&mut self.on_start) {
+            self.handle(step, context).await?;
+        }
         Ok(())
     }
 
@@ -90,6 +125,19 @@ impl Actor for Probe {
             Do::Link(address) => context.link(&system.actor::<Self>(&address)?).await?,
             Do::Unlink(address) => context.unlink(&system.actor::<Self>(&address)?),
             Do::Trap => context.trap_exits(true),
+            Do::All(steps) => {
+                for step in steps {
+                    self.step(step, context).await?;
+                }
+            }
+            Do::Tell(address, step) => system.actor::<Self>(&address)?.tell(*step).await?,
+            Do::Post(actor, step) => actor.try_tell(*step).map_err(Box::<dyn std::error::Error>::from).or_fail()?,
+            Do::After(delay, step) => drop(context.after(millis(delay), *step)),
+            Do::Helper(name) => drop(context.spawn_linked(&name, self.log.probe(), Options::new())?),
+            Do::Pair => match self.waiting.take() {
+                Some(first) => first.reply(self.sum),
+                None => self.waiting = Some(context.defer()),
+            },
             Do::Timers => {
                 context.after(millis(250), Do::Note("once".into()));
                 context.every(millis(100), || Do::Note("tick".into()));

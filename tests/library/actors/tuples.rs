@@ -111,3 +111,22 @@ fn each_job_is_acknowledged_once_while_members_die() {
         assert_eq!((done.len(), done.iter().collect::<BTreeSet<_>>().len()), (40, 40));
     });
 }
+
+#[test]
+fn traffic_ends_only_the_subscriptions_of_its_own_space() {
+    simulate([0], |sim| {
+        sim.run(|client| async move {
+            let [empty, quiet, busy] = ["empty", "quiet", "busy"].map(|name| client.tuples(name));
+            let mut subscriptions = Vec::new();
+            for space in [&empty, &quiet, &busy] {
+                subscriptions.push(space.subscribe([()]).await.unwrap());
+            }
+            for space in [&quiet].into_iter().chain([&busy; 270]).chain([&empty]) {
+                space.write(["x".repeat(65_000)]).await.and(space.take([()], millis(0)).await).unwrap();
+            }
+            for (subscription, goes_on) in subscriptions.iter_mut().zip([true, true, false]) {
+                assert_eq!(subscription.next().await.is_ok(), goes_on);
+            }
+        })
+    });
+}

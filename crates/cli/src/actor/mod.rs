@@ -5,7 +5,8 @@ mod wasm;
 
 use std::collections::BTreeMap;
 
-use cairn_model::proto::v1::{ActorFailure, ActorMessage, ActorStatus, NodeReport};
+use cairn_model::proto::v1::tie_actor::Tie;
+use cairn_model::proto::v1::{ActorFailure, ActorMessage, ActorStatus, NodeReport, TieActor};
 use cairn_model::rules::actor::ActorAddress;
 use cairn_sdk::actor::{Error, ErrorKind};
 use cairn_sdk::client::{Client, ClientError};
@@ -38,6 +39,16 @@ pub enum ActorCommand {
         #[arg(value_parser = parse_address)]
         address: String,
     },
+    /// Link two actors: if one fails, the other is killed, unless it traps exits
+    Link(Pair),
+    /// Remove the link between two actors
+    Unlink(Pair),
+    /// Notify the first actor when the other exits
+    Monitor(Pair),
+    /// Add an actor to a group
+    Join(Member),
+    /// Remove an actor from a group
+    Leave(Member),
     /// List the actor nodes with their statistics; for one node, also its tracked operations
     Nodes {
         /// Name of an actor node
@@ -53,6 +64,25 @@ pub struct Message {
     /// The message as JSON
     #[arg(default_value = "null", value_parser = json_text)]
     message: String,
+}
+
+#[derive(Args)]
+pub struct Pair {
+    /// NAME@NODE or NAME@global
+    #[arg(value_parser = parse_address)]
+    address: String,
+    /// NAME@NODE or NAME@global
+    #[arg(value_parser = parse_address)]
+    other: String,
+}
+
+#[derive(Args)]
+pub struct Member {
+    /// NAME@NODE or NAME@global
+    #[arg(value_parser = parse_address)]
+    address: String,
+    /// Name of the group
+    group: String,
 }
 
 fn parse_address(text: &str) -> Result<String, String> {
@@ -84,6 +114,14 @@ fn report_silent(nodes: &[NodeReport]) -> i32 {
 impl ActorCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let (client, output) = (connection.client()?, connection.output);
+        let tie = async |address: &str, tie: fn(String) -> Tie, words: &str, other: &str| {
+            let asked = TieActor { address: address.into(), tie: Some(tie(other.into())) };
+            if let Some(failure) = client.tie_actor(asked).await?.failure {
+                return Ok(report(failure));
+            }
+            output::told(output, &json!({ "done": true }), &["done"], format_args!("{address} {words} {other}"));
+            Ok(0)
+        };
         match self {
             Self::List { node } => return list(&client, output, node.as_deref().unwrap_or_default()).await,
             Self::Tree { node } => tree(output, node, &client.list_actors(node).await?),
@@ -106,6 +144,11 @@ impl ActorCommand {
                 Some(failure) => return Ok(report(failure)),
                 None => output::told(output, &json!({ "done": true }), &["done"], format_args!("killed {address}")),
             },
+            Self::Link(it) => return tie(&it.address, Tie::Link, "is linked to", &it.other).await,
+            Self::Unlink(it) => return tie(&it.address, Tie::Unlink, "is not linked to", &it.other).await,
+            Self::Monitor(it) => return tie(&it.address, Tie::Monitor, "monitors", &it.other).await,
+            Self::Join(it) => return tie(&it.address, Tie::Join, "is in", &it.group).await,
+            Self::Leave(it) => return tie(&it.address, Tie::Leave, "is not in", &it.group).await,
             Self::Nodes { node } => {
                 let reports = client.actor_nodes(node.as_deref().unwrap_or_default()).await?;
                 nodes(output, &reports, node.is_some());
@@ -135,6 +178,7 @@ fn actor_json(node: &str, actor: &ActorStatus) -> Value {
         "last_exit": or_null(&actor.last_exit),
         "global_names": actor.global_names,
         "groups": actor.groups,
+        "awaited_names": actor.awaited_names,
     })
 }
 
@@ -142,12 +186,13 @@ const COLUMNS: [&str; 7] = ["ACTOR", "NODE", "TYPE", "MAILBOX", "HANDLED", "REST
 
 fn actor_row(label: String, node: &str, actor: &ActorStatus) -> Vec<String> {
     let kind = actor.r#type.split('<').next().and_then(|path| path.rsplit("::").next()).unwrap_or_default();
-    let mut notes: Vec<String> = (!actor.is_running).then(|| "not running".into()).into_iter().collect();
+    let mut notes: Vec<String> = actor.awaited_names.iter().map(|name| format!("standby for {name}@global")).collect();
+    notes.extend((!actor.is_running && notes.is_empty()).then(|| "not running".into()));
     notes.extend((actor.busy_ms >= 1_000).then(|| format!("busy for {} s", actor.busy_ms / 1_000)));
     notes.extend(actor.global_names.iter().map(|name| format!("{name}@global")));
     notes.extend(actor.groups.iter().map(|group| format!("in {group}")));
     notes.extend((!actor.last_exit.is_empty()).then(|| format!("last exit: {}", actor.last_exit)));
-    let kind = if actor.r#type.starts_with("cairn::actor::supervisor") { "supervisor" } else { kind };
+    let kind = if actor.r#type.ends_with("::actor::supervisor::running::Supervising") { "supervisor" } else { kind };
     let (mailbox, notes) = (format!("{}/{}", actor.queued, actor.capacity), notes.join(", "));
     vec![label, node.into(), kind.into(), mailbox, actor.handled.to_string(), actor.restarts.to_string(), notes]
 }

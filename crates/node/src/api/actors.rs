@@ -12,15 +12,17 @@ use cairn_model::proto::v1::actors_server::Actors;
 use cairn_model::proto::v1::applications_server::Applications;
 use cairn_model::proto::v1::node_control::Verb;
 use cairn_model::proto::v1::systems_server::Systems;
+use cairn_model::proto::v1::tie_actor::Tie;
 use cairn_model::proto::v1::{
     ActorMessage, ActorReply, ActorTicket, ApplicationReply, ApplicationRequest, AuditRecord, KillActor, ListActors,
-    ListActorsReply, NodeControl, NodeControlReply, NodeReport, NodeReports, SelectNodes,
+    ListActorsReply, LocateActorReply, NodeControl, NodeControlReply, NodeReport, NodeReports, SelectNodes, TieActor,
 };
-use cairn_model::rules::actor::{APPLICATIONS, ActorAddress, DIRECTORY, INBOXES, NODES, NodeEntry, check_name};
+use cairn_model::rules::actor::{APPLICATIONS, ActorAddress, DIRECTORY, GROUPS, INBOXES, NODES, NodeEntry, check_name};
 use cairn_model::rules::auth::{DASHBOARD_ROLE, Rights};
 use cairn_model::rules::kv::prefix_end;
 use cairn_model::time::Monotonic;
 use cairn_sdk::actor::remote::outside::{Attempt, Outsider};
+use cairn_sdk::actor::remote::placement::Placement;
 use cairn_sdk::actor::{Burst, Error, ErrorKind, nowhere};
 use cairn_server::forward::not_done;
 use cairn_server::{Caller, Server, internal};
@@ -123,19 +125,34 @@ impl ActorsService {
             Outsider::new(&parsed, json, asks).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (clock, mut last) = (&self.server.io.clock, None);
         let mut backoff = Outsider::BACKOFF;
+        let mut placement = Placement::default();
         let _counted = self.under_way.enter();
         let deliver = async {
             loop {
-                let Some((node, ticket)) = self.holder(&caller, &parsed, deadline).await? else {
-                    return Ok(Err(nowhere(&parsed).undelivered()));
+                let Some(((node, ticket), found)) = self.holder(&caller, &parsed, &placement, deadline).await? else {
+                    // If the holder has stopped during this call, its successor may be starting.
+                    if last.is_none() || matches!(parsed, ActorAddress::Named { .. }) {
+                        return Ok(Err(nowhere(&parsed).undelivered()));
+                    }
+                    last = Some(nowhere(&parsed));
+                    clock.sleep(backoff.fail()).await;
+                    continue;
+                };
+                let may_decline = match placement.may_decline(&found) {
+                    Ok(may_decline) => may_decline,
+                    Err(error) => return Ok(Err(error.undelivered())),
                 };
                 let channel = self.channel(&node).map_err(Status::not_found)?;
-                match outsider.attempt(&node, channel, ticket).await {
+                match outsider.attempt(&node, channel, ticket, may_decline).await {
                     Attempt::Unreachable(error) => {
                         self.recent_failures().insert(node.name, clock.now());
                         last = Some(error);
                     }
-                    Attempt::Again(error) => last = Some(error),
+                    Attempt::Closed(error) => match placement.note(&found, error) {
+                        Ok(()) => continue,
+                        Err(error) if error.kind() == ErrorKind::Unavailable => last = Some(error),
+                        Err(error) => return Ok(Err(error.undelivered())),
+                    },
                     Attempt::Ended(outcome) => return Ok::<_, Status>(outcome),
                 }
                 clock.sleep(backoff.fail()).await;
@@ -153,13 +170,16 @@ impl ActorsService {
         &self,
         caller: &Caller,
         address: &ActorAddress,
+        placement: &Placement,
         deadline: Monotonic,
-    ) -> Result<Option<Target>, Status> {
+    ) -> Result<Option<(Target, LocateActorReply)>, Status> {
         let burst = self.under_way.others();
         let unreachable: Vec<String> = self.recent_failures().keys().cloned().collect();
         let found = self.server.authorize(deadline, |head, rows| {
             let rights = caller.rights_in(head, rows)?;
-            let name = actor::locate(head, rows, address, burst, &unreachable)?.node;
+            let serving = || actor::loads(head, rows, address).into_iter().flatten().map(|it| it.node).collect();
+            let found = actor::locate(head, rows, address, burst, &placement.avoided(serving, unreachable))?;
+            let name = found.node.clone();
             let named = if let ActorAddress::Named { node, .. } = address { node } else { &name };
             match named.is_empty() {
                 // Only a caller that may read the directory learns that the address does not exist.
@@ -167,9 +187,44 @@ impl ActorsService {
                 false => rights.write(format!("{INBOXES}{named}").as_bytes(), b"")?,
             }
             Ok(actor::find_node(&Store::of(head, rows), &name)?
-                .map(|node| (node.clone(), actor::member_ticket(head, &node))))
+                .map(|node| ((node.clone(), actor::member_ticket(head, &node)), found)))
         });
         found.await.map_err(before_effect)
+    }
+
+    /// The actor's node acts with its own permissions, so the caller's are checked here, for both sides.
+    async fn make_tie(
+        &self,
+        caller: &Caller,
+        asked: TieActor,
+        deadline: Monotonic,
+    ) -> Result<Result<(), Error>, Status> {
+        let tie = asked.tie.as_ref().ok_or_else(|| Status::invalid_argument("tie: missing"))?;
+        let other =
+            if let Tie::Link(other) | Tie::Monitor(other) | Tie::Unlink(other) = tie { Some(other) } else { None };
+        let mut targets = Vec::new();
+        for address in [&asked.address].into_iter().chain(other) {
+            let address = ActorAddress::parse(address, None).map_err(Status::invalid_argument)?;
+            let Some((target, _)) = self.holder(caller, &address, &Placement::default(), deadline).await? else {
+                return Ok(Err(nowhere(&address)));
+            };
+            if let Tie::Link(_) = tie {
+                self.permit_kill(caller, &address, target.clone(), deadline).await?;
+            }
+            targets.push(target);
+        }
+        let target = targets.swap_remove(0);
+        if let Tie::Join(group) | Tie::Leave(group) = tie {
+            check_name("group name", group).map_err(Status::invalid_argument)?;
+            let prefix = format!("{GROUPS}{group}/").into_bytes();
+            self.target((caller, deadline), &target.0.name, |rights| Ok(rights.write(&prefix, &prefix_end(&prefix))?))
+                .await?;
+        }
+
+        Ok(match self.control(target, Verb::Tie(asked), deadline).await {
+            Ok(reply) => reply.failure.map_or(Ok(()), |failure| Err(failure.into())),
+            Err(why) => Err(Error::unknown(why)),
+        })
     }
 
     /// Killing a root supervisor ends its application, so it needs the permission to stop that.
@@ -283,7 +338,7 @@ impl Actors for ActorsService {
         let (caller, deadline) = (Caller::of(&request), self.server.deadline(&request));
         let address = request.into_inner().address;
         let parsed = ActorAddress::parse(&address, None).map_err(Status::invalid_argument)?;
-        let Some(target) = self.holder(&caller, &parsed, deadline).await? else {
+        let Some((target, _)) = self.holder(&caller, &parsed, &Placement::default(), deadline).await? else {
             return Ok(Response::new(ActorReply { json: String::new(), failure: Some(nowhere(&parsed).into()) }));
         };
         self.permit_kill(&caller, &parsed, target.clone(), deadline).await?;
@@ -293,6 +348,12 @@ impl Actors for ActorsService {
             Ok(reply) => reply.failure,
             Err(why) => Some(Error::unknown(why).into()),
         };
+        Ok(Response::new(ActorReply { json: String::new(), failure }))
+    }
+
+    async fn tie(&self, request: Request<TieActor>) -> Result<Response<ActorReply>, Status> {
+        let (caller, deadline, asked) = (Caller::of(&request), self.server.deadline(&request), request.into_inner());
+        let failure = self.make_tie(&caller, asked, deadline).await?.err().map(Into::into);
         Ok(Response::new(ActorReply { json: String::new(), failure }))
     }
 

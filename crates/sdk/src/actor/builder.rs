@@ -80,6 +80,12 @@ impl SystemBuilder {
         Self { stop: Some(Box::pin(stop)), ..self }
     }
 
+    /// Appends to the node's name.
+    #[doc(hidden)]
+    pub fn name_suffix(self, suffix: &str) -> Self {
+        Self { name: self.name + suffix, ..self }
+    }
+
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), Error> {
         check_node(&self.name).map_err(Error::invalid)?;

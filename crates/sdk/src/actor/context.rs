@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cairn_model::io::TaskHandle;
@@ -11,12 +11,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cell::{AnyCell, Cell};
+
 use super::cluster::saved::Saved;
 use super::life::Started;
 use super::mailbox::{Manner, Origin, Signal};
 use super::reference::Target;
 use super::watch::Subject;
 use super::{Actor, ActorRef, Down, Error, Exit, Options, System, life, options, watch};
+
+/// How long helpers may take to stop after their owner's stop hook.
+const HELPER_GRACE: Duration = Duration::from_secs(1);
 
 /// An actor's access to itself and to its node. Its timers, monitors and links end with it.
 pub struct Context<A: Actor> {
@@ -35,11 +39,22 @@ pub(super) struct Owned<A: Actor> {
     pub(super) saved: Option<Saved>,
     /// The stop came after the queued messages.
     pub(super) is_draining: bool,
+    /// What a virtual or globally named actor has started with `spawn_linked`. They end with it.
+    helpers: Vec<Weak<dyn AnyCell>>,
+    is_helper: bool,
 }
 
 impl<A: Actor> Owned<A> {
     pub(super) fn new(started: Option<Started>, saved: Option<Saved>) -> Box<Self> {
-        Box::new(Self { timers: BTreeMap::new(), monitors: BTreeMap::new(), started, saved, is_draining: false })
+        Box::new(Self {
+            timers: BTreeMap::new(),
+            monitors: BTreeMap::new(),
+            started,
+            saved,
+            is_draining: false,
+            helpers: Vec::new(),
+            is_helper: false,
+        })
     }
 }
 
@@ -103,7 +118,10 @@ impl<A: Actor> Context<A> {
     }
 
     /// Handles `message` after `delay`. Timers need no room in the mailbox.
+    ///
+    /// Until then a virtual actor is not idle. If its activation ends all the same, the message is a dead letter.
     pub fn after(&mut self, delay: Duration, message: A::Message) -> Timer {
+        self.cell.mailbox.keep_active(1);
         let core = &self.cell.control.core;
         self.arm(core.number(), core.io.clock.now() + delay, Action::Once(message))
     }
@@ -116,7 +134,7 @@ impl<A: Actor> Context<A> {
 
     /// Cancels a timer: its message is not handled afterwards. False if it had ended.
     pub fn cancel(&mut self, timer: Timer) -> bool {
-        self.owned().timers.remove(&timer.0).is_some()
+        self.disarm(timer.0).is_some()
     }
 
     /// Has [`Actor::down`] called exactly once: when the actor exits, even if it is then restarted; when its node is
@@ -134,7 +152,7 @@ impl<A: Actor> Context<A> {
         let monitor = Monitor(self.cell.control.core.number());
         let handle = subject.monitor(move |exit| {
             if let Some(me) = me.upgrade() {
-                me.signal(life, Signal::Down(Down { address, exit, monitor: Some(monitor) }));
+                (me as Arc<dyn AnyCell>).down(life, Down { address, exit, monitor: Some(monitor) });
             }
         });
         self.owned().monitors.insert(monitor.0, handle);
@@ -159,9 +177,7 @@ impl<A: Actor> Context<A> {
 
     /// Removes a link on both sides. A trapped exit that has arrived before is still delivered.
     pub fn unlink<B: Actor>(&mut self, actor: &ActorRef<B>) {
-        let control = &self.cell.control;
-        let links = control.links_to(&actor.address()).into_iter().filter_map(|key| control.unwatch(key));
-        links.for_each(|link| (link.notice)(None));
+        watch::unlink(&self.cell.control, &actor.address());
     }
 
     /// Sets whether the exits of linked actors, normal ones included, go to [`Actor::down`] instead.
@@ -170,6 +186,7 @@ impl<A: Actor> Context<A> {
     }
 
     /// Spawns an actor that is linked to this one from its start, and sees the same [services](Self::service).
+    /// If this one is virtual or has a global name, the other ends with it, whatever the exit.
     ///
     /// # Errors
     /// See [`System::spawn`].
@@ -177,7 +194,19 @@ impl<A: Actor> Context<A> {
         let cell = self.cell.control.core.create(name, &options)?;
         cell.control.set_scope(self.cell.control.scope());
         watch::link(self.cell.clone(), &Subject::Local(cell.clone()), cell.control.address());
-        life::start(cell.clone(), actor, None);
+        let lease = self.cell.mailbox.lease();
+        let is_helper = lease.is_some() || self.owned().is_helper;
+        if is_helper {
+            // A holder of a global name is killed when the lease lapses, and a virtual actor only pauses.
+            cell.set_lease(lease.filter(|_| !self.cell.control.has_global_name()));
+            let helpers = &mut self.owned().helpers;
+            if helpers.len() == helpers.capacity() {
+                helpers.retain(|it| it.strong_count() > 0);
+                helpers.reserve(helpers.len());
+            }
+            helpers.push(Arc::downgrade(&cell) as _);
+        }
+        life::start(cell.clone(), actor, is_helper.then(|| Box::new(Owned { is_helper, ..*Owned::new(None, None) })));
         Ok(ActorRef(Target::Local { cell, follows_name: false }))
     }
 
@@ -192,9 +221,11 @@ impl<A: Actor> Context<A> {
         state: &T,
     ) -> impl Future<Output = Result<(), Error>> + use<'_, A, T> {
         // A state that does not decode would fail every later activation.
-        let json = options::encode(state).and_then(|json| match options::decode::<T>(&json) {
-            Ok(_) => Ok(json),
-            Err(why) => Err(format!("its JSON does not decode: {why}")),
+        let json = options::encode(state).and_then(|json| {
+            match options::on_node(&self.cell.control.core, || options::decode::<T>(&json)) {
+                Ok(_) => Ok(json),
+                Err(why) => Err(format!("its JSON does not decode: {why}")),
+            }
         });
         let json = json.map_err(|why| Error::invalid(format!("the state to save: {why}")));
         async move { self.store(Some(json?)).await }
@@ -223,6 +254,39 @@ impl<A: Actor> Context<A> {
         self.owned.get_or_insert_with(|| Owned::new(None, None))
     }
 
+    pub(super) async fn stop_helpers(&mut self) {
+        let helpers: Vec<_> = self.owned.iter().flat_map(|it| &it.helpers).filter_map(Weak::upgrade).collect();
+        // A helper that is killed must not change this actor's exit.
+        self.trap_exits(true);
+        let mut stops = Vec::new();
+        for helper in &helpers {
+            stops.push(helper.stop_within(Exit::Normal, Manner::Drain, Some(HELPER_GRACE)));
+        }
+        futures_util::future::join_all(stops).await;
+    }
+
+    /// Ends what the life has owned.
+    pub(super) fn release(&mut self, exit: &Exit) {
+        let Some(owned) = self.owned.take() else { return };
+        owned.helpers.iter().filter_map(Weak::upgrade).for_each(|helper| helper.stop(None, Exit::Killed, Manner::Kill));
+        for armed in owned.timers.into_values() {
+            let Action::Once(message) = armed.action else { continue };
+            if self.cell.control.is_virtual() {
+                let error =
+                    Error::unavailable(format!("the activation has ended before its timer: {exit}")).undelivered();
+                self.cell.control.core.drop_letters(&self.address(), &error, [self.cell.encode_dropped(message)]);
+            }
+        }
+    }
+
+    fn disarm(&mut self, id: u64) -> Option<Armed<A>> {
+        let armed = self.owned().timers.remove(&id)?;
+        if let Action::Once(_) = armed.action {
+            self.cell.mailbox.keep_active(-1);
+        }
+        Some(armed)
+    }
+
     fn arm(&mut self, id: u64, due: Monotonic, action: Action<A>) -> Timer {
         let (io, life) = (&self.cell.control.core.io, self.cell.mailbox.life());
         let (me, elapsed) = (Arc::downgrade(&self.cell), io.clock.sleep_until(due));
@@ -242,7 +306,7 @@ impl<A: Actor> Context<A> {
             _ if life != self.cell.mailbox.life() => Accepted::Stale,
             Signal::Down(Down { monitor: Some(monitor), .. }) if !self.demonitor(monitor) => Accepted::Stale,
             Signal::Down(down) => Accepted::Down(down),
-            Signal::Timer(id) => match self.owned().timers.remove(&id) {
+            Signal::Timer(id) => match self.disarm(id) {
                 None => Accepted::Stale,
                 Some(Armed { action: Action::Once(message), .. }) => Accepted::Message(message),
                 Some(Armed { action: Action::Every(period, mut make), due, .. }) => {

@@ -137,7 +137,7 @@ impl From<Error> for ActorFailure {
     }
 }
 
-/// A handler's failure. `?` converts any error into one.
+/// A handler's failure. `?` converts any type that implements [`std::error::Error`]; for others, see [`OrFail`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActorError {
     pub(super) text: String,
@@ -164,6 +164,31 @@ impl ActorError {
 impl<E: std::error::Error> From<E> for ActorError {
     fn from(error: E) -> Self {
         Self::new(error)
+    }
+}
+
+/// Converts the errors that `?` alone does not, such as `Box<dyn Error>`, `anyhow::Error` and strings.
+pub trait OrFail<T> {
+    /// Turns an error into a failure that ends the actor.
+    ///
+    /// # Errors
+    /// [`ActorError::new`] with the error's text.
+    fn or_fail(self) -> Result<T, ActorError>;
+
+    /// Turns an error into the refusal of one message.
+    ///
+    /// # Errors
+    /// [`ActorError::refuse`] with the error's text.
+    fn or_refuse(self) -> Result<T, ActorError>;
+}
+
+impl<T, E: fmt::Display> OrFail<T> for Result<T, E> {
+    fn or_fail(self) -> Result<T, ActorError> {
+        self.map_err(|error| ActorError::new(format_args!("{error:#}")))
+    }
+
+    fn or_refuse(self) -> Result<T, ActorError> {
+        self.or_fail().map_err(ActorError::refuse)
     }
 }
 
@@ -241,7 +266,7 @@ pub struct Down {
     pub address: String,
     /// Why it exited.
     pub exit: Exit,
-    /// The monitor that fired; `None` for a link.
+    /// The monitor that fired; `None` for a link, and for [`System::monitor`](super::System::monitor).
     pub monitor: Option<Monitor>,
 }
 

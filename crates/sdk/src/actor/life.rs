@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::cell::{AnyCell, Cell, Control};
 use super::context::{Accepted, Owned};
 use super::mailbox::{Envelope, Manner, Origin, Popped};
+use super::supervisor::standby::Standby;
 use super::system::Core;
 use super::{Actor, ActorError, Context, Error, ErrorKind, Exit, Next};
 
@@ -37,6 +38,18 @@ pub(super) fn is_in_actor() -> bool {
     CURRENT.get() != 0
 }
 
+/// Runs the factory of a virtual actor. Its calls count as those of an actor, because others wait for it.
+pub(super) async fn as_actor<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    poll_fn(|task| {
+        let outer = CURRENT.replace(usize::MAX);
+        let polled = work.as_mut().poll(task);
+        CURRENT.set(outer);
+        polled
+    })
+    .await
+}
+
 /// Gets the outcome of a start hook.
 pub(super) type Started = oneshot::Sender<Result<(), Exit>>;
 
@@ -45,9 +58,19 @@ pub(super) type Started = oneshot::Sender<Result<(), Exit>>;
 /// The actor and its hooks' futures are boxed, and so is each burst of messages. An idle task is then small whatever
 /// the actor's type.
 pub(super) fn start<A: Actor>(cell: Arc<Cell<A>>, actor: A, owned: Option<Box<Owned<A>>>) {
+    begin(cell, Beginning::Now(Box::new(actor)), owned);
+}
+
+/// How a life gets its actor.
+pub(super) enum Beginning<A> {
+    Now(Box<A>),
+    Standby(Box<Standby<A>>),
+}
+
+pub(super) fn begin<A: Actor>(cell: Arc<Cell<A>>, actor: Beginning<A>, owned: Option<Box<Owned<A>>>) {
     cell.mailbox.begin();
     cell.control.set_running();
-    let (actor, mut context) = (Box::new(actor), Context { cell: cell.clone(), current: None, owned });
+    let mut context = Context { cell: cell.clone(), current: None, owned };
     let life = async move {
         let exit = {
             let (cell, mut known) = (context.cell.clone(), None::<Waker>);
@@ -59,6 +82,9 @@ pub(super) fn start<A: Actor>(cell: Arc<Cell<A>>, actor: A, owned: Option<Box<Ow
                 }
                 if let Some(exit) = cell.mailbox.killed() {
                     return Poll::Ready(exit);
+                }
+                if cell.mailbox.is_fenced(&*cell.control.core.io.clock) {
+                    return Poll::Ready(Exit::NodeLost);
                 }
                 let outer = CURRENT.replace(std::ptr::from_ref(&cell.control).addr());
                 let living = living.as_mut().as_pin_mut().expect("it is dropped below");
@@ -112,10 +138,18 @@ enum Turn {
     Exit(Exit),
 }
 
-async fn live<A: Actor>(mut actor: Box<A>, context: &mut Context<A>) -> Exit {
-    if let Err(error) = Box::pin(actor.started(context)).await {
-        return Exit::failed(error);
-    }
+async fn live<A: Actor>(beginning: Beginning<A>, context: &mut Context<A>) -> Exit {
+    let started = match beginning {
+        Beginning::Now(mut actor) => {
+            let outcome = Box::pin(actor.started(context)).await;
+            outcome.map(|()| actor).map_err(Exit::failed)
+        }
+        Beginning::Standby(standby) => Box::pin(standby.start(context)).await,
+    };
+    let mut actor = match started {
+        Ok(actor) => actor,
+        Err(exit) => return exit,
+    };
     if let Some(started) = context.owned.as_mut().and_then(|owned| owned.started.take()) {
         let _ = started.send(Ok(()));
     }
@@ -139,33 +173,34 @@ async fn live<A: Actor>(mut actor: Box<A>, context: &mut Context<A>) -> Exit {
 }
 
 async fn stop<A: Actor>(mut actor: Box<A>, exit: Exit, context: &mut Context<A>) -> Exit {
-    let lease = context.cell.mailbox.attach(|attachments| attachments.lease.clone());
+    let lease = context.cell.mailbox.lease();
+    context.cell.mailbox.set_busy(false);
     let is_fenced = match lease {
         Some(lease) => !lease.wait(&*context.cell.control.core.io.clock).await,
         None => false,
     };
     if !is_fenced && context.cell.mailbox.killed().is_none() {
+        context.cell.mailbox.set_busy(true);
         actor.stopped(&exit, context).await;
+        context.stop_helpers().await;
     }
     exit
 }
 
 async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
     for _ in 0..BURST {
-        let (envelope, attachments) = match context.cell.mailbox.pop() {
+        let (envelope, attachments) = match context.cell.mailbox.pop(&*context.cell.control.core.io.clock) {
             Popped::Envelope(envelope, attachments) => (envelope, attachments),
             Popped::Empty => return Turn::Idle,
+            Popped::Lapsed(lease) => match Box::pin(lease.wait(&*context.cell.control.core.io.clock)).await {
+                true => continue,
+                false => return Turn::Exit(Exit::NodeLost),
+            },
             Popped::Stop(stop) => {
                 context.owned().is_draining = stop.manner == Manner::Drain;
                 return Turn::Exit(stop.exit);
             }
         };
-        if let Some(lease) = attachments.as_ref().and_then(|attachments| attachments.lease.as_ref()) {
-            let clock = &*context.cell.control.core.io.clock;
-            if !lease.holds(clock) && !Box::pin(lease.wait(clock)).await {
-                return Turn::Exit(Exit::NodeLost);
-            }
-        }
         let message = match envelope {
             Envelope::Message(_, Origin::Ask(responder)) if !responder.start() => continue,
             Envelope::Message(_, Origin::Remote(delivery)) if !delivery.consume() => continue,
@@ -188,45 +223,35 @@ async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
         };
         let answer = match handled {
             Ok(reply) => Ok(reply),
-            Err(error) if error.is_refusal => {
-                let text = format!("{} refused the message: {error}", context.address());
-                Err(Error::new(ErrorKind::Refused, text))
-            }
+            Err(error) if error.is_refusal => Err(context.cell.refusal(&error)),
             // The sender is answered when the life has ended.
             Err(error) => return Turn::Exit(Exit::failed(error)),
         };
-        answer_current(context, answer);
+        if let Some(origin) = context.current.take() {
+            context.cell.answer(origin, answer);
+        }
     }
     Turn::Busy
-}
-
-fn answer_current<A: Actor>(context: &mut Context<A>, answer: Result<A::Reply, Error>) {
-    match context.current.take() {
-        Some(Origin::Ask(responder)) => responder.answer(answer),
-        Some(Origin::Remote(delivery)) if delivery.asks => {
-            let codec = context.cell.codec.expect("a route opens only to an actor with a codec");
-            let unsent = |why| Error::new(ErrorKind::Failed, format!("the reply of {}: {why}", context.address()));
-            delivery.answer(answer.and_then(|reply| (codec.encode_reply)(&reply).map_err(unsent)));
-        }
-        Some(Origin::Tell | Origin::Remote(_)) | None => {}
-    }
 }
 
 fn finish<A: Actor>(mut context: Context<A>, exit: &Exit) {
     let cell: Arc<dyn AnyCell> = context.cell.clone();
     let started = context.owned.as_mut().and_then(|owned| owned.started.take());
-    let _ = catch_unwind(AssertUnwindSafe(|| drop(context.owned.take())));
+    let _ = catch_unwind(AssertUnwindSafe(|| context.release(exit)));
     context.cell.mailbox.set_waker(None);
     if let Exit::Failed(_) = exit {
         cell.control().core.warn(&format!("actor {} {exit}", context.address()));
     }
     cell.end(exit);
-    if context.current.is_some() {
+    if let Some(origin) = context.current.take() {
         let error = match exit {
             Exit::Failed(_) => Error::new(ErrorKind::Failed, format!("{} {exit}", context.address())),
             _ => Error::unknown(format_args!("{} exited while it handled the message: {exit}", context.address())),
         };
-        answer_current(&mut context, Err(error));
+        match origin.asks() {
+            true => context.cell.answer(origin, Err(error)),
+            false => cell.control().core.drop_letters(&context.address(), &error, [None]),
+        }
     }
     if let Some(started) = started {
         let _ = started.send(Err(exit.clone()));

@@ -1,6 +1,7 @@
 //! An actor's queue, and the requests to stop, which need no room in it.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
@@ -37,6 +38,14 @@ pub(super) enum Origin<R> {
     Tell,
     Ask(Responder<R>),
     Remote(Delivery),
+    /// A local tell that holds no room, because its actor is not running.
+    Overflow,
+}
+
+impl<R> Origin<R> {
+    pub(super) fn asks(&self) -> bool {
+        matches!(self, Self::Ask(_) | Self::Remote(Delivery { asks: true, .. }))
+    }
 }
 
 /// How soon an actor stops.
@@ -69,6 +78,8 @@ pub(super) enum Popped<A: Actor> {
     Envelope(Envelope<A>, Option<Arc<Attachments<A>>>),
     Empty,
     Stop(Stop),
+    /// No handler may start until it holds again.
+    Lapsed(Arc<Lease>),
 }
 
 pub(super) struct Mailbox<A: Actor> {
@@ -90,6 +101,11 @@ struct Queue<A: Actor> {
     is_idle: bool,
     is_closed: bool,
     popped: u64,
+    /// How often the actor has come for an envelope.
+    turns: u64,
+    /// One-shot timers and deferred replies, which keep a virtual actor active.
+    pending: i64,
+    is_standby: bool,
     /// Messages that came by a route; wraps around.
     routed: u32,
     stop: Option<Box<Stop>>,
@@ -100,7 +116,19 @@ impl<A: Actor> Mailbox<A> {
     pub(super) fn new(capacity: usize, facets: &[Arc<dyn AnyFacet<A>>]) -> Self {
         let attachments = (!facets.is_empty()).then(|| Arc::new(Attachments { facets: facets.to_vec(), lease: None }));
         let (envelopes, waker, is_idle, is_closed, popped, routed, stop) = Default::default();
-        let queue = Mutex::new(Queue { envelopes, waker, is_idle, is_closed, popped, routed, stop, attachments });
+        let queue = Mutex::new(Queue {
+            envelopes,
+            waker,
+            is_idle,
+            is_closed,
+            popped,
+            turns: 0,
+            pending: 0,
+            is_standby: false,
+            routed,
+            stop,
+            attachments,
+        });
         Self {
             room: Semaphore::new(capacity),
             capacity: capacity as u32,
@@ -111,10 +139,12 @@ impl<A: Actor> Mailbox<A> {
         }
     }
 
-    /// False if the mailbox is closed.
+    /// False if the mailbox is closed, or for a local message to a standby.
     pub(super) fn push(&self, envelope: Envelope<A>) -> bool {
         let mut queue = lock(&self.queue);
-        if queue.is_closed {
+        if queue.is_closed
+            || queue.is_standby && matches!(envelope, Envelope::Message(_, Origin::Tell | Origin::Ask(_)))
+        {
             drop(queue);
             return false;
         }
@@ -131,10 +161,18 @@ impl<A: Actor> Mailbox<A> {
     }
 
     /// After `Empty`, the next push wakes the actor.
-    pub(super) fn pop(&self) -> Popped<A> {
+    pub(super) fn pop(&self, clock: &dyn Clock) -> Popped<A> {
         self.busy_since.store(HAS_NOT_WAITED, Ordering::Relaxed);
         let mut guard = lock(&self.queue);
         let queue = &mut *guard;
+        queue.turns += 1;
+        if let Some(lease) = queue.attachments.as_ref().and_then(|it| it.lease.as_ref())
+            && !queue.envelopes.is_empty()
+            && !lease.holds(clock)
+        {
+            self.set_busy(false);
+            return Popped::Lapsed(lease.clone());
+        }
         match &mut queue.stop {
             Some(stop) if stop.after == 0 || queue.envelopes.is_empty() => return Popped::Stop(Stop::clone(stop)),
             Some(stop) => stop.after -= 1,
@@ -177,6 +215,45 @@ impl<A: Actor> Mailbox<A> {
         }
     }
 
+    pub(super) fn set_busy(&self, is_busy: bool) {
+        self.busy_since.store(if is_busy { HAS_NOT_WAITED } else { IDLE }, Ordering::Relaxed);
+    }
+
+    pub(super) fn lease(&self) -> Option<Arc<Lease>> {
+        lock(&self.queue).attachments.as_ref()?.lease.clone()
+    }
+
+    /// Whether a handler or hook has waited, and must not resume, because its lease has ended meanwhile.
+    pub(super) fn is_fenced(&self, clock: &dyn Clock) -> bool {
+        self.busy_since().is_some() && self.lease().is_some_and(|lease| !lease.holds(clock))
+    }
+
+    pub(super) fn keep_active(&self, change: i64) {
+        lock(&self.queue).pending += change;
+    }
+
+    pub(super) fn has_pending(&self) -> bool {
+        lock(&self.queue).pending > 0
+    }
+
+    pub(super) fn set_standby(&self, is_standby: bool) {
+        lock(&self.queue).is_standby = is_standby;
+    }
+
+    pub(super) fn is_standby(&self) -> bool {
+        lock(&self.queue).is_standby
+    }
+
+    pub(super) fn requested_stop(&self) -> Option<Exit> {
+        Some(lock(&self.queue).stop.as_ref()?.exit.clone())
+    }
+
+    /// The turns from now until the actor has finished what it has; empty if it is idle.
+    pub(super) fn work(&self) -> Range<u64> {
+        let queue = lock(&self.queue);
+        queue.turns..queue.turns + if queue.is_idle { 0 } else { queue.envelopes.len() as u64 + 1 }
+    }
+
     pub(super) fn busy_since(&self) -> Option<Monotonic> {
         Some(self.busy_since.load(Ordering::Relaxed)).filter(|it| *it < HAS_NOT_WAITED).map(Monotonic::from_nanos)
     }
@@ -210,7 +287,7 @@ impl<A: Actor> Mailbox<A> {
     /// Refuses further messages; with `routed`, only if the actor is idle and none came since that was read.
     pub(super) fn refuse(&self, routed: Option<u32>) -> bool {
         let mut queue = lock(&self.queue);
-        let refuses = routed.is_none_or(|routed| queue.is_idle && queue.routed == routed);
+        let refuses = routed.is_none_or(|routed| queue.is_idle && queue.pending == 0 && queue.routed == routed);
         queue.is_closed |= refuses;
         refuses
     }
@@ -236,6 +313,18 @@ impl<A: Actor> Mailbox<A> {
         drop(queue);
         drop(before);
         result
+    }
+
+    /// Removes the messages of one route that any member of a group may have, and returns their sequence numbers.
+    pub(super) fn remove_for_any(&self, inlet: u64) -> Vec<u64> {
+        let seq = |envelope: &Envelope<A>| {
+            if let Envelope::Message(_, Origin::Remote(it)) = envelope { it.for_any(inlet) } else { None }
+        };
+        let mut queue = lock(&self.queue);
+        let removed: VecDeque<_>;
+        (removed, queue.envelopes) = queue.envelopes.drain(..).partition(|it| seq(it).is_some());
+        drop(queue);
+        removed.iter().filter_map(seq).collect()
     }
 
     /// Queued messages whose stream has ended.

@@ -30,7 +30,7 @@
 //! | spawn and message actors | [`System::spawn`], [`System::actor`], [`ActorRef`] |
 //! | set timers, monitor and link | [`Context`] |
 //! | restart what fails | [`Supervisor`] |
-//! | find actors across nodes | [`System::register_global`], [`Group`] |
+//! | find actors across nodes | [`Child::singleton`], [`System::register_global`], [`Group`] |
 //! | keep state across failures | [`System::register_kind`], [`Context::save`] |
 //! | intercept messages | [`Facet`] |
 //! | start and stop whole parts of a program | [`Application`] |
@@ -46,8 +46,12 @@ mod cell;
 mod cluster;
 mod connect;
 mod context;
+mod dead_letter;
+mod deferred;
+mod drain;
 mod error;
 mod facet;
+mod failed_starts;
 mod life;
 mod mailbox;
 mod options;
@@ -59,6 +63,7 @@ mod report;
 mod shutdown;
 mod supervisor;
 mod system;
+mod tie;
 mod tracker;
 mod watch;
 
@@ -73,7 +78,9 @@ pub use self::cluster::activation::Activation;
 pub use self::cluster::directory::nowhere;
 pub use self::cluster::group::Group;
 pub use self::context::{Context, Monitor, Timer};
-pub use self::error::{ActorError, Down, Error, ErrorKind, Exit};
+pub use self::dead_letter::DeadLetter;
+pub use self::deferred::Deferred;
+pub use self::error::{ActorError, Down, Error, ErrorKind, Exit, OrFail};
 pub use self::facet::{Facet, Metrics, Next, Tracing};
 pub use self::options::{Options, Remote};
 pub use self::reference::ActorRef;
@@ -123,7 +130,7 @@ pub trait Actor: Sized + Send + 'static {
 }
 
 /// Locks a mutex even if it is poisoned: a user's panic must end one actor only.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,5 +1,6 @@
 //! How an actor is spawned, and how its messages are encoded for other nodes.
 
+use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::facet::AnyFacet;
+use super::system::Core;
 use super::{Actor, ActorError, Error, Facet};
 
 /// The default of [`Options::idle_timeout`].
@@ -29,6 +31,8 @@ pub struct Options<A: Actor> {
     pub(super) facets: Vec<Arc<dyn AnyFacet<A>>>,
     pub(super) codec: Option<&'static Codec<A>>,
     pub(super) idle_timeout: Option<Duration>,
+    pub(super) start_timeout: Option<Duration>,
+    pub(super) rebalances: bool,
 }
 
 impl<A: Remote> Options<A> {
@@ -47,7 +51,14 @@ impl<A: Remote> Default for Options<A> {
 impl<A: Actor> Options<A> {
     /// The defaults, for an actor that takes messages from its own process only. They need no serde.
     pub fn local() -> Self {
-        Self { capacity: MAILBOX_MESSAGES, facets: Vec::new(), codec: None, idle_timeout: None }
+        Self {
+            capacity: MAILBOX_MESSAGES,
+            facets: Vec::new(),
+            codec: None,
+            idle_timeout: None,
+            start_timeout: None,
+            rebalances: true,
+        }
     }
 
     /// Sets how many messages from this process may wait, from 1 to 16,777,216; the default is 1,024. Each other node
@@ -67,12 +78,32 @@ impl<A: Actor> Options<A> {
         Self { idle_timeout: Some(timeout), ..self }
     }
 
+    /// Sets how long the factory and the start hook of a virtual actor may each take before another node is tried, from
+    /// 1 ms; the default is 30 seconds. Below the callers' timeout, a node whose activations hang fails no call.
+    pub fn start_timeout(self, timeout: Duration) -> Self {
+        Self { start_timeout: Some(timeout), ..self }
+    }
+
+    /// Sets whether active virtual actors move to nodes with less load, which they do by default. A move keeps only the
+    /// saved state.
+    pub fn rebalance(self, rebalances: bool) -> Self {
+        Self { rebalances, ..self }
+    }
+
     pub(super) fn check(&self, is_virtual: bool) -> Result<(), Error> {
         let why = match self.idle_timeout {
             _ if !(1..=MAILBOX_MESSAGES_MAX).contains(&self.capacity) => {
                 format!("a mailbox of {} messages; from 1 to {MAILBOX_MESSAGES_MAX}", self.capacity)
             }
             _ if is_virtual && self.codec.is_none() => "a virtual actor needs Options::new, not Options::local".into(),
+            _ if !is_virtual && self.start_timeout.is_some() => {
+                "Options::start_timeout is for virtual actors; use Child::start_timeout".into()
+            }
+            _ if let Some(start) = self.start_timeout
+                && start.as_millis() == 0 =>
+            {
+                format!("a start timeout of {start:?}; at least 1ms")
+            }
             Some(_) if !is_virtual => "only virtual actors have an idle timeout".into(),
             Some(idle) if idle < IDLE_TIMEOUT_MIN => {
                 format!("an idle timeout of {idle:?}; at least {IDLE_TIMEOUT_MIN:?}")
@@ -110,6 +141,23 @@ pub(super) fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
         false => error,
     };
     check_size(json).and_then(|()| contained(|| serde_json::from_slice(json).map_err(explain)))
+}
+
+thread_local! {
+/// The node on which references are being decoded.
+static NODE: RefCell<Option<Arc<Core>>> = const { RefCell::new(None) };
+}
+
+/// Runs a [`decode`] whose value may contain references to actors.
+pub(super) fn on_node<T>(core: &Arc<Core>, decode: impl FnOnce() -> T) -> T {
+    let outer = NODE.replace(Some(core.clone()));
+    let decoded = decode();
+    NODE.set(outer);
+    decoded
+}
+
+pub(super) fn decoding_node() -> Option<Arc<Core>> {
+    NODE.with_borrow(Clone::clone)
 }
 
 pub(super) fn check_size(json: &[u8]) -> Result<(), String> {

@@ -7,20 +7,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::rules::actor::ActorAddress;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::{SemaphorePermit, TryAcquireError, oneshot};
 
 use super::cell::{AnyCell, Cell};
 use super::life::STOP_TIMEOUT;
 use super::mailbox::{Envelope, Manner, Origin};
-use super::options::Codec;
-use super::remote::outbox::Outbox;
+use super::options::{Codec, decoding_node, on_node};
+use super::remote::outbox::{Letter, Outbox};
 use super::reply::{Late, Responder, Slot};
 use super::system::Core;
 use super::watch::Subject;
-use super::{Actor, Error, ErrorKind, Exit, Facet, life};
+use super::{Actor, Error, ErrorKind, Exit, Facet, Remote, System, life};
 
 /// The address of an actor, through which it is messaged. Dropping it does not stop the actor.
+///
+/// It can be part of a message, a reply or a saved state. Its JSON is its [address](Self::address).
 pub struct ActorRef<A: Actor>(pub(super) Target<A>);
 
 pub(super) enum Target<A: Actor> {
@@ -40,7 +45,8 @@ impl<A: Actor> ActorRef<A> {
     }
 
     /// Sends a message without waiting for its handler. It waits while the mailbox is full. The first message on a route
-    /// to another node also waits until it is in the mailbox, so that a wrong name or type is reported.
+    /// to another node also waits until it is in the mailbox, so that a wrong name or type is reported. Within an
+    /// actor or a factory, it waits at most 100 ms for a virtual or globally named actor that is starting or stopping.
     ///
     /// # Errors
     /// See [`ErrorKind`]. `Full` if an actor would wait for its own mailbox.
@@ -49,15 +55,22 @@ impl<A: Actor> ActorRef<A> {
             Target::Local { cell, follows_name } => {
                 let cell = current(cell, *follows_name);
                 let permit = match cell.mailbox.room.try_acquire() {
+                    // Its supervisor may be waiting for the sender's hook before it starts the receiver.
+                    Err(TryAcquireError::NoPermits) if life::is_in_actor() && may_overflow(&cell) => {
+                        let is_queued = cell.mailbox.push(Envelope::Message(message, Origin::Overflow));
+                        return is_queued.then_some(()).ok_or_else(|| cell.absence().undelivered());
+                    }
                     Err(TryAcquireError::NoPermits) if !life::is_current(&cell.control) => {
-                        cell.mailbox.room.acquire().await.map_err(|_| TryAcquireError::Closed)
+                        await_room(&cell.control.core, || cell.control.address(), cell.mailbox.room.acquire())
+                            .await
+                            .map_err(|_| TryAcquireError::Closed)
                     }
                     permit => permit,
                 };
                 push(&cell, permit, message, Origin::Tell)
             }
             Target::Routed(outbox, codec) => {
-                Box::pin(outbox.tell(encode(codec, message)?, TypeId::of::<A::Message>(), None)).await
+                Box::pin(outbox.tell(Letter::new(encode(codec, message)?), TypeId::of::<A::Message>(), None)).await
             }
         }
     }
@@ -93,8 +106,8 @@ impl<A: Actor> ActorRef<A> {
         let cell = match &self.0 {
             Target::Local { cell, follows_name } => current(cell, *follows_name),
             Target::Routed(outbox, codec) => {
-                let reply = Box::pin(outbox.ask(encode(codec, message)?, timeout)).await?;
-                return decode_reply(codec, &reply, &outbox.address);
+                let reply = Box::pin(outbox.ask(Letter::new(encode(codec, message)?), timeout)).await?;
+                return decode_reply(codec, &reply, outbox);
             }
         };
         if life::is_current(&cell.control) {
@@ -203,6 +216,26 @@ fn current<A: Actor>(cell: &Arc<Cell<A>>, follows_name: bool) -> Cow<'_, Arc<Cel
     (follows_name && cell.mailbox.room.is_closed()).then(successor).flatten().map_or(Cow::Borrowed(cell), Cow::Owned)
 }
 
+/// Waits for room without a limit, and warns if an actor does so for long.
+pub(super) async fn await_room<T>(core: &Core, address: impl Fn() -> String, room: impl Future<Output = T>) -> T {
+    let mut room = std::pin::pin!(room);
+    while life::is_in_actor() {
+        match Box::pin(core.io.clock.timeout(core.timeout, &mut room)).await {
+            Ok(room) => return room,
+            Err(_) => core.warn(&format!(
+                "an actor has waited over {:?} for room in the mailbox of {}; if they tell each other, use try_tell",
+                core.timeout,
+                address()
+            )),
+        }
+    }
+    room.await
+}
+
+fn may_overflow<A: Actor>(cell: &Cell<A>) -> bool {
+    !cell.control.is_running() && cell.mailbox.counts().0 < cell.mailbox.capacity as usize + MAILBOX_MESSAGES
+}
+
 fn push<A: Actor>(
     cell: &Cell<A>,
     permit: Result<SemaphorePermit<'_>, TryAcquireError>,
@@ -211,18 +244,19 @@ fn push<A: Actor>(
 ) -> Result<(), Error> {
     let error = match permit.map(SemaphorePermit::forget) {
         Ok(()) if cell.mailbox.push(Envelope::Message(message, origin)) => return Ok(()),
-        Ok(()) | Err(TryAcquireError::Closed) => Error::unavailable(format!("{} has stopped", cell.control.address())),
+        Ok(()) => {
+            cell.mailbox.room.add_permits(1);
+            cell.absence()
+        }
+        Err(TryAcquireError::Closed) => cell.absence(),
         Err(TryAcquireError::NoPermits) => is_full(&cell.control.address(), cell.mailbox.capacity as usize),
     };
     Err(error.undelivered())
 }
 
-pub(super) fn decode_reply<A: Actor>(
-    codec: &Codec<A>,
-    json: &[u8],
-    from: &dyn fmt::Display,
-) -> Result<A::Reply, Error> {
-    (codec.decode_reply)(json).map_err(|why| Error::new(ErrorKind::Failed, format!("the reply of {from}: {why}")))
+pub(super) fn decode_reply<A: Actor>(codec: &Codec<A>, json: &[u8], from: &Outbox) -> Result<A::Reply, Error> {
+    on_node(&from.core, || (codec.decode_reply)(json))
+        .map_err(|why| Error::new(ErrorKind::Failed, format!("the reply of {}: {why}", from.address)))
 }
 
 pub(super) fn encode<A: Actor>(codec: &Codec<A>, message: A::Message) -> Result<Bytes, Error> {
@@ -249,5 +283,19 @@ impl<A: Actor> Clone for ActorRef<A> {
 impl<A: Actor> fmt::Debug for ActorRef<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.address())
+    }
+}
+
+impl<A: Actor> Serialize for ActorRef<A> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.address())
+    }
+}
+
+impl<'de, A: Remote> Deserialize<'de> for ActorRef<A> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let address = String::deserialize(deserializer)?;
+        let outside = || D::Error::custom("an ActorRef decodes only in a message, a reply or a saved state");
+        System(decoding_node().ok_or_else(outside)?).actor(&address).map_err(D::Error::custom)
     }
 }

@@ -10,7 +10,8 @@ use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::Notify;
 
 use super::cell::AnyCell;
-use super::cluster::{activation, registration};
+use super::cluster::registration;
+use super::drain::{self, Part};
 use super::life::STOP_TIMEOUT;
 use super::mailbox::Manner;
 use super::system::Core;
@@ -20,12 +21,13 @@ use super::{ActorError, Error, Exit, System, application, lock, until};
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const FLUSH_POLL: Duration = Duration::from_millis(5);
 /// How long a start function or hook may go on while a stop waits for it.
-const START_GRACE: Duration = Duration::from_secs(1);
+pub(super) const START_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) struct Ending {
     signal: Shared<BoxFuture<'static, ()>>,
     is_stopping: AtomicBool,
     is_halted: AtomicBool,
+    has_drained: AtomicBool,
     /// Why the node has shut itself down.
     failure: Mutex<Option<Error>>,
     halted: Notify,
@@ -41,7 +43,12 @@ impl Ending {
     pub(super) fn new(signal: Option<BoxFuture<'static, ()>>) -> Self {
         let signal = signal.unwrap_or_else(|| Box::pin(std::future::pending())).shared();
         let (is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots) = Default::default();
-        Self { signal, is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots }
+        Self { signal, has_drained: false.into(), is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots }
+    }
+
+    /// Whether the whole node has been through `drain::begin`.
+    pub(super) fn has_drained(&self) -> bool {
+        self.has_drained.load(Ordering::Acquire)
     }
 
     pub(super) fn add_root(&self, cell: Arc<dyn AnyCell>) {
@@ -80,10 +87,11 @@ impl Drop for Owner {
 impl System {
     /// Shuts the node down, and waits until that is done. It continues if this future is dropped.
     ///
-    /// 1. The node reports that it is not ready, and hands its virtual actors over to other nodes.
+    /// 1. The node reports that it is not ready, and leaves its groups and the placement of virtual actors. It hands
+    ///    those over, while all actors finish their queued messages, and what those cause, for up to five seconds.
     /// 2. Applications and other supervisors stop, in reverse order.
     /// 3. The remaining actors handle their queued messages and stop; after five seconds they are killed.
-    /// 4. The node sends what it has queued for other nodes, for up to two seconds, and gives up its name.
+    /// 4. The node sends what it has queued for other nodes, for up to five seconds, and gives up its name.
     pub async fn shutdown(&self) {
         self.request_shutdown();
         self.0.halted().await;
@@ -163,6 +171,7 @@ impl Core {
         self.cluster.iter().for_each(|cluster| cluster.halt(self));
         self.close_registry().iter().for_each(|cell| cell.abandon());
         self.applications.clear();
+        self.dead_letters.set_hook(None);
         self.nudger.close();
         self.ending.halted.notify_waiters();
     }
@@ -170,25 +179,45 @@ impl Core {
 
 async fn shut_down(core: Arc<Core>) {
     let clock = &core.io.clock;
-    activation::hand_over(&core, |_| true).await;
+    drain::begin(&core, Part::Node).await;
+    core.ending.has_drained.store(true, Ordering::Release);
     application::stop_all(&core).await;
     let roots = std::mem::take(&mut *lock(&core.ending.roots));
     for root in roots.iter().rev().filter_map(Weak::upgrade) {
         root.stop_within(Exit::Shutdown, Manner::Drain, None).await;
     }
-    let emptied = || until(&core.emptied, || (core.count() == 0).then_some(()));
-    core.close_registry().iter().for_each(|cell| cell.stop(None, Exit::Shutdown, Manner::Drain));
-    if clock.timeout(STOP_TIMEOUT, emptied()).await.is_err() {
-        core.warn(&format!("{} actors did not stop within {STOP_TIMEOUT:?}, and are killed", core.count()));
-        core.close_registry().iter().for_each(|cell| cell.retire());
-        let _ = clock.timeout(STOP_TIMEOUT, emptied()).await;
-    }
+    stop_cells(&core, core.cells().into_iter().filter(|cell| !cell.control().is_virtual()).collect()).await;
+    drain::finish(&core, Part::Node).await;
+    stop_cells(&core, core.cells()).await;
     if let Some(cluster) = &core.cluster {
-        let deadline = clock.now() + FLUSH_TIMEOUT;
-        while !cluster.is_flushed() && clock.now() < deadline {
+        let began = clock.now();
+        // What a receiver has, it handles without this node. What is unsent would be lost.
+        let limit = || if cluster.may_send_more(&core) { STOP_TIMEOUT } else { FLUSH_TIMEOUT };
+        while (!cluster.is_flushed() || core.deferred.load(Ordering::Relaxed) > 0) && clock.now().since(began) < limit()
+        {
             clock.sleep(FLUSH_POLL).await;
         }
         registration::leave(&core, cluster).await;
     }
     core.halt();
+}
+
+async fn stop_cells(core: &Core, cells: Vec<Arc<dyn AnyCell>>) {
+    let clock = &core.io.clock;
+    let ended = || async {
+        for cell in &cells {
+            cell.control().ended().await;
+        }
+    };
+    cells.iter().for_each(|cell| cell.stop(None, Exit::Shutdown, Manner::Drain));
+    if clock.timeout(STOP_TIMEOUT, ended()).await.is_ok() {
+        return;
+    }
+    cells.iter().for_each(|cell| cell.stop(None, Exit::Shutdown, Manner::Next));
+    if clock.timeout(STOP_TIMEOUT / 5, ended()).await.is_err() {
+        let count = cells.iter().filter(|cell| cell.control().is_running()).count();
+        core.warn(&format!("{count} actors did not stop within {STOP_TIMEOUT:?}, and are killed"));
+        cells.iter().for_each(|cell| cell.retire());
+        let _ = clock.timeout(STOP_TIMEOUT, ended()).await;
+    }
 }

@@ -13,17 +13,18 @@ use cairn_model::ids::Address;
 use cairn_model::io::Io;
 use cairn_model::rules::actor::{ActorAddress, check_name};
 use cairn_model::time::Monotonic;
-use tokio::sync::Notify;
 
 use super::application::Applications;
 use super::cell::{AnyCell, Cell};
 use super::cluster::Cluster;
+use super::dead_letter::DeadLetters;
+use super::failed_starts::FailedStarts;
 use super::options::Codec;
 use super::reference::Target;
 use super::reply::Nudger;
 use super::shutdown::Ending;
 use super::tracker::Totals;
-use super::{Actor, ActorRef, Error, ErrorKind, Options, Remote, SystemBuilder, life, lock};
+use super::{Actor, ActorRef, Error, ErrorKind, Metrics, Options, Remote, SystemBuilder, life, lock};
 use crate::client::Client;
 
 /// An actor node: the `node` of `name@node`. Clones are handles to the same node, which runs until
@@ -43,12 +44,15 @@ pub(super) struct Core {
     pub(super) totals: Totals,
     pub(super) ending: Ending,
     registry: Mutex<Registry>,
-    /// Notified when the registry becomes empty.
-    pub(super) emptied: Notify,
+
     numbers: AtomicU64,
     /// Tells the generated names of this process from those of an earlier one.
     salt: u32,
-    dead_letters: AtomicU64,
+    pub(super) dead_letters: DeadLetters,
+    /// Replies that are deferred, and not sent yet.
+    pub(super) deferred: AtomicU64,
+    pub(super) metrics: Metrics,
+    pub(super) failed_starts: FailedStarts,
     warnings: Repeats,
     print: Option<fn(&str)>,
 }
@@ -140,17 +144,12 @@ impl System {
     pub async fn sleep(&self, span: Duration) {
         self.0.io.clock.sleep(span).await;
     }
-
-    /// How many messages this node has accepted and then could not deliver.
-    pub fn dead_letters(&self) -> u64 {
-        self.0.dead_letter_count()
-    }
 }
 
 impl Core {
     pub(super) fn new(io: Io, settings: SystemBuilder, cluster: Option<Cluster>) -> Arc<Self> {
         let began = io.clock.now();
-        let (nudger, applications, totals, registry, emptied, numbers, dead_letters) = Default::default();
+        let (nudger, applications, totals, registry, numbers, dead_letters) = Default::default();
         Arc::new(Self {
             salt: io.rng.draw(&settings.name, began.as_nanos(), 0) as u32,
             name: settings.name.into(),
@@ -163,9 +162,11 @@ impl Core {
             totals,
             ending: Ending::new(settings.stop),
             registry,
-            emptied,
             numbers,
             dead_letters,
+            deferred: AtomicU64::new(0),
+            metrics: Metrics::default(),
+            failed_starts: FailedStarts::default(),
             warnings: Repeats::new(),
             print: settings.print,
         })
@@ -207,9 +208,7 @@ impl Core {
     pub(super) fn unregister(&self, name: &str) {
         let mut registry = lock(&self.registry);
         let cell = registry.cells.remove(name);
-        if registry.is_closed && registry.cells.is_empty() {
-            self.emptied.notify_waiters();
-        }
+
         drop(registry);
         drop(cell);
     }
@@ -219,6 +218,14 @@ impl Core {
         let mut registry = lock(&self.registry);
         registry.is_closed = true;
         registry.cells.values().cloned().collect()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        lock(&self.registry).is_closed
+    }
+
+    pub(super) fn cells(&self) -> Vec<Arc<dyn AnyCell>> {
+        self.cells_after("", usize::MAX)
     }
 
     pub(super) fn count(&self) -> usize {
@@ -262,15 +269,6 @@ impl Core {
         if !self.is_halted() {
             self.io.spawn.spawn(name, Box::pin(task)).detach();
         }
-    }
-
-    pub(super) fn dead_letter_count(&self) -> u64 {
-        self.dead_letters.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn dead_letters(&self, count: u64, why: &str) {
-        self.dead_letters.fetch_add(count, Ordering::Relaxed);
-        self.warn(&format!("dead letters: {count}, because {why}"));
     }
 
     /// Logs a warning, at most once a minute for each text. Without a `tracing` subscriber it is printed.

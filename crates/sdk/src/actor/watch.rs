@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cairn_model::io::TaskHandle;
 
-use super::cell::{AnyCell, Notice, Watcher};
+use super::cell::{AnyCell, Control, Notice, Watcher};
 use super::remote::peer::Peer;
 use super::{Error, ErrorKind, Exit};
 
@@ -72,4 +72,9 @@ pub(super) fn link(me: Arc<dyn AnyCell>, subject: &Subject, address: String) {
             me.link_ended(key, Some(exit.clone()));
         }
     }
+}
+
+pub(super) fn unlink(control: &Control, address: &str) {
+    let links = control.links_to(address).into_iter().filter_map(|key| control.unwatch(key));
+    links.for_each(|link| (link.notice)(None));
 }

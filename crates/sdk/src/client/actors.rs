@@ -92,6 +92,12 @@ impl Client {
             .await
     }
 
+    #[doc(hidden)]
+    pub async fn tie_actor(&self, asked: v1::TieActor) -> Result<v1::ActorReply, ClientError> {
+        self.at_most_once(asked, |channel, request| Box::pin(async { ActorsClient::new(channel).tie(request).await }))
+            .await
+    }
+
     /// Starts or stops an application on one node.
     #[doc(hidden)]
     pub async fn control_application(

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cairn_model::error::Reject;
-use cairn_model::proto::v1::{ActorTicket, GetActorTicket, Head, LocateActorReply};
+use cairn_model::proto::v1::{ActorNodeLoad, ActorTicket, GetActorTicket, Head, LocateActorReply};
 use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, INBOXES, NAMES, NodeEntry};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::kv::NoAnswer;
@@ -36,7 +36,7 @@ pub fn locate(
         ActorAddress::Virtual { .. } => value(format!("{ACTIVATIONS}{address}"))?,
     };
     Ok(match (holder, address) {
-        (Some(node), _) => LocateActorReply { node, is_active: true },
+        (Some(node), _) => LocateActorReply { node, is_active: true, loads: Vec::new() },
         (None, ActorAddress::Virtual { kind, id }) => {
             let mut serving = nodes(&store)?;
             serving.retain(|node| node.record.kinds.contains(kind));
@@ -45,10 +45,22 @@ pub fn locate(
             if serving.iter().any(|node| !unreachable.contains(&node.name)) {
                 serving.retain(|node| !unreachable.contains(&node.name));
             }
-            LocateActorReply { node: least_loaded(rows, &serving, id, burst).unwrap_or_default(), is_active: false }
+            LocateActorReply {
+                node: least_loaded(rows, &serving, id, burst).unwrap_or_default(),
+                is_active: false,
+                loads: Vec::new(),
+            }
         }
         (None, _) => LocateActorReply::default(),
     })
+}
+
+/// The nodes that serve the kind of a virtual actor, with the loads by which [`locate`] picks one.
+pub fn loads(head: &Head, rows: &View, address: &ActorAddress) -> Result<Vec<ActorNodeLoad>, NoAnswer> {
+    let ActorAddress::Virtual { kind, .. } = address else { return Ok(Vec::new()) };
+    let serving = nodes(&Store::of(head, rows))?.into_iter().filter(|node| node.record.kinds.contains(kind));
+    let index = rows.index().read().expect("no code panics while it holds the index");
+    Ok(serving.map(|node| ActorNodeLoad { load: index.count_leased(node.lease) as u64, node: node.name }).collect())
 }
 
 /// Nodes within an eighth of the lowest load, or within the caller's burst, share the ids by hash. All lookups of a burst

@@ -21,7 +21,7 @@ use cairn_model::rules::kv::{NoAnswer, prefix_end};
 use cairn_model::table::Read;
 
 pub(crate) use self::change::{change, is_bypassed, remove_all};
-pub use self::lookup::{locate, member_ticket, ticket, ticket_key};
+pub use self::lookup::{loads, locate, member_ticket, ticket, ticket_key};
 use crate::kv::Store;
 
 fn proof(secret: &[u8]) -> String {

@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::{Application, Check, Provided, Scope, Setup};
 use crate::actor::cluster::activation;
+use crate::actor::drain::{self, Part};
 use crate::actor::life::{START_TIMEOUT, contain};
 use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, SupervisorRef, System, lock};
@@ -78,6 +79,7 @@ struct Running {
     root: SupervisorRef,
     scope: Arc<Scope>,
     _watcher: TaskHandle,
+    checks: Vec<(String, Arc<Check>)>,
 }
 
 impl System {
@@ -136,6 +138,44 @@ impl System {
         .await
     }
 
+    /// Runs the [checks](Setup::check) of this name now, or all checks of the application of this name. The node's
+    /// readiness follows the results.
+    ///
+    /// # Errors
+    /// `Failed` if a check fails. `Unavailable` if the application is not running. `NotFound` for any other name.
+    pub async fn check_dependency(&self, name: &str) -> Result<(), Error> {
+        let mut found = Vec::new();
+        for (application, entry) in &*lock(&self.0.applications.entries) {
+            if application == name && entry.state != ApplicationState::Running {
+                return Err(Error::unavailable(format!("application {name} is {}", entry.state)));
+            }
+            let checks = entry.running.iter().flat_map(|running| running.checks.clone());
+            found.extend(
+                checks.filter(|(check, _)| check == name || application == name).map(|it| (application.clone(), it)),
+            );
+        }
+        if found.is_empty() && self.application_state(name).is_none() {
+            return Err(Error::new(
+                ErrorKind::NotFound,
+                format!("{name:?} is no application, and no check of a running one"),
+            ));
+        }
+        let (applications, checks): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        let mut outcome = Ok(());
+        for (application, result) in applications.iter().zip(run_checks(&self.0, &checks).await) {
+            if !result.failure.is_empty() {
+                outcome = Err(Error::new(
+                    ErrorKind::Failed,
+                    format!("check {} of {application} fails: {}", result.name, result.failure),
+                ));
+            }
+            self.0.applications.change(application, |entry| {
+                entry.checks.iter_mut().filter(|it| it.name == result.name).for_each(|it| it.clone_from(&result));
+            });
+        }
+        outcome
+    }
+
     /// The state of an application; `None` if it is unknown.
     pub fn application_state(&self, name: &str) -> Option<ApplicationState> {
         lock(&self.0.applications.entries).get(name).map(|entry| entry.state.clone())
@@ -183,6 +223,10 @@ impl Applications {
             troubles.extend(failing.map(|check| format!("check {} of {name} fails: {}", check.name, check.failure)));
         }
         troubles
+    }
+
+    pub(in crate::actor) fn has_failing_check(&self) -> bool {
+        lock(&self.entries).values().flat_map(|entry| &entry.checks).any(|check| !check.failure.is_empty())
     }
 
     pub(in crate::actor) fn statuses(&self) -> Vec<ApplicationStatus> {
@@ -327,9 +371,14 @@ async fn start_one(core: &Arc<Core>, name: &str) -> Result<(), Error> {
     let scope = Arc::new(scope);
     let (number, root) = (core.number(), tree.start(core, Some(scope.clone())).await?);
     let results = run_checks(core, &checks).await;
-    let watcher = watch(core.clone(), spec.clone(), (number, root.clone()), checks);
-    let running =
-        Running { number, root, scope: scope.clone(), _watcher: core.io.spawn.spawn("application", Box::pin(watcher)) };
+    let watcher = watch(core.clone(), spec.clone(), (number, root.clone()), checks.clone());
+    let running = Running {
+        number,
+        root,
+        checks,
+        scope: scope.clone(),
+        _watcher: core.io.spawn.spawn("application", Box::pin(watcher)),
+    };
     all.change(name, |entry| (entry.running, entry.checks) = (Some(running), results));
     for (kind, factory) in kinds {
         activation::register(core, &kind, factory, Some(scope.clone())).await?;
@@ -407,8 +456,11 @@ async fn stop_one(core: &Arc<Core>, name: &str, state: ApplicationState) {
     core.ending.stop_wanted.notify_waiters();
     if let Some(Running { root, _watcher: watcher, .. }) = running.flatten() {
         drop(watcher);
-        activation::hand_over(core, |application| application == Some(name)).await;
+        if !core.ending.has_drained() {
+            drain::begin(core, Part::Application(name)).await;
+        }
         root.stop().await;
+        drain::finish(core, Part::Application(name)).await;
     }
     core.applications.change(name, |entry| (entry.state, entry.checks) = (state, Vec::new()));
 }

@@ -8,8 +8,10 @@ use cairn_model::limits::RANGE_PAGE_KEYS;
 use cairn_model::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry};
+use cairn_model::time::Monotonic;
 use tokio::sync::Notify;
 
+use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, lock, until};
 use crate::client::{Client, ClientError, revision};
 
@@ -29,7 +31,28 @@ pub(in crate::actor) struct Cache {
     /// The node of each global name.
     pub(in crate::actor) names: BTreeMap<String, String>,
     /// The addresses of each group's members.
-    pub(super) groups: BTreeMap<String, BTreeSet<String>>,
+    pub(in crate::actor) groups: BTreeMap<String, BTreeSet<String>>,
+    /// When each has last lost a provider.
+    departed: BTreeMap<(Offer, String), Monotonic>,
+}
+
+/// What a node provides, and its successor may provide again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::actor) enum Offer {
+    Kind,
+    Name,
+    Group,
+}
+
+impl Offer {
+    /// How long calls wait for a successor, within their timeout. Names and groups also end for good in ordinary use.
+    fn grace(self) -> Duration {
+        match self {
+            Self::Kind => Duration::MAX,
+            Self::Name => Duration::from_secs(2),
+            Self::Group => Duration::from_secs(5),
+        }
+    }
 }
 
 impl Cache {
@@ -42,21 +65,43 @@ impl Cache {
         self.groups.get(group).is_some_and(|members| members.contains(address))
     }
 
+    pub(in crate::actor) fn serving(&self, kind: &str) -> Vec<String> {
+        self.nodes
+            .values()
+            .filter(|node| node.record.kinds.iter().any(|it| it == kind))
+            .map(|node| node.name.clone())
+            .collect()
+    }
+
+    /// Whether what no node provides was there a moment ago, so that a call should wait for it.
+    pub(in crate::actor) fn may_return(&self, core: &Core, offer: Offer, name: &str) -> bool {
+        let is_recent = |at: &Monotonic| core.io.clock.now().since(*at) < offer.grace().min(core.timeout * 9 / 10);
+        self.departed.get(&(offer, name.into())).is_some_and(is_recent)
+            || match offer {
+                Offer::Kind => !self.serving(name).is_empty(),
+                Offer::Name => self.names.contains_key(name),
+                Offer::Group => false,
+            }
+    }
+
     /// A deleted key has version 0.
-    fn apply(&mut self, row: &KeyValue) {
+    fn apply(&mut self, row: &KeyValue, now: Monotonic) {
         let (key, value) = (String::from_utf8_lossy(&row.key), String::from_utf8_lossy(&row.value));
         if let Some(name) = key.strip_prefix(NODES) {
-            self.nodes.remove(name);
+            let kinds = self.nodes.remove(name).into_iter().flat_map(|node| node.record.kinds);
+            self.departed.extend(kinds.map(|kind| ((Offer::Kind, kind), now)));
             self.nodes.extend(NodeEntry::of(row).map(|entry| (name.into(), entry)));
         } else if let Some(name) = key.strip_prefix(NAMES) {
-            self.names.remove(name);
+            self.departed.extend(self.names.remove(name).map(|_| ((Offer::Name, name.into()), now)));
             self.names.extend(value.split_once('@').map(|(_, node)| (name.into(), node.into())));
         } else if let Some((group, member)) = key.strip_prefix(GROUPS).and_then(|rest| rest.split_once('/')) {
             let members = self.groups.entry(group.into()).or_default();
             if row.version > 0 {
                 members.insert(member.into());
+                self.departed.remove(&(Offer::Group, group.into()));
             } else if members.remove(member) && members.is_empty() {
                 self.groups.remove(group);
+                self.departed.insert((Offer::Group, group.into()), now);
             }
         }
     }
@@ -67,7 +112,11 @@ impl Directory {
         read(&lock(&self.cache))
     }
 
-    pub(super) async fn wait(&self, holds: impl Fn(&Cache) -> bool) {
+    pub(super) fn sweep(&self, now: Monotonic, timeout: Duration) {
+        lock(&self.cache).departed.retain(|_, at| now.since(*at) < timeout);
+    }
+
+    pub(in crate::actor) async fn wait(&self, holds: impl Fn(&Cache) -> bool) {
         until(&self.changed, || self.read(&holds).then_some(())).await;
     }
 
@@ -84,7 +133,8 @@ impl Directory {
         let range = RangeRequest { key: DIRECTORY.into(), range_end: ACTIVATIONS.into(), ..RangeRequest::default() };
         let found = client.range_in_pages(range, RANGE_PAGE_KEYS).await?;
         let mut cache = Cache { revision: revision(found.header.as_ref()).0, ..Cache::default() };
-        found.kvs.iter().for_each(|row| cache.apply(row));
+        found.kvs.iter().for_each(|row| cache.apply(row, client.io.clock.now()));
+        cache.departed = self.read(|old| old.departed.clone());
         *lock(&self.cache) = cache;
         self.changed.notify_waiters();
         Ok(())
@@ -107,7 +157,7 @@ impl Directory {
             };
             let rows = || changes.events.iter().filter_map(|event| event.kv.as_ref());
             let mut cache = lock(&self.cache);
-            rows().for_each(|row| cache.apply(row));
+            rows().for_each(|row| cache.apply(row, client.io.clock.now()));
             cache.revision = cache.revision.max(changes.revision);
             drop(cache);
             self.changed.notify_waiters();

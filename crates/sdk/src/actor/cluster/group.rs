@@ -1,26 +1,29 @@
 //! Process groups.
 
 use std::any::TypeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicUsize, Ordering};
+
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use cairn_model::proto::v1::actor_claim::Kind;
+use cairn_model::proto::v1::tie_actor::Tie;
 use cairn_model::rules::actor::{ActorAddress, check_name};
 use futures_util::future::join_all;
+
 use tokio::sync::oneshot;
 
 use super::publisher::claim_of;
 use super::registration::Registration;
+use super::rotation::{Search, outbox};
 use super::{Cluster, publisher};
-use crate::actor::cell::{AnyCell, Duty};
+use crate::actor::cell::{AnyCell, Control, Duty};
+use crate::actor::drain::Part;
 use crate::actor::options::Codec;
 use crate::actor::reference::{decode_reply, encode};
-use crate::actor::remote::outbox::Outbox;
+use crate::actor::remote::outbox::{Letter, Outbox};
 use crate::actor::system::Core;
-use crate::actor::{ActorRef, Error, ErrorKind, Remote, System, lock};
+use crate::actor::{ActorRef, Error, Remote, System, lock};
 
 /// A group, and the name of an actor of this node.
 type Key = (String, Arc<str>);
@@ -35,14 +38,18 @@ struct Membership {
     has_joined: bool,
     /// The incarnation that has published it, or is about to; 0 after a failure.
     incarnation: u64,
+    /// Its actor is about to stop. Only this node still sends to it.
+    is_withdrawn: bool,
+    /// Its actor waits for a global name.
+    is_standby: bool,
 }
 
-/// A named set of actors on any nodes. A member leaves when it has stopped for good, or its node is lost. Each node's
+/// A named set of actors on any nodes. A member leaves when it has stopped for good, its node or application begins to
+/// stop, or its node is lost. Each node's
 /// view of other nodes' members lags by a watch event.
 pub struct Group<A> {
     core: Arc<Core>,
-    name: String,
-    turn: Arc<AtomicUsize>,
+    name: Arc<str>,
     members: PhantomData<fn(A)>,
 }
 
@@ -53,8 +60,8 @@ impl System {
     /// `Invalid` for a bad name, or without a cluster.
     pub fn group<A: Remote>(&self, name: &str) -> Result<Group<A>, Error> {
         self.0.cluster().and(check_name("group name", name).map_err(Error::invalid))?;
-        let turn = Arc::new(AtomicUsize::new(self.0.number() as usize));
-        Ok(Group { core: self.0.clone(), name: name.into(), turn, members: PhantomData })
+
+        Ok(Group { core: self.0.clone(), name: name.into(), members: PhantomData })
     }
 }
 
@@ -62,56 +69,57 @@ impl Core {
     /// The cell of a plain actor of this node that others can message.
     pub(super) fn reachable<A: Remote>(&self, actor: &ActorRef<A>) -> Result<Arc<dyn AnyCell>, Error> {
         let cell = actor.local("registered")?;
-        let why = match &cell.control {
+        self.check_reachable(&*cell)?;
+        Ok(cell)
+    }
+
+    pub(super) fn check_reachable(&self, cell: &dyn AnyCell) -> Result<(), Error> {
+        let why = match cell.control() {
             control if !std::ptr::eq(&*control.core, self) => "is on another node",
             control if control.is_virtual() => "is virtual",
-            _ if cell.codec.is_none() => "takes messages from its own process only",
+            _ if !cell.has_codec() => "takes messages from its own process only",
             control if control.is_closed() => "has stopped",
-            _ => return Ok(cell),
+            _ => return Ok(()),
         };
-        Err(Error::invalid(format!("{} cannot be registered: it {why}", actor.address())))
+        Err(Error::invalid(format!("{} cannot be registered: it {why}", cell.control().address())))
     }
 }
 
 impl<A: Remote> Group<A> {
-    /// Adds an actor of this node. Joining twice changes nothing.
+    /// Adds an actor of any node. Joining twice changes nothing.
     ///
     /// # Errors
-    /// `Invalid` for a virtual or remote actor. `Unavailable` or `Unknown` without an answer from the cluster, `Full` while it
+    /// `Invalid` for a virtual actor. `Unavailable` or `Unknown` without an answer from the cluster, `Full` while it
     /// has no space, and `Denied` without the permission.
     pub async fn join(&self, actor: &ActorRef<A>) -> Result<(), Error> {
-        let (cell, cluster) = (self.core.reachable(actor)?, self.core.cluster()?);
-        let registration = cluster.await_registration(&self.core).await?;
-        let key = (self.name.clone(), cell.control().name.clone());
-        lock(&cluster.memberships.0).entry(key.clone()).or_default();
-        let (core, left) = (self.core.clone(), key.clone());
-        cell.control().on_close(Duty::Group(self.name.clone()), move || remove(&core, &left));
-        let (outcome, address) = (publish(&self.core, &registration, key), cell.control().address());
-        let joined = async {
-            outcome.await.unwrap_or_else(|_| Err(publisher::lost()))?;
-            cluster.directory.wait(|cache| cache.is_member(&self.name, &address)).await;
-            Ok(())
-        };
-        publisher::within(&self.core, joined).await
+        self.core.tie(actor, Tie::Join(self.name.to_string())).await?;
+        self.await_view(actor, true).await
     }
 
-    /// Removes an actor of this node.
+    /// Waits until this node has seen a change that another has made.
+    async fn await_view(&self, actor: &ActorRef<A>, is_member: bool) -> Result<(), Error> {
+        let address = actor.address();
+        match ActorAddress::parse(&address, None) {
+            Ok(ActorAddress::Named { node, .. }) if *node != *self.core.name => {
+                await_view(&self.core, &self.name, &address, is_member).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes an actor of any node.
     ///
     /// # Errors
-    /// `Invalid` for a remote actor. `Unknown` after the timeout; it still leaves.
+    /// `Invalid` for a virtual actor. `Unknown` after the timeout; it still leaves.
     pub async fn leave(&self, actor: &ActorRef<A>) -> Result<(), Error> {
-        let (cell, cluster) = (self.core.reachable(actor)?, self.core.cluster()?);
-        cell.control().forget(&Duty::Group(self.name.clone()));
-        remove(&self.core, &(self.name.clone(), cell.control().name.clone()));
-        let address = cell.control().address();
-        let left = cluster.directory.wait(|cache| !cache.is_member(&self.name, &address));
-        publisher::within(&self.core, futures_util::FutureExt::map(left, Ok)).await
+        self.core.tie(actor, Tie::Leave(self.name.to_string())).await?;
+        self.await_view(actor, false).await
     }
 
     /// The members' addresses, sorted.
     pub fn members(&self) -> Vec<String> {
         let Some(cluster) = &self.core.cluster else { return Vec::new() };
-        cluster.directory.read(|cache| cache.groups.get(&self.name).into_iter().flatten().cloned().collect())
+        cluster.directory.read(|cache| cache.groups.get(&*self.name).into_iter().flatten().cloned().collect())
     }
 
     /// Tells every member, and returns each one's address and result. A full mailbox is waited for until the timeout.
@@ -121,10 +129,10 @@ impl<A: Remote> Group<A> {
     pub async fn tell_all(&self, message: A::Message) -> Result<Vec<(String, Result<(), Error>)>, Error> {
         let json = encode(Codec::<A>::JSON, message)?;
         let tell = async |address: String| {
-            let told = self.tell(&address, json.clone()).await;
+            let told = async { self.tell(&outbox(&self.core, &address)?, Letter::new(json.clone())).await }.await;
             (address, told)
         };
-        Ok(join_all(self.members().into_iter().map(tell)).await)
+        Ok(join_all(self.recipients().into_iter().map(tell)).await)
     }
 
     /// Asks every member, and returns each one's address and reply.
@@ -134,25 +142,25 @@ impl<A: Remote> Group<A> {
     pub async fn ask_all(&self, message: A::Message) -> Result<Vec<(String, Result<A::Reply, Error>)>, Error> {
         let json = encode(Codec::<A>::JSON, message)?;
         let ask = async |address: String| {
-            let reply = self.ask(&address, json.clone()).await;
+            let reply = async { self.ask(&outbox(&self.core, &address)?, Letter::new(json.clone())).await }.await;
             (address, reply)
         };
-        Ok(join_all(self.members().into_iter().map(ask)).await)
+        Ok(join_all(self.recipients().into_iter().map(ask)).await)
     }
 
-    /// Tells one member, in rotation. If the message is certainly not delivered, the next member is tried.
+    /// Tells one member, in rotation, and passes over those that are full or unreachable. If the message is certainly not
+    /// delivered, or its member stops before handling it, another member gets it.
     ///
     /// # Errors
     /// `NotFound` if the group has no members; otherwise the last member's error.
     pub async fn tell_one(&self, message: A::Message) -> Result<(), Error> {
-        let (json, mut last) = (encode(Codec::<A>::JSON, message)?, self.no_members());
-        for address in self.rotation() {
-            match self.tell(&address, json.clone()).await {
-                Err(error) if !error.may_have_run() => last = error,
-                told => return told,
+        let (json, mut search) = (encode(Codec::<A>::JSON, message)?, Search::new(&self.core, &self.name));
+        loop {
+            match self.tell(&search.next().await?, Letter::for_any(json.clone(), &self.name)).await {
+                Err(error) if !error.may_have_run() => search.last = Some(error),
+                outcome => return outcome,
             }
         }
-        Err(last)
     }
 
     /// Asks one member; see [`Self::tell_one`].
@@ -160,45 +168,101 @@ impl<A: Remote> Group<A> {
     /// # Errors
     /// See [`Self::tell_one`].
     pub async fn ask_one(&self, message: A::Message) -> Result<A::Reply, Error> {
-        let (json, mut last) = (encode(Codec::<A>::JSON, message)?, self.no_members());
-        for address in self.rotation() {
-            match self.ask(&address, json.clone()).await {
-                Err(error) if !error.may_have_run() => last = error,
-                reply => return reply,
+        let (json, mut search) = (encode(Codec::<A>::JSON, message)?, Search::new(&self.core, &self.name));
+        loop {
+            match self.ask(&search.next().await?, Letter::for_any(json.clone(), &self.name)).await {
+                Err(error) if !error.may_have_run() => search.last = Some(error),
+                outcome => return outcome,
             }
         }
-        Err(last)
     }
 
-    fn no_members(&self) -> Error {
-        Error::new(ErrorKind::NotFound, format!("the group {} has no members", self.name)).undelivered()
+    fn recipients(&self) -> BTreeSet<String> {
+        self.members().into_iter().chain(withdrawn(&self.core, &self.name)).collect()
     }
 
-    fn rotation(&self) -> Vec<String> {
-        let mut members = self.members();
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % members.len().max(1);
-        members.rotate_left(first);
-        members
+    async fn tell(&self, outbox: &Arc<Outbox>, letter: Letter) -> Result<(), Error> {
+        outbox.tell(letter, TypeId::of::<A::Message>(), Some(self.core.io.clock.now() + self.core.timeout)).await
     }
 
-    fn outbox(&self, address: &str) -> Result<Arc<Outbox>, Error> {
-        self.core.cluster()?.outboxes.get(&self.core, ActorAddress::parse(address, None).map_err(Error::invalid)?)
-    }
-
-    async fn tell(&self, address: &str, json: Bytes) -> Result<(), Error> {
-        let deadline = self.core.io.clock.now() + self.core.timeout;
-        self.outbox(address)?.tell(json, TypeId::of::<A::Message>(), Some(deadline)).await
-    }
-
-    async fn ask(&self, address: &str, json: Bytes) -> Result<A::Reply, Error> {
-        decode_reply(Codec::<A>::JSON, &self.outbox(address)?.ask(json, self.core.timeout).await?, &address)
+    async fn ask(&self, outbox: &Arc<Outbox>, letter: Letter) -> Result<A::Reply, Error> {
+        decode_reply(Codec::<A>::JSON, &outbox.ask(letter, self.core.timeout).await?, outbox)
     }
 }
 
 impl<A> Clone for Group<A> {
     fn clone(&self) -> Self {
-        Self { core: self.core.clone(), name: self.name.clone(), turn: self.turn.clone(), members: PhantomData }
+        Self { core: self.core.clone(), name: self.name.clone(), members: PhantomData }
     }
+}
+
+pub(in crate::actor) async fn join(core: &Arc<Core>, group: &str, cell: Arc<dyn AnyCell>) -> Result<(), Error> {
+    let cluster = core.check_reachable(&*cell).and(core.cluster())?;
+    let registration = cluster.await_registration(core).await?;
+    let key = (group.to_owned(), cell.control().name.clone());
+    if cell.window().is_err_and(|it| it.kind() == crate::actor::ErrorKind::Unavailable) {
+        return Err(Error::unavailable(format!(
+            "{} is a standby; have it join in its start hook",
+            cell.control().address()
+        )));
+    }
+    if lock(&cluster.memberships.0).entry(key.clone()).or_default().is_withdrawn {
+        return Ok(());
+    }
+    let (shared, left) = (core.clone(), key.clone());
+    cell.control().on_close(Duty::Group(group.into()), move || remove(&shared, &left));
+    let (outcome, address) = (publish(core, &registration, key), cell.control().address());
+    let joined = async {
+        outcome.await.unwrap_or_else(|_| Err(publisher::lost()))?;
+        await_view(core, group, &address, true).await
+    };
+    publisher::within(core, joined).await
+}
+
+pub(in crate::actor) async fn leave(core: &Core, group: &str, cell: Arc<dyn AnyCell>) -> Result<(), Error> {
+    core.check_reachable(&*cell)?;
+    cell.control().forget(&Duty::Group(group.into()));
+    remove(core, &(group.into(), cell.control().name.clone()));
+    await_view(core, group, &cell.control().address(), false).await
+}
+
+async fn await_view(core: &Core, group: &str, address: &str, is_member: bool) -> Result<(), Error> {
+    let seen = core.cluster()?.directory.wait(|cache| cache.is_member(group, address) == is_member);
+    publisher::within(core, futures_util::FutureExt::map(seen, Ok)).await
+}
+
+/// Takes the members that are about to stop out of the directory, and waits until the cluster has committed that.
+pub(in crate::actor) async fn withdraw(core: &Core, part: Part<'_>) {
+    let Some(cluster) = &core.cluster else { return };
+    let (registration, mut releases) = (cluster.registration(), Vec::new());
+    for ((group, name), membership) in lock(&cluster.memberships.0).iter_mut() {
+        if core.find(name).is_some_and(|cell| part.has(cell.control().scope().as_deref())) {
+            membership.is_withdrawn = true;
+            releases.extend(registration.iter().map(|it| it.publisher.release(claim_of(Kind::Member, group, name))));
+        }
+    }
+    join_all(releases).await;
+}
+
+/// Takes an actor's memberships out of the directory, or has [`republish`] bring them back.
+pub(in crate::actor) fn set_standby(control: &Control, is_standby: bool) {
+    let Some(cluster) = &control.core.cluster else { return };
+    let registration = cluster.registration().ok().filter(|_| is_standby);
+    for ((group, name), membership) in lock(&cluster.memberships.0).iter_mut().filter(|(key, _)| key.1 == control.name)
+    {
+        (membership.is_standby, membership.incarnation) = (is_standby, 0);
+        registration.iter().for_each(|it| drop(it.publisher.release(claim_of(Kind::Member, group, name))));
+    }
+}
+
+/// The addresses of this node's members that [`withdraw`] has taken out.
+pub(super) fn withdrawn(core: &Core, group: &str) -> Vec<String> {
+    let Some(cluster) = &core.cluster else { return Vec::new() };
+    let all = lock(&cluster.memberships.0);
+    let own = all.range((group.into(), "".into())..).take_while(|(key, _)| key.0 == group);
+    own.filter(|(_, it)| it.is_withdrawn && !it.is_standby)
+        .map(|((_, name), _)| format!("{name}@{}", core.name))
+        .collect()
 }
 
 fn publish(core: &Arc<Core>, registration: &Registration, key: Key) -> oneshot::Receiver<Result<(), Error>> {
@@ -207,7 +271,7 @@ fn publish(core: &Arc<Core>, registration: &Registration, key: Key) -> oneshot::
     // Under the lock, so that a release cannot pass the claim.
     let mut memberships = lock(&cluster.memberships.0);
     match memberships.get_mut(&key) {
-        Some(membership) if membership.has_joined && membership.incarnation == incarnation => drop(sender.send(Ok(()))),
+        Some(it) if it.is_withdrawn || it.has_joined && it.incarnation == incarnation => drop(sender.send(Ok(()))),
         Some(membership) => {
             membership.incarnation = incarnation;
             registration.publisher.claim(claim_of(Kind::Member, &key.0, &key.1), move |result| {
@@ -240,7 +304,9 @@ fn remove(core: &Core, key: &Key) {
 
 /// Publishes the memberships that an earlier incarnation had, or whose claim has failed.
 pub(super) fn republish(core: &Arc<Core>, cluster: &Cluster, registration: &Registration) {
-    let is_due = |(_, it): &(&Key, &Membership)| it.has_joined && it.incarnation != registration.incarnation;
+    let is_due = |(_, it): &(&Key, &Membership)| {
+        it.has_joined && !it.is_withdrawn && !it.is_standby && it.incarnation != registration.incarnation
+    };
     let due: Vec<Key> = lock(&cluster.memberships.0).iter().filter(is_due).map(|(key, _)| key.clone()).collect();
     due.into_iter().for_each(|key| drop(publish(core, registration, key)));
 }

@@ -4,9 +4,10 @@ pub(super) mod activation;
 pub(super) mod directory;
 pub(super) mod group;
 pub(super) mod lease;
-mod names;
+pub(super) mod names;
 mod publisher;
 pub(super) mod registration;
+pub(super) mod rotation;
 pub(super) mod saved;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +21,9 @@ use self::activation::Kinds;
 use self::directory::Directory;
 use self::group::Memberships;
 use self::registration::Registration;
+use self::rotation::Turns;
+use super::drain::Part;
+use super::remote::fence::Fences;
 use super::remote::outbox::Outboxes;
 use super::system::Core;
 use super::{Burst, Error, ErrorKind, SystemBuilder, lock, until};
@@ -37,6 +41,8 @@ pub(super) struct Cluster {
     pub(super) searches: Burst,
     pub(super) kinds: Kinds,
     memberships: Memberships,
+    turns: Turns,
+    pub(super) fences: Fences,
     /// The current incarnation; none between a loss and the next registration.
     current: Mutex<Option<Arc<Registration>>>,
     /// Why the cluster has refused the last registration, if waiting would not help.
@@ -66,6 +72,8 @@ impl Cluster {
             denial,
             registered,
             is_reached: AtomicBool::new(false),
+            turns: Turns::default(),
+            fences: Fences::default(),
         }
     }
 
@@ -99,7 +107,13 @@ impl Cluster {
     /// Whether other nodes have taken all that this one has sent.
     pub(super) fn is_flushed(&self) -> bool {
         self.outboxes.are_empty()
+            && self.fences.are_passed()
             && self.registration().is_ok_and(|it| it.peers.are_flushed() && it.callers.are_flushed())
+    }
+
+    /// Whether messages wait for a route that the node can still get.
+    pub(super) fn may_send_more(&self, core: &Core) -> bool {
+        self.outboxes.has_backlog() && self.registration().is_ok_and(|it| it.lease.holds(&*core.io.clock))
     }
 
     fn end_incarnation(&self) {
@@ -110,6 +124,7 @@ impl Cluster {
     pub(super) fn halt(&self, core: &Core) {
         self.end_incarnation();
         self.outboxes.fail_all(&core.stopping());
-        self.kinds.remove(|_| true);
+        self.kinds.remove(Part::Node);
+        self.fences.clear();
     }
 }

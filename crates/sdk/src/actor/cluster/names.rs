@@ -11,11 +11,25 @@ use super::publisher::{self, Publisher, claim_of};
 use super::registration::Registration;
 use crate::actor::cell::{AnyCell, Duty};
 use crate::actor::mailbox::Manner;
-use crate::actor::{ActorRef, Error, ErrorKind, Exit, Remote, System, lock};
+use crate::actor::system::Core;
+use crate::actor::{ActorRef, Error, ErrorKind, Exit, Remote, System, life, lock};
 
 /// The names that one incarnation holds or has asked for.
 #[derive(Default)]
 pub(in crate::actor) struct Names(Mutex<BTreeMap<String, Held>>);
+
+/// How an actor has come by a global name. That decides how it restarts after losing the name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::actor) enum Tenure {
+    /// It never runs without the name.
+    Singleton,
+    /// Other code has registered it. It restarts when it has the name again.
+    Given,
+    /// It has registered itself, so it may know what to do without the name. It restarts when the cluster has answered.
+    Own,
+    /// That answer was `Taken`. If its start hook fails, its next life waits for the name.
+    Contested,
+}
 
 struct Held {
     cell: Arc<dyn AnyCell>,
@@ -41,6 +55,8 @@ impl Names {
                 "{} loses the global name {name} with its node's lease, and is killed",
                 control.address()
             ));
+            // First, so that a restart finds the name missing.
+            control.forget(&Duty::Name(name.clone()));
             cell.stop(None, Exit::NodeLost, Manner::Kill);
             drop(self.release(name, publisher));
         }
@@ -67,55 +83,89 @@ impl System {
     /// Makes an actor of this node reachable as `name@global`, until it has stopped for good.
     ///
     /// When the node's lease ends by its own clock, the actor is killed with [`Exit::NodeLost`], before another node can
-    /// get the name. A frozen process may still finish one handler after that.
+    /// get the name. A frozen process may still finish one handler after that. Its supervisor restarts it when it has the
+    /// name again. An actor that has registered itself also restarts if another has the name, unless its start hook then fails.
     ///
     /// # Errors
-    /// `Taken` if another actor has the name; to take over, monitor it and try again. `Unavailable` or `Unknown` without an
+    /// `Taken` if another actor has the name; to take over later, use [`Child::singleton`](crate::actor::Child::singleton).
+    /// `Unavailable` or `Unknown` without an
     /// answer from the cluster, and `Full` while it has no space: try again later. `Denied` without the permission.
     pub async fn register_global<A: Remote>(&self, name: &str, actor: &ActorRef<A>) -> Result<(), Error> {
         check_name("global name", name).map_err(Error::invalid)?;
-        let (cell, registration) = (self.0.reachable(actor)?, self.0.cluster()?.await_registration(&self.0).await?);
-        {
-            let mut names = lock(&registration.names.0);
-            match names.get(name) {
-                Some(held) if held.cell.control().name != cell.control().name => {
-                    return Err(Error::new(
-                        ErrorKind::Taken,
-                        format!("{name} is held by {}", held.cell.control().address()),
-                    ));
-                }
-                Some(Held { is_committed: true, .. }) => return Ok(()),
-                Some(_) => return Err(Error::unknown(format_args!("an earlier registration of {name} is under way"))),
-                None => names.insert(name.into(), Held { cell: cell.clone(), is_committed: false }),
-            };
-        }
-        let ((sender, outcome), shared) = (oneshot::channel(), registration.clone());
-        let (claim, name) = (claim_of(Kind::Name, name, &cell.control().name), name.to_owned());
-        registration.publisher.claim(claim, move |result| {
-            match &result {
-                Ok(_) => commit(shared, name, &cell),
-                Err(_) => drop(lock(&shared.names.0).remove(&name)),
-            }
-            let _ = sender.send(result.map(drop));
-        });
-        publisher::within(&self.0, async { outcome.await.unwrap_or_else(|_| Err(publisher::lost())) }).await
+        let cell = self.0.reachable(actor)?;
+        let tenure = if life::is_current(cell.control()) { Tenure::Own } else { Tenure::Given };
+        register(&self.0, name, cell, tenure).await
     }
 
-    /// Gives up a global name that an actor of this node has. False if none has.
+    /// Gives up a global name that an actor of this node has. False if none has; one that has lost it
+    /// and waits for it then restarts without it.
     ///
     /// # Errors
-    /// `Unknown` after the timeout; the name is still released.
+    /// `Unknown` after the timeout; the name is still released. `Invalid` for a singleton.
     pub async fn unregister_global(&self, name: &str) -> Result<bool, Error> {
         let registration = self.0.cluster()?.registration()?;
+        if let Some(cell) = registration.names.holder(name) {
+            if cell.control().with_names(|names| names.get(name) == Some(&Tenure::Singleton)) {
+                return Err(Error::invalid(format!(
+                    "{name} is a singleton, and keeps its name while it runs: use stop_child"
+                )));
+            }
+            cell.control().with_names(|names| names.remove(name));
+        } else {
+            let waits = |cell: &&Arc<dyn AnyCell>| {
+                cell.control().awaited_names().get(name).is_some_and(|it| *it != Tenure::Singleton)
+            };
+            for standby in self.0.cells().iter().filter(waits) {
+                standby.control().with_names(|names| names.remove(name));
+                standby.stop(None, Exit::NodeLost, Manner::Kill);
+            }
+        }
         let Some(released) = registration.names.release(name, &registration.publisher) else { return Ok(false) };
         publisher::within(&self.0, released).await.map(|_| true)
     }
 }
 
-fn commit(registration: Arc<Registration>, name: String, cell: &Arc<dyn AnyCell>) {
+pub(in crate::actor) async fn register(
+    core: &Core,
+    name: &str,
+    cell: Arc<dyn AnyCell>,
+    tenure: Tenure,
+) -> Result<(), Error> {
+    core.check_reachable(&*cell)?;
+    let registration = core.cluster()?.await_registration(core).await?;
+    {
+        let mut names = lock(&registration.names.0);
+        match names.get(name) {
+            Some(held) if held.cell.control().name != cell.control().name => {
+                return Err(Error::new(
+                    ErrorKind::Taken,
+                    format!("{name} is held by {}", held.cell.control().address()),
+                ));
+            }
+            Some(Held { is_committed: true, .. }) => return Ok(()),
+            Some(_) => return Err(Error::unknown(format_args!("an earlier registration of {name} is under way"))),
+            None => names.insert(name.into(), Held { cell: cell.clone(), is_committed: false }),
+        };
+    }
+    let ((sender, outcome), shared) = (oneshot::channel(), registration.clone());
+    let (claim, name) = (claim_of(Kind::Name, name, &cell.control().name), name.to_owned());
+    registration.publisher.claim(claim, move |result| {
+        match &result {
+            Ok(_) => commit(shared, name, &cell, tenure),
+            Err(_) => drop(lock(&shared.names.0).remove(&name)),
+        }
+        let _ = sender.send(result.map(drop));
+    });
+    publisher::within(core, async { outcome.await.unwrap_or_else(|_| Err(publisher::lost())) }).await
+}
+
+fn commit(registration: Arc<Registration>, name: String, cell: &Arc<dyn AnyCell>, tenure: Tenure) {
     cell.set_lease(Some(registration.lease.clone()));
     lock(&registration.names.0).insert(name.clone(), Held { cell: cell.clone(), is_committed: true });
+    let held = name.clone();
     cell.control().on_close(Duty::Name(name.clone()), move || {
         drop(registration.names.release(&name, &registration.publisher));
     });
+    let tenure = if tenure == Tenure::Contested { Tenure::Given } else { tenure };
+    cell.control().with_names(|names| names.insert(held, tenure));
 }

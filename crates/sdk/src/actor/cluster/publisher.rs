@@ -1,9 +1,9 @@
-//! Sends a node's changes to the directory, in order and in batches.
+//! Sends a node's changes to the directory, in batches, and in order for each key.
 //!
 //! One command is under way at a time, in a session of its own, so none is applied after a later one. A claim of unknown
 //! outcome is followed by its release, and a release is repeated until it is done: no key outlasts its actor.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -89,13 +89,29 @@ impl Publisher {
         drop(queue);
     }
 
-    /// Changes of one class: releases must not share the fate of claims, which a full store refuses.
+    /// Changes of one class: releases must not share the fate of claims, which a full store refuses. A change
+    /// passes those of other classes, unless one of them has its key.
     fn next_batch(&self) -> Option<(Vec<Option<ActorClaim>>, Vec<Done>)> {
         let class = |(claim, _): &(Option<ActorClaim>, Done)| claim.as_ref().map(|claim| claim.releases);
         let queue = &mut lock(&self.state).queue;
         let first = class(queue.front()?);
-        let count = queue.iter().take(ACTOR_CLAIMS_AT_ONCE).take_while(|change| class(change) == first).count();
-        Some(queue.drain(..count).unzip())
+        let (mut batch, mut passed, mut blocked) = (Vec::new(), Vec::new(), BTreeSet::new());
+        while batch.len() < ACTOR_CLAIMS_AT_ONCE
+            && passed.len() < 4 * ACTOR_CLAIMS_AT_ONCE
+            && let Some(change) = queue.pop_front()
+        {
+            let key = change.0.as_ref().map(|it| {
+                (it.kind, it.name.clone(), (it.kind() == actor_claim::Kind::Member).then(|| it.actor.clone()))
+            });
+            if class(&change) == first && !blocked.contains(&key) {
+                batch.push(change);
+            } else {
+                blocked.insert(key);
+                passed.push(change);
+            }
+        }
+        passed.into_iter().rev().for_each(|change| queue.push_front(change));
+        Some(batch.into_iter().unzip())
     }
 
     /// Runs until the incarnation is lost.

@@ -16,7 +16,7 @@ use cairn_model::proto::v1::change_actors::Change;
 use cairn_model::proto::v1::{ChangeActors, ChangeActorsReply, PutActorNode, RemoveActorNode, RenewActorNode};
 use cairn_model::rules::actor::{DIRECTORY, NODES, SECRET_BYTES};
 
-use super::activation::Activations;
+use super::activation::{Activations, balance};
 use super::lease::Lease;
 use super::names::Names;
 use super::publisher::Publisher;
@@ -32,6 +32,8 @@ const HEARTBEATS: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long after its death a process's last renewal may still arrive.
 const LAST_RENEWAL: Duration = Duration::from_millis(500);
+/// How long a node that leaves waits for its callers to read its last answers.
+const LAST_ANSWERS: Duration = Duration::from_millis(500);
 /// How often unused routes and connections are closed.
 const SWEEP_PERIOD: Duration = Duration::from_secs(30);
 
@@ -164,6 +166,7 @@ async fn keep(core: &Arc<Core>, cluster: &Cluster, registration: &Arc<Registrati
         why = follow(core, cluster, registration) => why,
         why = registration.publisher.run(core, cluster, &registration.secret) => why,
         never = maintain(core, cluster, registration) => never,
+        never = balance::run(core, cluster, registration) => never,
     }
 }
 
@@ -226,6 +229,8 @@ async fn maintain(core: &Arc<Core>, cluster: &Cluster, registration: &Arc<Regist
         if core.io.clock.now().since(swept) >= SWEEP_PERIOD {
             swept = core.io.clock.now();
             cluster.outboxes.sweep();
+            cluster.directory.sweep(swept, core.timeout);
+            cluster.turns.sweep(&cluster.directory);
             registration.peers.sweep();
         }
     }
@@ -234,6 +239,8 @@ async fn maintain(core: &Arc<Core>, cluster: &Cluster, registration: &Arc<Regist
 /// Removes the node's records. If the cluster does not answer, they end with the lease.
 pub(in crate::actor) async fn leave(core: &Core, cluster: &Cluster) {
     let Ok(registration) = cluster.registration() else { return };
+    // A caller that sees the record go drops the answers that it has not read.
+    let _ = core.io.clock.timeout(LAST_ANSWERS, registration.callers.have_read()).await;
     // Before others can take over.
     registration.lease.lose();
     let removal = request(core, &registration.secret, Change::Remove(RemoveActorNode {}));

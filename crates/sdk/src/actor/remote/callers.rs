@@ -12,6 +12,7 @@ use cairn_model::proto::v1::node_frame::{Down, Kind};
 use cairn_model::rules::actor::ActorAddress;
 use tonic::Status;
 
+use super::fence;
 use super::inbound::Inbound;
 use crate::actor::cell::{AnyCell, Watcher};
 use crate::actor::system::Core;
@@ -25,6 +26,7 @@ pub(in crate::actor) struct Callers {
 }
 
 pub(super) struct Caller {
+    node: String,
     incarnation: u64,
     state: Mutex<State>,
 }
@@ -75,7 +77,7 @@ impl Callers {
             let (name, most) = (&core.name, cluster.max_connections);
             return Err(Status::resource_exhausted(format!("node {name} has its max_connections of {most}")));
         }
-        let new = || Arc::new(Caller { incarnation: *incarnation, state: Mutex::default() });
+        let new = || Arc::new(Caller { node: node.clone(), incarnation: *incarnation, state: Mutex::default() });
         let caller = by_node.entry(node.clone()).or_insert_with(new).clone();
         let mut state = lock(&caller.state);
         if number <= state.number {
@@ -105,6 +107,12 @@ impl Callers {
         lock(&self.by_node).iter().filter(|(node, caller)| *node != own && caller.is_connected()).count()
     }
 
+    /// Waits until each connected caller has read all answers so far.
+    pub(in crate::actor) async fn have_read(&self) {
+        let streams: Vec<_> = lock(&self.by_node).values().filter_map(|it| lock(&it.state).stream.clone()).collect();
+        futures_util::future::join_all(streams.into_iter().map(Inbound::has_read)).await;
+    }
+
     /// Whether all exits are acknowledged.
     pub(in crate::actor) fn are_flushed(&self) -> bool {
         lock(&self.by_node).values().all(|caller| lock(&caller.state).watches.values().all(|it| it.down.is_none()))
@@ -122,7 +130,7 @@ impl Caller {
     }
 
     /// Adds a watch, or confirms one that an earlier stream has added.
-    pub(super) fn watch(self: &Arc<Self>, core: &Core, watch: Watch) -> Result<(), Status> {
+    pub(super) fn watch(self: &Arc<Self>, core: &Arc<Core>, watch: Watch) -> Result<(), Status> {
         let Watch { id, address, linked_from, has_ended, exit } = watch;
         let mut state = lock(&self.state);
         if state.watches.len() >= ACTOR_ROUTES_MAX || linked_from.len() > 8 * ACTOR_NAME_BYTES_MAX {
@@ -146,15 +154,27 @@ impl Caller {
         Ok(())
     }
 
-    fn add(self: &Arc<Self>, core: &Core, id: u64, address: &str, from: String) -> Option<(Weak<dyn AnyCell>, u64)> {
+    fn add(
+        self: &Arc<Self>,
+        core: &Arc<Core>,
+        id: u64,
+        address: &str,
+        from: String,
+    ) -> Option<(Weak<dyn AnyCell>, u64)> {
         let cell = ActorAddress::parse(address, None).ok().and_then(|address| core.resolve(&address));
         let (key, caller) = (core.number(), Arc::downgrade(self));
         let on = cell.as_ref().map(|cell| (Arc::downgrade(cell), key));
         lock(&self.state).watches.insert(id, Served { on: on.clone(), down: None, is_confirmed: true });
-        let notice =
-            Box::new(move |exit: Option<Exit>| caller.upgrade().iter().for_each(|it| it.fire(id, exit.clone())));
+        let core = core.clone();
+        let notice = Box::new(move |exit: Option<Exit>| match caller.upgrade() {
+            Some(it) if exit.is_some() => fence::after_messages(&core, &it.node.clone(), move || it.fire(id, exit)),
+            Some(it) => it.fire(id, None),
+            None => {}
+        });
         match cell {
             Some(cell) => cell.control().watch(key, Watcher { link: Some(from).filter(|it| !it.is_empty()), notice }),
+            // This is the caller's own fence, which must not wait for one of this node.
+            None if address.is_empty() => self.fire(id, Some(Exit::NoActor)),
             None => notice(Some(Exit::NoActor)),
         }
         on

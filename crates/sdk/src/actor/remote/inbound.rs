@@ -7,14 +7,15 @@ use std::task::Poll;
 use cairn_model::io::TaskHandle;
 use cairn_model::limits::ACTOR_ROUTES_MAX;
 use cairn_model::proto::v1::caller_frame::{Kind, Open};
-use cairn_model::proto::v1::{ActorTicket, CallerFrames, NodeFrames};
+use cairn_model::proto::v1::{ActorTicket, CallerFrames, NodeFrames, node_frame};
 use cairn_model::rules::actor::ActorAddress;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use tokio::sync::Notify;
 use tonic::Status;
 
 use super::callers::Caller;
-use super::inlet::{Inlet, Replies};
+use super::inlet::{Inlet, Replies, Source};
 use crate::actor::cluster::activation;
 use crate::actor::cluster::registration::Registration;
 use crate::actor::system::Core;
@@ -28,6 +29,8 @@ pub(super) struct Inbound {
     registration: Arc<Registration>,
     is_local: bool,
     pub(super) replies: Arc<Replies>,
+    /// Notified when the caller closes route 0, or the stream ends.
+    echoed: Notify,
     /// `None` once the stream has ended. A batch is handled under this lock, so a fenced stream delivers nothing more.
     routes: Mutex<Option<BTreeMap<u64, Arc<Inlet>>>>,
 }
@@ -41,7 +44,8 @@ pub(super) fn serve(
 ) -> Result<BoxStream<'static, Result<NodeFrames, Status>>, Status> {
     let (core, registration, is_local) = (core.clone(), registration.clone(), *ticket.node == *core.name);
     let routes = Mutex::new(Some(BTreeMap::new()));
-    let inbound = Arc::new(Inbound { core, registration, is_local, replies: Arc::default(), routes });
+    let inbound =
+        Arc::new(Inbound { core, registration, is_local, replies: Arc::default(), echoed: Notify::new(), routes });
     // A member's stream carries one message, and no watches.
     let admit = || inbound.registration.callers.admit(&inbound.core, ticket, number, &inbound);
     let caller = (!ticket.node.is_empty()).then(admit).transpose()?;
@@ -67,9 +71,16 @@ pub(super) fn serve(
 }
 
 impl Inbound {
+    /// Waits until the caller has read all answers so far. It acknowledges the closing of any route, and uses no route 0.
+    pub(super) async fn has_read(self: Arc<Self>) {
+        self.replies.push(node_frame::Kind::Closed(node_frame::Closed::default()));
+        self.echoed.notified().await;
+    }
+
     pub(super) fn end(&self) {
         let routes = lock(&self.routes).take();
         self.replies.close();
+        self.echoed.notify_one();
         routes.into_iter().flatten().for_each(|(_, inlet)| inlet.orphan());
     }
 
@@ -84,14 +95,20 @@ impl Inbound {
                         return Err(Status::failed_precondition("a message came without credit"));
                     }
                 }
-                (Kind::Open(Open { route, address }), _) => {
+                (Kind::Open(Open { route, address, may_decline }), _) => {
                     if routes.len() >= ACTOR_ROUTES_MAX {
                         return Err(Status::failed_precondition(format!("more than {ACTOR_ROUTES_MAX} routes")));
                     }
-                    let inlet = Inlet::new(self.core.number(), route, self.replies.clone());
+                    let source = match ActorAddress::parse(&address, None) {
+                        _ if self.is_local => Source::Local,
+                        Ok(ActorAddress::Named { .. }) => Source::Direct,
+                        _ => Source::Movable,
+                    };
+                    let inlet = Inlet::new(self.core.number(), route, source, self.replies.clone());
                     routes.insert(route, inlet.clone()).iter().for_each(|before| before.orphan());
-                    self.open(&address, inlet);
+                    self.open(&address, may_decline, inlet);
                 }
+                (Kind::Close(0), _) if !routes.contains_key(&0) => self.echoed.notify_one(),
                 (Kind::Close(route), _) => routes.remove(&route).iter().for_each(|inlet| inlet.orphan()),
                 (Kind::Watch(watch), Some(caller)) => caller.watch(&self.core, watch)?,
                 (Kind::Unwatch(id), Some(caller)) => caller.unwatch(id),
@@ -102,13 +119,14 @@ impl Inbound {
         Ok(())
     }
 
-    fn open(&self, address: &str, inlet: Arc<Inlet>) {
+    fn open(&self, address: &str, may_decline: bool, inlet: Arc<Inlet>) {
         let core = &self.core;
         let failure = match ActorAddress::parse(address, None) {
             Err(why) => Error::new(ErrorKind::Invalid, why),
             Ok(ref parsed @ ActorAddress::Virtual { ref kind, .. }) => {
                 let own = core.cluster.as_ref().filter(|_| self.is_local).and_then(|it| it.outboxes.factory(parsed));
-                return activation::open(core, &self.registration, (kind, address.into()), own, inlet);
+                let opener = activation::Opener { is_local: self.is_local, may_decline, factory: own };
+                return activation::open(core, &self.registration, (kind, address.into()), opener, inlet);
             }
             Ok(parsed) if let Some(cell) = core.resolve(&parsed) => return inlet.open(&cell),
             Ok(ActorAddress::Named { name, .. }) => core.no_actor(&name),

@@ -28,6 +28,10 @@ struct Queued {
 /// Routes whose credit goes into one batch.
 const CREDITS_MAX: usize = 4_096;
 
+fn is_refusal(frame: &NodeFrame) -> bool {
+    matches!(&frame.kind, Some(Kind::Outcome(it)) if it.failure.is_some())
+}
+
 impl Replies {
     pub(super) fn push(&self, frame: Kind) {
         lock(&self.0).frames.push(NodeFrame { kind: Some(frame) });
@@ -51,19 +55,38 @@ impl Replies {
         let count = if queued.frames.queue.is_empty() { queued.owing.len().min(CREDITS_MAX) } else { 0 };
         let owing: Vec<_> = queued.owing.drain(..count).collect();
         drop(queued);
+        let answers = frames.len();
         for inlet in owing {
             let mut state = lock(&inlet.state);
             state.is_owing = false;
             frames
                 .push(NodeFrame { kind: Some(Kind::Credit(Credit { route: inlet.route, consumed: state.consumed })) });
         }
+        // Nor one that another thread has queued since.
+        if frames.len() > answers {
+            let queue = &mut lock(&self.0).frames.queue;
+            if queue.iter().any(is_refusal) {
+                queue.extend(frames.drain(answers..));
+            }
+        }
         Poll::Ready(Some(NodeFrames { frames }))
     }
+}
+
+/// Where a route comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::actor) enum Source {
+    Local,
+    /// Another node, to `name@node`.
+    Direct,
+    /// Another node, to an address whose next holder can have the messages.
+    Movable,
 }
 
 pub(in crate::actor) struct Inlet {
     /// Unique on this node.
     pub(in crate::actor) key: u64,
+    pub(in crate::actor) source: Source,
     /// The caller's number for it.
     route: u64,
     replies: Arc<Replies>,
@@ -94,8 +117,8 @@ enum Phase {
 }
 
 impl Inlet {
-    pub(super) fn new(key: u64, route: u64, replies: Arc<Replies>) -> Arc<Self> {
-        Arc::new(Self { key, route, replies, state: Mutex::default(), is_orphaned: false.into() })
+    pub(super) fn new(key: u64, route: u64, source: Source, replies: Arc<Replies>) -> Arc<Self> {
+        Arc::new(Self { key, route, source, replies, state: Mutex::default(), is_orphaned: false.into() })
     }
 
     pub(in crate::actor) fn open(self: &Arc<Self>, cell: &Arc<dyn AnyCell>) {
@@ -126,6 +149,16 @@ impl Inlet {
         }
     }
 
+    /// Returns the queued messages that another member of a group may have to their sender.
+    pub(in crate::actor) fn give_back(&self) {
+        let mut state = lock(&self.state);
+        let Phase::Open(cell) = &state.phase else { return };
+        for seq in cell.remove_for_any(self.key) {
+            state.room += 1;
+            self.answer(seq, Err(Error::unavailable("the member is stopping").undelivered()));
+        }
+    }
+
     pub(super) fn orphan(&self) {
         let mut state = lock(&self.state);
         if !matches!(state.phase, Phase::Closed)
@@ -149,7 +182,10 @@ impl Inlet {
             return false;
         }
         let (seq, mode) = (letter.seq, letter.mode());
-        match cell.deliver(&letter.json, Delivery { inlet: self.clone(), seq, asks: mode == Mode::Ask }) {
+        match cell.deliver(
+            &letter.json,
+            Delivery { inlet: self.clone(), seq, asks: mode == Mode::Ask, is_for_any: letter.is_for_any },
+        ) {
             Ok(true) => {
                 state.room -= 1;
                 if mode == Mode::Confirm {
@@ -174,9 +210,15 @@ pub(in crate::actor) struct Delivery {
     inlet: Arc<Inlet>,
     seq: u64,
     pub(in crate::actor) asks: bool,
+    is_for_any: bool,
 }
 
 impl Delivery {
+    /// Its sequence number, if it came through this inlet and another member of a group may have it.
+    pub(in crate::actor) fn for_any(&self, inlet: u64) -> Option<u64> {
+        (self.is_for_any && self.inlet.key == inlet).then_some(self.seq)
+    }
+
     /// Takes the message for a handler. False if it has gone back to its sender.
     pub(in crate::actor) fn consume(&self) -> bool {
         let mut state = lock(&self.inlet.state);
@@ -200,6 +242,11 @@ impl Delivery {
 
     pub(in crate::actor) fn answer(&self, answer: Result<Bytes, Error>) {
         self.inlet.answer(self.seq, answer);
+    }
+
+    /// Sends the credit for an ask ahead of its reply.
+    pub(in crate::actor) fn send_credit(&self) {
+        lock(&self.inlet.replies.0).frames.wake();
     }
 
     pub(in crate::actor) fn is_orphan(&self) -> bool {

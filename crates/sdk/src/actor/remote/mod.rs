@@ -6,14 +6,16 @@
 //! ```
 //!
 //! An outbox keeps each message until the actor has taken it. When a route closes, the rest is known to be unhandled and
-//! goes to the address's next holder. When a stream breaks, that is not known, and the rest is dropped.
+//! goes to the address's next holder. When a stream breaks, that is not known, and the rest are dead letters.
 
 pub(super) mod callers;
+pub(super) mod fence;
 mod inbound;
 pub(super) mod inlet;
 pub(super) mod outbox;
 pub mod outside;
 pub(super) mod peer;
+pub mod placement;
 mod resolve;
 pub(super) mod server;
 mod stream;

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
 use super::{BATCH_BYTES_MAX, resolve};
-use crate::actor::{Error, ErrorKind, options};
+use crate::actor::{Error, options};
 
 /// One message on its way, over any number of attempts.
 pub struct Outsider {
@@ -28,8 +28,8 @@ pub struct Outsider {
 pub enum Attempt {
     /// With the reply, which is empty for a tell.
     Ended(Result<Bytes, Error>),
-    /// The message was not delivered, and the address may be looked up again.
-    Again(Error),
+    /// The node has not delivered the message.
+    Closed(Error),
     /// The same, because the connection has failed.
     Unreachable(Error),
 }
@@ -64,9 +64,9 @@ impl Outsider {
     }
 
     /// Tries one node.
-    pub async fn attempt(&self, node: &NodeEntry, channel: Channel, ticket: ActorTicket) -> Attempt {
+    pub async fn attempt(&self, node: &NodeEntry, channel: Channel, ticket: ActorTicket, may_decline: bool) -> Attempt {
         let broken = |why| format!("node {} at {}: {why}", node.name, node.record.address);
-        match self.deliver(channel, ticket).await.map_err(broken) {
+        match self.deliver(channel, ticket, may_decline).await.map_err(broken) {
             Ok(attempt) => attempt,
             Err(why) if self.is_sent.load(Ordering::Relaxed) => Attempt::Ended(Err(Error::unknown(why))),
             Err(why) => Attempt::Unreachable(Error::unavailable(why)),
@@ -74,12 +74,12 @@ impl Outsider {
     }
 
     /// Fails with the reason why the stream has broken.
-    async fn deliver(&self, channel: Channel, ticket: ActorTicket) -> Result<Attempt, String> {
+    async fn deliver(&self, channel: Channel, ticket: ActorTicket, may_decline: bool) -> Result<Attempt, String> {
         let (requests, queued) = mpsc::channel(2);
         let send = |ticket, frame| {
             drop(requests.try_send(CallerFrames { ticket, stream: 0, frames: vec![CallerFrame { kind: Some(frame) }] }))
         };
-        send(Some(ticket), caller_frame::Kind::Open(Open { route: 1, address: self.address.clone() }));
+        send(Some(ticket), caller_frame::Kind::Open(Open { route: 1, address: self.address.clone(), may_decline }));
         let mut client = ActorNodeClient::new(channel).max_decoding_message_size(BATCH_BYTES_MAX);
         let answers = client.connect(ReceiverStream::new(queued)).await;
         let mut answers = answers.map_err(|status| ChannelError::explain(&status))?.into_inner();
@@ -90,17 +90,20 @@ impl Outsider {
                 match frame {
                     node_frame::Kind::Opened(_) => {
                         self.is_sent.store(true, Ordering::Relaxed);
-                        let letter = Letter { route: 1, seq: 1, mode: self.mode.into(), json: self.json.clone() };
+                        let letter = Letter {
+                            route: 1,
+                            seq: 1,
+                            mode: self.mode.into(),
+                            json: self.json.clone(),
+                            is_for_any: false,
+                        };
                         send(None, caller_frame::Kind::Letter(letter));
                     }
                     node_frame::Kind::Closed(closed) if closed.consumed == 0 => {
                         self.is_sent.store(false, Ordering::Relaxed);
                         let error =
                             closed.failure.map_or_else(|| Error::unavailable("the actor is stopping"), Error::from);
-                        return Ok(match error.kind() {
-                            ErrorKind::Unavailable => Attempt::Again(error),
-                            _ => Attempt::Ended(Err(error.undelivered())),
-                        });
+                        return Ok(Attempt::Closed(error));
                     }
                     node_frame::Kind::Outcome(it) => {
                         return Ok(Attempt::Ended(it.failure.map_or(Ok(it.json), |failure| Err(failure.into()))));

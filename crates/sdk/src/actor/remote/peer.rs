@@ -13,15 +13,16 @@ use cairn_model::proto::v1::{ActorTicket, CallerFrames, GetActorTicket, NodeFram
 use cairn_model::rules::actor::{INBOXES, NodeEntry};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryFutureExt as _};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 
 use super::stream::Outbound;
-use super::{BATCH_BYTES_MAX, inbound};
+use super::{BATCH_BYTES_MAX, fence, inbound};
 use crate::actor::cell::Notice;
 use crate::actor::cluster::directory::no_node;
 use crate::actor::cluster::registration::Registration;
 use crate::actor::system::Core;
+use crate::actor::watch::Subject;
 use crate::actor::{Error, ErrorKind, Exit, lock, until};
 use crate::client::ClientError;
 
@@ -81,12 +82,12 @@ impl Peers {
         Ok(peer.clone())
     }
 
-    fn find(&self, name: &str) -> Option<Arc<Peer>> {
+    pub(super) fn find(&self, name: &str) -> Option<Arc<Peer>> {
         lock(&self.0).get(name).inspect(|peer| lock(&peer.state).is_used = true).cloned()
     }
 
     /// The nodes whose connections have failed, and have not been made again.
-    pub(super) fn unreachable(&self) -> Vec<String> {
+    pub(in crate::actor) fn unreachable(&self) -> Vec<String> {
         let has_failed = |peer: &&Arc<Peer>| matches!(*lock(&peer.state), State { stream: None, failures: 1.., .. });
         lock(&self.0).values().filter(has_failed).map(|peer| peer.node.name.clone()).collect()
     }
@@ -177,8 +178,27 @@ impl Peer {
         Some(notice)
     }
 
+    /// Waits until the node has read all that was sent, or the stream has broken. It answers a watch of no address at once.
+    pub(super) async fn has_read(self: Arc<Self>) {
+        let (sender, answered) = oneshot::channel();
+        let _watch = Subject::Remote(self.clone(), String::new()).monitor(|_| _ = sender.send(()));
+        tokio::select! {
+            biased;
+            _ = answered => {}
+            () = until(&self.changed, || lock(&self.state).stream.is_none().then_some(())) => {}
+        }
+    }
+
     /// The local end of a link has exited, or without an exit has unlinked.
-    pub(in crate::actor) fn end_link(&self, id: u64, exit: Option<Exit>) {
+    pub(in crate::actor) fn end_link(self: &Arc<Self>, id: u64, exit: Option<Exit>) {
+        let peer = self.clone();
+        match exit {
+            Some(_) => fence::after_messages(&self.core, &self.node.name, move || peer.send_end(id, exit)),
+            None => self.send_end(id, None),
+        }
+    }
+
+    fn send_end(&self, id: u64, exit: Option<Exit>) {
         let State { stream, watches, .. } = &mut *lock(&self.state);
         if let Some((watch, _)) = watches.get_mut(&id) {
             (watch.has_ended, watch.exit) = (true, exit.as_ref().map(Exit::encode));

@@ -1,4 +1,4 @@
-//! What a node serves on its address: streams, a member's requests, and readiness.
+//! What a node serves on its address: streams, a member's requests, readiness and metrics.
 
 use std::sync::Arc;
 
@@ -20,6 +20,8 @@ use crate::actor::mailbox::Manner;
 use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, Exit, System};
 
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
 pub(in crate::actor) async fn serve(core: Arc<Core>, listener: Box<dyn Listener>) {
     let service = ActorNodeServer::new(Service(core.clone())).max_decoding_message_size(BATCH_BYTES_MAX);
     let (calls, shared) = (handler_of(Routes::new(service)), core.clone());
@@ -28,6 +30,11 @@ pub(in crate::actor) async fn serve(core: Arc<Core>, listener: Box<dyn Listener>
         let (status, text) = match request.uri().path() {
             READYZ if !shared.troubles().is_empty() => (http::StatusCode::SERVICE_UNAVAILABLE, "not ready\n"),
             READYZ | LIVEZ => (http::StatusCode::OK, "ok\n"),
+            "/metrics" => {
+                let response = http::Response::builder().header(http::header::CONTENT_TYPE, OPEN_METRICS);
+                let response = response.body(Body::new(shared.render_metrics())).expect("the header is valid");
+                return Box::pin(std::future::ready(response));
+            }
             _ => return calls(request),
         };
         let mut response = http::Response::new(Body::new(text.to_owned()));
@@ -90,6 +97,7 @@ impl ActorNode for Service {
             Verb::List(list) => reply.list = Some(self.0.list(&list.after)),
             Verb::Start(name) => reply.application = changed(system.start_application(&name).await),
             Verb::Stop(name) => reply.application = changed(system.stop_application(&name).await),
+            Verb::Tie(tie) => reply.failure = self.0.tie_here(tie).await.err().map(Into::into),
             Verb::Kill(address) => reply.failure = self.kill(&address).await.err().map(Into::into),
         }
         Ok(Response::new(reply))

@@ -46,13 +46,13 @@ impl Outbound {
     }
 
     /// False if the stream has broken.
-    pub(super) fn open(&self, route: u64, outbox: &Arc<Outbox>) -> bool {
+    pub(super) fn open(&self, route: u64, outbox: &Arc<Outbox>, may_decline: bool) -> bool {
         let mut state = lock(&self.0);
         if !state.frames.is_closed {
             state.routes.insert(route, outbox.clone());
-            state
-                .frames
-                .push(CallerFrame { kind: Some(Kind::Open(Open { route, address: outbox.address.to_string() })) });
+            state.frames.push(CallerFrame {
+                kind: Some(Kind::Open(Open { route, address: outbox.address.to_string(), may_decline })),
+            });
         }
         !state.frames.is_closed
     }
@@ -119,7 +119,9 @@ impl Outbound {
         state.frames.close();
         let (routes, calls) = (std::mem::take(&mut state.routes), std::mem::take(&mut state.calls));
         drop(state);
-        routes.into_iter().for_each(|(route, outbox)| outbox.broken(route, why));
+        routes
+            .into_iter()
+            .for_each(|(route, outbox)| outbox.broken(route, why, |seq| calls.contains_key(&(route, seq))));
         calls.into_values().for_each(|slot| slot.answer(Err(Error::unknown(why))));
     }
 }

@@ -1,6 +1,7 @@
 //! Supervision trees, as in Erlang/OTP: their description. `running` is the actor that carries one out.
 
 mod running;
+pub(super) mod standby;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
@@ -11,10 +12,11 @@ use cairn_model::limits::REQUEST_TIMEOUT_MAX;
 use tokio::sync::oneshot;
 
 use self::running::{Order, Supervising};
+use self::standby::Standby;
 use super::application::Scope;
 use super::cell::{AnyCell, Cell};
 use super::context::Owned;
-use super::life::{START_TIMEOUT, STOP_TIMEOUT, Started};
+use super::life::{Beginning, START_TIMEOUT, STOP_TIMEOUT, Started};
 use super::mailbox::Manner;
 use super::reference::Target;
 use super::system::Core;
@@ -47,7 +49,7 @@ pub enum Restart {
 /// An actor that starts children in order, restarts them, and stops them in reverse.
 ///
 /// A restarted child keeps its address, its queued messages, its facets, global names and groups. The message that
-/// crashed it is dropped.
+/// crashed it is a dead letter. A child that has lost a global name with its node's lease restarts when it has it again.
 ///
 /// ```
 /// # use cairn_sdk::actor::*;
@@ -76,6 +78,7 @@ pub struct Supervisor {
     period: Duration,
     backoff: Backoff,
     children: Vec<Arc<Child>>,
+    stops_in_parallel: bool,
 }
 
 impl Supervisor {
@@ -83,7 +86,15 @@ impl Supervisor {
     pub fn new(name: &str, strategy: Strategy) -> Self {
         let period = Duration::from_secs(5);
         let backoff = Backoff::new(Duration::ZERO, Duration::ZERO);
-        Self { name: name.into(), strategy, restarts_max: 3, period, backoff, children: Vec::new() }
+        Self {
+            name: name.into(),
+            strategy,
+            restarts_max: 3,
+            period,
+            backoff,
+            children: Vec::new(),
+            stops_in_parallel: false,
+        }
     }
 
     /// Sets how many restarts are allowed within a period; the default is 3 in 5 seconds. At one more, the supervisor
@@ -96,6 +107,12 @@ impl Supervisor {
     /// `most`. By default there is no delay.
     pub fn backoff(self, first: Duration, most: Duration) -> Self {
         Self { backoff: Backoff::new(first, most.max(first)), ..self }
+    }
+
+    /// Stops all children of [`SupervisorRef::start_child`] at the same time, before the others. Use it for children
+    /// that do not depend on each other, such as sessions.
+    pub fn stop_in_parallel(self) -> Self {
+        Self { stops_in_parallel: true, ..self }
     }
 
     /// Adds a child after the others.
@@ -145,6 +162,7 @@ pub struct Child {
     start_timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
     starter: Box<dyn Starter>,
+    is_singleton: bool,
 }
 
 impl Child {
@@ -155,9 +173,32 @@ impl Child {
 
     /// A child with a mailbox capacity or facets; [`Options::local`] needs no serde.
     pub fn with<A: Actor>(name: &str, factory: impl FnMut() -> A + Send + 'static, options: Options<A>) -> Self {
-        let starter = Box::new(Typed { factory: Mutex::new(Box::new(factory)), options, cell: Mutex::new(None) });
+        let starter = Box::new(Typed { factory: Arc::new(Mutex::new(factory)), options, cell: Mutex::new(None) });
         let (start_timeout, stop_timeout) = (Some(START_TIMEOUT), Some(STOP_TIMEOUT));
-        Self { name: name.into(), restart: Restart::Permanent, start_timeout, stop_timeout, starter }
+        Self {
+            name: name.into(),
+            restart: Restart::Permanent,
+            start_timeout,
+            stop_timeout,
+            starter,
+            is_singleton: false,
+        }
+    }
+
+    /// A child that runs on one of the nodes that supervise it, as `name@global`. On the others it is a standby:
+    /// `factory` is not called until that node has the name. It is killed when its node's lease ends, before another node
+    /// can get the name, and is then a standby again.
+    pub fn singleton<A: Remote>(name: &str, factory: impl FnMut() -> A + Send + 'static) -> Self {
+        Self::singleton_with(name, factory, Options::new())
+    }
+
+    /// A [singleton](Self::singleton) with a mailbox capacity or facets.
+    pub fn singleton_with<A: Remote>(
+        name: &str,
+        factory: impl FnMut() -> A + Send + 'static,
+        options: Options<A>,
+    ) -> Self {
+        Self { is_singleton: true, ..Self::with(name, factory, options) }
     }
 
     /// A nested supervisor.
@@ -189,11 +230,11 @@ trait Starter: Send + Sync {
     fn cell(&self, core: &Arc<Core>, name: &str) -> Result<Arc<dyn AnyCell>, Error>;
 
     /// Begins a life in that cell.
-    fn start(&self, started: Started) -> Result<(), ActorError>;
+    fn start(&self, started: Started, timeout: Option<Duration>) -> Result<(), ActorError>;
 }
 
 struct Typed<A: Actor> {
-    factory: Mutex<Box<dyn FnMut() -> A + Send>>,
+    factory: Arc<Mutex<dyn FnMut() -> A + Send>>,
     options: Options<A>,
     cell: Mutex<Option<Arc<Cell<A>>>>,
 }
@@ -207,11 +248,20 @@ impl<A: Actor> Starter for Typed<A> {
         }
     }
 
-    fn start(&self, started: Started) -> Result<(), ActorError> {
-        let made = catch_unwind(AssertUnwindSafe(|| lock(&self.factory)()));
-        let actor = made.map_err(|panic| ActorError::of_panic(&*panic))?;
+    fn start(&self, started: Started, timeout: Option<Duration>) -> Result<(), ActorError> {
         let cell = lock(&self.cell).clone().expect("the cell is made first");
-        life::start(cell, actor, Some(Owned::new(Some(started), None)));
+        let owned = Some(Owned::new(Some(started), None));
+        if cell.control.is_singleton() || !cell.control.awaited_names().is_empty() {
+            let standby = Standby { factory: self.factory.clone(), timeout: timeout.unwrap_or(START_TIMEOUT) };
+            life::begin(cell, Beginning::Standby(Box::new(standby)), owned);
+            return Ok(());
+        }
+        let made = catch_unwind(AssertUnwindSafe(|| lock(&self.factory)()));
+        life::start(cell.clone(), made.map_err(|panic| ActorError::of_panic(&*panic))?, owned);
+        // A kill for the loss of a name may have come just before this life.
+        if !cell.control.awaited_names().is_empty() {
+            cell.stop(None, Exit::NodeLost, Manner::Kill);
+        }
         Ok(())
     }
 }

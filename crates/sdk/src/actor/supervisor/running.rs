@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::rules::actor::check_name;
 use cairn_model::time::Monotonic;
 use tokio::sync::oneshot;
 
 use super::{Child, Restart, Strategy, Supervisor};
 use crate::actor::cell::{AnyCell, Duty};
+use crate::actor::cluster::names::Tenure;
 use crate::actor::mailbox::Manner;
 use crate::actor::watch::Subject;
 use crate::actor::{Actor, ActorError, Context, Down, Error, ErrorKind, Exit, Monitor, life};
@@ -73,10 +75,12 @@ impl Supervising {
         slot.state = State::Running(monitor);
         let (control, timeout) = (slot.cell.control(), slot.child.start_timeout);
         let scope = control.scope();
-        let outcome = match slot.child.starter.start(started) {
+        // A singleton times its own start, to give up its name afterwards.
+        let limit = timeout.filter(|_| !slot.child.is_singleton);
+        let outcome = match slot.child.starter.start(started, timeout) {
             Ok(()) => tokio::select! {
                 biased;
-                outcome = life::await_start(&*slot.cell, outcome, timeout) => outcome,
+                outcome = life::await_start(&*slot.cell, outcome, limit) => outcome,
                 // A supervisor is interrupted in its own child, and stops the others in order.
                 error = control.core.interruption(scope.as_ref().map(|it| &*it.application)), if timeout.is_some() => {
                     Err(slot.cell.stop_within(Exit::failed(error), Manner::Kill, None).await)
@@ -104,8 +108,19 @@ impl Supervising {
     }
 
     async fn stop_all(&mut self, manner: Manner, context: &mut Context<Self>) {
+        let mut stops = Vec::new();
+        for slot in self.slots.values().filter(|slot| slot.is_dynamic && self.spec.stops_in_parallel) {
+            stops.push(slot.cell.stop_within(Exit::Shutdown, manner, slot.child.stop_timeout));
+        }
+        futures_util::future::join_all(stops).await;
         for place in self.slots.keys().rev().copied().collect::<Vec<_>>() {
             self.stop(place, manner, context).await;
+            // Its successor on another node need not wait for the rest of the tree.
+            if manner == Manner::Drain && context.cell.control.core.is_stopping() {
+                let control = self.slots[&place].cell.control();
+                control.release_names();
+                control.seal();
+            }
         }
     }
 
@@ -120,15 +135,16 @@ impl Supervising {
     }
 
     /// Restarts a child that has exited, with those that the strategy adds. A failed start counts as another exit.
+    /// Without a `why`, the child is not at fault, and the restart does not count against the intensity.
     async fn restart(
         &mut self,
         mut place: u64,
-        mut why: String,
+        mut why: Option<String>,
         context: &mut Context<Self>,
     ) -> Result<(), ActorError> {
         let mut has_failed = false;
         loop {
-            let delay = self.count_restart(place, &why, context)?;
+            let delay = why.map_or(Ok(Duration::ZERO), |why| self.count_restart(place, &why, context))?;
             let affected = match self.spec.strategy {
                 Strategy::OneForOne => place..=place,
                 Strategy::OneForAll => 0..=u64::MAX,
@@ -148,7 +164,7 @@ impl Supervising {
                 return Ok(());
             }
             let Some(failed) = self.resume(self.rounds, place, context).await else { return Ok(()) };
-            (place, why) = failed;
+            (place, why) = (failed.0, Some(failed.1));
         }
     }
 
@@ -186,7 +202,10 @@ impl Supervising {
     }
 
     async fn remove(&mut self, name: &str, context: &mut Context<Self>) -> Result<String, Error> {
-        let found = self.slots.iter().find(|(_, slot)| *slot.cell.control().name == *name).map(|(place, _)| *place);
+        let is_named = |place: &u64| self.slots.get(place).is_some_and(|slot| *slot.cell.control().name == *name);
+        // A static child keeps its place after its cell has closed.
+        let place = context.cell.control.core.find(name).and_then(|cell| cell.control().place());
+        let found = place.into_iter().chain(1..=self.spec.children.len() as u64).find(is_named);
         let missing =
             || Error::new(ErrorKind::NotFound, format!("supervisor {} has no child {name:?}", self.spec.name));
         let place = found.ok_or_else(missing)?;
@@ -198,7 +217,13 @@ impl Supervising {
 
 fn adopt(child: &Child, place: u64, context: &Context<Supervising>) -> Result<Arc<dyn AnyCell>, Error> {
     let own = &context.cell.control;
+    if child.is_singleton {
+        own.core.cluster().and(check_name("name of a singleton", &child.name).map_err(Error::invalid))?;
+    }
     let cell = child.starter.cell(&own.core, &child.name)?;
+    if child.is_singleton {
+        cell.control().with_names(|names| names.insert(child.name.clone(), Tenure::Singleton));
+    }
     cell.control().set_supervisor(own.name.clone(), place);
     cell.control().set_scope(own.scope());
     let retired = cell.clone();
@@ -230,7 +255,7 @@ impl Actor for Supervising {
             Order::Stop(name) => self.remove(&name, context).await,
             Order::Resume(round) => {
                 if let Some((place, why)) = self.resume(round, 0, context).await {
-                    self.restart(place, why, context).await?;
+                    self.restart(place, Some(why), context).await?;
                 }
                 Ok(String::new())
             }
@@ -244,7 +269,8 @@ impl Actor for Supervising {
         match (slot.child.restart, &down.exit, slot.is_dynamic) {
             (Restart::Temporary, ..) => self.retire(place, false, context),
             (Restart::Transient, Exit::Normal | Exit::Shutdown, is_dynamic) => self.retire(place, !is_dynamic, context),
-            _ => self.restart(place, format!("{} {}", down.address, down.exit), context).await?,
+            (_, Exit::NodeLost, _) => self.restart(place, None, context).await?,
+            _ => self.restart(place, Some(format!("{} {}", down.address, down.exit)), context).await?,
         }
         Ok(())
     }

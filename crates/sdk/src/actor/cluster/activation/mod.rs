@@ -7,30 +7,37 @@
 //!
 //! An activation closes its routes before it is released. Senders then have back what it did not handle, in order.
 
+pub(super) mod balance;
+mod kinds;
+
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_model::limits::ACTOR_KINDS_MAX;
+
 use cairn_model::proto::v1::actor_claim;
-use cairn_model::rules::actor::{ActorAddress, STATES, check_name};
+use cairn_model::rules::actor::{ActorAddress, STATES};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 
+use self::kinds::Served;
+pub(in crate::actor) use self::kinds::{Kinds, register, withdraw};
 use super::publisher::{self, claim_of};
 use super::registration::Registration;
 use super::saved::Saved;
 use crate::actor::application::Scope;
 use crate::actor::cell::{AnyCell, Cell};
 use crate::actor::context::Owned;
+use crate::actor::drain::Part;
 use crate::actor::life::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::actor::mailbox::Manner;
 use crate::actor::options::{Codec, IDLE_TIMEOUT};
 use crate::actor::reference::Target;
 use crate::actor::remote::inlet::Inlet;
+use crate::actor::shutdown::START_GRACE;
 use crate::actor::system::Core;
 use crate::actor::{ActorError, ActorRef, Error, ErrorKind, Exit, Options, Remote, System, life, lock, options, until};
 
@@ -62,7 +69,7 @@ impl Activation {
     /// # Errors
     /// It does not decode as `T`.
     pub fn saved<T: DeserializeOwned>(&self) -> Result<Option<T>, ActorError> {
-        let decoded = self.saved.as_deref().map(options::decode).transpose();
+        let decoded = options::on_node(&self.system.0, || self.saved.as_deref().map(options::decode).transpose());
         let address = &self.address;
         decoded.map_err(|why| ActorError::new(format_args!("its saved state, the key {STATES}{address}: {why}")))
     }
@@ -80,9 +87,9 @@ impl Activation {
 
 impl System {
     /// Serves the virtual actors `kind/ID`. Each is activated by its first message, on the least loaded node that serves
-    /// the kind, with `factory`, which has 30 seconds.
+    /// the kind, with `factory`, which has 30 seconds. If that node is not ready, or the activation fails there, others are tried.
     ///
-    /// A node starts no handler of a virtual actor after its lease has ended by its own clock. A frozen process may still
+    /// A node starts or resumes no handler of a virtual actor after its lease has ended by its own clock. A frozen process may still
     /// finish one, so [`Context::save`](crate::actor::Context::save) is fenced.
     ///
     /// # Errors
@@ -144,11 +151,13 @@ pub(in crate::actor) trait Kind: Send + Sync {
     fn check(&self) -> Result<(), Error>;
 
     fn idle_timeout(&self) -> Duration;
+    fn rebalances(&self) -> bool;
 
     fn start<'a>(
         &'a self,
         registration: &'a Registration,
         activation: Activation,
+        hand_over: &'a Notify,
         saved: Saved,
     ) -> BoxFuture<'a, Result<Arc<dyn AnyCell>, Error>>;
 }
@@ -172,6 +181,10 @@ impl<A: Remote> Kind for Typed<A> {
         self.1.check(true)
     }
 
+    fn rebalances(&self) -> bool {
+        self.1.rebalances
+    }
+
     fn idle_timeout(&self) -> Duration {
         self.1.idle_timeout.unwrap_or(IDLE_TIMEOUT)
     }
@@ -180,6 +193,7 @@ impl<A: Remote> Kind for Typed<A> {
         &'a self,
         registration: &'a Registration,
         activation: Activation,
+        hand_over: &'a Notify,
         saved: Saved,
     ) -> BoxFuture<'a, Result<Arc<dyn AnyCell>, Error>> {
         Box::pin(async move {
@@ -189,7 +203,20 @@ impl<A: Remote> Kind for Typed<A> {
             let holds =
                 async || registration.lease.wait(&*core.io.clock).await.then_some(()).ok_or_else(publisher::lost);
             holds().await?;
-            let actor = life::contain(&core, START_TIMEOUT, async { self.0(activation).await }).await;
+            let timeout = self.1.start_timeout.unwrap_or(START_TIMEOUT);
+            let mut interrupted = std::pin::pin!(async {
+                hand_over.notified().await;
+                // The request stands if the start succeeds in time.
+                hand_over.notify_one();
+                core.io.clock.sleep(START_GRACE).await;
+                Error::unavailable(format!("node {} has stopped serving {address}", core.name))
+            });
+            let actor = tokio::select! {
+                biased;
+                () = registration.lease.lapsed(&*core.io.clock) => return Err(publisher::lost()),
+                actor = life::as_actor(life::contain(&core, timeout, async { self.0(activation).await })) => actor,
+                error = &mut interrupted => return Err(error),
+            };
             let actor =
                 actor.map_err(|error| failed(Exit::failed(error))).inspect_err(|it| core.warn(&it.to_string()))?;
             holds().await?;
@@ -200,66 +227,20 @@ impl<A: Remote> Kind for Typed<A> {
             cell.set_lease(Some(registration.lease.clone()));
             let (started, outcome) = oneshot::channel();
             life::start(cell.clone(), actor, Some(Owned::new(Some(started), Some(saved))));
-            life::await_start(&*cell, outcome, Some(START_TIMEOUT)).await.map_err(failed)?;
-            Ok(cell as Arc<dyn AnyCell>)
+            let cell: Arc<dyn AnyCell> = cell;
+            tokio::select! {
+                biased;
+                outcome = life::await_start(&*cell, outcome, Some(timeout)) => match outcome {
+                    Err(Exit::NodeLost) => Err(publisher::lost()),
+                    outcome => outcome.map(|()| cell.clone()).map_err(failed),
+                },
+                error = interrupted => {
+                    cell.stop_within(Exit::Shutdown, Manner::Kill, None).await;
+                    Err(error)
+                }
+            }
         })
     }
-}
-
-/// A kind, and the application that serves it.
-#[derive(Clone)]
-struct Served(Arc<dyn Kind>, Option<Arc<Scope>>);
-
-impl Served {
-    fn application(&self) -> Option<&str> {
-        self.1.as_ref().map(|scope| &*scope.application)
-    }
-}
-
-/// The kinds that a node serves.
-#[derive(Default)]
-pub(in crate::actor) struct Kinds(Mutex<BTreeMap<String, Served>>);
-
-impl Kinds {
-    pub(in crate::actor) fn names(&self) -> Vec<String> {
-        lock(&self.0).keys().cloned().collect()
-    }
-
-    /// Removes the kinds of some applications. False if there were none.
-    pub(super) fn remove(&self, is_meant: impl Fn(Option<&str>) -> bool) -> bool {
-        let removed: Vec<_> = lock(&self.0).extract_if(.., |_, served| is_meant(served.application())).collect();
-        !removed.is_empty()
-    }
-}
-
-pub(in crate::actor) async fn register(
-    core: &Arc<Core>,
-    name: &str,
-    kind: Arc<dyn Kind>,
-    scope: Option<Arc<Scope>>,
-) -> Result<(), Error> {
-    check_name("kind", name).map_err(Error::invalid).and(kind.check())?;
-    let cluster = core.cluster()?;
-    let registration = cluster.await_registration(core).await?;
-    // Otherwise its share of new activations would fail for all callers.
-    cluster.check_reached(core).await.map_err(|it| Error::new(it.kind(), format!("register the kind {name}: {it}")))?;
-    match &mut *lock(&cluster.kinds.0) {
-        _ if core.is_stopping() => return Err(core.stopping()),
-        kinds if kinds.contains_key(name) => {
-            return Err(Error::new(ErrorKind::Taken, format!("node {} serves the kind {name} already", core.name)));
-        }
-        kinds if kinds.len() >= ACTOR_KINDS_MAX => {
-            return Err(Error::new(ErrorKind::Full, format!("a node serves at most {ACTOR_KINDS_MAX} kinds")));
-        }
-        kinds => kinds.insert(name.into(), Served(kind, scope)),
-    };
-    publisher::within(core, registration.publisher.update()).await.map(drop).map_err(|error| {
-        let removed = lock(&cluster.kinds.0).remove(name);
-        drop((removed, registration.publisher.update()));
-        let needs = format!("; it needs read and write permission for the prefix {STATES}{name}/");
-        let hint = if error.lacks_permission() { &needs } else { "" };
-        Error::new(error.kind(), format!("register the kind {name}: {error}{hint}"))
-    })
 }
 
 /// The virtual actors of one incarnation, from their claims to their releases.
@@ -270,9 +251,18 @@ pub(in crate::actor) struct Activations {
 }
 
 struct Slot {
-    served: Served,
+    served: Arc<Served>,
     state: State,
     hand_over: Arc<Notify>,
+    is_leaving: bool,
+}
+
+impl Slot {
+    /// Asks for the hand-over. False if that was done before.
+    fn leave(&mut self) -> bool {
+        self.hand_over.notify_one();
+        !std::mem::replace(&mut self.is_leaving, true)
+    }
 }
 
 enum State {
@@ -286,6 +276,11 @@ impl Activations {
         lock(&self.slots).len()
     }
 
+    /// Waits for the end of an activation that is leaving.
+    async fn released(&self, address: &str) {
+        until(&self.removed, || lock(&self.slots).get(address).is_none_or(|slot| !slot.is_leaving).then_some(())).await;
+    }
+
     fn set(&self, address: &str, state: Option<State>) -> Vec<Arc<Inlet>> {
         let mut slots = lock(&self.slots);
         let before = match state {
@@ -296,15 +291,28 @@ impl Activations {
     }
 }
 
-/// Opens a route to a virtual actor here, and activates it if need be. `own` is the factory of a local caller.
+/// The caller of a route.
+pub(in crate::actor) struct Opener {
+    pub(in crate::actor) is_local: bool,
+    /// It would try another node.
+    pub(in crate::actor) may_decline: bool,
+    /// That of a local `get_or_activate`.
+    pub(in crate::actor) factory: Option<Arc<dyn Kind>>,
+}
+
+/// Opens a route to a virtual actor here, and activates it if need be.
 pub(in crate::actor) fn open(
     core: &Arc<Core>,
     registration: &Arc<Registration>,
     (kind, address): (&str, String),
-    own: Option<Arc<dyn Kind>>,
+    opener: Opener,
     inlet: Arc<Inlet>,
 ) {
     let mut slots = lock(&registration.activations.slots);
+    let refuse = |why| inlet.close(Some(Error::unavailable(format!("node {} {why} {address}", core.name))));
+    if !opener.is_local && slots.get(&address).is_some_and(|slot| slot.served.is_withdrawn()) {
+        return refuse("is handing over");
+    }
     match slots.get_mut(&address).map(|slot| &mut slot.state) {
         Some(State::Starting(inlets)) => {
             inlets.retain(|inlet| !inlet.has_ended());
@@ -316,13 +324,26 @@ pub(in crate::actor) fn open(
             inlet.open(&cell);
         }
         None => {
-            let registered = core.cluster.as_ref().and_then(|cluster| lock(&cluster.kinds.0).get(kind).cloned());
-            let Some(served) = own.map(|kind| Served(kind, None)).or(registered).filter(|_| !core.is_stopping()) else {
-                return inlet.close(Some(Error::unavailable(format!("node {} does not serve {address}", core.name))));
+            let registered = core.cluster.as_ref().and_then(|cluster| cluster.kinds.get(kind));
+            let served = match (opener.factory, registered) {
+                _ if core.is_closed() => return refuse("does not serve"),
+                (Some(own), _) => Served::new(own, None),
+                (None, Some(served))
+                    if opener.may_decline
+                        && let Some(why) = served.decline(core) =>
+                {
+                    return inlet.close(Some(why));
+                }
+                (None, Some(served)) if opener.is_local || !served.is_withdrawn() => served,
+                (None, _) => return refuse("does not serve"),
             };
             let hand_over = Arc::new(Notify::new());
-            let slot =
-                Slot { served: served.clone(), state: State::Starting(vec![inlet]), hand_over: hand_over.clone() };
+            let slot = Slot {
+                served: served.clone(),
+                state: State::Starting(vec![inlet]),
+                hand_over: hand_over.clone(),
+                is_leaving: false,
+            };
             slots.insert(address.clone(), slot);
             core.detach("activation", live(core.clone(), registration.clone(), address, served, hand_over));
         }
@@ -333,7 +354,7 @@ async fn live(
     core: Arc<Core>,
     registration: Arc<Registration>,
     address: String,
-    served: Served,
+    served: Arc<Served>,
     hand_over: Arc<Notify>,
 ) {
     let (activations, claim) = (&registration.activations, claim_of(actor_claim::Kind::Activation, &address, ""));
@@ -344,8 +365,9 @@ async fn live(
         let token =
             token.map_err(|it| if it.kind() == ErrorKind::Taken { Error::unavailable(it.to_string()) } else { it })?;
         let (state, saved) = Saved::read(&core.cluster()?.client, &address, token).await?;
-        let (system, address, scope) = (System(core.clone()), address.clone(), served.1.clone());
-        served.0.start(&registration, Activation { system, address, token, saved, scope }, state).await
+        let (system, scope) = (System(core.clone()), served.scope.clone());
+        let activation = Activation { system, address: address.clone(), token, saved, scope };
+        served.observe(&core, &address, served.kind.start(&registration, activation, &hand_over, state)).await
     })
     .await;
     if let Ok(cell) = &started {
@@ -355,19 +377,39 @@ async fn live(
             exit = cell.control().ended() => exit,
             () = registration.lease.lost() => Exit::NodeLost,
             () = hand_over.notified() => Exit::Shutdown,
-            () = idle(&core, &**cell, served.0.idle_timeout()) => Exit::Normal,
+            () = idle(&core, &**cell, served.kind.idle_timeout()) => Exit::Normal,
         };
         cell.refuse(None);
         cell.control().seal();
         let manner = if exit == Exit::NodeLost { Manner::Kill } else { Manner::Drain };
         Box::pin(cell.stop_within(exit, manner, Some(STOP_TIMEOUT))).await;
     }
+    let is_leaving = lock(&activations.slots).get(&address).is_some_and(|slot| slot.is_leaving);
     // Before the slot is free, so that a new activation's claim follows it.
     if is_claimed {
-        drop(registration.publisher.release(claim));
+        let released = registration.publisher.release(claim);
+        // Until the release is committed, a lookup would lead back here.
+
+        if started.is_err() || is_leaving {
+            let _ = core.io.clock.timeout(START_GRACE, released).await;
+        }
+    }
+    // Its start hook can set its timers again.
+    if is_leaving && started.as_ref().is_ok_and(|cell| cell.has_pending()) {
+        wake_successor(&core, &address);
     }
     activations.set(&address, None).iter().for_each(|inlet| inlet.close(started.as_ref().err().cloned()));
     activations.removed.notify_waiters();
+}
+
+/// Activates an actor that is being handed over on its next node, if there is one, without a message.
+fn wake_successor(core: &Arc<Core>, address: &str) {
+    if let Some(cluster) = &core.cluster
+        && let Ok(ref address @ ActorAddress::Virtual { ref kind, .. }) = ActorAddress::parse(address, None)
+        && cluster.directory.read(|cache| cache.serving(kind)).iter().any(|node| **node != *core.name)
+    {
+        cluster.outboxes.get(core, address.clone()).iter().for_each(|outbox| outbox.wake());
+    }
 }
 
 /// Resolves when the actor has been idle, and its mailbox refuses further messages.
@@ -380,19 +422,31 @@ async fn idle(core: &Core, cell: &dyn AnyCell, timeout: Duration) {
     }
 }
 
-/// Stops serving the kinds of some applications, and waits until their actors have stopped and are released. Without a
-/// lease no handler starts and no release arrives, so the wait ends with it.
-pub(in crate::actor) async fn hand_over(core: &Core, is_meant: impl Fn(Option<&str>) -> bool + Sync) {
+/// Stops virtual actors, and waits until they are released; with `needs_successor`, only those whose kind another node
+/// serves. Without a lease no handler runs and no release arrives, so the wait ends with it.
+pub(in crate::actor) async fn hand_over(core: &Core, part: Part<'_>, needs_successor: bool) {
     let Some(cluster) = &core.cluster else { return };
-    let had_kinds = cluster.kinds.remove(&is_meant);
     let Ok(registration) = cluster.registration() else { return };
-    let updated = had_kinds.then(|| registration.publisher.update());
-    let Activations { slots, removed } = &registration.activations;
-    let is_left = |slot: &&Slot| is_meant(slot.served.application());
-    lock(slots).values().filter(is_left).for_each(|slot| slot.hand_over.notify_one());
+    let elsewhere: BTreeSet<String> = cluster.directory.read(|cache| {
+        cache
+            .nodes
+            .values()
+            .filter(|node| *node.name != *core.name)
+            .flat_map(|node| node.record.kinds.clone())
+            .collect()
+    });
+    let mut leaving = Vec::new();
+    for (address, slot) in lock(&registration.activations.slots).iter_mut() {
+        let has_successor = address.split_once('/').is_some_and(|(kind, _)| elsewhere.contains(kind));
+        if part.has(slot.served.scope.as_deref()) && (has_successor || !needs_successor) {
+            slot.leave();
+            leaving.push(address.clone());
+        }
+    }
     let handed_over = async {
-        until(removed, || lock(slots).values().find(is_left).is_none().then_some(())).await;
-        futures_util::future::OptionFuture::from(updated).await
+        for address in leaving {
+            registration.activations.released(&address).await;
+        }
     };
     tokio::select! {
         biased;

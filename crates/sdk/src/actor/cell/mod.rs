@@ -8,6 +8,8 @@
 //!
 //! No callback runs, and no user's value is dropped, under a lock of this file.
 
+mod ties;
+
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,15 +18,16 @@ use std::time::Duration;
 
 use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::proto::v1::ActorStatus;
-use tokio::sync::oneshot;
 
 use super::application::Scope;
 use super::cluster::lease::Lease;
+use super::cluster::names::Tenure;
 use super::mailbox::{Envelope, Mailbox, Manner, Origin, Signal};
-use super::options::Codec;
+use super::options::{Codec, on_node};
+use super::remote::fence;
 use super::remote::inlet::{Delivery, Inlet};
 use super::system::Core;
-use super::{Actor, Down, Error, ErrorKind, Exit, Options, lock};
+use super::{Actor, ActorError, Down, Error, ErrorKind, Exit, Options, lock};
 
 pub(super) struct Cell<A: Actor> {
     pub(super) control: Control,
@@ -46,6 +49,7 @@ struct Status {
     is_supervised: bool,
     /// It takes no more routes.
     is_sealed: bool,
+    refuses_movable: bool,
     is_closed: bool,
     traps_exits: bool,
     /// Boxed, because most actors have none.
@@ -62,6 +66,8 @@ struct Ties {
     supervisor: Option<(Arc<str>, u64)>,
     scope: Option<Arc<Scope>>,
     last_exit: Option<Exit>,
+    /// The global names without which no further life starts.
+    names: BTreeMap<String, Tenure>,
 }
 
 /// What a cell gives up when it closes.
@@ -90,6 +96,36 @@ impl<A: Actor> Cell<A> {
             Arc::new(Self { control, mailbox: Mailbox::new(options.capacity, &options.facets), codec: options.codec });
         core.register(cell.clone()).map(|()| cell)
     }
+
+    pub(super) fn answer(&self, origin: Origin<A::Reply>, answer: Result<A::Reply, Error>) {
+        match origin {
+            Origin::Ask(responder) => responder.answer(answer),
+            Origin::Remote(delivery) if delivery.asks => {
+                let codec = self.codec.expect("a route opens only to an actor with a codec");
+                let unsent =
+                    |why| Error::new(ErrorKind::Failed, format!("the reply of {}: {why}", self.control.address()));
+                delivery.answer(answer.and_then(|reply| (codec.encode_reply)(&reply).map_err(unsent)));
+            }
+            Origin::Tell | Origin::Overflow | Origin::Remote(_) => {}
+        }
+    }
+
+    /// Why it takes no messages.
+    pub(super) fn absence(&self) -> Error {
+        let why = if self.mailbox.is_standby() { "is a standby; use its global name" } else { "has stopped" };
+        Error::unavailable(format!("{} {why}", self.control.address()))
+    }
+
+    pub(super) fn refusal(&self, why: &ActorError) -> Error {
+        Error::new(ErrorKind::Refused, format!("{} refused the message: {why}", self.control.address()))
+    }
+
+    /// Drops a message, and returns it as a dead letter has it.
+    pub(super) fn encode_dropped(&self, message: A::Message) -> Option<bytes::Bytes> {
+        let json = self.codec.and_then(|codec| (codec.encode_message)(&message).ok());
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(message)));
+        json
+    }
 }
 
 /// A cell of any actor type.
@@ -107,6 +143,13 @@ pub(super) trait AnyCell: Any + Send + Sync {
     fn routed(&self) -> u32;
     /// Whether a message has left the mailbox.
     fn has_worked(&self) -> bool;
+    /// See [`Mailbox::work`].
+    fn work(&self) -> std::ops::Range<u64>;
+    fn has_codec(&self) -> bool;
+    /// See [`Mailbox::remove_for_any`].
+    fn remove_for_any(&self, inlet: u64) -> Vec<u64>;
+    /// Whether it has a one-shot timer or a deferred reply, or had one when it ended.
+    fn has_pending(&self) -> bool;
     /// See [`Mailbox::refuse`].
     fn refuse(&self, routed: Option<u32>) -> bool;
     fn set_lease(&self, lease: Option<Arc<Lease>>);
@@ -136,6 +179,7 @@ impl<A: Actor> AnyCell for Cell<A> {
         let (window, address) = (self.mailbox.capacity.min(MAILBOX_MESSAGES as u32), || self.control.address());
         match self.codec {
             None => Err(Error::invalid(format!("{} takes messages from its own process only", address()))),
+            Some(_) if self.mailbox.is_standby() => Err(self.absence()),
             // Each new stream brings new credit, so this is what bounds the mailbox.
             Some(_) if self.mailbox.orphans() >= window as usize => {
                 Err(Error::new(ErrorKind::Full, format!("the mailbox of {} is full ({window} messages)", address())))
@@ -146,7 +190,7 @@ impl<A: Actor> AnyCell for Cell<A> {
 
     fn deliver(&self, json: &[u8], delivery: Delivery) -> Result<bool, Error> {
         let codec = self.codec.expect("a route opens only to an actor with a codec");
-        let message = (codec.decode_message)(json).map_err(|why| {
+        let message = on_node(&self.control.core, || (codec.decode_message)(json)).map_err(|why| {
             let (address, wanted) = (self.control.address(), std::any::type_name::<A::Message>());
             Error::invalid(format!("{address} takes messages of the type {wanted}: {why}"))
         })?;
@@ -155,6 +199,22 @@ impl<A: Actor> AnyCell for Cell<A> {
 
     fn routed(&self) -> u32 {
         self.mailbox.routed()
+    }
+
+    fn work(&self) -> std::ops::Range<u64> {
+        self.mailbox.work()
+    }
+
+    fn has_pending(&self) -> bool {
+        self.mailbox.has_pending()
+    }
+
+    fn remove_for_any(&self, inlet: u64) -> Vec<u64> {
+        self.mailbox.remove_for_any(inlet)
+    }
+
+    fn has_codec(&self) -> bool {
+        self.codec.is_some()
     }
 
     fn has_worked(&self) -> bool {
@@ -170,20 +230,24 @@ impl<A: Actor> AnyCell for Cell<A> {
     }
 
     fn discard(&self) {
-        let why = || format!("{} has stopped", self.control.address());
-        let mut dead = 0;
-        for envelope in self.mailbox.close() {
-            let Envelope::Message(message, origin) = envelope else { continue };
-            // The sender of a route gets its messages back.
-            dead += u64::from(!matches!(&origin, Origin::Remote(delivery) if !delivery.is_orphan()));
-            if let Origin::Ask(responder) = origin {
-                responder.answer(Err(Error::unavailable(why()).undelivered()));
+        let left = self.mailbox.close();
+        if left.is_empty() {
+            return;
+        }
+        let address = self.control.address();
+        let error = Error::unavailable(format!("{address} has stopped")).undelivered();
+        let dead = left.into_iter().filter_map(|envelope| {
+            let Envelope::Message(message, origin) = envelope else { return None };
+            let json = self.encode_dropped(message);
+            match origin {
+                // The sender of a route gets its messages back.
+                Origin::Remote(delivery) if !delivery.is_orphan() => return None,
+                Origin::Ask(responder) => responder.answer(Err(error.clone())),
+                Origin::Tell | Origin::Overflow | Origin::Remote(_) => {}
             }
-            let _ = catch_unwind(AssertUnwindSafe(|| drop(message)));
-        }
-        if dead > 0 {
-            self.control.core.dead_letters(dead, &why());
-        }
+            Some(json)
+        });
+        self.control.core.drop_letters(&address, &error, dead);
     }
 
     fn describe(&self) -> ActorStatus {
@@ -195,10 +259,11 @@ impl<A: Actor> AnyCell for Cell<A> {
             capacity: self.mailbox.capacity.into(),
             handled,
             restarts: self.life().saturating_sub(1),
+            awaited_names: self.control.awaited_names().into_keys().collect(),
             ..ActorStatus::default()
         };
         let status = lock(&self.control.status);
-        described.is_running = status.is_running;
+        described.is_running = status.is_running && described.awaited_names.is_empty();
         if let Some(since) = self.mailbox.busy_since().filter(|_| status.is_running) {
             described.busy_ms = self.control.core.io.clock.now().since(since).as_millis() as u64;
         }
@@ -214,139 +279,6 @@ impl<A: Actor> AnyCell for Cell<A> {
             }
         }
         described
-    }
-}
-
-impl Control {
-    pub(super) fn address(&self) -> String {
-        if self.is_virtual() { self.name.to_string() } else { format!("{}@{}", self.name, self.core.name) }
-    }
-
-    pub(super) fn is_virtual(&self) -> bool {
-        self.name.contains('/')
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        lock(&self.status).is_closed
-    }
-
-    fn with_ties<T>(&self, work: impl FnOnce(&mut Ties) -> T) -> T {
-        work(lock(&self.status).ties.get_or_insert_default())
-    }
-
-    fn if_tied<T>(&self, work: impl FnOnce(&mut Ties) -> Option<T>) -> Option<T> {
-        work(lock(&self.status).ties.as_deref_mut()?)
-    }
-
-    pub(super) fn set_running(&self) {
-        let mut status = lock(&self.status);
-        (status.is_running, status.traps_exits) = (true, false);
-    }
-
-    pub(super) fn set_supervisor(&self, name: Arc<str>, order: u64) {
-        lock(&self.status).is_supervised = true;
-        self.with_ties(|ties| ties.supervisor = Some((name, order)));
-    }
-
-    pub(super) fn set_traps_exits(&self, traps: bool) {
-        lock(&self.status).traps_exits = traps;
-    }
-
-    pub(super) fn scope(&self) -> Option<Arc<Scope>> {
-        self.if_tied(|ties| ties.scope.clone())
-    }
-
-    pub(super) fn set_scope(&self, scope: Option<Arc<Scope>>) {
-        if scope.is_some() {
-            self.with_ties(|ties| ties.scope = scope);
-        }
-    }
-
-    /// Adds a watcher. On a closed cell it is called at once.
-    pub(super) fn watch(&self, key: u64, watcher: Watcher) {
-        let mut status = lock(&self.status);
-        let is_over = status.is_closed && !status.is_running;
-        let ties = status.ties.get_or_insert_default();
-        if !is_over {
-            ties.watchers.insert(key, watcher);
-            return;
-        }
-        let exit = ties.last_exit.clone().unwrap_or(Exit::NoActor);
-        drop(status);
-        (watcher.notice)(Some(exit));
-    }
-
-    /// Resolves when the current life has ended, at once if there is none.
-    pub(super) fn ended(&self) -> impl Future<Output = Exit> + use<> {
-        let (sender, ended) = oneshot::channel();
-        let mut status = lock(&self.status);
-        let is_running = status.is_running;
-        let ties = status.ties.get_or_insert_default();
-        match is_running {
-            true => {
-                let notice = Box::new(move |exit| drop(sender.send(exit)));
-                ties.watchers.insert(self.core.number(), Watcher { link: None, notice });
-            }
-            false => drop(sender.send(ties.last_exit.clone())),
-        }
-        async { ended.await.ok().flatten().unwrap_or(Exit::NoActor) }
-    }
-
-    pub(super) fn unwatch(&self, key: u64) -> Option<Watcher> {
-        self.if_tied(|ties| ties.watchers.remove(&key))
-    }
-
-    /// The keys of its links to an address.
-    pub(super) fn links_to(&self, address: &str) -> Vec<u64> {
-        let is_meant = |(_, watcher): &(&u64, &Watcher)| watcher.link.as_deref() == Some(address);
-        self.if_tied(|ties| Some(ties.watchers.iter().filter(is_meant).map(|(key, _)| *key).collect()))
-            .unwrap_or_default()
-    }
-
-    /// Runs `release` when the cell closes, at once if it has.
-    pub(super) fn on_close(&self, duty: Duty, release: impl FnOnce() + Send + 'static) {
-        let mut status = lock(&self.status);
-        if status.is_closed {
-            drop(status);
-            return release();
-        }
-        let before = status.ties.get_or_insert_default().on_close.insert(duty, Box::new(release));
-        drop(status);
-        drop(before);
-    }
-
-    pub(super) fn forget(&self, duty: &Duty) {
-        drop(self.if_tied(|ties| ties.on_close.remove(duty)));
-    }
-
-    pub(super) fn has_global_name(&self) -> bool {
-        self.if_tied(|ties| Some(matches!(ties.on_close.keys().next()?, Duty::Name(_)))).unwrap_or(false)
-    }
-
-    /// False if the cell takes no more routes.
-    pub(super) fn add_inlet(&self, inlet: &Arc<Inlet>) -> bool {
-        let mut status = lock(&self.status);
-        let is_open = !status.is_sealed;
-        if is_open {
-            status.ties.get_or_insert_default().inlets.insert(inlet.key, inlet.clone());
-        }
-        is_open
-    }
-
-    pub(super) fn remove_inlet(&self, inlet: &Inlet) {
-        drop(self.if_tied(|ties| ties.inlets.remove(&inlet.key)));
-    }
-
-    /// Closes all routes. Their senders get back what was not handled, and look the address up again.
-    pub(super) fn close_inlets(&self) {
-        let inlets = self.if_tied(|ties| Some(std::mem::take(&mut ties.inlets))).unwrap_or_default();
-        inlets.values().for_each(|inlet| inlet.close(None));
-    }
-
-    /// Closes all routes, and refuses new ones.
-    pub(super) fn seal(&self) {
-        lock(&self.status).is_sealed = true;
-        self.close_inlets();
     }
 }
 
@@ -404,10 +336,18 @@ impl dyn AnyCell {
     pub(super) async fn stop_within(&self, exit: Exit, manner: Manner, timeout: Option<Duration>) -> Exit {
         let (life, control) = (self.life(), self.control());
         let mut ended = std::pin::pin!(control.ended());
-        self.stop(Some(life), exit, manner);
+        let turns = self.work().start;
+        self.stop(Some(life), exit.clone(), manner);
         if let Some(timeout) = timeout {
             if let Ok(exit) = control.core.io.clock.timeout(timeout, &mut ended).await {
                 return exit;
+            }
+            // One that is working off a long queue is not stuck, and can stop between two messages.
+            if manner == Manner::Drain && self.work().start > turns + 1 {
+                self.stop(Some(life), exit, Manner::Next);
+                if let Ok(exit) = control.core.io.clock.timeout(timeout / 5, &mut ended).await {
+                    return exit;
+                }
             }
             control.core.warn(&format!("{} did not stop within {timeout:?}, and is killed", control.address()));
             self.stop(Some(life), Exit::Killed, Manner::Kill);
@@ -415,13 +355,23 @@ impl dyn AnyCell {
         ended.await
     }
 
+    /// Queues a `down`, behind the messages that this node has under way to the actor.
+    pub(super) fn down(self: &Arc<Self>, life: u64, down: Down) {
+        let (me, control) = (self.clone(), self.control());
+        let signal = move || me.signal(life, Signal::Down(down));
+        match self.has_codec() && control.has_local_letters() {
+            true => fence::after_messages(&control.core, &control.core.name, signal),
+            false => signal(),
+        }
+    }
+
     /// The other end of the link `key` has exited, or without an exit has unlinked.
-    pub(super) fn link_ended(&self, key: u64, exit: Option<Exit>) {
+    pub(super) fn link_ended(self: &Arc<Self>, key: u64, exit: Option<Exit>) {
         let (life, control) = (self.life(), self.control());
         let (Some(address), Some(exit)) = (control.unwatch(key).and_then(|watcher| watcher.link), exit) else { return };
         let traps_exits = lock(&control.status).traps_exits;
         match exit {
-            exit if traps_exits => self.signal(life, Signal::Down(Down { address, exit, monitor: None })),
+            exit if traps_exits => self.down(life, Down { address, exit, monitor: None }),
             Exit::Normal => {}
             // Its own turn to stop comes.
             Exit::Shutdown if control.core.is_stopping() => {}

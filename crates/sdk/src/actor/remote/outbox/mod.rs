@@ -1,12 +1,15 @@
 //! The messages of one node to one address, in order, until an actor has taken them.
 
+mod all;
+mod unrouted;
+
 use std::any::TypeId;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_model::limits::{ACTOR_ROUTE_BYTES_MAX, ACTOR_ROUTES_MAX, MAILBOX_MESSAGES};
+use cairn_model::limits::{ACTOR_ROUTE_BYTES_MAX, MAILBOX_MESSAGES};
 use cairn_model::proto::v1::caller_frame;
 use cairn_model::proto::v1::caller_frame::letter::Mode;
 use cairn_model::proto::v1::node_frame::Closed;
@@ -14,80 +17,29 @@ use cairn_model::rules::actor::ActorAddress;
 use cairn_model::time::Monotonic;
 use tokio::sync::{Notify, oneshot};
 
+pub(in crate::actor) use self::all::Outboxes;
 use super::resolve;
 use super::stream::{Outbound, Sent};
 use crate::actor::cluster::activation::Kind;
-use crate::actor::reference::{asks_itself, is_full};
+use crate::actor::cluster::rotation;
+use crate::actor::reference::{asks_itself, await_room, is_full};
 use crate::actor::reply::{Late, Slot};
 use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, life, lock};
 
 /// Routes in a row that may close before their actor has taken a message of any sender.
 const BOUNCES_MAX: u32 = 16;
-
-/// A node's outboxes. All references to an address share one.
-#[derive(Default)]
-pub(in crate::actor) struct Outboxes(Mutex<BTreeMap<ActorAddress, Arc<Outbox>>>);
-
-impl Outboxes {
-    pub(in crate::actor) fn get(&self, core: &Arc<Core>, address: ActorAddress) -> Result<Arc<Outbox>, Error> {
-        let mut all = lock(&self.0);
-        match all.get(&address) {
-            Some(outbox) => Ok(outbox.clone()),
-            _ if core.is_halted() => Err(core.stopping()),
-            _ if all.len() >= ACTOR_ROUTES_MAX => {
-                Err(Error::new(ErrorKind::Full, format!("this node has routes to {ACTOR_ROUTES_MAX} addresses")))
-            }
-            _ => {
-                let state = Mutex::new(State { window: MAILBOX_MESSAGES, ..State::default() });
-                let outbox = Outbox { core: core.clone(), address: address.clone(), state, room: Notify::new() };
-                Ok(all.entry(address).or_insert(Arc::new(outbox)).clone())
-            }
-        }
-    }
-
-    pub(super) fn factory(&self, address: &ActorAddress) -> Option<Arc<dyn Kind>> {
-        let outbox = lock(&self.0).get(address).cloned()?;
-        outbox.factory()
-    }
-
-    fn all(&self) -> Vec<Arc<Outbox>> {
-        lock(&self.0).values().cloned().collect()
-    }
-
-    pub(in crate::actor) fn are_empty(&self) -> bool {
-        self.all().iter().all(|outbox| lock(&outbox.state).len() == 0)
-    }
-
-    /// Closes the routes that were not used since the last sweep, and drops the outboxes that nothing refers to.
-    pub(in crate::actor) fn sweep(&self) {
-        for outbox in self.all() {
-            let mut state = lock(&outbox.state);
-            if !std::mem::take(&mut state.is_used) && state.len() == 0 && !state.is_resolving {
-                state.end_route().iter().for_each(|route| drop(route.stream.close(route.id)));
-            }
-        }
-        let unused: Vec<_> = lock(&self.0).extract_if(.., |_, outbox| Arc::strong_count(outbox) == 1).collect();
-        drop(unused);
-    }
-
-    pub(in crate::actor) fn fail_all(&self, error: &Error) {
-        let all = std::mem::take(&mut *lock(&self.0));
-        for outbox in all.values() {
-            let factory = lock(&outbox.state).factory.take();
-            drop(factory);
-            outbox.fail(error, |_| true);
-            outbox.room.notify_waiters();
-        }
-    }
-}
+/// A letter that has come back waits this many timeouts: its node may yet be killed, and the lease must then expire.
+const RETURNED_TIMEOUTS: u32 = 3;
+/// How long an actor's tell waits for a receiver that is starting or stopping. That one may be waiting for the sender.
+const HOOK_PATIENCE: Duration = Duration::from_millis(100);
 
 pub(in crate::actor) struct Outbox {
     pub(in crate::actor) core: Arc<Core>,
     pub(in crate::actor) address: ActorAddress,
     state: Mutex<State>,
     /// Wakes one waiting sender, which wakes the next.
-    room: Notify,
+    pub(in crate::actor) room: Notify,
 }
 
 #[derive(Default)]
@@ -108,6 +60,13 @@ struct State {
     trouble: Option<Error>,
     bounces: u32,
     is_used: bool,
+    /// The address has had an actor, or a node that would activate it.
+    expects_actor: bool,
+    passed_over_until: Option<Monotonic>,
+    searched_since: Option<Monotonic>,
+    /// The number of the last letter.
+    letters: u64,
+    is_in_backlog: bool,
     factory: Option<Arc<dyn Kind>>,
 }
 
@@ -119,13 +78,26 @@ struct Route {
     opening: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
-pub(super) struct Letter {
+pub(in crate::actor) struct Letter {
+    number: u64,
+    /// Any member of this group may have it.
+    group: Option<Arc<str>>,
     json: Bytes,
     /// Without one, the letter only waits for the route.
     mode: Option<Mode>,
     waiter: Option<Arc<Slot<Bytes>>>,
     /// Until when it waits for a route; set when the search first sees it.
-    pub(super) deadline: Option<Monotonic>,
+    deadline: Option<Monotonic>,
+}
+
+impl Letter {
+    pub(in crate::actor) fn new(json: Bytes) -> Self {
+        Self { number: 0, group: None, json, mode: Some(Mode::Tell), waiter: None, deadline: None }
+    }
+
+    pub(in crate::actor) fn for_any(json: Bytes, group: &Arc<str>) -> Self {
+        Self { group: Some(group.clone()), ..Self::new(json) }
+    }
 }
 
 impl State {
@@ -135,6 +107,18 @@ impl State {
 
     fn has_room(&self) -> bool {
         self.len() < self.window && self.bytes < ACTOR_ROUTE_BYTES_MAX
+    }
+
+    fn is_open(&self) -> bool {
+        self.route.as_ref().is_some_and(|route| route.opening.is_none())
+    }
+
+    /// The receiver's hook or activation may be waiting for the sender, so actors have more room while there is no route.
+    fn has_reserve(&self) -> bool {
+        !self.is_open()
+            && life::is_in_actor()
+            && self.len() < self.window + MAILBOX_MESSAGES
+            && self.bytes < 2 * ACTOR_ROUTE_BYTES_MAX
     }
 
     fn end_route(&mut self) -> Option<Route> {
@@ -164,35 +148,63 @@ impl Outbox {
     /// Waits for room until `deadline`, or without one for as long as it takes.
     pub(in crate::actor) async fn tell(
         self: &Arc<Self>,
-        json: Bytes,
+        letter: Letter,
         kind: TypeId,
         deadline: Option<Monotonic>,
     ) -> Result<(), Error> {
-        let waiter = (lock(&self.state).accepted != Some(kind)).then(Slot::new);
+        // Other references lead straight to the mailbox of a local actor, and their messages must not pass this one.
+        let is_local = matches!(&self.address, ActorAddress::Named { node, .. } if **node == *self.core.name);
+        let may_block = life::is_in_actor() && !matches!(self.address, ActorAddress::Named { .. });
+        let waiter = {
+            let state = lock(&self.state);
+            let is_behind_tells = may_block && state.expects_actor && state.unsent.iter().any(|it| it.waiter.is_none());
+            (is_local || state.accepted != Some(kind) && !is_behind_tells).then(Slot::new)
+        };
         let mode = Some(if waiter.is_some() { Mode::Confirm } else { Mode::Tell });
-        self.submit(Letter { json, mode, waiter: waiter.clone(), deadline: None }, deadline).await?;
+        self.submit(Letter { mode, waiter: waiter.clone(), ..letter }, deadline).await?;
         let Some(slot) = waiter else { return Ok(()) };
-        self.wait(&slot, self.core.io.clock.now() + self.core.timeout, self.core.timeout).await?;
+        tokio::select! {
+            biased;
+            confirmed = self.wait(&slot, self.core.io.clock.now() + self.core.timeout, self.core.timeout) => confirmed?,
+            () = self.accept_unconfirmed(&slot), if may_block => return Ok(()),
+        };
         let mut state = lock(&self.state);
         state.accepted = state.route.as_ref().filter(|route| route.opening.is_none()).map(|_| kind);
         Ok(())
     }
 
-    pub(in crate::actor) fn try_tell(self: &Arc<Self>, json: Bytes) -> Result<(), Error> {
-        let letter = Letter { json, mode: Some(Mode::Tell), waiter: None, deadline: None };
-        self.try_submit(letter)?.map_or(Ok(()), |_| Err(self.is_full()))
+    /// Resolves when a letter has waited too long for its receiver, and has become a plain tell.
+    async fn accept_unconfirmed(&self, slot: &Arc<Slot<Bytes>>) {
+        loop {
+            self.core.io.clock.sleep(HOOK_PATIENCE).await;
+            let State { unsent, expects_actor, .. } = &mut *lock(&self.state);
+            let own = unsent.iter_mut().find(|it| it.waiter.as_ref().is_some_and(|it| Arc::ptr_eq(it, slot)));
+            if let Some(letter) = own.filter(|_| *expects_actor) {
+                (letter.mode, letter.waiter) = (Some(Mode::Tell), None);
+                return;
+            }
+        }
     }
 
-    pub(in crate::actor) async fn ask(self: &Arc<Self>, json: Bytes, timeout: Duration) -> Result<Bytes, Error> {
+    pub(in crate::actor) fn try_tell(self: &Arc<Self>, json: Bytes) -> Result<(), Error> {
+        self.try_submit(Letter::new(json))?.map_or(Ok(()), |_| Err(self.is_full()))
+    }
+
+    pub(in crate::actor) async fn ask(self: &Arc<Self>, letter: Letter, timeout: Duration) -> Result<Bytes, Error> {
         if self.is_caller() {
             return Err(asks_itself(&self.address.to_string()));
         }
-        self.call(json, Some(Mode::Ask), timeout).await
+        self.call(letter, Some(Mode::Ask), timeout).await
+    }
+
+    /// Opens a route without waiting for it. A full outbox is opening one anyway.
+    pub(in crate::actor) fn wake(self: &Arc<Self>) {
+        drop(self.try_submit(Letter { mode: None, ..Letter::new(Bytes::new()) }));
     }
 
     /// Waits until the actor is reached.
     pub(in crate::actor) async fn probe(self: &Arc<Self>) -> Result<(), Error> {
-        self.call(Bytes::new(), None, self.core.timeout).await.map(drop)
+        self.call(Letter::new(Bytes::new()), None, self.core.timeout).await.map(drop)
     }
 
     pub(in crate::actor) fn set_factory(&self, factory: Arc<dyn Kind>) {
@@ -204,9 +216,9 @@ impl Outbox {
         lock(&self.state).factory.clone()
     }
 
-    async fn call(self: &Arc<Self>, json: Bytes, mode: Option<Mode>, timeout: Duration) -> Result<Bytes, Error> {
+    async fn call(self: &Arc<Self>, letter: Letter, mode: Option<Mode>, timeout: Duration) -> Result<Bytes, Error> {
         let (slot, deadline) = (Slot::new(), self.core.io.clock.now() + timeout);
-        self.submit(Letter { json, mode, waiter: Some(slot.clone()), deadline: None }, Some(deadline)).await?;
+        self.submit(Letter { mode, waiter: Some(slot.clone()), ..letter }, Some(deadline)).await?;
         self.wait(&slot, deadline, timeout).await
     }
 
@@ -222,11 +234,15 @@ impl Outbox {
         Error::unavailable(format!("{} was not reached within {timeout:?}{why}", self.address))
     }
 
-    fn is_caller(&self) -> bool {
+    pub(in crate::actor) fn is_caller(&self) -> bool {
         life::is_in_actor() && self.core.resolve(&self.address).is_some_and(|cell| life::is_current(cell.control()))
     }
 
-    fn is_full(&self) -> Error {
+    pub(in crate::actor) fn has_room(&self) -> bool {
+        lock(&self.state).has_room()
+    }
+
+    pub(in crate::actor) fn is_full(&self) -> Error {
         is_full(&self.address.to_string(), lock(&self.state).window).undelivered()
     }
 
@@ -241,7 +257,7 @@ impl Outbox {
             letter = back;
             match deadline {
                 Some(deadline) => self.core.io.clock.deadline(deadline, room).await.map_err(|_| self.is_full())?,
-                None => room.await,
+                None => await_room(&self.core, || self.address.to_string(), room).await,
             }
         }
         self.room.notify_one();
@@ -257,13 +273,33 @@ impl Outbox {
         if !state.has_room() {
             state.remove_unsent(|letter| letter.waiter.as_ref().is_some_and(|slot| slot.has_ended()));
         }
-        if !state.has_room() {
+        if !state.has_room() && !state.has_reserve() {
             return Ok(Some(letter));
         }
-        (state.bytes, state.is_used) = (state.bytes + letter.json.len(), true);
-        state.unsent.push_back(letter);
-        self.flush(&mut state);
+        self.push(&mut state, letter);
         Ok(None)
+    }
+
+    fn push(self: &Arc<Self>, state: &mut State, letter: Letter) {
+        (state.bytes, state.is_used) = (state.bytes + letter.json.len(), true);
+        state.letters += 1;
+        state.unsent.push_back(Letter { number: state.letters, ..letter });
+        self.flush(state);
+        self.note_backlog(state);
+    }
+
+    fn note_backlog(&self, state: &mut State) {
+        if state.is_in_backlog == state.unsent.is_empty()
+            && let Some(cluster) = &self.core.cluster
+        {
+            state.is_in_backlog = !state.unsent.is_empty();
+            let mut backlog = lock(&cluster.outboxes.backlog);
+            if state.is_in_backlog {
+                backlog.insert(self.address.clone())
+            } else {
+                backlog.remove(&self.address)
+            };
+        }
     }
 
     /// Sends what the route has credit for, or starts to look for a route.
@@ -287,6 +323,7 @@ impl Outbox {
                 seq: route.seq + 1,
                 mode: mode.into(),
                 json: letter.json.clone(),
+                is_for_any: letter.group.is_some(),
             };
             match route.stream.send(frame, letter.waiter.as_ref()) {
                 Sent::Yes => {
@@ -301,50 +338,31 @@ impl Outbox {
 
     fn advance(self: &Arc<Self>, state: &mut State) {
         self.flush(state);
+        self.note_backlog(state);
         if state.has_room() {
             self.room.notify_one();
         }
     }
 
-    /// Stamps the waiting letters, and returns the last known node. `None` ends the search: there is nothing to do.
-    pub(super) fn next_search(&self, deadline: Monotonic) -> Option<Option<String>> {
-        let mut state = lock(&self.state);
-        state.remove_unsent(|letter| letter.waiter.as_ref().is_some_and(|slot| slot.has_ended()));
-        state.unsent.iter_mut().for_each(|letter| letter.deadline = letter.deadline.or(Some(deadline)));
-        state.is_resolving = state.route.is_none() && !state.unsent.is_empty();
-        self.room.notify_one();
-        state.is_resolving.then(|| state.node.clone())
-    }
-
-    /// Notes why there is no route, and drops the letters that no caller waits for and whose time is up.
-    pub(super) fn note(&self, trouble: Error, now: Monotonic) {
-        lock(&self.state).trouble = Some(trouble);
-        let is_awaited = |letter: &Letter| letter.waiter.as_ref().is_some_and(|slot| Arc::strong_count(slot) > 1);
-        self.fail(&self.unreached(self.core.timeout), |it| !is_awaited(it) && it.deadline.is_some_and(|at| at <= now));
-    }
-
-    pub(super) fn fail(&self, error: &Error, is_meant: impl Fn(&Letter) -> bool) {
-        let failed = lock(&self.state).remove_unsent(is_meant);
-        let waiters: Vec<_> = failed.iter().filter_map(|letter| letter.waiter.as_ref()).collect();
-        waiters.iter().for_each(|slot| slot.answer(Err(error.clone().undelivered())));
-        if failed.len() > waiters.len() {
-            self.core.dead_letters((failed.len() - waiters.len()) as u64, &error.to_string());
-        }
-    }
-
     /// Asks a node for a route.
-    pub(super) async fn open(self: &Arc<Self>, stream: Arc<Outbound>, node: String) -> Result<(), Error> {
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        stream: Arc<Outbound>,
+        node: String,
+        may_decline: bool,
+    ) -> Result<(), Error> {
         let ((opening, opened), id) = (oneshot::channel(), self.core.number());
         {
             let mut state = lock(&self.state);
             if state.bounces >= BOUNCES_MAX {
                 state.bounces = 0;
-                return Err(Error::new(
-                    ErrorKind::Failed,
-                    format!("{} keeps stopping before it takes a message", self.address),
-                ));
+                drop(state);
+                let why = format!("{} keeps stopping before it takes a message", self.address);
+                self.fail(&Error::new(ErrorKind::Failed, why), |letter| letter.deadline.is_some());
+                return Ok(());
             }
-            if stream.open(id, self) {
+            state.expects_actor |= !matches!(self.address, ActorAddress::Named { .. });
+            if stream.open(id, self, may_decline) {
                 (state.route, state.node) = (Some(Route { stream, id, seq: 0, opening: Some(opening) }), Some(node));
             } else {
                 drop(opening);
@@ -357,6 +375,7 @@ impl Outbox {
         let mut state = lock(&self.state);
         if let Some(opening) = state.route.as_mut().filter(|own| own.id == route).and_then(|own| own.opening.take()) {
             (state.window, state.trouble) = ((window as usize).clamp(1, MAILBOX_MESSAGES), None);
+            (state.expects_actor, state.passed_over_until) = (true, None);
             let _ = opening.send(Ok(()));
             self.advance(&mut state);
         }
@@ -370,16 +389,29 @@ impl Outbox {
         }
     }
 
-    /// The actor cannot decode a letter. `unheard` is the error, if no caller waits for it.
+    /// The actor cannot decode a letter, or leaves it to another member.
+    /// `unheard` is the error, if no caller waits for it.
     pub(super) fn refused(self: &Arc<Self>, route: u64, seq: u64, unheard: Option<&Error>) {
+        let is_given_back = unheard.is_some_and(|error| error.kind() == ErrorKind::Unavailable);
+        if is_given_back {
+            self.pass_over();
+        }
         let mut state = lock(&self.state);
         let at = state.sent.iter().position(|(sent, _)| *sent == seq).filter(|_| state.is_on(route));
-        if let Some((_, letter)) = at.and_then(|at| state.sent.remove(at)) {
+        let letter = at.and_then(|at| state.sent.remove(at)).map(|(_, letter)| letter);
+        if let Some(letter) = &letter {
             state.bytes -= letter.json.len();
             self.advance(&mut state);
         }
         drop(state);
-        unheard.iter().for_each(|error| self.core.dead_letters(1, &error.to_string()));
+        match (letter, unheard) {
+            (Some(letter), _) if is_given_back && let Some(group) = letter.group.clone() => {
+                let other = rotation::substitute(&self.core, &group).unwrap_or_else(|| self.clone());
+                other.push(&mut lock(&other.state), Letter { mode: Some(Mode::Tell), deadline: None, ..letter });
+            }
+            (letter, Some(error)) => self.drop_letters(error, letter),
+            (_, None) => {}
+        }
     }
 
     /// Takes back the letters that the actor has not handled.
@@ -397,9 +429,15 @@ impl Outbox {
             match &waiter {
                 Some(slot) if !slot.requeue() => state.bytes -= letter.json.len(),
                 Some(_) => state.unsent.push_front(Letter { waiter, deadline: None, ..letter }),
-                None => state.unsent.push_front(Letter { mode: Some(Mode::Tell), deadline: None, ..letter }),
+                None => {
+                    let may_move = letter.group.is_some() || !matches!(self.address, ActorAddress::Named { .. });
+                    let deadline = may_move.then(|| self.core.io.clock.now() + self.core.timeout * RETURNED_TIMEOUTS);
+                    state.unsent.push_front(Letter { mode: Some(Mode::Tell), deadline, ..letter });
+                }
             }
         }
+        // Actors that wait for room now have the reserve.
+        self.room.notify_waiters();
         if let Some(opening) = opening {
             let _ = opening.send(Err(failure.map_or_else(|| Error::unavailable("the actor is stopping"), Error::from)));
         }
@@ -407,18 +445,20 @@ impl Outbox {
     }
 
     /// Drops the letters whose fate is unknown.
-    pub(super) fn broken(self: &Arc<Self>, route: u64, why: &str) {
+    pub(super) fn broken(self: &Arc<Self>, route: u64, why: &str, is_awaited: impl Fn(u64) -> bool) {
         let mut state = lock(&self.state);
         if !state.is_on(route) {
             return;
         }
-        let tells = state.sent.iter().filter(|(_, letter)| letter.mode == Some(Mode::Tell)).count();
+        let is_told = |(seq, letter): &&(u64, Letter)| letter.mode != Some(Mode::Ask) && !is_awaited(*seq);
+        let tells: Vec<_> = state.sent.iter().filter(is_told).map(|(_, it)| Letter::new(it.json.clone())).collect();
         state.end_route();
         state.forget_up_to(u64::MAX);
         self.advance(&mut state);
         drop(state);
-        if tells > 0 {
-            self.core.warn(&format!("up to {tells} messages to {} may be lost: {why}", self.address));
+        // The receiver handles what a node that has shut down leaves in its mailbox.
+        if !self.core.is_closed() {
+            self.drop_letters(&Error::unknown(why), tells);
         }
     }
 }
