@@ -206,6 +206,8 @@ impl SimLauncher {
         }
         if !request.options.volumes.is_empty() && request.options.volumes_of.is_empty() {
             self.ledger.enter(&launch.volume, task);
+        } else if launch.guest.is_none() {
+            self.ledger.note_without_volume(task);
         }
         networks::began(&request, self.overlay.as_deref(), &self.ledger);
         if launch.guest.is_some() {

@@ -7,6 +7,7 @@ pub mod actors;
 pub mod backup;
 pub mod compaction;
 mod containers;
+pub mod deploys;
 pub(crate) mod executors;
 pub mod jobs;
 pub mod json;
@@ -94,6 +95,7 @@ impl Loads {
             Arc::<executors::Executors>::default(),
             // The actor nodes must stop before `LeaseHolders` waits for all leases to end.
             Arc::<actors::Actors>::default(),
+            Arc::<deploys::Deploys>::default(),
             Arc::<leases::LeaseHolders>::default(),
             Arc::<watchers::Watchers>::default(),
             Arc::<users::Users>::default(),

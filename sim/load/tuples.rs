@@ -22,6 +22,8 @@ use crate::oracle::tuples::{Found, Ledger, Look, Take, Written, at_least};
 use crate::run::{Run, Verdict};
 
 const SPACE: &str = "jobs";
+/// Where each tuple is known to one client only.
+const QUEUES: [&str; 3] = ["queue", "dead", "done"];
 const USER: &str = "producer";
 const CLIENTS: u64 = 3;
 /// The values of a tuple's first field.
@@ -36,6 +38,7 @@ pub struct Tuples {
 }
 
 struct Worker {
+    client: Client,
     space: TupleSpace,
     ledger: Arc<Ledger>,
     rng: RngStream,
@@ -66,7 +69,8 @@ impl Worker {
     async fn act(&mut self) {
         let (from, (kind, pattern), wait) = (now(), self.pattern(), self.span(&[0, 0, 300, 3_000]));
         let note = |ledger: &Ledger, found| ledger.seen().looks.push(Look { call: (from, now()), kind, found });
-        match self.rng.range(0, 12) {
+        match self.rng.range(0, 13) {
+            12 => drop(self.try_queue().await),
             0..4 => drop(self.write().await),
             4 => drop(self.space.count(pattern).await.map(|count| note(&self.ledger, Found::Count(count)))),
             5 => {
@@ -81,6 +85,47 @@ impl Worker {
                 }
             }
         }
+    }
+
+    /// Takes one tuple through a time to live, a delay, the dead-letter space, and an acknowledgement with a write.
+    async fn try_queue(&mut self) -> Result<(), ClientError> {
+        self.number += 1;
+        let (tuple, span, long) = ([self.number], Duration::from_secs(2), Duration::from_secs(15));
+        let expect = |holds: bool, what, until: Option<Duration>| {
+            let is_due = until.is_none_or(|until| now() < until);
+            self.ledger.seen().queue_faults.extend((!holds && is_due).then_some((what, until.is_some())));
+        };
+        let [queue, dead, done] = QUEUES.map(|name| self.client.tuples(name));
+        let lives_until = Some(now() + at_least(long));
+        queue.write_expiring(tuple, long).await?;
+        sleep(span / 2).await;
+        let held = queue.take_held(tuple, Duration::ZERO, long).await?;
+        expect(held.is_some(), "a tuple has expired early", lives_until);
+        let Some(held) = held else { return Ok(()) };
+        let hidden_until = Some(now() + at_least(span));
+        queue.release_after(held.receipt(), span).await?;
+        expect(
+            queue.acknowledge_and_write(held.receipt(), QUEUES[2], tuple).await.is_err(),
+            "a released tuple was settled",
+            None,
+        );
+        let Some(_) = queue.read(tuple, span * 2).await? else { return Ok(()) };
+        expect(false, "a delay has ended early", hidden_until);
+        expect(
+            queue.with_dead_letters(QUEUES[1], 1).take(tuple, Duration::ZERO).await?.is_none(),
+            "a delivery beyond the limit",
+            None,
+        );
+        let letter = dead.take_held(tuple, Duration::ZERO, long).await?;
+        expect(letter.is_some(), "a dead letter is missing", lives_until);
+        let Some(letter) = letter else { return Ok(()) };
+        dead.acknowledge_and_write(letter.receipt(), QUEUES[2], tuple).await?;
+        expect(
+            (dead.counts(tuple).await?, done.count(tuple).await?) == ((0, 0), 1),
+            "half of an acknowledgement with a write",
+            None,
+        );
+        Ok(())
     }
 
     async fn write(&mut self) -> Result<(), ClientError> {
@@ -176,7 +221,10 @@ impl Worker {
                     }
                 }
             }
-            let spaces = client.tuple_spaces().await;
+            let spaces = client
+                .tuple_spaces()
+                .await
+                .map(|all| all.into_iter().filter(|it| it.name == SPACE).collect::<Vec<_>>());
             let is_followed = {
                 let seen = self.ledger.seen();
                 let has_all = |(since, got): &(Duration, Vec<(u64, u64)>)| {
@@ -214,7 +262,7 @@ async fn subscribe(client: Client, ledger: Arc<Ledger>) -> ClientError {
 impl Tuples {
     fn worker(&self, run: &Run, client: &Client, number: u64) -> Worker {
         let (ledger, rng) = (self.ledger.clone(), run.rng(&format!("tuple client {number}")));
-        Worker { space: client.tuples(SPACE), ledger, rng, number: number << 32 }
+        Worker { client: client.clone(), space: client.tuples(SPACE), ledger, rng, number: number << 32 }
     }
 
     fn start_user(&self, run: &Run) {

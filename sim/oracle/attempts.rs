@@ -51,6 +51,8 @@ struct Inner {
     addresses: BTreeMap<(NetworkId, Ipv4Addr), Token>,
     /// Where each attempt began.
     hosts: BTreeMap<Token, HostId>,
+    /// The tasks that have begun without a volume of their own.
+    without_volume: std::collections::BTreeSet<TaskId>,
     began: u64,
     cut_short: u64,
 }
@@ -110,6 +112,14 @@ impl Ledger {
         if let Some(before) = before.filter(|before| inner.live.contains_key(before)) {
             self.violations.add(EXCLUSIVE, format!("task {task} began as {place} while task {before} ran"));
         }
+    }
+
+    pub(crate) fn note_without_volume(&self, task: TaskId) {
+        self.inner.lock().unwrap().without_volume.insert(task);
+    }
+
+    pub(crate) fn is_without_volume(&self, task: TaskId) -> bool {
+        self.inner.lock().unwrap().without_volume.contains(&task)
     }
 
     /// Records that a starting attempt uses this GPU of a host.

@@ -17,6 +17,7 @@ pub mod bounds;
 pub mod budget;
 pub mod canonical;
 pub mod chores;
+pub mod deploys;
 pub mod determinism;
 pub mod digest;
 pub mod disks;
@@ -149,6 +150,8 @@ pub struct Evidence<'a> {
     pub loads: &'a Loads,
     /// The oracles, with the state that they collected during the run.
     pub oracles: &'a Oracles,
+    /// What the workers have really started.
+    pub attempts: &'a attempts::Ledger,
     /// When disks were full.
     pub full_disks: &'a [Interval],
 }
@@ -174,6 +177,7 @@ impl Oracles {
             Box::<key_leases::KeyLeases>::default(),
             Box::new(watches::Watches),
             Box::new(actors::Promises),
+            Box::new(deploys::Promises),
             Box::new(tuples::Promises),
             Box::<executors::Versions>::default(),
             Box::new(disks::Durability),

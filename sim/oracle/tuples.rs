@@ -30,6 +30,8 @@ pub struct Seen {
     pub unknown_takes: usize,
     /// When the subscription began, and the number and id of each tuple that it got.
     pub followed: Option<(Duration, Vec<(u64, u64)>)>,
+    /// What a queue has done wrong, with whether that rests on the clocks.
+    pub queue_faults: Vec<(&'static str, bool)>,
     /// The space was emptied at the end.
     pub is_drained: bool,
 }
@@ -211,6 +213,9 @@ impl Oracle for Promises {
             if let Err(why) = tuple.check_holders(evidence) {
                 violations.add(HOLDER, format!("tuple {number}: {why}: {tuple:?}"));
             }
+        }
+        for (what, _) in seen.queue_faults.iter().filter(|(_, is_timed)| !is_timed || evidence.plan.clocks_hold()) {
+            violations.add("a queue keeps its times and limits", what.to_string());
         }
         let looks = seen.looks.iter().map(|look| seen.check_look(look).map_err(|why| format!("{look:?}: {why}")));
         for why in looks.chain([seen.check_order(), seen.check_losses()]).filter_map(Result::err) {

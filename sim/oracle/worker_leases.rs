@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_model::entry::Body;
-use cairn_model::ids::{Index, NodeId};
+use cairn_model::ids::{Index, NodeId, TaskId};
 use cairn_model::limits::{WORKER_LEASE, WORKER_LEASE_MARGIN};
 use cairn_model::proto::v1::assign_tasks::Assignment;
 use cairn_model::proto::v1::{self, WorkerStatus, command, rejection, reply};
@@ -15,7 +15,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::command::refused;
 use prost::Message;
 
-use super::{Applied, Disks, Oracle, Violations};
+use super::{Applied, Disks, Evidence, Oracle, Violations};
 
 /// The cluster time after a renewal at which the cluster considers the lease expired.
 pub const LEASE_OVER: Duration = WORKER_LEASE.saturating_add(WORKER_LEASE_MARGIN);
@@ -31,6 +31,8 @@ pub struct WorkerLeases {
     last: Index,
     /// The state's format, as last seen in a reply.
     format: u32,
+    /// The assignments to draining workers that took effect.
+    to_draining: Vec<Assignment>,
 }
 
 /// A worker's state, derived from the entries.
@@ -55,6 +57,15 @@ impl Known {
 }
 
 impl Oracle for WorkerLeases {
+    fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
+        for assignment in self.to_draining.iter().filter(|it| evidence.attempts.is_without_volume(TaskId(it.task))) {
+            violations.add(
+                "tasks go to workers that are there",
+                format!("a draining worker got a task without a volume: {assignment:?}"),
+            );
+        }
+    }
+
     fn on_applied(&mut self, applied: &Applied<'_>, _: &mut dyn Disks, violations: &Violations) {
         let Applied { entry, outcome, .. } = *applied;
         let Body::Commands { stamp, commands } = &entry.body else { return };
@@ -147,7 +158,13 @@ impl WorkerLeases {
             }
             (Some(command::Kind::AssignTasks(assign)), Some(reply::Kind::AssignTasks(reply))) => {
                 let usable = assign.assignments.iter().filter(|assignment| self.may_have(assignment)).count() as u64;
-                if reply.assigned > usable {
+                if reply.assigned == usable {
+                    let is_draining = |it: &&Assignment| {
+                        self.may_have(it) && self.workers[&NodeId(it.worker)].status == WorkerStatus::Draining
+                    };
+                    let taken: Vec<_> = assign.assignments.iter().filter(is_draining).copied().collect();
+                    self.to_draining.extend(taken);
+                } else if reply.assigned > usable {
                     let what = format!(
                         "{} tasks went to workers, {usable} to some that were there: {assign:?}",
                         reply.assigned

@@ -623,6 +623,7 @@ const AIMS: &[(&str, Aim)] = &[
         let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
         add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
     }),
+    ("actors-that-are-deployed", |_, plan| plan.has_deploys = true),
     ("long-leases-whose-leader-changes", |rng, plan| {
         (plan.has_long_leases, plan.lease_holders) = (true, 6);
         for to in [1, 0] {
@@ -674,6 +675,7 @@ const ALONE_PERMILLE: u64 = 500;
 
 /// The aims that expose bugs in the fewest of their seeds, and are therefore drawn more often.
 const HARD: &[&str] = &[
+    "actors-that-are-deployed",
     "reads-under-a-lease-of-a-leader-that-is-left-alone",
     "a-new-leader-whose-state-is-behind",
     "a-log-that-is-cut-off-where-it-goes-over-to-another-block",

@@ -131,6 +131,9 @@ pub struct Plan {
     /// Whether actor nodes run beside the cluster.
     #[serde(default)]
     pub has_actors: bool,
+    /// Whether good and bad versions of an application of actors are deployed.
+    #[serde(default)]
+    pub has_deploys: bool,
     /// Whether clients use a tuple space.
     #[serde(default)]
     pub has_tuples: bool,
@@ -335,6 +338,7 @@ impl Plan {
             has_team: false,
             has_placement: false,
             has_actors: false,
+            has_deploys: false,
             has_tuples: false,
             has_long_leases: false,
             has_executor: false,
@@ -426,6 +430,7 @@ impl Plan {
             has_team: false,
             has_placement: false,
             has_actors: false,
+            has_deploys: false,
             has_tuples: false,
             has_long_leases: false,
             has_executor: false,
@@ -478,6 +483,7 @@ impl Plan {
         plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
         let publishers = u64::from(plan.runs_services(rng)) + 2 * u64::from(plan.has_networks);
         plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);
+        plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_deploys) * ACTOR_KEY_BYTES);
         plan.lease_reads &= plan.clocks_hold();
         plan
     }

@@ -372,6 +372,7 @@ impl Run {
         let evidence = Evidence {
             plan: &self.cluster.plan,
             records: &records,
+            attempts: &self.cluster.world.ledger,
             loads: &self.loads,
             oracles: &watched.oracles,
             full_disks: &full_disks,

@@ -114,7 +114,9 @@ impl Shrinker<'_> {
     fn pass(&mut self) -> bool {
         let before = self.case.plan.clone();
         // Calm weather and little load first: they make every later run cheaper.
+        self.leave_out_loads();
         self.simplify();
+
         self.leave_out_faults();
         self.bring_forward();
         self.shorten();
@@ -143,6 +145,18 @@ impl Shrinker<'_> {
         let mut plan = self.case.plan.clone();
         change(&mut plan);
         self.attempt(plan)
+    }
+
+    fn leave_out_loads(&mut self) {
+        let loads: [fn(&mut Plan); 4] = [
+            |it| it.has_deploys = false,
+            |it| it.has_actors = false,
+            |it| it.has_objects = false,
+            |it| it.has_tuples = false,
+        ];
+        for leave_out in loads {
+            self.attempt_with(leave_out);
+        }
     }
 
     fn leave_out_faults(&mut self) {

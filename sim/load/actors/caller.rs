@@ -30,7 +30,7 @@ pub struct Caller {
 
 impl Caller {
     pub async fn act(&mut self) {
-        match self.rng.range(0, 60) {
+        match self.rng.range(0, 63) {
             0..17 => self.ask_any().await,
             17 => self.track().await,
             18..28 => self.tell().await,
@@ -46,6 +46,9 @@ impl Caller {
             }
             57 => self.restart_application().await,
             58 => self.administer().await,
+            59 => drop(self.try_strategy().await),
+            60 => drop(self.try_last_words().await),
+            61 => drop(self.tie_from_outside().await),
             _ => self.rejoin().await,
         }
     }
@@ -128,7 +131,8 @@ impl Caller {
 
     async fn message_group(&mut self) {
         let (group, verb) = (self.group(), self.rng.range(0, 4));
-        let letter = Letter { is_for_all: verb < 2, ..self.any_letter(Some(GROUP)) };
+        // What a member leaves of `tell_one` goes to another, late. `load/deploys` knows when, and checks that order.
+        let letter = Letter { is_for_all: verb < 2, ..self.any_letter((verb != 2).then_some(GROUP)) };
         let each = |actor: &str, result| self.ledger.returned(self.id, Some(actor), &result);
         match verb {
             0 => (group.tell_all(letter).await.into_iter().flatten())
@@ -159,6 +163,25 @@ impl Caller {
         if reply.is_ok_and(|reply| reply.failure.is_none()) && !is_allowed {
             self.ledger.fault("users do what they may", format!("the kill of {address}"));
         }
+    }
+
+    /// Links a new actor to that of any node and unlinks them, or has that join or leave a second group.
+    async fn tie_from_outside(&mut self) -> Result<(), Error> {
+        let node = *self.rng.pick(&NODES);
+        let (other, group) = (self.system.actor::<Probe>(&format!("p@{node}"))?, self.system.group("others")?);
+        let is_allowed = match self.rng.range(0, 3) {
+            0 => group.join(&other).await.map(|()| !self.is_limited)?,
+            1 => group.leave(&other).await.map(|()| !self.is_limited || node == self.system.name())?,
+            _ => {
+                let own = self.system.spawn("", Probe::new(&self.ledger, Role::Plain))?;
+                let tied = self.system.link(&other, &own).await.and(self.system.unlink(&other, &own).await);
+                own.stop().await.and(tied).map(|()| self.may_call(node))?
+            }
+        };
+        if !is_allowed {
+            self.ledger.fault("users do what they may", format!("a tie of p@{node}"));
+        }
+        self.system.check_dependency(APPLICATION).await
     }
 
     fn watch_any(&mut self) {

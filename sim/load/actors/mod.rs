@@ -3,6 +3,7 @@
 
 mod caller;
 mod program;
+mod trees;
 mod watcher;
 
 use std::sync::{Arc, Mutex, OnceLock};

@@ -1,0 +1,194 @@
+//! Load: an operator deploys good and bad versions of an application of actors while customers call it. Actor nodes only
+//! stop gracefully. `oracle/deploys` has the ledger.
+
+mod shop;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use cairn_model::io::RngStream;
+use cairn_sdk::actor::System;
+use cairn_sdk::client::Client;
+use madsim::runtime::NodeHandle;
+
+pub(crate) use self::shop::POOL;
+use self::shop::{CARTS, Defect, Hop, LEADER, Sender};
+use super::Load;
+use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::host::timer::sleep;
+use crate::host::world::{Down, Host};
+use crate::oracle::deploys::{GRACEFUL, Ledger};
+use crate::oracle::jobs::Patience;
+use crate::oracle::recovery::RECOVERY_MAX;
+use crate::run::{GoesOn, Run, Verdict};
+
+const DEFECTS: [Defect; 4] = [Defect::Unready, Defect::FactoryFails, Defect::FactoryHangs, Defect::HookPanics];
+/// A run without faults lasts for at least this many replacements.
+const STEPS_MIN: usize = 6;
+
+/// The nodes, and what they have noted.
+#[derive(Default)]
+pub struct Deploys {
+    /// For the oracle.
+    pub ledger: Arc<Ledger>,
+    /// The customers' node, and those of the application.
+    nodes: Mutex<Vec<Node>>,
+    is_over: AtomicBool,
+}
+
+#[derive(Clone)]
+struct Node {
+    host: Arc<Host>,
+    handle: NodeHandle,
+    system: System,
+}
+
+impl Node {
+    async fn shut_down(self, ledger: &Ledger) {
+        ledger.set_stopping(true);
+        drop(self.handle.spawn(async move { self.system.shutdown().await }).await);
+        self.host.down(Down::Kill);
+        ledger.set_stopping(false);
+    }
+}
+
+/// A random part of the way through the application.
+fn hops(rng: &mut RngStream) -> Vec<Hop> {
+    let [one, other] = [(); 2].map(|()| format!("cart/{}", rng.range(0, CARTS)));
+    let all = [LEADER.into(), POOL.into(), one, other, format!("stock/{}", rng.range(0, 2)), "audit".into()];
+    let first = rng.range(0, 4) as usize;
+    // Carts that ask each other would wait for each other.
+    let hops = all.into_iter().enumerate().skip(first).take(rng.range(1, 7) as usize);
+    hops.map(|(at, to)| Hop { to, asks: at != 3 && rng.chance(300) }).collect()
+}
+
+impl Deploys {
+    /// Starts a node; without a version, that of the customers. `None` if the load has ended first.
+    async fn boot(&self, cluster: &Cluster, version: Option<(Defect, Duration)>, goes_on: &GoesOn) -> Option<Node> {
+        let host = cluster.world.host();
+        while goes_on() || cluster.plan.is_undisturbed() {
+            let ((io, handle), ledger) = (host.boot(), self.ledger.clone());
+            let client = Client::new(cluster.plan.admit(io.clone()), &cluster.endpoints, CLIENT_TIMEOUT);
+            let name = format!("shop{}", ledger.number());
+            cluster.world.trace.event(format_args!("actor node {name} starts: {version:?}"));
+            let settings = System::builder(&name).listen(host.address(0));
+            let started = handle.spawn(async move {
+                let system = settings.start(io, client).await?;
+                if let Some((defect, idle)) = version {
+                    system.add_application(shop::application(&ledger, defect, idle))?;
+                    system.start_application(shop::NAME).await?;
+                }
+                system.on_dead_letter(move |letter| ledger.fault(GRACEFUL, format!("{name}: {letter:?}")));
+                Ok::<_, cairn_sdk::actor::Error>(system)
+            });
+            if let Ok(Ok(system)) = started.await {
+                return Some(Node { host, handle, system });
+            }
+            host.down(Down::Kill);
+            sleep(Duration::from_secs(1)).await;
+        }
+        None
+    }
+
+    async fn shop(self: Arc<Self>, system: System, mut rng: RngStream) {
+        let sender = Sender::new(&self.ledger);
+        while !self.is_over.load(Ordering::Relaxed) {
+            sleep(Duration::from_millis(rng.range(50, 600))).await;
+            let hops = hops(&mut rng);
+            for _ in 0..*rng.pick(&[1, 1, 1, 12]) {
+                sender.send(&system, &hops).await;
+            }
+        }
+    }
+
+    async fn operate(self: &Arc<Self>, cluster: &Cluster, mut rng: RngStream, goes_on: GoesOn) -> Option<()> {
+        let (count, idle) = (rng.range(1, 4) as usize, Duration::from_secs(*rng.pick(&[2, 300])));
+        let boot = async |defect| self.boot(cluster, Some((defect, idle)), &goes_on).await;
+        let customers = self.boot(cluster, None, &goes_on).await?;
+        let add = |node| self.nodes.lock().unwrap().push(node);
+        add(customers.clone());
+        for _ in 0..count {
+            add(boot(Defect::None).await?);
+        }
+        for name in ["customer 1", "customer 2"] {
+            customers.handle.spawn(self.clone().shop(customers.system.clone(), cluster.world.rng.stream(name)));
+        }
+        let mut steps = 0;
+        while goes_on() || steps < STEPS_MIN && cluster.plan.is_undisturbed() {
+            steps += 1;
+            sleep(Duration::from_millis(rng.range(0, 3_000))).await;
+            let overlap = Duration::from_millis(*rng.pick(&[0, 300, 4_000]));
+            let oldest = || self.nodes.lock().unwrap().remove(1);
+            match rng.range(0, 5) {
+                0 | 1 => {
+                    let bad = boot(*rng.pick(&DEFECTS)).await?;
+                    // A defect may show only after the predecessor has gone.
+                    let is_unnoticed = count > 1 && rng.chance(500);
+                    if is_unnoticed {
+                        oldest().shut_down(&self.ledger).await;
+                    }
+                    sleep(overlap).await;
+                    bad.shut_down(&self.ledger).await;
+                    if is_unnoticed {
+                        add(boot(Defect::None).await?);
+                    }
+                }
+                2 => {
+                    oldest().shut_down(&self.ledger).await;
+                    sleep(overlap / 8).await;
+                    add(boot(Defect::None).await?);
+                }
+                _ => {
+                    add(boot(Defect::None).await?);
+                    sleep(overlap).await;
+                    oldest().shut_down(&self.ledger).await;
+                }
+            }
+        }
+        Some(())
+    }
+}
+
+#[async_trait(?Send)]
+impl Load for Deploys {
+    fn start(self: Arc<Self>, run: &Run) {
+        if run.cluster.plan.has_deploys {
+            let (cluster, rng) = (run.cluster.clone(), run.rng("deploys of actors"));
+            run.background.start(&run.caller().1, |goes_on| async move {
+                self.operate(&cluster, rng, goes_on).await;
+                self.is_over.store(true, Ordering::Relaxed);
+            });
+        }
+    }
+
+    /// The singleton, the group and the virtual actors are back, and have worked off what was accepted.
+    async fn healed(&self, run: &Run) -> Result<(), Verdict> {
+        if !run.cluster.plan.has_deploys {
+            return Ok(());
+        }
+        let patience = Patience::begin(RECOVERY_MAX * 2);
+        while !self.is_over.load(Ordering::Relaxed) {
+            patience.pause("a deploy does not end").await.map_err(Verdict::Liveness)?;
+        }
+        let nodes = std::mem::take(&mut *self.nodes.lock().unwrap());
+        for to in [LEADER, POOL, "cart/0"].into_iter().filter(|_| nodes.len() > 1) {
+            let ask = || {
+                let (sender, system) = (Sender::new(&self.ledger), nodes[0].system.clone());
+                nodes[0].handle.spawn(async move { sender.send(&system, &[Hop { to: to.into(), asks: true }]).await })
+            };
+            while !ask().await.expect("the node is up") {
+                patience.pause(&format!("{to} does not answer")).await.map_err(Verdict::Liveness)?;
+            }
+        }
+        // A move for balance would cause new messages, and comes later than this.
+        sleep(Duration::from_secs(8)).await;
+        self.ledger.demand_all();
+        for node in nodes {
+            node.system.on_dead_letter(drop);
+            node.host.down(Down::Kill);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! Oracle: what the customers of an application of actors expect while it is deployed.
+//!
+//! In every run, no message is handled twice or out of order, a singleton runs once, and a helper ends with its
+//! activation. In a run without faults, no call fails or hangs, and every accepted message is handled.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
+
+use super::actors::SUCCESSOR;
+use super::{Evidence, Oracle, Violations};
+use crate::load::deploys::{Deploys, POOL};
+
+/// Holds only in runs without faults.
+pub const GRACEFUL: &str = "a deploy fails no call and loses no message";
+const ONCE_IN_ORDER: &str = "a message is handled at most once, and in order";
+
+/// What senders and handlers have noted, on all nodes.
+#[derive(Default)]
+pub struct Ledger(Mutex<Seen>);
+
+#[derive(Default)]
+struct Seen {
+    numbers: u64,
+    /// The last number that was drawn while a node was stopping.
+    last_stop: u64,
+    /// The sender and the address of each message that no handler has had.
+    unhandled: BTreeMap<u64, (u64, String)>,
+    /// The last message that was handled, by sender and address.
+    last: BTreeMap<(u64, String), u64>,
+    /// The newest life that has acted under an address.
+    lives: BTreeMap<String, u64>,
+    faults: Vec<(&'static str, String)>,
+}
+
+impl Ledger {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.0.lock().unwrap()
+    }
+
+    /// A number above all earlier ones.
+    pub fn number(&self) -> u64 {
+        let mut seen = self.seen();
+        seen.numbers += 1;
+        seen.numbers
+    }
+
+    /// Notes a broken promise.
+    pub fn fault(&self, promise: &'static str, what: String) {
+        self.seen().faults.push((promise, what));
+    }
+
+    /// Returns the id of a new message.
+    pub fn send(&self, sender: u64, address: &str) -> u64 {
+        let id = self.number();
+        self.seen().unhandled.insert(id, (sender, address.into()));
+        id
+    }
+
+    /// A node begins to stop, or has stopped.
+    pub fn set_stopping(&self, is_stopping: bool) {
+        let mut seen = self.seen();
+        seen.last_stop = if is_stopping { u64::MAX } else { seen.numbers };
+    }
+
+    /// The handler of `actor` has a message.
+    pub fn handle(&self, id: u64, actor: &str) {
+        let mut seen = self.seen();
+        let Some((sender, address)) = seen.unhandled.remove(&id) else {
+            return seen.faults.push((ONCE_IN_ORDER, format!("{actor} got message {id} twice")));
+        };
+        // What a stopping or unreachable member of a group leaves goes to another.
+        let is_for_any = address == POOL;
+        let is_late = seen.last.insert((sender, if is_for_any { actor.into() } else { address }), id) > Some(id);
+        if is_late && !(is_for_any && id <= seen.last_stop) {
+            seen.faults
+                .push((if is_for_any { GRACEFUL } else { ONCE_IN_ORDER }, format!("{actor} got message {id} late")));
+        }
+    }
+
+    /// A singleton, a virtual actor or its helper does something.
+    pub fn act(&self, address: &str, life: u64) {
+        let mut seen = self.seen();
+        let newest = seen.lives.entry(address.into()).or_default();
+        *newest = life.max(*newest);
+        if life < *newest {
+            seen.faults.push((SUCCESSOR, format!("life {life} of {address} acts after a later one")));
+        }
+    }
+
+    /// Demands that all messages so far were handled.
+    pub fn demand_all(&self) {
+        let unhandled = self.seen().unhandled.clone();
+        if !unhandled.is_empty() {
+            self.fault(GRACEFUL, format!("never handled: {unhandled:?}"));
+        }
+    }
+}
+
+/// Reports what the ledger has found.
+pub struct Promises;
+
+impl Oracle for Promises {
+    fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
+        for (promise, what) in &evidence.loads.get::<Deploys>().ledger.seen().faults {
+            if *promise != GRACEFUL || evidence.plan.is_undisturbed() {
+                violations.add(promise, what.clone());
+            }
+        }
+    }
+}
