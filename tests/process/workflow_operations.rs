@@ -40,6 +40,17 @@ async fn writes(run: Run, bytes: usize) -> Result<(), Stop> {
     run.put(format!("written/{}", run.id()), vec![b'x'; bytes]).await.map(drop)
 }
 
+/// Fills more of a journal than a released host may, and waits.
+async fn long(run: Run, (): ()) -> Result<usize, Stop> {
+    static STEPS: AtomicU32 = AtomicU32::new(0);
+    let mut bytes = 0;
+    for _ in 0..9 {
+        let text = |_| async { Ok::<_, String>("x".repeat(4_000_000 + STEPS.fetch_add(1, SeqCst) as usize)) };
+        bytes += run.step("text", text).await?.len();
+    }
+    run.signal("go").await.map(|()| bytes)
+}
+
 /// Lets the step of [`slow`] end.
 static MAY_END: tokio::sync::Notify = tokio::sync::Notify::const_new();
 static SLOW_ATTEMPTS: AtomicU32 = AtomicU32::new(0);
@@ -75,7 +86,7 @@ impl Served {
             }
             let host = host.workflow("orders", 1, order).workflow("note", 1, |_, (): ()| async { Ok(()) });
             let host = host.workflow("family", 1, |run: Run, (): ()| run.run::<()>("writes", "child", &1));
-            host.workflow("slow", 1, slow).workflow("exits", 1, exits).serve().await
+            host.workflow("slow", 1, slow).workflow("long", 1, long).workflow("exits", 1, exits).serve().await
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         Self { stop: Some(stop), thread: Some(std::thread::spawn(move || runtime.block_on(serve))) }
@@ -249,6 +260,36 @@ fn a_host_that_stops_lets_its_step_finish() {
     host.thread.take().unwrap().join().unwrap().unwrap();
     assert!(is_hostless("slow"));
     assert_eq!(shown(&member, &["history", "slow/1"])[1]["kind"], "step");
+}
+
+#[test]
+fn a_paused_run_with_a_long_journal_resumes_on_another_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, host) = served(dir.path(), &[]);
+    shown(&member, &["start", "long", "1"]);
+    until("it waits", || shown(&member, &["status", "long/1"])["entries"] == 10);
+    assert_eq!(ask(&member, "POST /v1/runs/long/1/pause", "", "").0, 200);
+    shown(&member, &["signal", "long/1", "go"]);
+    drop(host);
+    let _host = Served::start(&member, None);
+    assert_eq!(shown(&member, &["status", "long/1"])["paused"], true);
+    shown(&member, &["resume", "long/1"]);
+    assert_eq!(shown(&member, &["result", "long/1"]), 36_000_036);
+}
+
+#[test]
+fn a_host_serves_a_restored_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, _host) = served(dir.path(), &[]);
+    let [backup, restored] = ["backup", "restored"].map(|name| dir.path().join(name).display().to_string());
+    let address = member.address.clone();
+    shown(&member, &["start", "writes", "1", "1"]);
+    assert!(run(&["snapshot", "save", &backup, "--endpoints", &address]).status.success());
+    member.kill();
+    assert!(run(&["snapshot", "restore", &backup, "--data-dir", &restored]).status.success());
+    let member = Running::member(dir.path(), "restored", &address, &[]);
+    until("it takes the signal", || workflow(&member, &["signal", "writes/1", "go"]).status.success());
+    until("the run ends", || shown(&member, &["status", "writes/1"])["state"] == "succeeded");
 }
 
 #[test]

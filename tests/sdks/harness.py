@@ -132,13 +132,13 @@ class Cairn:
     """One member. The variable CAIRN names the binary."""
 
     def __init__(self, stack, *options, tls=None, **variables):
-        self.port, self.ingress, self.tls = free_port(), free_port(), tls
+        self.port, self.ingress, self.admin, self.tls = free_port(), free_port(), free_port(), tls
         self.address = f"127.0.0.1:{self.port}"
         self.environment = {**os.environ, "CAIRN_ENDPOINTS": self.address, **variables}
         self.directory = stack.enter_context(tempfile.TemporaryDirectory())
         stack.callback(self.run, "stop-tasks", "--data-dir", self.directory)
         command = [os.environ["CAIRN"], "start", "--data-dir", self.directory, "--listen", self.address]
-        command += ["--ingress", f"127.0.0.1:{self.ingress}"]
+        command += ["--ingress", f"127.0.0.1:{self.ingress}", "--admin", f"127.0.0.1:{self.admin}"]
         origin = [] if "--join" in options else ["--bootstrap"]
         self.program = Program(stack, [*command, *options, *origin], self.ingress)
         self.program.command = [*command, *map(str, options)]

@@ -19,7 +19,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import HERE, Cairn, Program, deployment, free_port, run_each, same, until
+from harness import HERE, Cairn, Program, deployment, free_port, request, run_each, same, until
 from scenarios import Client
 
 TESTS = []
@@ -291,6 +291,10 @@ def the_ingress_has_tls_and_permissions(stack):
     asked = [("GET", f"/restate/invocation/{bobs}/output"), ("PATCH", f"/invocations/{bobs}/cancel")]
     same([cairn.request(method, path, None, ann).status for method, path in asked], [403, 403])
     same([post("/deployments", {"uri": f"http://127.0.0.1:{program.port}"}, headers).status for headers in (ann, root)], [403, 200])
+    for route, of_root in [(("GET", "/services"), 200), (("PATCH", f"/invocations/{bobs}/kill"), 200), (("DELETE", "/deployments/9"), 404)]:
+        same([request(cairn.admin, *route, None, headers, cairn.tls).status for headers in ({}, ann, root)], [401, 403, of_root])
+    own = post("/Box/ann/look/send", [["signal", "never"]], ann).json["invocationId"]
+    same([cairn.request("PATCH", f"/invocations/{own}/resume{it}", None, ann).status for it in ("", "?deployment=latest")], [200, 403])
     # Handlers have their deployment's role, and not their caller's or the member's.
     same(post("/Box/ann/run", [["call", "cairn/put", {"key": "/shop/a", "value": ""}]], ann).json[0]["written"], True)
     denied = post("/Plain/run/send", [["call", "cairn/put", {"key": "/vault", "value": ""}]], root).json["invocationId"]
@@ -349,8 +353,8 @@ def an_unruly_deployment_harms_only_its_own_runs(stack):
 def oversized_results_do_not_block_their_deployment(stack):
     cairn, _, it = one_member(stack)
     for _ in range(3):
-        large = it.send("Plain/run", ["large", 12_000_000], once=None)
-        until("it is stuck", lambda: "the handler's result has" in cairn.does("workflow", "status", f"Plain/{large}"))
+        status, why = it.fails("Plain/run", ["large", 12_000_000])
+        assert status == 413 and "the handler's result has" in why, why
         same(it.call("Plain/run", ["value", 1]), [1])
 
 
@@ -380,6 +384,92 @@ def a_call_to_a_missing_service_is_cancelled(stack):
     same((failure["code"], undone), (409, 1))
 
 
+def slow(stack):
+    port = free_port()
+    return Program(stack, [sys.executable, HERE / "python/slow.py", port], port)
+
+
+@test
+def headers_and_traces_reach_a_deployment_with_few_streams(stack):
+    cairn, program = Cairn(stack), slow(stack)
+    cairn.add(program, "--header", "X-Key: secret")
+    same(cairn.add(program)["headers"], ["X-Key"])
+    assert "secret" not in cairn.does("deployment", "list", "-o", "json")
+    seen = cairn.request("POST", "/Slow/relay", 9, {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}).json
+    same((seen["x-key"], seen["traceparent"].split("-")[1]), ("secret", "ab" * 16))
+
+
+@test
+def a_stopping_member_lets_its_steps_end_and_takes_no_calls(stack):
+    first, files = Cairn(stack, "--stop-grace", "5m"), Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    first.add(slow(stack))
+    first.add(deployment(stack, "typescript-h2"))
+    call = first.request("POST", "/Slow/work/send", str(files)).json["invocationId"]
+    until("its step runs", (files / "begun").exists)
+    others = [Cairn(stack, "--join", first.address) for _ in range(2)]
+    until("three vote", lambda: [it["role"] for it in first.json("cluster", "status")["members"]] == ["voter"] * 3)
+    first.program.process.terminate()
+    it, large = Client(others[0], "a"), "x" * 4_000_000
+    # This outlasts the member's lease, and passes the largest entries between members.
+    for _ in range(3):
+        same(it.call("Plain/run", ["sleep", 2_000], ["value", large])[1], large)
+    (files / "go").touch()
+    same((it.attach(call).json, first.program.process.wait(60)), ("x", 0))
+
+
+@test
+def a_handler_catches_an_oversized_result_of_a_step(stack):
+    cairn, most = Cairn(stack), (4 << 20) - len('""')
+    cairn.add(slow(stack))
+    same([cairn.request("POST", "/Slow/large", size).json for size in (most, most + 1, 2 * most)], [most, 413, 413])
+
+
+@test
+def a_pause_keeps_the_result_of_a_step_and_lets_a_cancellation_through(stack):
+    cairn = Cairn(stack)
+    cairn.add(slow(stack))
+    places = [Path(stack.enter_context(tempfile.TemporaryDirectory())) for _ in range(2)]
+    kept, cancelled = [cairn.request("POST", "/Slow/work/send", str(it)).json["invocationId"] for it in places]
+    until("both steps run", lambda: all((it / "begun").exists() for it in places))
+    until("both are known", lambda: [it["entries"] for it in cairn.json("workflow", "list")] == [2, 2])
+    cairn.add(slow(stack))
+    cairn.refuses("pause it first", "workflow", "resume", kept, "--deployment", "latest")
+    cairn.does("workflow", "pause", "--all", "Slow")
+    cairn.cancel(cancelled)
+    same(Client(cairn, "a").attach(cancelled).status, 409)
+    (places[0] / "go").touch()
+    until("it is paused", lambda: cairn.json("workflow", "status", kept)["state"] == "stuck")
+    cairn.does("workflow", "resume", kept, "--deployment", "latest")
+    same(Client(cairn, "a").attach(kept).json, "x")
+
+
+@test
+def only_the_pages_of_an_allowed_origin_call(stack):
+    page = {"origin": "http://localhost:3000"}
+    cairn = Cairn(stack, "--ingress-origin", page["origin"])
+    cairn.add(deployment(stack, "typescript-h2"))
+    preflight = cairn.request("OPTIONS", "/Plain/run", None, page | {"access-control-request-headers": "content-type"})
+    same((preflight.status, preflight.headers["access-control-allow-headers"]), (204, "content-type"))
+    answers = [cairn.request("POST", "/Plain/run", [], it) for it in (page, {"origin": "http://localhost:3001"})]
+    same([(it.status, it.headers.get("access-control-allow-origin")) for it in answers], [(200, page["origin"]), (403, None)])
+    same([request(port, "POST", "/deployments", {}, page).status for port in (cairn.ingress, cairn.admin)], [403, 403])
+
+
+@test
+def an_operator_repairs_an_object(stack):
+    cairn, _, it = one_member(stack)
+    failing = it.send("Box/a/run", ["set", "n", 1], ["crash", "c", 999])
+    until("it has a stack trace", lambda: "services.ts" in cairn.does("workflow", "status", failing))
+    cairn.refuses("Box/a has calls", "object", "set", "Box/a", "n", 5)
+    cairn.refuses("deployment 9 does not exist", "workflow", "resume", failing, "--deployment", 9)
+    cairn.does("workflow", "cancel", "--force", failing)
+    cairn.refuses("no JSON", "object", "set", "Box/a", "n", "five")
+    cairn.does("object", "set", "Box/a", "n", 5)
+    same((it.call("Box/a/run", ["add", "n", 1]), [one["key"] for one in cairn.json("object", "list")]), ([6], ["a"]))
+    cairn.does("object", "set", "Box/a", "n", "--clear")
+    same(cairn.json("object", "list", "Box"), [])
+
+
 @test
 def mistakes_are_named(stack):
     cairn, _, it = one_member(stack)
@@ -391,8 +481,7 @@ def mistakes_are_named(stack):
         (f"Box/{'k' * 201}/run", [], 400, "201 bytes; at most 200"),
         ("Box/a%0A/run", [], 400, "control character"),
         ("Box/a/run/send?delay=soon", [], 400, "delay=soon is not a span"),
-        ("Box/a/run/send?dealy=1h", [], 400, "dealy is unknown"),
-        ("Plain/run", ["x" * (1 << 20)], 413, "more than 1048576 bytes"),
+        ("Plain/run", ["x" * (4 << 20)], 413, "more than 4194304 bytes"),
     ]:
         answer = it.post(path, body)
         assert answer.status == status and why in answer.json["message"], (path, answer)

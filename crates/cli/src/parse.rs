@@ -85,8 +85,12 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         | ("network", "create" | "delete" | "release")
         | ("volume", "adopt" | "discard" | "import")
         | ("deployment", "add" | "remove")
-        | ("object", "delete") => {
+        | ("object", "delete" | "set") => {
             return "This needs the role root".into();
+        }
+        ("workflow", _) if leaf.try_get_raw("deployment").is_ok_and(|it| it.is_some()) => {
+            return "This needs write permission for the run, and deploy in its namespace; see: cairn auth whoami"
+                .into();
         }
         ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
             return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();

@@ -27,7 +27,7 @@ fn any_run(it: &Source<'_, '_>) -> Run {
 
 pub(crate) fn change(it: &Source<'_, '_>) -> ChangeRun {
     use change_run::Change;
-    let change = match it.below(12) {
+    let change = match it.below(14) {
         0..3 => Change::Start(StartRun { input: "1".into() }),
         3..6 => Change::Signal(SignalRun {
             name: "s".into(),
@@ -37,6 +37,8 @@ pub(crate) fn change(it: &Source<'_, '_>) -> ChangeRun {
         }),
         6 => Change::Cancel(CancelRun { force: it.one_in(2) }),
         7 => Change::Retry(default()),
+        12 => Change::Pause(default()),
+        13 => Change::Resume(ResumeRun { deployment: it.one_in(2).then(|| it.below(3) as u32) }),
         8 | 9 => Change::Reset(ResetRun { call: 1 + it.below(2), ..default() }),
         _ => Change::Delete(default()),
     };
@@ -68,8 +70,14 @@ fn service(it: &Source<'_, '_>, name: &str) -> DurableService {
 
 pub(crate) fn host(it: &Source<'_, '_>) -> KeepHost {
     let id = 1 + it.below(3);
-    let common =
-        KeepHost { id, leaves: it.one_in(16), protocol: (!it.one_in(12)).into(), survived: it.below(3), ..default() };
+    let common = KeepHost {
+        id,
+        leaves: it.one_in(16),
+        protocol: (!it.one_in(12)).into(),
+        survived: it.below(3),
+        has_large_limits: !it.one_in(4),
+        ..default()
+    };
     let served = |workflow: &str, version| Served { workflow: workflow.into(), version };
     match id {
         1 => KeepHost { serves: vec![served("w", 1), served("o", 1)], objects: vec![service(it, "o")], ..common },
@@ -95,11 +103,20 @@ pub(crate) fn deployment(it: &Source<'_, '_>) -> ChangeDeployment {
         ..default()
     };
     let names = it.pick(&[&["flow", "cart", "mail"][..], &["flow", "cart", "mail"], &["flow"], &["cart", "o"]]);
-    let put =
-        PutDeployment { deployment: Some(deployment), services: names.iter().map(|name| service(it, name)).collect() };
+    let put = PutDeployment {
+        deployment: Some(deployment),
+        services: names.iter().map(|name| service(it, name)).collect(),
+        force: it.one_in(2),
+    };
     ChangeDeployment {
-        change: Some(match it.below(8) {
+        change: Some(match it.below(9) {
             0..4 => Change::Put(put),
+            8 => Change::SetState(SetObjectState {
+                service: target(it).service,
+                key: "1".into(),
+                name: "x".into(),
+                value: it.one_in(2).then(|| value(it)),
+            }),
             4 => Change::Remove(RemoveDeployment {
                 id: it.row::<Deployment>(Table::Deployments, |_| true).id,
                 force: it.one_in(2),
@@ -204,6 +221,12 @@ pub(crate) fn records(it: &Source<'_, '_>) -> RecordRuns {
         run: Some(RunName { workflow: run.workflow, id: run.id }),
         ..default()
     };
+    let dropped = run.pending.last().filter(|_| it.one_in(8)).map(|pending| RunRecord {
+        call: pending.call,
+        kind: Some(Said::Woken(default())),
+        ..record.clone()
+    });
+    let record = dropped.unwrap_or(record);
     RecordRuns { host: run.host, records: vec![record] }
 }
 
@@ -250,5 +273,6 @@ fn progress(it: &Source<'_, '_>, call: u64) -> Said {
     Said::Progress(AttemptProgress {
         operations: (0..it.below(3)).map(|at| operation(it, call.saturating_add(at))).collect(),
         end,
+        ..default()
     })
 }

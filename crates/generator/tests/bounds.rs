@@ -55,6 +55,7 @@ fn registers(format: u32, name: &str) -> bool {
         job: spec.name.clone(),
         asked: Some(JobDeployment { program: cairn_state::service::program_of(&spec), ..Default::default() }),
         found: Some(PutDeployment {
+            force: false,
             deployment: None,
             services: vec![DurableService { name: name.into(), ..Default::default() }],
         }),

@@ -4,7 +4,7 @@
 
 use cairn_control::problems::Findings;
 use cairn_generator::World;
-use cairn_model::limits::{BLOB_RESERVATION, REPLIES_BYTES_MAX, RUN_BYTES_CEILING};
+use cairn_model::limits::{BLOB_RESERVATION, REPLIES_BYTES_MAX};
 use cairn_model::problems::Kind;
 use cairn_model::proto::descriptors;
 use cairn_model::proto::v1::{Run, RunState, reply};
@@ -230,7 +230,7 @@ fn results_of_children_do_not_grow_a_journal_without_bound() {
         it.record(&id, "end", json!({"value": value(1 << 20)}));
     }
     assert_eq!(it.run("parent").entries, 73);
-    assert!(it.run("parent").bytes < RUN_BYTES_CEILING + (2 << 20));
+    assert!(it.run("parent").bytes < cairn_model::rules::workflow::Bounds::SMALL.ceiling() + (2 << 20));
 }
 
 #[test]

@@ -13,6 +13,8 @@ use crate::rules::task::OUT_OF_MEMORY;
 
 /// How the refusal of a nearly full journal ends.
 pub const NO_MORE_SIGNALS: &str = "it takes no more signals";
+/// Part of the refusal of a namespace's quota on tasks.
+pub const RAISE_QUOTA: &str = "Free some, or have root raise it";
 /// The prefix of the error message when the leader is low on disk space.
 pub const SHORT_OF_SPACE: &str = "not done: too little space is left";
 /// Part of the refusal of a member that knows no leader.
@@ -37,6 +39,8 @@ pub enum Cause {
     ShortOfSpace,
     /// A run's journal has no room for a signal.
     JournalFull,
+    /// A namespace's quota has no room for a task.
+    QuotaFull,
     /// Another program on the worker has a port of the attempt.
     PortTaken,
     /// The attempt exceeded its memory limit.
@@ -57,7 +61,13 @@ impl Cause {
 
     /// The cause of a reject. `apply` depends on the result.
     pub fn of_reject(reject: &Reject) -> Option<Self> {
-        matches!(reject, Reject::Conflict(why) if why.ends_with(NO_MORE_SIGNALS)).then_some(Self::JournalFull)
+        match reject {
+            Reject::Conflict(why) if why.ends_with(NO_MORE_SIGNALS) => Some(Self::JournalFull),
+            Reject::Conflict(why) if why.starts_with("the namespace ") && why.contains(RAISE_QUOTA) => {
+                Some(Self::QuotaFull)
+            }
+            _ => None,
+        }
     }
 
     /// The cause in a worker's report of an exit. `apply` depends on the result.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::proto::v1::Run;
 use crate::time::WallTime;
 
 /// The header with a call's context.
@@ -59,7 +60,7 @@ impl Context {
 
     /// The span of a workflow's run. Its ids follow from the run's row, so every member finds the same.
     #[doc(hidden)]
-    pub fn of_run(run: &crate::proto::v1::Run) -> Self {
+    pub fn of_run(run: &Run) -> Self {
         Self::below(Self::parse(&run.trace), xxhash_rust::xxh3::xxh3_128(&[&run.key[..], b"span"].concat()))
     }
 }
@@ -86,6 +87,33 @@ pub struct Span {
     pub attributes: Vec<(&'static str, String)>,
     /// Why the operation failed; `None` if it succeeded.
     pub error: Option<String>,
+}
+
+impl Span {
+    /// The span of a run that ends `now`. `error` is empty if it has succeeded.
+    #[doc(hidden)]
+    pub fn of_run(run: &Run, error: &str, now: WallTime) -> Self {
+        let began = WallTime(run.started_at_ms.min(now.0));
+        Self {
+            context: Context::of_run(run),
+            name: format!("workflow {}", run.workflow),
+            is_call: false,
+            began,
+            took: Duration::from_millis(now.0 - began.0),
+            attributes: Self::run_attributes(run),
+            error: (!error.is_empty()).then(|| error.into()),
+        }
+    }
+
+    /// The attributes of all spans of a run.
+    #[doc(hidden)]
+    pub fn run_attributes(run: &Run) -> Vec<(&'static str, String)> {
+        vec![
+            ("cairn.workflow.name", run.workflow.clone()),
+            ("cairn.workflow.run", run.id.clone()),
+            ("cairn.workflow.version", run.version.to_string()),
+        ]
+    }
 }
 
 #[cfg(test)]

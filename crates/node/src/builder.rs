@@ -75,6 +75,9 @@ pub struct NodeBuilder {
     pub(crate) collector: Option<Channel>,
     pub(crate) sample_ratio: f64,
     pub(crate) ingress: Option<Address>,
+    pub(crate) ingress_origins: Vec<String>,
+    pub(crate) admin: Option<Address>,
+    pub(crate) stop_grace: Duration,
     pub(crate) program: api::Program,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) executors: Registry,
@@ -116,6 +119,9 @@ impl NodeBuilder {
             collector: None,
             sample_ratio: 1.0,
             ingress: None,
+            ingress_origins: Vec::new(),
+            admin: None,
+            stop_grace: limits::STOP_GRACE,
             program: api::Program::default(),
             observer: Arc::new(()),
             executors: Registry::default(),
@@ -295,6 +301,24 @@ impl NodeBuilder {
         self
     }
 
+    /// Lets the web pages of an origin, such as `https://shop.example`, call the [ingress](Self::ingress).
+    pub fn ingress_origin(mut self, origin: impl Into<String>) -> Self {
+        self.ingress_origins.push(origin.into());
+        self
+    }
+
+    /// Serves Restate's admin API on this address, with the node's TLS and permissions. A worker-only node refuses it.
+    pub fn admin(mut self, address: Address) -> Self {
+        self.admin = Some(address);
+        self
+    }
+
+    /// Sets how long a member that stops waits for the running steps of deployments. Default: 10 s. Range: up to an hour.
+    pub fn stop_grace(mut self, grace: Duration) -> Self {
+        self.stop_grace = grace;
+        self
+    }
+
     /// Exports a span for each call and each attempt to an OpenTelemetry collector, by OTLP over gRPC.
     pub fn otlp(mut self, collector: Channel) -> Self {
         self.collector = Some(collector);
@@ -355,6 +379,13 @@ impl NodeBuilder {
         within("append messages in flight", &appends, 1..=limits::APPENDS_IN_FLIGHT_MAX)?;
         within("uncommitted bytes", &uncommitted_bytes, append_bytes..=limits::UNCOMMITTED_BYTES_MAX)?;
         within("bytes per apply batch", &committed_bytes, 1..=limits::COMMITTED_BYTES_MAX)?;
+        within("stop grace", &self.stop_grace, Duration::ZERO..=limits::STOP_GRACE_MAX)?;
+        for origin in &self.ingress_origins {
+            crate::api::ingress::pages::check_origin(origin).map_err(Fault::new)?;
+            if self.ingress.is_none() {
+                return Err(Fault::new(format!("the origin {origin} needs an ingress")));
+            }
+        }
         within("snapshot chunk bytes", &self.chunk_bytes, 1..=limits::MESSAGE_BYTES_MAX / 2)?;
         within("events per watch batch", &self.events_max, 1..=limits::EVENTS_MAX)?;
         let intervals = limits::PROGRESS_INTERVAL_MIN..=limits::PROGRESS_INTERVAL_MAX;

@@ -131,7 +131,13 @@ pub struct Node {
 /// The part of a node that depends on its role.
 enum Life {
     /// A Raft member, with a replica of the state.
-    Member { server: Arc<Server>, incarnation: Incarnation, invoker: Invoker, ingress: Option<(Address, Serving)> },
+    Member {
+        server: Arc<Server>,
+        incarnation: Incarnation,
+        invoker: Option<Invoker>,
+        ingress: Option<(Address, Serving)>,
+        admin: Option<(Address, Serving)>,
+    },
     /// A worker-only node, which receives its assignments from a server.
     Worker(Arc<Remote>),
 }
@@ -163,6 +169,11 @@ impl Node {
     /// The address on which the [ingress](NodeBuilder::ingress) listens, if there is one.
     pub fn ingress(&self) -> Option<&Address> {
         if let Life::Member { ingress: Some((address, _)), .. } = &self.life { Some(address) } else { None }
+    }
+
+    /// The address on which the [admin API](NodeBuilder::admin) listens, if there is one.
+    pub fn admin(&self) -> Option<&Address> {
+        if let Life::Member { admin: Some((address, _)), .. } = &self.life { Some(address) } else { None }
     }
 
     /// The node's Raft status. `None` on a worker-only node.
@@ -268,12 +279,18 @@ impl Node {
 
     /// Shuts the node down gracefully. The node shuts its actor nodes down, stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
     /// tasks, transfers leadership, makes its state durable, and finishes the calls in flight.
-    pub async fn stop(self) {
+    pub async fn stop(mut self) {
         let systems = std::mem::take(&mut *self.systems.lock().expect("no code panics while it holds the actor nodes"));
         for owner in systems.into_iter().rev() {
             owner.release().shutdown().await;
         }
         self.health.end();
+        // The handlers may run in this node's tasks.
+        if let Life::Member { invoker, .. } = &mut self.life
+            && let Some(invoker) = invoker.take()
+        {
+            invoker.stop().await;
+        }
         let removed = self.removed().now_or_never().is_some();
         if let Some(worker) = self.worker {
             match self.keeps_tasks && !removed {
@@ -281,9 +298,9 @@ impl Node {
                 false => worker.drain(limits::DRAIN_TIMEOUT, removed).await,
             }
         }
-        if let Life::Member { server, invoker, ingress, .. } = self.life {
+        if let Life::Member { server, ingress, admin, .. } = self.life {
             let ingress = ingress.map(|(_, serving)| (serving.stop.send(()), serving.ended).1);
-            invoker.stop().await;
+            let _ = admin.map(|(_, serving)| serving.stop.send(()));
             // Its callers may wait for runs that take days.
             let _ = self.io.clock.timeout(limits::TICK * 5, futures_util::future::OptionFuture::from(ingress)).await;
             server.raft.stop().await;

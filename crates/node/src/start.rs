@@ -51,8 +51,9 @@ impl NodeBuilder {
 
     async fn boot(self) -> Result<Node, Fault> {
         if self.role == Role::Worker {
-            if let Some(ingress) = &self.ingress {
-                return Err(Fault::new(format!("the ingress {ingress} needs a member; this node's role is worker")));
+            for (name, address) in [("ingress", &self.ingress), ("admin port", &self.admin)] {
+                let Some(address) = address else { continue };
+                return Err(Fault::new(format!("the {name} {address} needs a member; this node's role is worker")));
             }
             return worker_only::start(self).await;
         }
@@ -64,6 +65,8 @@ impl NodeBuilder {
         let io = self.io;
         let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
         let ingress = ingress.transpose().context(|| "start the ingress".into())?;
+        let admin = OptionFuture::from(self.admin.as_ref().map(|address| io.network.bind(address))).await;
+        let admin = admin.transpose().context(|| "open the admin port".into())?;
         divergence::check_mark(&*io.disk)?;
         salvage::warn_of_interruption(&*io.disk);
         space::make_room(&*io.disk, self.free_space_floor);
@@ -161,13 +164,19 @@ impl NodeBuilder {
         if !executors.is_empty() {
             tasks.push(io.spawn.spawn("executors", Box::pin(controllers::enable_executors(server.clone()))));
         }
-        let ingress = ingress.map(|listener| {
+        let mut serve = |listener: Box<dyn cairn_model::io::Listener>, port| {
             let address = listener.address();
-            let (serving, listening) = Serving::start(&io, listener, api::ingress::handler(&server), self.threads);
+            let (serving, listening) =
+                Serving::start(&io, listener, api::ingress::handler(&server, port), self.threads);
             tasks.push(listening);
             (address, serving)
+        };
+        let ingress =
+            ingress.map(|listener| serve(listener, api::ingress::Port::Calls { origins: self.ingress_origins }));
+        let admin = admin.map(|listener| {
+            serve(listener, api::ingress::Port::Admin { ingress: ingress.as_ref().map(|it| it.0.clone()) })
         });
-        let invoker = Invoker::start(&server);
+        let invoker = Some(Invoker::start(&server, self.stop_grace));
         tasks.push(io.spawn.spawn("blobs", Box::pin(api::blobs::FilesService(server.clone()).repair())));
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
@@ -177,7 +186,7 @@ impl NodeBuilder {
         };
         let worker = outputs.map(start);
         tracing::info!(cluster = identity.cluster.hex(), member = %identity.id, %bound, "started");
-        let life = Life::Member { server, incarnation, invoker, ingress };
+        let life = Life::Member { server, incarnation, invoker, ingress, admin };
         let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
         Ok(Node {
             io,

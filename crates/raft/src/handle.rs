@@ -34,7 +34,7 @@ pub enum ProposeError {
     #[error("this member is stopping; ask another")]
     Stopping,
     /// Not done: the command is too large for a log entry.
-    #[error("the command has {0} bytes; at most {max}", max = limits::COMMAND_BYTES_MAX)]
+    #[error("the command has {0} bytes; at most {max}", max = limits::RUN_COMMAND_BYTES_MAX)]
     TooLarge(usize),
     /// Not done: another leader's entry took its place in the log.
     #[error("the proposal was superseded by another leader's entry")]
@@ -231,7 +231,7 @@ impl RaftHandle {
         held: Option<Box<dyn Send>>,
     ) -> Result<(Bytes, Index), ProposeError> {
         // Every member must be able to accept an appended entry, forever.
-        if command.len() > limits::COMMAND_BYTES_MAX {
+        if command.len() > limits::RUN_COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge(command.len()));
         }
         let (reply, answer) = oneshot::channel();

@@ -19,6 +19,8 @@ use cairn_state::{namespace, table, task, tuple, workflow};
 use crate::query::Query;
 
 const PAGE_ROWS: usize = 100;
+/// For a listing of all objects, whose rows are short. Each page is a scan.
+const OBJECT_ROWS_MAX: usize = 10_000;
 const SEARCH_BYTES_MAX: usize = 256;
 /// What a row shows of a command, or of a tuple's string.
 const TEXT_BYTES_MAX: usize = 200;
@@ -79,7 +81,7 @@ fn runs(asked: &Browse, workflow: &str, rows: &View, rights: Rights<'_>) -> Resu
 }
 
 fn objects(asked: &Browse, service: &str, rows: &View, rights: Rights<'_>) -> Result<BrowseReply, NoAnswer> {
-    let mut page = Page::new(asked);
+    let mut page = Page { most: (asked.rows as usize).clamp(PAGE_ROWS, OBJECT_ROWS_MAX), ..Page::new(asked) };
     workflow::object::each_object(rows, service, |service, key, ObjectSize { entries, bytes }| {
         let prefix = workflow::path(service, &format!("{key}/"));
         if rights.holds(DASHBOARD_ROLE) || rights.read(&prefix, &prefix_end(&prefix)).is_ok() {
@@ -120,13 +122,14 @@ struct Page<'a, T> {
     words: Vec<String>,
     counts: BTreeMap<&'static str, u64>,
     rows: BTreeMap<Vec<u8>, Box<T>>,
+    most: usize,
     has_more: bool,
 }
 
 impl<'a, T> Page<'a, T> {
     fn new(asked: &'a Browse) -> Self {
         let words = asked.search.split_whitespace().map(str::to_lowercase).collect();
-        Self { asked, words, counts: BTreeMap::new(), rows: BTreeMap::new(), has_more: false }
+        Self { asked, words, counts: BTreeMap::new(), rows: BTreeMap::new(), most: PAGE_ROWS, has_more: false }
     }
 
     fn offer(&mut self, text: &str, state: &'static str, key: Vec<u8>, row: T) {
@@ -138,7 +141,7 @@ impl<'a, T> Page<'a, T> {
         if (self.asked.state.is_empty() || self.asked.state.eq_ignore_ascii_case(state)) && key > self.asked.after {
             self.rows.insert(key, Box::new(row));
         }
-        if self.rows.len() > PAGE_ROWS {
+        if self.rows.len() > self.most {
             self.rows.pop_last();
             self.has_more = true;
         }

@@ -116,6 +116,9 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::ChangeDeployment(v1::ChangeDeployment {
             change: Some(v1::change_deployment::Change::DeleteObjects(it)),
         }) => entry("object delete", &it.service, it.key.as_ref().map_or("all".into(), |key| format!("key {key}"))),
+        Kind::ChangeDeployment(v1::ChangeDeployment { change: Some(v1::change_deployment::Change::SetState(it)) }) => {
+            entry("object set", &it.service, format!("key {}, value {:.100}", it.key, it.name))
+        }
         Kind::ChangeDeployment(change) => {
             let reply::Kind::ChangeDeployment(v1::ChangeDeploymentReply { deployment: Some(it), .. }) = reply else {
                 return Ok(None);

@@ -197,7 +197,7 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
         command::Kind::ChangeInstances(change) => {
             Ok(reply::Kind::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? }))
         }
-        command::Kind::ChangeRun(change) => workflow::change(apply, change)?.map(reply::Kind::ChangeRun),
+        command::Kind::ChangeRun(change) => workflow::change(apply, change, user)?.map(reply::Kind::ChangeRun),
         command::Kind::KeepHost(keep) => workflow::keep_host(apply, keep, user)?.map(reply::Kind::KeepHost),
         command::Kind::RecordRuns(record) => workflow::record(apply, record, user)?.map(reply::Kind::RecordRuns),
         command::Kind::ConfigureWorkflow(configure) => {

@@ -14,7 +14,7 @@
 //! | 5 | services: jobs that run always; secrets; virtual machines; limits; workflows |
 //! | 6 | sweeps are bounded by bytes; the disk of a virtual machine that did not start gets another name; a task notes its span |
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
-//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed; containers have networks, and share published ports; tuples are delayed, forwarded and dead-lettered, and each space keeps its own removals; a new cluster compacts its own history |
+//! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed; containers have networks, and share published ports; tuples are delayed, forwarded and dead-lettered, and each space keeps its own removals; a new cluster compacts its own history; runs have larger values and journals, are paused and moved, keep error texts and retry pauses, and stuck ones count against no limit |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -27,8 +27,8 @@ use cairn_model::error::Fault;
 pub use cairn_model::limits::FORMAT_FIRST as FIRST;
 use cairn_model::proto::v1;
 pub use cairn_model::rules::format::{
-    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, MOVES, NEWEST, RELEASES, ROLLOUTS,
-    SCHEDULING, SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
+    ACCESS, ALL, CALENDAR, CLUSTER_EVENTS, CONTAINMENT, DURABLE_RUNS, EXECUTORS, LARGE_RUNS, MOVES, NEWEST, RELEASES,
+    ROLLOUTS, SCHEDULING, SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
 };
 pub(crate) use cairn_model::rules::format::{
     ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, OWN_HISTORY, TUPLE_QUEUES, UNIQUE_DISKS, check,
@@ -72,6 +72,7 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
             namespace::account::migrate(apply)?;
             crate::session::migrate(apply)?;
             crate::tuple::migrate(apply)?;
+            workflow::count_all_stuck(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })
@@ -105,6 +106,23 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
             spec.is_for_containers = false
         }
         Some(Kind::ChangeTuples(it)) if cairn_model::rules::tuple::format(it) > ACTORS => it.change = None,
+        Some(Kind::KeepHost(keep)) => keep.has_large_limits = false,
+        Some(Kind::ChangeRun(it)) => drop(
+            it.change.take_if(|it| matches!(it, v1::change_run::Change::Pause(_) | v1::change_run::Change::Resume(_))),
+        ),
+        Some(Kind::ChangeDeployment(v1::ChangeDeployment {
+            change: Some(v1::change_deployment::Change::Put(put)),
+        })) => {
+            put.force = true;
+            put.deployment.iter_mut().for_each(|it| it.headers.clear());
+        }
+        Some(Kind::RecordRuns(request)) => {
+            for record in &mut request.records {
+                if let Some(v1::run_record::Kind::Progress(it)) = &mut record.kind {
+                    (it.needed, it.stack_trace) = Default::default();
+                }
+            }
+        }
         Some(Kind::SetWorkerStatus(set)) => set.moves_volumes = false,
         Some(
             Kind::RegisterWorker(register) | Kind::RenewWorker(v1::RenewWorker { registered: Some(register), .. }),

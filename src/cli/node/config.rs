@@ -23,6 +23,12 @@ pub struct Config {
     pub advertise: Option<String>,
     /// Address of the ingress.
     pub ingress: Option<String>,
+    /// Origins of the web pages that may call it.
+    pub ingress_origins: Option<Vec<String>>,
+    /// Address of Restate's admin API.
+    pub admin: Option<String>,
+    /// How long a stopping member waits for the steps of deployments.
+    pub stop_grace: Option<Amount>,
     /// Threads that serve connections.
     pub connection_threads: Option<usize>,
     /// Log filter; reloaded when the file changes.

@@ -2,6 +2,7 @@
 
 mod config;
 pub(super) mod credentials;
+mod objects;
 mod reload;
 mod remembered;
 mod serve;

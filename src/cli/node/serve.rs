@@ -23,13 +23,14 @@ use cairn_sys::process::notify;
 use cairn_sys::text;
 use cairn_worker::{Offer, WorkerConfig};
 
+use super::objects::Objects;
 use super::reload::Reloader;
 use super::remembered::Remembered;
 use super::stopped::{check_no_tasks, leave_watchdog};
 use super::traces::Traces;
 use crate::os;
 
-/// How long a graceful shutdown may take before the process exits anyway.
+/// How long a graceful shutdown may take, beyond `--stop-grace`, before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resolved options of a node. Bug reports contain all of them, so secrets appear only as file paths.
@@ -64,6 +65,7 @@ pub struct Options {
     pub format_max: u32,
     pub traces: Traces,
     pub ingress: Option<Address>,
+    pub objects: Objects,
     pub log_level: Option<String>,
     pub config: Option<PathBuf>,
     /// Whether files are reloaded; if not, SIGHUP always stops the node.
@@ -136,6 +138,8 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
         builder = builder.otlp(collector).otlp_sample_ratio(options.traces.otlp_sample_ratio.unwrap_or(1.0));
     }
     builder = options.ingress.into_iter().fold(builder, NodeBuilder::ingress);
+    builder = options.objects.configure(builder);
+    let stop_timeout = STOP_TIMEOUT + options.objects.stop_grace();
     let advertises = options.advertise.is_some();
     if let Some(advertise) = options.advertise {
         builder = builder.advertise(advertise);
@@ -184,8 +188,8 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
             result?;
             cairn_sys::exit(130)
         }
-        stopped = clock.timeout(STOP_TIMEOUT, node.stop()) => {
-            stopped.context(|| format!("shut down gracefully within {STOP_TIMEOUT:?}"))?;
+        stopped = clock.timeout(stop_timeout, node.stop()) => {
+            stopped.context(|| format!("shut down gracefully within {stop_timeout:?}"))?;
         }
     }
     if removed {
@@ -248,7 +252,7 @@ fn check_exposure(options: &Options, has_token: bool) -> Result<(), Fault> {
         (true, false) => "no token is required",
         (true, true) => return Ok(()),
     };
-    let exposed = [Some(listen), advertise.as_ref(), options.ingress.as_ref()]
+    let exposed = [Some(listen), advertise.as_ref(), options.ingress.as_ref(), options.objects.admin.as_ref()]
         .into_iter()
         .flatten()
         .find(|address| !address.is_loopback());

@@ -29,6 +29,7 @@ use clap::{Args, ValueEnum};
 use serde::Deserialize;
 
 use super::config::Config;
+use super::objects::Objects;
 use super::remembered::Remembered;
 use super::serve::{Options, serve};
 use super::traces::Traces;
@@ -77,6 +78,8 @@ pub struct Dev {
     /// Serve calls of durable objects and deployments over HTTP on this address, such as 127.0.0.1:8080
     #[arg(long, value_name = "ADDRESS")]
     ingress: Option<Address>,
+    #[command(flatten)]
+    objects: Objects,
     /// Serve the dashboard from this directory, a copy of the repository's ui/, to see changes without compiling
     #[arg(long, value_name = "DIR")]
     ui: Option<PathBuf>,
@@ -154,6 +157,8 @@ pub struct Start {
     /// Serve calls of durable objects and deployments over HTTP on this address, such as 127.0.0.1:8080
     #[arg(long, env = "CAIRN_INGRESS", value_name = "ADDRESS")]
     ingress: Option<Address>,
+    #[command(flatten)]
+    objects: Objects,
     /// Threads that serve the connections of a member; with 0 they share Raft's thread [default: one for each core]
     #[arg(long, value_parser = whole::<usize>("number of threads", 0..=CONNECTION_THREADS_MAX as u64))]
     connection_threads: Option<usize>,
@@ -304,6 +309,7 @@ impl Dev {
             threads: 1,
             traces: Traces { endpoint: self.otlp, ..self.traces },
             ingress: self.ingress,
+            objects: self.objects,
             log_level: None,
             config: None,
             reloads: false,
@@ -336,6 +342,9 @@ impl Dev {
             say!("Cairn is ready on {}; data in {}", node.address(), data_dir.display());
             if let Some(ingress) = node.ingress() {
                 say!("The ingress is on http://{ingress}");
+            }
+            if let Some(admin) = node.admin() {
+                say!("The admin API is on http://{admin}");
             }
             let endpoints = match listen.as_str() {
                 "127.0.0.1:7400" => String::new(),
@@ -383,6 +392,14 @@ impl Start {
         let ingress = match self.ingress {
             Some(ingress) => Some(ingress),
             None => address(config.ingress, "ingress")?,
+        };
+        let objects = Objects {
+            ingress_origins: Some(self.objects.ingress_origins)
+                .filter(|it| !it.is_empty())
+                .or(config.ingress_origins)
+                .unwrap_or_default(),
+            admin: self.objects.admin.or(address(config.admin, "admin")?),
+            stop_grace: self.objects.stop_grace.or(Amount::read("stop_grace", config.stop_grace.as_ref(), span)?),
         };
         let advertise = match self.advertise {
             Some(advertise) => Some(advertise),
@@ -544,6 +561,7 @@ impl Start {
             listen,
             advertise,
             ingress,
+            objects,
             traces: Traces {
                 endpoint: self.otlp.or(config.otlp),
                 otlp_headers_file: self.traces.otlp_headers_file.or(config.otlp_headers_file),

@@ -80,7 +80,7 @@ fn record(rng: &mut RngStream, run: &v1::Run, runs: &[v1::Run]) -> RunRecord {
         fence: run.fence,
         number: run.recorded + 1,
         seen: rng.range(0, run.entries + 2),
-        kind: Some(Said::Progress(AttemptProgress { operations, end })),
+        kind: Some(Said::Progress(AttemptProgress { operations, end, ..Default::default() })),
         ..RunRecord::default()
     }
 }
@@ -117,7 +117,7 @@ impl TestCluster {
             service("S", Service, Stateless, Stateless),
         ];
         let deployment = Some(Deployment { namespace: "default".into(), ..Deployment::default() });
-        self.change_deployment(Deploy::Put(PutDeployment { deployment, services }));
+        self.change_deployment(Deploy::Put(PutDeployment { deployment, services, force: false }));
     }
 
     fn change_deployment(&mut self, change: Deploy) {
@@ -155,6 +155,9 @@ fn any_operations_are_applied_and_leave_no_rows() {
                     cluster.change(&run.workflow, &run.id, Change::Cancel(CancelRun { force: rng.chance(500) }))
                 }
                 RunState::Stuck => cluster.retry(&run.workflow, &run.id),
+                _ if rng.chance(50) && object::is_admitted(run) => {
+                    cluster.change(&run.workflow, &run.id, Change::Pause(v1::PauseRun {}))
+                }
                 _ => drop(cluster.apply(Kind::RecordRuns(RecordRuns {
                     host: INVOKER,
                     records: vec![record(&mut rng, run, &runs)],
@@ -210,7 +213,7 @@ fn a_flood_leaves_room_for_other_services() {
     assert_eq!(["O", "S"].map(|service| is_accepted(&mut cluster, service, 0)), [false, true]);
     for run in cluster.all_runs().iter().filter(|run| run.host > 0) {
         let operations = vec![Operation { kind: Some(Asked::Step(Nothing {})), ..Operation::default() }];
-        let kind = Some(Said::Progress(AttemptProgress { operations, end: None }));
+        let kind = Some(Said::Progress(AttemptProgress { operations, ..Default::default() }));
         let name = Some(RunName { workflow: run.workflow.clone(), id: run.id.clone() });
         let records = vec![RunRecord { run: name, fence: run.fence, number: 1, kind, ..RunRecord::default() }];
         cluster.apply(Kind::RecordRuns(RecordRuns { host: INVOKER, records }));

@@ -364,7 +364,14 @@ impl TestCluster {
         let serves =
             self.handlers.keys().map(|(workflow, version)| Served { workflow: workflow.clone(), version: *version });
         let (serves, objects) = (serves.collect(), self.objects.clone());
-        let keep = KeepHost { id: self.host, serves, objects, protocol: workflow::PROTOCOL, ..KeepHost::default() };
+        let keep = KeepHost {
+            id: self.host,
+            serves,
+            objects,
+            protocol: workflow::PROTOCOL,
+            has_large_limits: true,
+            ..KeepHost::default()
+        };
         let kept = self.apply(Kind::KeepHost(keep));
         assert!(matches!(kept, Some(reply::Kind::KeepHost(_))), "a host is refused: {kept:?}");
     }

@@ -24,13 +24,19 @@ pub enum DeploymentCommand {
         /// Use HTTP/1.1 even if it speaks HTTP/2
         #[arg(long)]
         http1: bool,
+        /// Send this header with each request to it; can be repeated [default: as before; '' for none]
+        #[arg(long = "header", value_name = "NAME: VALUE")]
+        headers: Vec<String>,
+        /// If the URL is registered: take the new calls back from newer deployments
+        #[arg(long)]
+        force: bool,
     },
     /// List deployments, their services, and their runs that have not ended
     List,
     /// Remove a deployment; the state of its objects stays
     Remove {
         /// Its id
-        #[arg(value_parser = whole::<u32>("id of a deployment", 1..=u32::MAX.into()))]
+        #[arg(value_parser = id)]
         id: u32,
         /// Even if it has runs that have not ended; they become stuck
         #[arg(long)]
@@ -38,6 +44,10 @@ pub enum DeploymentCommand {
     },
     /// Print the public key with which a deployment can verify that requests come from this cluster
     Key,
+}
+
+fn id(text: &str) -> Result<u32, String> {
+    whole("id of a deployment", 1..=u32::MAX.into())(text.strip_prefix("dp_1").unwrap_or(text))
 }
 
 fn json_of(it: &Deployment) -> Value {
@@ -50,7 +60,7 @@ fn json_of(it: &Deployment) -> Value {
         "protocol": it.protocol,
         "sdk": it.sdk,
         "namespace": it.namespace,
-        "role": it.role,
+        "role": it.role, "headers": it.headers,
         "added_at_ms": it.added_at_ms,
         "services": it.services,
     })
@@ -109,10 +119,30 @@ impl DeploymentCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let (client, output) = (connection.client()?, connection.output);
         match self {
-            Self::Add { url, role, http1 } => {
+            Self::Add { url, role, http1, headers, force } => {
                 let (role, namespace) = (role.clone(), connection.namespace.clone().unwrap_or_default());
-                let asked = AddDeploymentRequest { url: url.clone(), is_http1: *http1, role, namespace };
-                added(output, client.add_deployment(asked).await?);
+                let asked = AddDeploymentRequest {
+                    url: url.clone(),
+                    is_http1: *http1,
+                    role,
+                    namespace,
+                    headers: headers.clone(),
+                    force: *force,
+                };
+                let reply = client.add_deployment(asked).await?;
+                let known = reply.deployment.clone().filter(|_| !reply.is_new);
+                added(output, reply);
+                let Some(known) = known else { return Ok(()) };
+                for Listed { deployment, mut current, .. } in client.deployments().await.unwrap_or_default() {
+                    current.retain(|name| known.services.contains(name));
+                    if let Some(other) = deployment.filter(|it| it.id != known.id && !current.is_empty()) {
+                        tell!(
+                            "warning: new calls of {} still go to deployment {}; --force takes them back",
+                            current.join(", "),
+                            other.id
+                        );
+                    }
+                }
             }
             Self::List => {
                 let (mut all, wanted) =

@@ -11,7 +11,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
-use super::name;
+use super::RunRef;
 use crate::units::whole;
 use crate::{Failure, Output, output, units};
 
@@ -94,10 +94,10 @@ impl Filter {
 /// One run, or those of a workflow that match a filter.
 #[derive(Args)]
 pub struct Target {
-    /// Workflow and id of one run, as in orders/4711
-    #[arg(value_name = "WORKFLOW/ID", value_parser = name, required_unless_present = "all")]
+    /// Workflow and id of one run, as in orders/4711, or the invocation id of a call
+    #[arg(value_name = "WORKFLOW/ID", required_unless_present = "all")]
     #[arg(conflicts_with_all = ["all", "filter", "dry_run"])]
-    pub(super) run: Option<(String, String)>,
+    run: Option<RunRef>,
     /// Instead of one run: all runs of this workflow that the filters match and the command applies to
     #[arg(long, value_name = "WORKFLOW", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     all: Option<String>,
@@ -109,6 +109,14 @@ pub struct Target {
 }
 
 impl Target {
+    /// The workflow and the id of the one run; `None` with `--all`.
+    pub(super) async fn one(&self, client: &Client) -> Result<Option<(String, String)>, Failure> {
+        match &self.run {
+            Some(run) => run.resolve(client).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
     /// Applies a change to each run that matches and that `applies` accepts. `done` is its past participle.
     pub(super) async fn change_all(
         &self,
@@ -131,6 +139,9 @@ impl Target {
         for run in &runs {
             match client.change_run(&run.workflow, &run.id, change.clone()).await {
                 Ok(_) => changed.push(&run.id),
+                Err(ClientError::Rejected(Reject::Conflict(why))) if matches!(change, Change::Resume(_)) => {
+                    tell!("warning: {}", output::printable(why.as_bytes()))
+                }
                 // It has moved on since it was listed.
                 Err(ClientError::Rejected(Reject::NotFound(_) | Reject::Conflict(_))) => {}
                 Err(error) => {

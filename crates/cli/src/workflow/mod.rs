@@ -8,10 +8,10 @@ mod show;
 use cairn_model::limits::RUNS_LIVE_MAX;
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::{
-    CancelRun, ConfigureWorkflow, DeleteRun, GetRunReply, ResetRun, RetryRun, Run, RunEntry, RunState, SignalRun,
-    StartRun,
+    CancelRun, ConfigureWorkflow, DeleteRun, GetRunReply, PauseRun, ResetRun, ResumeRun, RetryRun, Run, RunEntry,
+    RunState, SignalRun, StartRun, invocation,
 };
-use cairn_model::rules::workflow::object::parse_id;
+use cairn_model::rules::workflow::object::{parse_deployment, parse_id};
 use cairn_model::rules::workflow::{is_ended, state_name};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
@@ -23,21 +23,42 @@ use crate::{Connection, Failure, output, units};
 /// The argument that names a run.
 #[derive(Args)]
 pub struct Name {
-    /// Workflow and id of the run, as in orders/4711
-    #[arg(value_name = "WORKFLOW/ID", value_parser = name)]
-    run: (String, String),
+    /// Workflow and id of the run, as in orders/4711, or the invocation id of a call
+    #[arg(value_name = "WORKFLOW/ID")]
+    run: RunRef,
 }
 
-fn name(text: &str) -> Result<(String, String), String> {
-    match text.split_once('/') {
-        Some((workflow, id)) if !workflow.is_empty() && !id.is_empty() => Ok((workflow.into(), id.into())),
-        _ if parse_id(text).is_some() => Err(format!("this needs its run; see: cairn workflow status {text}")),
-        _ => Err("a run is named by its workflow and its id, as in orders/4711".into()),
+/// A run as the user has named it.
+#[derive(Clone)]
+enum RunRef {
+    Named(String, String),
+    Invocation(String),
+}
+
+impl std::str::FromStr for RunRef {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.split_once('/') {
+            Some((workflow, id)) if !workflow.is_empty() && !id.is_empty() => {
+                Ok(Self::Named(workflow.into(), id.into()))
+            }
+            _ if parse_id(text).is_some() => Ok(Self::Invocation(text.into())),
+            _ => Err("a run is named by its workflow and its id, as in orders/4711, or by an invocation id"),
+        }
     }
 }
 
-fn run_or_invocation(text: &str) -> Result<String, String> {
-    if parse_id(text).is_some() { Ok(text.into()) } else { name(text).map(|_| text.into()) }
+impl RunRef {
+    /// Its workflow and its id.
+    async fn resolve(&self, client: &Client) -> Result<(String, String), Failure> {
+        Ok(match self {
+            Self::Named(workflow, id) => (workflow.clone(), id.clone()),
+            Self::Invocation(id) => {
+                client.invocation(id, std::time::Duration::ZERO).await.map(|it| (it.workflow, it.id))?
+            }
+        })
+    }
 }
 
 /// The commands for workflows.
@@ -54,11 +75,7 @@ pub enum WorkflowCommand {
         input: String,
     },
     /// Show a run: its version and host, and what it waits for
-    Status {
-        /// Workflow and id of the run, as in orders/4711, or the invocation id of a call
-        #[arg(value_name = "WORKFLOW/ID", value_parser = run_or_invocation)]
-        run: String,
-    },
+    Status(Name),
     /// Show a run's journal: steps with their results, sleeps and signals
     ///
     /// What -o json prints can be replayed through other code, see `cairn::workflow::Host::replay`.
@@ -89,8 +106,19 @@ pub enum WorkflowCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Resume a run that is stuck
-    Retry(Target),
+    /// End a run and its children at once, without their handlers; short for cancel --force
+    Kill(Target),
+    /// Keep a run from starting further steps until it is resumed; it counts as stuck, and holds its object
+    Pause(Target),
+    /// Resume a run that is stuck or paused, or start the next attempt of a failing one at once
+    #[command(visible_alias = "resume")]
+    Retry {
+        #[command(flatten)]
+        target: Target,
+        /// Move the call to the deployment with this id, or to "latest"; its journal is replayed on that code
+        #[arg(long, value_name = "ID", value_parser = parse_deployment)]
+        deployment: Option<u32>,
+    },
     /// Remove a step and everything after it from a run's journal, and resume the run there
     ///
     /// Steps run again with the same idempotency keys, and writes to the store are repeated. Signals stay.
@@ -147,7 +175,8 @@ impl WorkflowCommand {
                 let what = if started { "is started" } else { "was there already" };
                 told((workflow, id), what, json!({ "started": started }));
             }
-            Self::Signal { run: Name { run: (workflow, id) }, signal, value, start, key } => {
+            Self::Signal { run: Name { run }, signal, value, start, key } => {
+                let (workflow, id) = &run.resolve(&client).await?;
                 let (name, value, start) = (signal.clone(), value.clone().into(), start.clone().map(Into::into));
                 let change = SignalRun { name, value, start, idempotency_key: key.clone().unwrap_or_default() };
                 let reply = client.change_run(workflow, id, Change::Signal(change)).await?;
@@ -158,43 +187,66 @@ impl WorkflowCommand {
                     json!({ "signal": signal, "started": reply.started, "changed": !reply.is_repeat }),
                 );
             }
-            Self::Cancel { target, force } => {
-                let change = Change::Cancel(CancelRun { force: *force });
-                let Some((workflow, id)) = &target.run else {
+            Self::Cancel { target, .. } | Self::Kill(target) => {
+                let force = !matches!(self, Self::Cancel { force: false, .. });
+                let change = Change::Cancel(CancelRun { force });
+                let Some((workflow, id)) = &target.one(&client).await? else {
                     target.change_all(out, &client, change, "cancelled", |run| !is_ended(run)).await?;
                     return Ok(0);
                 };
                 let is_repeat = client.change_run(workflow, id, change).await?.is_repeat;
                 // The user may be allowed to cancel the run but not to read it.
                 let run = client.get_run(workflow, id, u64::MAX - 1).await.ok().and_then(|found| found.run);
-                let what = after_cancel(run.as_ref(), *force, is_repeat);
+                let what = after_cancel(run.as_ref(), force, is_repeat);
                 told((workflow, id), &what, json!({ "forced": force, "changed": !is_repeat }));
             }
-            Self::Retry(target @ Target { run: None, .. }) => {
-                let is_stuck = |run: &Run| run.state() == RunState::Stuck;
-                target.change_all(out, &client, Change::Retry(RetryRun {}), "resumed", is_stuck).await?;
+            Self::Pause(target) => {
+                let change = Change::Pause(PauseRun {});
+                let Some((workflow, id)) = &target.one(&client).await? else {
+                    return target
+                        .change_all(out, &client, change, "paused", |run| {
+                            run.state() == RunState::Running && has_begun(run)
+                        })
+                        .await
+                        .map(|()| 0);
+                };
+                let is_repeat = client.change_run(workflow, id, change).await?.is_repeat;
+                told(
+                    (workflow, id),
+                    if is_repeat {
+                        "was paused or stuck already"
+                    } else {
+                        "starts no further step until: cairn workflow resume"
+                    },
+                    json!({ "changed": !is_repeat }),
+                );
             }
-            Self::Retry(Target { run: Some((workflow, id)), .. }) => {
-                client.change_run(workflow, id, Change::Retry(RetryRun {})).await?;
+            Self::Retry { target, deployment } => {
+                let (change, applies): (_, fn(&Run) -> bool) = match *deployment {
+                    None => (Change::Retry(RetryRun {}), |run| run.state() == RunState::Stuck || run.is_paused),
+                    deployment => (Change::Resume(ResumeRun { deployment }), |run| !is_ended(run) && has_begun(run)),
+                };
+                let Some((workflow, id)) = &target.one(&client).await? else {
+                    return target.change_all(out, &client, change, "resumed", applies).await.map(|()| 0);
+                };
+                client.change_run(workflow, id, change).await?;
                 told((workflow, id), "goes on", json!({}));
             }
-            Self::Delete(target @ Target { run: None, .. }) => {
-                target.change_all(out, &client, Change::Delete(DeleteRun {}), "deleted", is_ended).await?;
-            }
-            Self::Delete(Target { run: Some((workflow, id)), .. }) => {
-                client.change_run(workflow, id, Change::Delete(DeleteRun {})).await?;
+            Self::Delete(target) => {
+                let change = Change::Delete(DeleteRun {});
+                let Some((workflow, id)) = &target.one(&client).await? else {
+                    return target.change_all(out, &client, change, "deleted", is_ended).await.map(|()| 0);
+                };
+                client.change_run(workflow, id, change).await?;
                 told((workflow, id), "is deleted", json!({}));
             }
-            Self::Reset { run: Name { run: (workflow, id) }, to } => {
+            Self::Reset { run: Name { run }, to } => {
+                let (workflow, id) = &run.resolve(&client).await?;
                 client.change_run(workflow, id, Change::Reset(ResetRun::to(to))).await?;
                 told((workflow, id), &format!("goes on from {to}"), json!({ "to": to }));
             }
-            Self::Status { run } => {
-                let run = match name(run) {
-                    Ok(run) => run,
-                    Err(_) => client.invocation(run, std::time::Duration::ZERO).await.map(|it| (it.workflow, it.id))?,
-                };
-                let name = &Name { run };
+            Self::Status(Name { run }) => {
+                let name = &run.resolve(&client).await?;
                 let found = find(&client, name, u64::MAX - 1).await?;
                 let end = match found.run.as_ref().filter(|run| run.state() == RunState::Failed) {
                     Some(run) => find(&client, name, run.entries - 1).await?.entries.pop(),
@@ -202,8 +254,9 @@ impl WorkflowCommand {
                 };
                 show::status(out, &found, &end.unwrap_or_default().error);
             }
-            Self::History(name) => show::history(out, &journal(&client, name).await?),
-            Self::Result(Name { run: (workflow, id) }) => {
+            Self::History(name) => show::history(out, &journal(&client, &name.run.resolve(&client).await?).await?),
+            Self::Result(Name { run }) => {
+                let (workflow, id) = &run.resolve(&client).await?;
                 let (run, end) = client.run_result(workflow, id).await?;
                 if run.state() != RunState::Succeeded {
                     let why = if run.state() == RunState::Cancelled { "was cancelled" } else { &end.error };
@@ -225,6 +278,10 @@ impl WorkflowCommand {
     }
 }
 
+fn has_begun(run: &Run) -> bool {
+    run.invocation.as_ref().is_none_or(|it| it.stage() == invocation::Stage::Admitted)
+}
+
 /// What a cancellation has done.
 fn after_cancel(run: Option<&Run>, force: bool, is_repeat: bool) -> String {
     let is_hindered =
@@ -241,14 +298,14 @@ fn after_cancel(run: Option<&Run>, force: bool, is_repeat: bool) -> String {
     }
 }
 
-async fn find(client: &Client, Name { run: (workflow, id) }: &Name, from: u64) -> Result<GetRunReply, Failure> {
+async fn find(client: &Client, (workflow, id): &(String, String), from: u64) -> Result<GetRunReply, Failure> {
     let reply = client.get_run(workflow, id, from).await?;
     let missing = || Failure::Refused(format!("there is no run {workflow}/{id}; see: cairn workflow list {workflow}"));
     if reply.run.is_some() { Ok(reply) } else { Err(missing()) }
 }
 
 /// Reads a run's whole journal, page by page.
-async fn journal(client: &Client, name: &Name) -> Result<Vec<RunEntry>, Failure> {
+async fn journal(client: &Client, name: &(String, String)) -> Result<Vec<RunEntry>, Failure> {
     let (mut entries, mut identity) = (Vec::new(), None);
     loop {
         let found = find(client, name, entries.len() as u64).await?;

@@ -1,8 +1,11 @@
 //! `cairn object`.
 
+use std::io::Read as _;
 use std::time::Duration;
 
-use cairn_model::proto::v1::{CallOutcome, GetObjectReply, InvocationRow, RunState};
+use cairn_model::limits::RUN_VALUE_BYTES_MAX;
+use cairn_model::proto::v1::{Browse, CallOutcome, GetObjectReply, InvocationRow, RunState, browse};
+use cairn_model::rules::workflow::check_value;
 use cairn_sdk::client::{Client, ClientError, HandlerCall};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -21,6 +24,28 @@ pub enum ObjectCommand {
         /// NAME/KEY
         #[arg(value_parser = object)]
         object: (String, String),
+    },
+    /// List the objects that have state or calls
+    List {
+        /// Only objects of this name
+        name: Option<String>,
+    },
+    /// Set one value of an object's state, unless it has a call under way
+    Set {
+        /// NAME/KEY
+        #[arg(value_parser = object)]
+        object: (String, String),
+        /// Name of the value
+        name: String,
+        /// The value as JSON; with -, standard input
+        #[arg(allow_negative_numbers = true, required_unless_present = "clear")]
+        value: Option<String>,
+        /// Store the value as it is, for handlers that do not read JSON
+        #[arg(long)]
+        raw: bool,
+        /// Remove the value
+        #[arg(long, conflicts_with_all = ["value", "raw"])]
+        clear: bool,
     },
     /// Call a handler, and print its result; exit with 1 if it fails
     Call(Call),
@@ -114,6 +139,43 @@ fn show(output: Output, service: &str, found: &GetObjectReply) {
     }
 }
 
+fn read_value() -> Result<Vec<u8>, Failure> {
+    let mut value = Vec::new();
+    match std::io::stdin().lock().take(RUN_VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value) {
+        Ok(0..=RUN_VALUE_BYTES_MAX) => Ok(value),
+        Ok(_) => Err(Failure::usage(format!("the value has more than {RUN_VALUE_BYTES_MAX} bytes"))),
+        Err(error) => Err(Failure::usage(format!("read standard input: {error}"))),
+    }
+}
+
+async fn list(output: Output, client: &Client, name: String) -> Result<(), ClientError> {
+    let mut asked = Browse { table: Some(browse::Table::Objects(name.clone())), rows: u32::MAX, ..Browse::default() };
+    let mut all = Vec::new();
+    loop {
+        let page = client.browse(asked.clone()).await?;
+        all.extend(page.objects);
+        asked.after = page.next;
+        if asked.after.is_empty() {
+            break;
+        }
+    }
+    if all.is_empty() && !name.is_empty() {
+        tell!("warning: no object that you may read has the name {name:?}");
+    }
+    if output == Output::Json {
+        let documents = all
+            .iter()
+            .map(|it| json!({ "service": it.service, "key": it.key, "values": it.entries, "bytes": it.bytes }));
+        output::json(&documents.collect());
+    } else {
+        let rows = all
+            .iter()
+            .map(|it| vec![format!("{}/{}", it.service, it.key), it.entries.to_string(), it.bytes.to_string()]);
+        output::table(output, &["OBJECT", "VALUES", "BYTES"], &rows.collect::<Vec<_>>());
+    }
+    Ok(())
+}
+
 /// Says where to look at a call that has not ended.
 async fn point_to(client: &Client, id: &str) {
     if let Ok(InvocationRow { workflow, id, outcome: None, .. }) = client.invocation(id, Duration::ZERO).await {
@@ -153,6 +215,24 @@ impl ObjectCommand {
         let (client, output) = (connection.client()?, connection.output);
         match self {
             Self::Get { object: (service, key) } => show(output, service, &client.get_object(service, key).await?),
+            Self::List { name } => list(output, &client, name.clone().unwrap_or_default()).await?,
+            Self::Set { object: (service, key), name, value, raw, clear } => {
+                let value = match value.as_deref() {
+                    Some("-") => Some(read_value()?),
+                    text => text.map(Vec::from),
+                };
+                if let Some(json) = value.as_ref().filter(|_| !raw) {
+                    check_value("value", json, RUN_VALUE_BYTES_MAX).map_err(ClientError::Rejected)?;
+                }
+                client.set_object_state(service, key, name, value.map(Into::into)).await?;
+                let document = json!({ "service": service, "key": key, "name": name });
+                output::told(
+                    output,
+                    &document,
+                    &[name],
+                    format_args!("{name:?} of {service}/{key} is {}", if *clear { "cleared" } else { "set" }),
+                );
+            }
             Self::Call(call) => {
                 let id = call.prepare(&client).start(call.input()).await?.id;
                 result(output, &id, outcome(&client, &id).await?)?;

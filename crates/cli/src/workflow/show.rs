@@ -1,11 +1,10 @@
 //! Prints runs and their journals.
 
-use cairn_model::limits::{RUN_BYTES_MAX, RUN_ENTRIES_MAX};
 use cairn_model::proto::v1::invocation::Stage;
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::{GetRunReply, Run, RunEntry, RunState, WorkflowRow};
 use cairn_model::rules::workflow::object::is_deployed;
-use cairn_model::rules::workflow::{is_ended, state_name};
+use cairn_model::rules::workflow::{Bounds, is_ended, state_name};
 use cairn_sdk::workflow::{describe, history};
 use serde_json::{Value, json};
 
@@ -85,15 +84,19 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
         ("journal", format!("{} entries, {}B", run.entries, bytes_text(run.bytes))),
     ];
     fields(output, rows.into_iter().chain(failing));
-    if !is_deployed(run) && (run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes >= RUN_BYTES_MAX / 10 * 9) {
+    if let Some(it) = run.invocation.as_ref().filter(|it| output == Output::Table && !it.stack_trace.is_empty()) {
+        say!("\nThe stack trace of its last failed attempt:");
+        it.stack_trace.lines().for_each(|line| say!("  {}", output::printable(line.replace('\t', "    ").as_bytes())));
+    }
+    let most = Bounds::of_hosted(run);
+    if !is_deployed(run) && (run.entries >= most.entries / 10 * 9 || run.bytes >= most.bytes / 10 * 9) {
         say!("\nIts journal is nearly full: have its code use run.restart(input) before it is stuck.");
     }
     if run.state() == RunState::Stuck {
         let name = format!("{}/{}", run.workflow, run.id);
         let name = shlex::try_quote(&name).unwrap_or_default();
-        say!(
-            "\nAfter a fix or a rollback: cairn workflow retry {name}\nTo give it up: cairn workflow cancel --force {name}"
-        );
+        let when = if run.is_paused { "To resume it" } else { "After a fix or a rollback" };
+        say!("\n{when}: cairn workflow retry {name}\nTo give it up: cairn workflow cancel --force {name}");
     }
 }
 

@@ -39,6 +39,7 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
                     workflow::entry(rows, &run, run.entries.saturating_sub(1))?.unwrap_or_default().error
                 }
             };
+            let cause = cairn_model::rules::task::cut(&cause, cairn_model::limits::RUN_ERROR_BYTES_MAX);
             let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
             let problem = Problem::new(kind, Subject::Run, name, format!("Run {name}/{id}{others} {what}: {cause}"));
             findings.problems.push(problem.within(Scope::Workflow(name.clone()), id));

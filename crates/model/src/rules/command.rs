@@ -9,7 +9,7 @@ use super::{
 use crate::error::{AuthReject, KvReject, Reject};
 use crate::executor;
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, Token};
-use crate::limits::{COMMAND_BYTES_MAX, TXN_OPERATIONS_CEILING};
+use crate::limits::{COMMAND_BYTES_MAX, RUN_COMMAND_BYTES_MAX, RUN_VALUE_BYTES_MAX, TXN_OPERATIONS_CEILING};
 use crate::proto::v1::{self, command, rejection};
 use crate::rules::damage;
 
@@ -24,8 +24,9 @@ pub fn plain(user: &str, kind: command::Kind) -> v1::Command {
 /// Names the part that is missing or out of bounds.
 pub fn check(command: &v1::Command) -> Result<(), Reject> {
     let invalid = |field: &str, why: String| Err(Reject::Invalid { field: field.into(), why });
-    if command.encoded_len() > COMMAND_BYTES_MAX {
-        return invalid("command", format!("{} bytes; at most {COMMAND_BYTES_MAX}", command.encoded_len()));
+    let most = if command.kind.as_ref().is_some_and(is_large) { RUN_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
+    if command.encoded_len() > most {
+        return invalid("command", format!("{} bytes; at most {most}", command.encoded_len()));
     }
     match &command.kind {
         None => invalid("kind", "missing, or from a newer version than this member's".into()),
@@ -34,6 +35,13 @@ pub fn check(command: &v1::Command) -> Result<(), Reject> {
         }
         Some(kind) => check_kind(kind),
     }
+}
+
+/// Whether a command may have a large value of a run. Its format keeps it from members that would refuse its entry.
+fn is_large(kind: &command::Kind) -> bool {
+    use command::Kind::{ChangeDeployment, ChangeRun, Invoke, RecordRuns, SignalInvocation};
+    matches!(kind, ChangeDeployment(_) | ChangeRun(_) | Invoke(_) | RecordRuns(_) | SignalInvocation(_))
+        && traits(kind).format >= super::format::LARGE_RUNS
 }
 
 /// Validates a command's operation without reading the state.
@@ -83,7 +91,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ConfigureWorkflow(configure) => workflow::check_settings(configure),
         command::Kind::ChangeDeployment(change) => workflow::object::check_change(change),
         command::Kind::Invoke(invoke) => workflow::object::check_invoke(invoke),
-        command::Kind::SignalInvocation(signal) => workflow::object::check_signal(signal),
+        command::Kind::SignalInvocation(signal) => workflow::object::check_signal(signal, RUN_VALUE_BYTES_MAX),
         command::Kind::ChangeActors(change) => actor::check(change),
         command::Kind::ChangeTuples(change) => tuple::check(change),
         command::Kind::RunExecutor(request) => executor::check(request),

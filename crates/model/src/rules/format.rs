@@ -52,6 +52,8 @@ pub const CONTAINER_NETWORKS: u32 = 8;
 pub const TUPLE_QUEUES: u32 = 8;
 /// A cluster that is founded in this format or a later one compacts the history of its own keys by default.
 pub const OWN_HISTORY: u32 = 8;
+/// Runs have larger values and journals, keep error texts and retry pauses whole, and can be paused and moved.
+pub const LARGE_RUNS: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -18,9 +18,9 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeAccess, ChangeActors, ChangeNetwork, ChangeRun, ChangeTuples, ControlJob, HealthCheck, KeepHost, OrderVolume,
-    PutJob, RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation, SubmitWith, TaskSpec, change_actors,
-    change_network, change_run, change_tuples, control_job, volume_order,
+    ChangeAccess, ChangeActors, ChangeDeployment, ChangeNetwork, ChangeRun, ChangeTuples, ControlJob, HealthCheck,
+    KeepHost, OrderVolume, PutJob, RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation, SubmitWith,
+    TaskSpec, change_actors, change_deployment, change_network, change_run, change_tuples, control_job, volume_order,
 };
 
 /// Who may send a command.
@@ -188,9 +188,9 @@ use self::Visibility::Visible;
         Kind::ChangeTuples(it)   => row(User,                                      of_tuples(it), Applied, Single,  SHORT,           Visible, super::tuple::format(it)),
         Kind::NoteLeader(_)      => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::ExpireTuples(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
-        Kind::ChangeDeployment(_) => row(Root,                                     Growth::None,  Applied, Single,  LONG,            Visible, 7),
-        Kind::Invoke(_)          => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 7),
-        Kind::SignalInvocation(it) => row(User,                                    of_signal(it), Applied, Single,  SHORT,           Visible, 7),
+        Kind::ChangeDeployment(it) => row(Root,                                    of_state(it),  Applied, Single,  LONG,            Visible, of_deployment(it)),
+        Kind::Invoke(it)         => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_value(it.input.len(), 7)),
+        Kind::SignalInvocation(it) => row(User,                                    of_signal(it), Applied, Single,  SHORT,           Visible, of_outcome(it)),
         Kind::EnableExecutor(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::RunExecutor(_)     => row(User,                                      Growth::Tasks, Refused, Single,  SHORT,           Visible, 7),
         Kind::Repair(_)          => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 8),
@@ -311,14 +311,45 @@ fn of_run(change: &ChangeRun) -> Growth {
         Some(change_run::Change::Start(_) | change_run::Change::Signal(_)) => Growth::Tasks,
         Some(change_run::Change::Cancel(_) | change_run::Change::Retry(_)) | None => Growth::None,
         Some(change_run::Change::Reset(_) | change_run::Change::Delete(_)) => Growth::None,
+        Some(change_run::Change::Pause(_) | change_run::Change::Resume(_)) => Growth::None,
     }
 }
 
 fn of_change(change: &ChangeRun) -> u32 {
     match &change.change {
         Some(change_run::Change::Reset(_) | change_run::Change::Delete(_)) => format::DURABLE_RUNS,
-        Some(change_run::Change::Signal(signal)) if !signal.idempotency_key.is_empty() => format::DURABLE_RUNS,
-        _ => format::SERVICES,
+        Some(change_run::Change::Pause(_) | change_run::Change::Resume(_)) => format::LARGE_RUNS,
+        Some(change_run::Change::Start(it)) => of_value(it.input.len(), format::SERVICES),
+        Some(change_run::Change::Signal(it)) => {
+            let least = if it.idempotency_key.is_empty() { format::SERVICES } else { format::DURABLE_RUNS };
+            of_value(it.value.len().max(it.start().len()), least)
+        }
+        Some(change_run::Change::Cancel(_) | change_run::Change::Retry(_)) | None => format::SERVICES,
+    }
+}
+
+fn of_value(bytes: usize, least: u32) -> u32 {
+    if bytes > workflow::Bounds::SMALL.value { format::LARGE_RUNS } else { least }
+}
+
+fn of_outcome(signal: &SignalInvocation) -> u32 {
+    of_value(signal.outcome.as_ref().map_or(0, |it| it.value().len().max(it.message.len())), format::DURABLE_RUNS)
+}
+
+fn of_state(request: &ChangeDeployment) -> Growth {
+    match &request.change {
+        Some(change_deployment::Change::SetState(it)) if it.value.is_some() => Growth::Tasks,
+        _ => Growth::None,
+    }
+}
+
+fn of_deployment(request: &ChangeDeployment) -> u32 {
+    match &request.change {
+        Some(change_deployment::Change::SetState(_)) => format::LARGE_RUNS,
+        Some(change_deployment::Change::Put(put)) if put.deployment.iter().any(|it| !it.headers.is_empty()) => {
+            format::LARGE_RUNS
+        }
+        _ => format::DURABLE_RUNS,
     }
 }
 
@@ -328,6 +359,10 @@ fn of_host(keep: &KeepHost) -> u32 {
 
 /// The commands within records are checked by `server::records`.
 fn of_records(request: &RecordRuns) -> u32 {
+    // The margin is for the command's other fields.
+    if prost::Message::encoded_len(request) > crate::limits::COMMAND_BYTES_MAX - 1024 {
+        return format::LARGE_RUNS;
+    }
     let is_new = |record: &RunRecord| record.kind.as_ref().is_some_and(workflow::needs_protocol);
     if request.records.iter().any(is_new) { format::DURABLE_RUNS } else { format::SERVICES }
 }

@@ -11,7 +11,7 @@ use cairn_model::proto::v1::list_deployments_reply::Listed;
 use cairn_model::proto::v1::{
     AddDeploymentReply, AddDeploymentRequest, CallOutcome, ChangeDeployment, DeleteObjects, Deployment,
     DeploymentKeyRequest, GetInvocation, GetObject, GetObjectReply, HandlerName, InvocationName, InvocationRow, Invoke,
-    InvokeReply, ListDeployments, RemoveDeployment, query_reply, query_request, reply,
+    InvokeReply, ListDeployments, RemoveDeployment, SetObjectState, query_reply, query_request, reply,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -168,6 +168,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. `Invalid` if the program does not answer, or a name of its services is taken.
     pub async fn add_deployment(&self, asked: AddDeploymentRequest) -> Result<AddDeploymentReply, ClientError> {
+        if !asked.headers.is_empty() {
+            self.require_format(cairn_model::rules::format::LARGE_RUNS).await?;
+        }
         let patient = Self { attempt_timeout: REQUEST_TIMEOUT, ..self.clone() };
         let added = patient.attempts(|channel, _| {
             let (mut client, asked) =
@@ -187,6 +190,26 @@ impl Client {
             reply::Kind::ChangeDeployment(reply) => Ok(reply.deployment.unwrap_or_default()),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Sets a value of an object's state, or without one removes it. The role root is needed.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A conflict while the object has a call under way.
+    pub async fn set_object_state(
+        &self,
+        service: &str,
+        key: &str,
+        name: &str,
+        value: Option<Bytes>,
+    ) -> Result<(), ClientError> {
+        let change = Some(Change::SetState(SetObjectState {
+            service: service.into(),
+            key: key.into(),
+            name: name.into(),
+            value,
+        }));
+        self.execute_supported(Kind::ChangeDeployment(ChangeDeployment { change })).await.map(drop)
     }
 
     /// Deletes the state and the promises of an object, or without a key of all objects of a service, and returns how

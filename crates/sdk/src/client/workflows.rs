@@ -23,7 +23,7 @@ const WAIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Client {
-    /// Starts, signals, cancels, retries, resets or deletes a run of a workflow.
+    /// Starts, signals, cancels, pauses, retries, resets or deletes a run of a workflow.
     ///
     /// # Errors
     /// See [`ClientError`]. Not found if the run does not exist, or no workflow host has ever served the workflow; a
@@ -50,7 +50,11 @@ impl Client {
 
     /// Executes a command if the cluster supports all of it. A member of 0.2 would drop a signal's idempotency key.
     pub(super) async fn execute_supported(&self, kind: Kind) -> Result<reply::Kind, ClientError> {
-        let needed = traits(&kind).format;
+        self.require_format(traits(&kind).format).await?;
+        self.execute(kind).await
+    }
+
+    pub(super) async fn require_format(&self, needed: u32) -> Result<(), ClientError> {
         if needed > format::SERVICES && self.lock().format < needed {
             let found = self.status().await?.format;
             // A cluster that has just been founded is about to raise its format.
@@ -60,7 +64,7 @@ impl Client {
             }
             self.lock().format = found;
         }
-        self.execute(kind).await
+        Ok(())
     }
 
     /// Reads a run and one page of its journal, starting at entry `from`, linearizably.

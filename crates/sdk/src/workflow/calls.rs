@@ -99,6 +99,8 @@ enum Cancel {
 #[derive(Default)]
 pub(super) struct Calls {
     is_protocol_0: bool,
+    /// Whether the cluster stops waiting for the children and operations that the handler drops.
+    reports_dropped: bool,
     /// The last call number assigned.
     made: u64,
     open: BTreeMap<u64, Open>,
@@ -151,6 +153,7 @@ impl Calls {
             || pending_calls(run).next().is_some();
         Self {
             is_protocol_0: run.protocol == 0,
+            reports_dropped: run.has_large_limits,
             was_input_accepted,
             signals,
             now_ms: run.started_at_ms,
@@ -238,9 +241,13 @@ impl Calls {
     fn give_up(&mut self, call: u64) {
         let Some(open) = self.open.get(&call).filter(|open| open.kind != Kind::Signal) else { return };
         self.given_up.insert(call, open.kind);
-        if open.kind == Kind::Sleep && open.is_sent || open.attempts.failed > 0 {
+        if self.can_withdraw(open.kind) && open.is_sent || open.attempts.failed > 0 {
             self.records.push(Record { call, ..Record::of_run(Said::Woken(Woken {})) });
         }
+    }
+
+    fn can_withdraw(&self, kind: Kind) -> bool {
+        kind == Kind::Sleep || self.reports_dropped && matches!(kind, Kind::Child | Kind::Answer)
     }
 
     fn answer(&mut self, call: u64, answer: Answer) {
@@ -407,6 +414,7 @@ impl Calls {
     pub(super) fn go_live(&mut self, pending: &[PendingCall]) {
         self.is_live = true;
         for known in pending {
+            let can_withdraw = self.can_withdraw(known.kind());
             let is_same =
                 |open: &&mut Open| open.kind == known.kind() && open.name == known.name && open.answer.is_none();
             match (self.open.get_mut(&known.call).filter(is_same), known.kind()) {
@@ -414,7 +422,7 @@ impl Calls {
                     (open.attempts.failed, open.attempts.retry_at_ms) = (known.attempts, known.retry_at_ms);
                 }
                 (Some(open), _) => open.is_sent = true,
-                (None, Kind::Step | Kind::Sleep) => {
+                (None, kind) if can_withdraw || kind == Kind::Step => {
                     self.records.push(Record { call: known.call, ..Record::of_run(Said::Woken(Woken {})) });
                 }
                 (None, _) => {}

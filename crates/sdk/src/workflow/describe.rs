@@ -11,8 +11,10 @@ pub fn waits(run: &Run) -> String {
     let stage = run.invocation.as_ref().map(|it| it.stage()).unwrap_or_default();
     match run.state() {
         RunState::Running if stage == Stage::Delayed => "its time".into(),
+        RunState::Running if stage == Stage::Queued && !run.blocked.is_empty() => format!("its turn; {}", run.blocked),
         RunState::Running if stage == Stage::Queued => "its turn: another call has the object".into(),
         RunState::Running if run.is_queued => "its turn: the workflow is at its limit of runs".into(),
+        RunState::Running if run.is_paused => "the end of its steps, to be paused".into(),
         RunState::Running if run.host == 0 => "a host".into(),
         RunState::Running if !run.blocked.is_empty() => format!("blocked: {}", run.blocked),
         RunState::Running if object::is_deployed(run) => {
@@ -56,12 +58,14 @@ pub fn run_json(run: &Run) -> Value {
         "entries": run.entries,
         "bytes": run.bytes,
         "cancelled": run.cancelled,
+        "paused": run.is_paused,
         "started_at_ms": run.started_at_ms,
         "ended_at_ms": run.ended_at_ms,
     });
     if let Some(it) = &run.invocation {
         let deployment = it.is_deployed.then_some(run.version);
         document["invocation"] = json!({ "id": invocation_id(run), "handler": it.handler, "key": it.key, "deployment": deployment, "failures": it.failures });
+        document["invocation"]["stack_trace"] = json!(it.stack_trace);
     }
     document
 }

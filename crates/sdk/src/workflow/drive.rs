@@ -120,10 +120,14 @@ impl Driver<'_> {
         self.turn = turn;
         self.say(Said::Waits(Waits::default()));
         while !self.execution.is_settled() {
-            let news = self.inbox.next().await;
-            self.take(news).await?;
+            let RunNews { run, from, entries } = self.inbox.next().await;
+            run.into_iter().for_each(|run| self.execution.update(run));
+            if from <= self.execution.has() {
+                self.push(from, entries);
+            }
         }
-        Ok(())
+        // This replays, which may be what kills hosts.
+        self.fetch(self.execution.run().entries).await
     }
 
     async fn execute(&mut self) -> Result<(), Gone> {
@@ -265,6 +269,7 @@ impl Driver<'_> {
             match self.session.client.get_run(workflow, id, from).await {
                 Ok(found) if found.run.as_ref().is_some_and(|found| found.fence == *fence) => {
                     self.push(from, found.entries.into_iter().take((length - from) as usize).collect());
+                    self.execution.replay_page();
                 }
                 Ok(_) => return Err(Gone),
                 Err(error) => {

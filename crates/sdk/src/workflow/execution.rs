@@ -87,6 +87,13 @@ impl Execution {
         self.turns.push(entries);
     }
 
+    /// Frees the entries so far by replaying them. A signal that was set aside is known only from a later entry.
+    pub(super) fn replay_page(&mut self) {
+        if self.run.signals_set_aside == 0 {
+            self.turns.replay_page();
+        }
+    }
+
     /// Runs the handler. It is ready once the run's last record is queued, and must not be polled after that.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let polled = self.turns.poll(cx);

@@ -196,7 +196,17 @@ impl Host {
         // The first part of a history says nothing about the calls at its end.
         pending.retain(|_| entries == history.len() as u64);
         let v1::RunName { workflow, id } = name.unwrap_or_default();
-        let run = v1::Run { workflow, id, key, generation, protocol, started_at_ms, pending, ..v1::Run::default() };
+        let run = v1::Run {
+            workflow,
+            id,
+            key,
+            generation,
+            protocol,
+            started_at_ms,
+            pending,
+            has_large_limits: true,
+            ..v1::Run::default()
+        };
         let mut turns = Turns::new(&run, untyped(handler), Shared::new(&run, Arc::new(NoTime), Place::Replay));
         turns.push(history.iter().cloned());
         let has_ended = history.last().is_some_and(|last| last.kind() == run_entry::Kind::End && last.error != FORCED);
@@ -241,7 +251,9 @@ where
                 }
             })?;
             let result = handler(run, input).await?;
-            run::encode(&result).map_err(|why| stuck(format!("its result cannot be recorded: {why}")))
+            let encoded = shared.encode(&result).map_err(|why| format!("its result cannot be recorded: {why}"));
+            // A stuck call would hold its object.
+            encoded.map_err(|why| if shared.invocation.handler.is_empty() { stuck(why) } else { Stop::Failed(why) })
         })
     })
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::records::error;
-use super::run::{Call, Run, Stop, decode, encode};
+use super::run::{Call, Run, Stop, decode};
 use super::turns::Handler;
 
 /// A kind of durable objects: state for each key, and the handlers that use it.
@@ -189,7 +189,10 @@ impl SharedObject {
 
     /// Completes a promise with a value. It fails if the promise was completed before.
     pub fn resolve_promise(&self, name: &str, value: &impl Serialize) -> Call<()> {
-        self.complete(name, encode(value).map(|value| CallOutcome { value: Some(value), ..CallOutcome::default() }))
+        self.complete(
+            name,
+            self.0.0.encode(value).map(|value| CallOutcome { value: Some(value), ..CallOutcome::default() }),
+        )
     }
 
     /// Completes a promise with a failure, which the calls that wait for it return.
@@ -205,9 +208,9 @@ impl SharedObject {
 }
 
 impl Object {
-    /// Sets a value of the state, as JSON of at most 1 MiB. One that does not decode again, such as a NaN, is refused.
+    /// Sets a value of the state, as JSON of at most 4 MiB. One that does not decode again, such as a NaN, is refused.
     pub fn set<T: Serialize + DeserializeOwned>(&self, name: &str, value: &T) -> Call<()> {
-        let json = encode(value).and_then(|json| match decode::<T>(&json) {
+        let json = self.0.0.0.encode(value).and_then(|json| match decode::<T>(&json) {
             Ok(_) => Ok(Some(json)),
             Err(why) => Err(format!("the JSON of the value {name:?} does not decode: {why}")),
         });
@@ -282,6 +285,6 @@ impl HandlerCall {
             is_send,
             ..Default::default()
         };
-        self.run.operate(encode(input).map(|input| Kind::Call(call(input))))
+        self.run.operate(self.run.0.encode(input).map(|input| Kind::Call(call(input))))
     }
 }

@@ -72,12 +72,13 @@ pub(super) fn named(kind: Kind, name: &str) -> String {
 /// Encodes a command for a record.
 ///
 /// # Errors
-/// It exceeds [`REQUEST_BYTES_MAX`].
-pub(super) fn command(kind: v1::command::Kind) -> Result<Bytes, String> {
+/// It exceeds [`REQUEST_BYTES_MAX`], or `for_runs` bytes if it starts or signals a run.
+pub(super) fn command(kind: v1::command::Kind, for_runs: usize) -> Result<Bytes, String> {
+    let most = if matches!(kind, v1::command::Kind::ChangeRun(_)) { for_runs } else { REQUEST_BYTES_MAX };
     let command = command::plain("", kind).encode_to_vec();
     match command.len() {
-        0..=REQUEST_BYTES_MAX => Ok(command.into()),
-        bytes => Err(format!("the change has {bytes} bytes; at most {REQUEST_BYTES_MAX}")),
+        bytes if bytes <= most => Ok(command.into()),
+        bytes => Err(format!("the change has {bytes} bytes; at most {most}")),
     }
 }
 

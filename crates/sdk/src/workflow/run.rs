@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::ids::{Revision, TaskId};
 use cairn_model::io::Clock;
-use cairn_model::limits::{REQUEST_BYTES_MAX, RUN_ERROR_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
+use cairn_model::limits::{RUN_ERROR_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
 use cairn_model::proto::etcdserverpb::ResponseHeader;
 use cairn_model::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use cairn_model::proto::v1::Rejection;
@@ -19,7 +19,7 @@ use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
     self, ChangeRun, Reply, RunName, SignalRun, Sleep, StartChild, StartRun, SubmitWith, rejection, reply,
 };
-use cairn_model::rules::workflow::{child_call_name, object, operation_text};
+use cairn_model::rules::workflow::{Bounds, child_call_name, object, operation_text};
 use cairn_model::rules::{command, task};
 use cairn_model::time::WallTime;
 use futures_util::future::BoxFuture;
@@ -99,6 +99,8 @@ pub struct Shared {
     /// The default unless the run is a call of a handler.
     pub(super) invocation: v1::Invocation,
     pub(super) fence: u64,
+    /// The largest value, in bytes.
+    value_max: usize,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) place: Place,
     calls: Mutex<Calls>,
@@ -109,11 +111,31 @@ impl Shared {
         let (workflow, id, key) = (run.workflow.clone(), run.id.clone(), run.key.clone());
         let calls = Mutex::new(Calls::new(run));
         let invocation = run.invocation.clone().unwrap_or_default();
-        Self { workflow, id, key, generation: run.generation, invocation, fence: run.fence, clock, place, calls }
+        Self {
+            workflow,
+            id,
+            key,
+            generation: run.generation,
+            invocation,
+            fence: run.fence,
+            value_max: Bounds::of_hosted(run).value,
+            clock,
+            place,
+            calls,
+        }
     }
 
     pub(super) fn calls(&self) -> MutexGuard<'_, Calls> {
         self.calls.lock().expect("no code panics while it holds the calls")
+    }
+
+    pub(super) fn encode(&self, value: &impl Serialize) -> Result<Bytes, String> {
+        encode_within(value, self.value_max)
+    }
+
+    /// The largest request of a call: a value, with its names and headers.
+    fn request_max(&self) -> usize {
+        self.value_max + 512 * 1024
     }
 
     /// Makes the run stuck at the end of this poll.
@@ -139,10 +161,14 @@ impl Shared {
 }
 
 pub fn encode(value: &impl Serialize) -> Result<Bytes, String> {
+    encode_within(value, RUN_VALUE_BYTES_MAX)
+}
+
+fn encode_within(value: &impl Serialize, most: usize) -> Result<Bytes, String> {
     let encoded = serde_json::to_vec(value).map_err(|error| format!("the value cannot be written as JSON: {error}"))?;
     match encoded.len() {
-        0..=RUN_VALUE_BYTES_MAX => Ok(encoded.into()),
-        bytes => Err(format!("the value has {bytes} bytes as JSON; at most {RUN_VALUE_BYTES_MAX}")),
+        bytes if bytes <= most => Ok(encoded.into()),
+        bytes => Err(format!("the value has {bytes} bytes as JSON; at most {most}")),
     }
 }
 
@@ -240,14 +266,18 @@ impl Run {
         // The cluster judges the names. Cutting them keeps the record within its bound.
         let bounded = |text: &str| task::cut(text, RUN_ERROR_BYTES_MAX).to_owned();
         let run = Some(RunName { workflow: bounded(workflow), id: bounded(id) });
-        let request = encode(input).map(|input| Said::Child(StartChild { run, input }));
+        let request = self.0.encode(input).map(|input| Said::Child(StartChild { run, input }));
         decoded(self.ask(Kind::Child, &child_call_name(workflow, id), request))
     }
 
     /// Submits a task, exactly once, and waits until it has ended. A task that fails is a result, not an error.
     /// Cancelling this run stops the task.
     pub fn task(&self, task: SubmitWith) -> Call<TaskResult> {
-        decoded(self.ask(Kind::Task, "", records::command(Command::SubmitWith(task)).map(Said::Task)))
+        decoded(self.ask(
+            Kind::Task,
+            "",
+            records::command(Command::SubmitWith(task), self.0.request_max()).map(Said::Task),
+        ))
     }
 
     /// Makes a call that `state::workflow::object` answers.
@@ -257,10 +287,11 @@ impl Run {
         let checked = operation.and_then(|operation| {
             let call =
                 if let Some(v1::operation::Kind::Call(call)) = &operation.kind { call.invoke.as_ref() } else { None };
-            let checked = object::check_operation(&operation).and(call.map_or(Ok(()), object::check_invoke));
+            let checked =
+                object::check_operation(&operation, self.0.value_max).and(call.map_or(Ok(()), object::check_invoke));
             match operation.encoded_len() {
-                bytes if checked.is_ok() && bytes > REQUEST_BYTES_MAX => {
-                    Err(format!("the call has {bytes} bytes; at most {REQUEST_BYTES_MAX}"))
+                bytes if checked.is_ok() && bytes > self.0.request_max() => {
+                    Err(format!("the call has {bytes} bytes; at most {}", self.0.request_max()))
                 }
                 _ => checked.map(|()| Said::Operation(operation)).map_err(|reject| reject.to_string()),
             }
@@ -270,7 +301,11 @@ impl Run {
 
     /// Applies a command atomically with its journal entry, and therefore exactly once.
     fn change(&self, name: String, kind: Result<Command, String>) -> Call<reply::Kind> {
-        let asked = self.ask(Kind::Change, &name, kind.and_then(records::command).map(Said::Change));
+        let asked = self.ask(
+            Kind::Change,
+            &name,
+            kind.and_then(|kind| records::command(kind, self.0.request_max())).map(Said::Change),
+        );
         Box::pin(async move {
             let waiting = asked.map_err(|(_, stop)| stop)?;
             match Reply::decode(std::future::poll_fn(|cx| waiting.poll(cx)).await?)?.kind {
@@ -333,14 +368,16 @@ impl Run {
 
     /// Starts another run, exactly once, without waiting for its result.
     pub fn start(&self, workflow: &str, id: &str, input: &impl Serialize) -> Call<()> {
-        let change = encode(input).map(|input| Change::Start(StartRun { input }));
+        let change = self.0.encode(input).map(|input| Change::Start(StartRun { input }));
         self.change_run("start", workflow, id, change)
     }
 
     /// Sends a signal to another run, exactly once.
     pub fn send(&self, workflow: &str, id: &str, signal: &str, value: &impl Serialize) -> Call<()> {
-        let change =
-            encode(value).map(|value| Change::Signal(SignalRun { name: signal.into(), value, ..SignalRun::default() }));
+        let change = self
+            .0
+            .encode(value)
+            .map(|value| Change::Signal(SignalRun { name: signal.into(), value, ..SignalRun::default() }));
         self.change_run("signal", workflow, id, change)
     }
 
@@ -356,17 +393,17 @@ impl Run {
     /// `input` (continue-as-new). Use it for runs that never end. Unconsumed signals carry over; pending sleeps and waits
     /// for child runs do not.
     pub fn restart(&self, input: &impl Serialize) -> Stop {
-        restart(input, false)
+        restart(self.0.encode(input), false)
     }
 
     /// Like [`Run::restart`], on the version that a new run would get. `input` must suit that version.
     pub fn restart_on_newest(&self, input: &impl Serialize) -> Stop {
-        restart(input, true)
+        restart(self.0.encode(input), true)
     }
 }
 
-fn restart(input: &impl Serialize, upgrade: bool) -> Stop {
-    encode(input).map_or_else(Stop::Failed, |input| Stop::Restart(Restart { input, upgrade }))
+fn restart(input: Result<Bytes, String>, upgrade: bool) -> Stop {
+    input.map_or_else(Stop::Failed, |input| Stop::Restart(Restart { input, upgrade }))
 }
 
 /// The future of a call whose answer is JSON.

@@ -173,6 +173,7 @@ async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, 
         protocol: PROTOCOL,
         survived,
         objects: options.objects.clone(),
+        has_large_limits: true,
         ..KeepHost::default()
     };
     let repeats = Repeats::new();
@@ -265,17 +266,20 @@ impl Session {
 
     /// Renews the lease until it is lost.
     async fn keep_lease(&self) {
-        let keep = KeepHost { id: self.id, protocol: PROTOCOL, ..KeepHost::default() };
+        let keep = KeepHost { id: self.id, protocol: PROTOCOL, has_large_limits: true, ..KeepHost::default() };
         // An attempt at an unreachable member must time out before the lease expires.
         let client = self.client.clone().with_attempt_timeout(WORKER_ATTEMPT);
         let repeats = Repeats::new();
         loop {
             let asked_at = self.io.clock.now();
             match execute(&client, self.cluster, Kind::KeepHost(keep.clone())).await {
-                // The lease has expired, a permission is gone, or the cluster was replaced by one from its backup.
+                // The lease has expired, or a permission is gone.
                 Err(error @ (ClientError::Rejected(_) | ClientError::Invalid(_))) => {
                     tracing::info!(%error, "workflow host's lease has ended");
                     return;
+                }
+                Err(_) if self.is_cluster_replaced().await => {
+                    return self.log.warn("another cluster answers, as after a restore");
                 }
                 Err(error) if repeats.is_news("renew", self.io.clock.now()) => {
                     self.log.warn(&format!("this workflow host cannot renew its lease, and starts no step: {error}"));
@@ -285,6 +289,12 @@ impl Session {
             }
             self.io.clock.sleep_until(asked_at + HOST_RENEWAL).await;
         }
+    }
+
+    /// A restored cluster has another id, and refuses this session's commands as if it were unavailable.
+    async fn is_cluster_replaced(&self) -> bool {
+        let status = self.io.clock.timeout(HOST_RENEWAL, self.client.status()).await;
+        matches!(status, Ok(Ok(it)) if it.cluster_id != self.cluster.0)
     }
 
     /// Notes when the thread was blocked for long enough to endanger the lease. Never returns.

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use super::calls::Activity;
 use super::gate::Permit;
 use super::records::error;
-use super::run::{Place, Stop, Waiting, encode};
+use super::run::{Place, Stop, Waiting};
 
 /// Longer timeouts and pauses are cut to this, so that no deadline overflows.
 const SPAN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -210,7 +210,9 @@ impl<T: Serialize, E: Display, F, Fut> StepCall<'_, T, E, F, Fut> {
             Doing::Trying { code, timeout, began, .. } => {
                 let tried = match (self.poll)(code.as_mut(), cx) {
                     // A retry would not make the result smaller.
-                    Poll::Ready(Ok(value)) => encode(&value).map_err(|why| Failure { why, may_retry: false }),
+                    Poll::Ready(Ok(value)) => {
+                        self.waiting.run.encode(&value).map_err(|why| Failure { why, may_retry: false })
+                    }
                     Poll::Ready(Err(error)) => {
                         Err(Failure { why: error.to_string(), may_retry: (self.is_retryable)(&error) })
                     }

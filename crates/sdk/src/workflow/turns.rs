@@ -61,13 +61,24 @@ pub(super) struct Turns {
     before: u64,
     /// The calls that were pending at that time, until replay has checked them.
     pending: Vec<PendingCall>,
+    /// How the handler has ended, if that was before the last page of its journal.
+    early_end: Option<Ended>,
 }
 
 impl Turns {
     pub(super) fn new(run: &v1::Run, handler: Handler, shared: Shared) -> Self {
         let (entries, wakeup) = Default::default();
         let pending = pending_calls(run).collect();
-        Self { shared: Arc::new(shared), handler, running: None, wakeup, entries, before: run.entries, pending }
+        Self {
+            shared: Arc::new(shared),
+            handler,
+            running: None,
+            wakeup,
+            entries,
+            before: run.entries,
+            pending,
+            early_end: None,
+        }
     }
 
     /// How many entries were pushed, consumed or not.
@@ -84,6 +95,14 @@ impl Turns {
             self.shared.calls().was_input_accepted |= entry.call > 0;
             self.pending.retain(|pending| pending.call != entry.call);
             self.entries.push_back(entry);
+        }
+    }
+
+    /// Replays the pages so far, so that a long journal is never in memory at once.
+    pub(super) fn replay_page(&mut self) {
+        // Later entries decide whose fault an input is that does not decode.
+        if self.has() < self.before && self.shared.calls().was_input_accepted {
+            self.early_end = self.replay().err();
         }
     }
 
@@ -111,6 +130,14 @@ impl Turns {
     /// # Errors
     /// The handler has ended.
     pub(super) fn replay(&mut self) -> Result<(), Ended> {
+        if let Some(ended) = self.early_end.take() {
+            let mut rest = Ok(());
+            for entry in self.entries.drain(..) {
+                rest = rest.and(self.shared.calls().take(entry));
+            }
+            return Err(if let (Ended::With(_), Err(why)) = (&ended, rest) { mismatch(why) } else { ended });
+        }
+
         loop {
             while self.shared.calls().offer() {
                 self.turn()?;
@@ -118,7 +145,9 @@ impl Turns {
             if let Some(why) = self.shared.calls().stuck.take() {
                 return Err(Ended::Stuck(why));
             }
-            let Some(entry) = self.entries.pop_front() else { return self.check_pending() };
+            let Some(entry) = self.entries.pop_front() else {
+                return if self.has() < self.before { Ok(()) } else { self.check_pending() };
+            };
             let input = (entry.kind() == Kind::Start).then(|| entry.value.clone());
             self.shared.calls().take(entry).map_err(mismatch)?;
             if let Some(input) = input {
@@ -179,7 +208,9 @@ impl Turns {
         }
         let (unused, seen, code) = (calls.unused(), calls.seen, calls.failure_code);
         // Remaining entries either answer abandoned calls or show that the code has diverged.
-        self.entries.drain(..).try_for_each(|entry| calls.take(entry)).map_err(mismatch)?;
+        while let Some(entry) = self.entries.pop_front() {
+            calls.take(entry).map_err(mismatch)?;
+        }
         drop(calls);
         self.check_pending()?;
         Ok(match result {

@@ -9,17 +9,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cairn_model::backoff::Backoff;
+
 use cairn_model::error::Fault;
-use cairn_model::limits::{OPERATIONS_MAX, RUN_ERROR_BYTES_MAX, RUN_KEPT_MAX, TICK};
+use cairn_model::limits::{OPERATIONS_MAX, TICK};
 use cairn_model::proto::restate as wire;
-use cairn_model::proto::restate::error::Behavior;
+
 use cairn_model::proto::restate::output;
 use cairn_model::proto::v1::attempt_progress::{End, Failure};
 use cairn_model::proto::v1::operation::Kind;
 use cairn_model::proto::v1::{AttemptProgress, CallOutcome, DurableHandler, Operation, Run};
-use cairn_model::rules::task::cut;
-use cairn_model::rules::workflow::object::BUILT_IN;
+use cairn_model::rules::workflow::Bounds;
+use cairn_model::rules::workflow::object::{BUILT_IN, check_operation};
+use cairn_model::spans::{self, Context, Span};
 use cairn_model::time::{Monotonic, WallTime};
 use cairn_state::workflow::object;
 use cairn_state::{calendar, workflow};
@@ -35,11 +36,9 @@ use super::commands::{Undecoded, message};
 use super::endpoint::{Endpoint, refusal, root_cause, their_time};
 use super::frame::{Decoder, Frame, kind};
 use super::journal::Journal;
-use super::{Host, Site, built_in, commands, journal};
+use super::policy::{self, next_attempt, short};
+use super::{Host, Site, awaited, built_in, commands, journal};
 
-/// After this long without a frame, the handler is asked to suspend; so much later, the attempt fails.
-const INACTIVITY: Duration = Duration::from_secs(60);
-const ABORT: Duration = Duration::from_secs(600);
 /// The inactivity timeout while other runs are queued for the deployment.
 const INACTIVITY_CROWDED: Duration = Duration::from_millis(250);
 /// How long a run waits for an instance before it may move to another deployment, and how often it looks for one.
@@ -50,9 +49,7 @@ const SERVICE_PATIENCE_MS: u64 = 3_600_000;
 const SERVICE_POLL_MS: u64 = 8_000;
 /// How often an attempt that gets no frames checks whether its instance has been given up.
 const LOSS_POLL: Duration = Duration::from_secs(2);
-const RETRY_FIRST_MS: u64 = 100;
-const RETRY_MOST_MS: u64 = 60_000;
-const ATTEMPTS: u64 = 70;
+
 /// How long commands that need no answer wait for others.
 const LINGER: Duration = Duration::from_millis(2);
 /// The bytes of commands that are committed without waiting. A larger frame counts against the deployment's buffer.
@@ -68,6 +65,8 @@ enum Stop {
     Failed(String),
     /// A retry would fail in the same way.
     Unsupported(String),
+    /// A value exceeds its limit.
+    TooLarge(String),
     Broken(Fault),
 }
 
@@ -93,6 +92,8 @@ struct Shared {
     active: Monotonic,
     /// The request's body has ended.
     is_closed: bool,
+    /// The run is paused, or the cluster has asked for a suspension.
+    wants_suspension: bool,
 }
 
 struct Attempt<'a> {
@@ -101,6 +102,7 @@ struct Attempt<'a> {
     endpoint: &'a Endpoint,
     run: &'a Run,
     handler: DurableHandler,
+    bounds: Bounds,
     shared: Mutex<Shared>,
 }
 
@@ -119,6 +121,8 @@ struct Reading {
     /// When the response began, and what the deployment's clock showed then.
     clock: Option<(Monotonic, WallTime)>,
     output: Option<CallOutcome>,
+    /// What the last frame says, beside the end.
+    last: AttemptProgress,
     /// The hash of the last value of each name of the state.
     values: BTreeMap<String, u128>,
 }
@@ -146,16 +150,17 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
             }
         };
         drop(view);
-        host.record(run, (1, 0), AttemptProgress { operations: Vec::new(), end: Some(end) }).await;
+        host.record(run, (1, 0), AttemptProgress { end: Some(end), ..Default::default() }).await;
         return Ok(());
     };
     let Some(endpoint) = endpoint else {
         let why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
         let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true }));
         drop(view);
-        host.record(run, (1, 0), AttemptProgress { operations: Vec::new(), end }).await;
+        host.record(run, (1, 0), AttemptProgress { end, ..Default::default() }).await;
         return Ok(());
     };
+    let bounds = Bounds::of_format(view.0.format);
     let start = journal::start(
         &view.1,
         run,
@@ -163,10 +168,14 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         calendar::at(&view.0, host.server.raft.cluster_time()).unwrap_or_default(),
     )?;
     drop(view);
-    let shared =
-        Mutex::new(Shared { journal: Journal::new(run), active: host.server.io.clock.now(), is_closed: false });
+    let shared = Mutex::new(Shared {
+        journal: Journal::new(run),
+        active: host.server.io.clock.now(),
+        is_closed: false,
+        wants_suspension: false,
+    });
     let (attempt, mut reading) =
-        (Attempt { host, site, endpoint: &endpoint, run, handler, shared }, Reading::default());
+        (Attempt { host, site, endpoint: &endpoint, run, handler, bounds, shared }, Reading::default());
     let (sender, frames) = mpsc::channel(1);
     let body = ReceiverStream::new(frames).map(|bytes| Ok::<_, Infallible>(http_body::Frame::data(bytes)));
     let ended = tokio::select! {
@@ -181,8 +190,12 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         Err(Stop::Failed(why)) => {
             next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url))
         }
-        Err(Stop::Unsupported(why)) => End::Stuck(short(&why)),
+        Err(Stop::TooLarge(why)) if bounds == Bounds::LARGE => End::Result(object::failure(object::OVER_LIMIT, why)),
+        Err(Stop::Unsupported(why) | Stop::TooLarge(why)) => End::Stuck(short(&why)),
     };
+    if let (End::Result(outcome), Some(tracer)) = (&end, host.server.metrics.tracer.get()) {
+        tracer.record(Span::of_run(run, &short(&outcome.message), host.server.io.clock.wall()));
+    }
     drop(attempt.commit(&mut reading, Some(end)).await);
     Ok(())
 }
@@ -200,27 +213,6 @@ async fn endpoint_for(host: &Host, site: &Site, run: &Run) -> Result<Option<Arc<
     }
 }
 
-fn short(text: &str) -> String {
-    cut(text, RUN_ERROR_BYTES_MAX).into()
-}
-
-/// What the handler's retry policy makes of a failed attempt.
-fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: bool, why: String) -> End {
-    let before = run.invocation.as_ref().filter(|_| !has_progressed).map_or(0, |it| it.failures);
-    let (failed, why) = (u64::from(before) + 1, short(&why));
-    if failed >= handler.attempts.unwrap_or(ATTEMPTS) {
-        return match handler.gives_up {
-            true => End::Result(object::failure(500, why)),
-            false => End::Stuck(short(&format!("{failed} attempts have failed, the last with: {why}"))),
-        };
-    }
-    let factor = handler.retry_factor.unwrap_or(2_000) as f64 / 1_000.0;
-    let first = Duration::from_millis(handler.retry_first_ms.unwrap_or(RETRY_FIRST_MS));
-    let cap = Duration::from_millis(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
-    let pause_ms = Backoff::new(first, cap).nth_by(factor, before).as_millis() as u64;
-    End::Failed(Failure { why, pause_ms, is_unsent: false })
-}
-
 impl Attempt<'_> {
     fn shared(&self) -> MutexGuard<'_, Shared> {
         self.shared.lock().expect("no code panics while it holds the journal")
@@ -230,14 +222,25 @@ impl Attempt<'_> {
         self.host.server.io.clock.now()
     }
 
-    fn timeouts(&self) -> (Duration, Duration) {
-        let span = |ms: Option<u64>, usual| ms.map_or(usual, Duration::from_millis).min(RUN_KEPT_MAX);
-        (span(self.handler.inactivity_ms, INACTIVITY), span(self.handler.abort_ms, ABORT))
+    /// The headers of the request, beside the protocol's own.
+    fn headers(&self) -> http::HeaderMap {
+        // Only a member that sends traces has a span for the run.
+        let is_traced = self.host.server.metrics.tracer.get().is_some();
+        let trace =
+            Context::parse(&self.run.trace).map(|caller| if is_traced { Context::of_run(self.run) } else { caller });
+        let mut headers = self.site.headers.clone();
+        for (name, text) in [
+            ("x-restate-invocation-id", Some(object::id_of(&self.run.key))),
+            (spans::HEADER, trace.map(|it| it.to_string())),
+        ] {
+            headers.extend(text.and_then(|text| Some((http::HeaderName::from_static(name), text.parse().ok()?))));
+        }
+        headers
     }
 
     /// Sends the journal for as long as the handler is active. It returns only to stop the attempt.
     async fn write(&self, mut out: BytesMut, sender: mpsc::Sender<Bytes>, changed: &Notify) -> Stop {
-        let (clock, (inactivity, _)) = (&self.host.server.io.clock, self.timeouts());
+        let (clock, (inactivity, _)) = (&self.host.server.io.clock, policy::timeouts(&self.handler));
         loop {
             let is_replaying = match self.next_frames(&mut out) {
                 Ok(is_replaying) => is_replaying,
@@ -253,7 +256,10 @@ impl Attempt<'_> {
             let crowded = self.site.crowded.notified();
             let patience = if self.site.is_crowded() { INACTIVITY_CROWDED.min(inactivity) } else { inactivity };
             let until = self.shared().active + patience;
-            if !is_replaying && (!self.site.deployment.is_streaming || self.now() >= until) {
+            // The stream stays open beside a step, because no cancellation or timeout could reach the handler otherwise.
+            let must_suspend = self.host.is_stopping()
+                || matches!(&*self.shared(), it if it.wants_suspension && it.journal.executing.is_empty());
+            if !is_replaying && (must_suspend || !self.site.deployment.is_streaming || self.now() >= until) {
                 self.shared().is_closed = true;
                 break;
             }
@@ -271,13 +277,15 @@ impl Attempt<'_> {
 
     /// Appends the frames of entries that have not been sent. True while some of the replay is left.
     fn next_frames(&self, out: &mut BytesMut) -> Result<bool, Stop> {
-        let (view, journal) = (self.host.server.reader.shared_view()?, &mut self.shared().journal);
+        let view = self.host.server.reader.shared_view()?;
+        let Shared { journal, wants_suspension, .. } = &mut *self.shared();
         let found = workflow::find(&view.1, &self.run.workflow, &self.run.id)?;
         // The attempt's own last record takes the run from it. That is for the reader to find out.
         let Some(run) = found.filter(|run| run.fence == self.run.fence && !workflow::is_ended(run)) else {
             return Ok(false);
         };
-        let until = if self.site.deployment.is_streaming { run.entries } else { journal.replayed };
+        *wants_suspension = run.is_paused || run.invocation.as_ref().is_some_and(|it| it.wants_suspension);
+        let until = if self.site.deployment.is_streaming && !run.is_paused { run.entries } else { journal.replayed };
         while out.is_empty() && journal.sent < until || journal.sent == 0 {
             journal.read(&view.1, &run, until, out)?;
         }
@@ -292,8 +300,9 @@ impl Attempt<'_> {
         let path = format!("/invoke/{}/{handler}", self.run.workflow);
         let kind = format!("application/vnd.restate.invocation.v{}", self.site.deployment.protocol);
         let (mut connection, sent) = (endpoint.connection(), self.host.server.io.clock.wall());
-        let response =
-            self.unless_aborted(endpoint.request((&connection, &signer), (&path, &kind), Some(body))).await?;
+        let response = self
+            .unless_aborted(endpoint.request((&connection, &signer), (&path, &kind), self.headers(), Some(body)))
+            .await?;
         let (parts, mut body) = response.map_err(Stop::Failed)?.into_parts();
         match parts.headers.get(http::header::CONTENT_TYPE) {
             _ if !parts.status.is_success() => return Err(Stop::Failed(refusal(parts.status))),
@@ -305,7 +314,17 @@ impl Attempt<'_> {
         reading.clock = Some((self.now(), their_time(&parts.headers, sent, self.host.server.io.clock.wall())));
         let mut decoder = Decoder::default();
         loop {
-            while let Some(frame) = decoder.pop().map_err(Stop::Unsupported)? {
+            while let Some(popped) = decoder.pop_within(self.bounds.value).transpose() {
+                let frame = match (popped, decoder.head()) {
+                    (Ok(frame), _) => frame,
+                    (Err(why), Some((kind::ERROR, _))) => return Err(Stop::Failed(why)),
+                    (Err(_), Some((kind::STEP_RESULT, begun))) if begun.len() < commands::STEP_ID_BYTES => break,
+                    (Err(why), Some((kind::STEP_RESULT, begun))) => {
+                        return self.fail_step(commands::step_id(begun), why, reading);
+                    }
+                    (Err(why), _) => return Err(Stop::TooLarge(why)),
+                };
+
                 if let Some(end) = self.take(&frame, reading)? {
                     // A connection of HTTP/1.1 is kept only if its response was read to the end.
                     if endpoint.is_http1 {
@@ -320,7 +339,8 @@ impl Attempt<'_> {
             }
             if let Some(bytes) = decoder.expected().filter(|bytes| *bytes > HELD_BYTES && reading.room.is_none()) {
                 self.commit(reading, None).await?;
-                reading.room = self.site.buffer.clone().acquire_many_owned(bytes as u32).await.ok();
+                reading.room =
+                    self.site.buffer.clone().acquire_many_owned(bytes.min(self.bounds.value) as u32).await.ok();
             }
             let due = reading.due.map(|due| self.host.server.io.clock.sleep_until(due));
             let is_due = reading.due.is_some_and(|due| due <= self.now());
@@ -338,7 +358,7 @@ impl Attempt<'_> {
     }
 
     async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
-        let (mut work, (inactivity, abort)) = (std::pin::pin!(work), self.timeouts());
+        let (mut work, (inactivity, abort)) = (std::pin::pin!(work), policy::timeouts(&self.handler));
         loop {
             let until = self.shared().active + inactivity + abort;
             if self.now() >= until {
@@ -371,25 +391,35 @@ impl Attempt<'_> {
             kind::END => {
                 let output =
                     reading.output.take().ok_or_else(|| Stop::Failed("it has ended without an output".into()))?;
-                return Ok(Some(End::Result(CallOutcome { message: short(&output.message), ..output })));
+                return Ok(Some(End::Result(output)));
             }
-            kind::SUSPENSION => return Ok(Some(End::Suspended(self.shared().journal.waits_for(&reading.held)))),
-            kind::ERROR => return Ok(Some(self.on_error(message(frame)?, reading))),
+            kind::SUSPENSION => {
+                reading.last.needed = awaited::needed(&message(frame).unwrap_or_default());
+                return Ok(Some(End::Suspended(self.shared().journal.waits_for(&reading.held))));
+            }
+            kind::ERROR => {
+                let error: wire::Error = message(frame)?;
+                reading.last.stack_trace = policy::abridged(&error.stack_trace);
+                return Ok(Some(policy::on_error(self.run, &self.handler, reading.has_progressed, &error)));
+            }
+            kind::STEP_RESULT
+                if frame.body.len() > self.bounds.value
+                    && let Err(reject) = check_operation(&commands::decode(frame, WallTime(0))?, self.bounds.value) =>
+            {
+                return self.fail_step(commands::step_id(&frame.body), reject.to_string(), reading).map(Some);
+            }
             _ => self.hold(frame, reading)?,
         }
         Ok(None)
     }
 
-    fn on_error(&self, error: wire::Error, reading: &Reading) -> End {
-        let within = error.command_name.as_ref().filter(|name| !name.is_empty()).map(|name| format!("{name}: "));
-        let why = short(&format!("[{}] {}{}", error.code, within.unwrap_or_default(), error.message));
-        match (error.behavior(), error.retry_in_ms) {
-            (Behavior::Pause, _) => End::Stuck(why),
-            (Behavior::Fail, _) => End::Result(object::failure(error.code.max(1), short(&error.message))),
-            // The SDK counts the attempts of a step that has its own policy.
-            (Behavior::Retry, Some(pause_ms)) => End::Failed(Failure { why, pause_ms, is_unsent: false }),
-            (Behavior::Retry, None) => next_attempt(self.run, &self.handler, reading.has_progressed, why),
-        }
+    /// Records a failure in place of a step's oversized result. The SDK has kept that result, so only a replay can
+    /// give the failure to the handler.
+    fn fail_step(&self, step: Option<u64>, why: String, reading: &mut Reading) -> Result<End, Stop> {
+        let Some(answer) = step.filter(|_| self.bounds == Bounds::LARGE) else { return Err(Stop::TooLarge(why)) };
+        let kind = Some(Kind::StepResult(object::failure(object::OVER_LIMIT, why)));
+        reading.held.push(Operation { name: String::new(), answer, kind });
+        Ok(End::Suspended(String::new()))
     }
 
     fn hold(&self, frame: &Frame, reading: &mut Reading) -> Result<(), Stop> {
@@ -421,11 +451,13 @@ impl Attempt<'_> {
                 }
                 may_linger = call.is_send;
             }
+            Some(Kind::Step(_)) => drop(journal.executing.insert(operation.answer)),
             Some(Kind::StepResult(_)) => {
+                journal.executing.remove(&operation.answer);
                 journal.step_acks.extend(frame.wants_ack.then_some(operation.answer));
                 may_linger = false;
             }
-            Some(Kind::Step(_) | Kind::ClearState(_) | Kind::SawNames(_) | Kind::Signal(_) | Kind::Sleep(_)) => {}
+            Some(Kind::ClearState(_) | Kind::SawNames(_) | Kind::Signal(_) | Kind::Sleep(_)) => {}
             _ => may_linger = false,
         }
         if frame.kind != kind::STEP_RESULT {
@@ -452,7 +484,14 @@ impl Attempt<'_> {
             Shared { journal, .. } => journal.replayed,
         };
         (reading.records, reading.bytes, reading.due) = (reading.records + 1, 0, None);
-        let is_current = self.host.record(self.run, (reading.records, seen), AttemptProgress { operations, end }).await;
+        let is_current = self
+            .host
+            .record(
+                self.run,
+                (reading.records, seen),
+                AttemptProgress { operations, end, ..std::mem::take(&mut reading.last) },
+            )
+            .await;
         reading.room = None;
         if is_current { Ok(()) } else { Err(Stop::Fenced) }
     }

@@ -214,6 +214,15 @@ pub fn replayed(frame: &Frame) -> Option<Bytes> {
     Some(out.freeze())
 }
 
+/// The most that [`step_id`] reads: a field's key, and a number of 32 bits.
+pub(super) const STEP_ID_BYTES: usize = 6;
+
+/// The completion id with which the message of a step's result begins.
+pub(super) fn step_id(begun: &[u8]) -> Option<u64> {
+    let first_field = (2..=STEP_ID_BYTES).find_map(|bytes| wire::StepResult::decode(begun.get(..bytes)?).ok())?;
+    (first_field.completion > 0).then_some(first_field.completion.into())
+}
+
 fn no_scope(scope: &Option<String>) -> Result<(), String> {
     if scope.as_ref().is_some_and(|it| !it.is_empty()) { Err(NO_SCOPES.into()) } else { Ok(()) }
 }

@@ -80,11 +80,17 @@ pub struct NotDiscovered {
 }
 
 /// Describes the program at a URL. It tries HTTP/2 first, unless told otherwise.
-pub async fn discover(io: &Io, signer: &Signer, url: &str, is_http1: bool) -> Result<PutDeployment, NotDiscovered> {
+pub async fn discover(
+    io: &Io,
+    signer: &Signer,
+    url: &str,
+    is_http1: bool,
+    headers: &http::HeaderMap,
+) -> Result<PutDeployment, NotDiscovered> {
     let mut first_failure = None;
     for is_http1 in [false, true].into_iter().skip(is_http1.into()) {
         let endpoint = Endpoint::new(io, url, is_http1);
-        match io.clock.timeout(TIMEOUT, fetch(&endpoint, signer)).await {
+        match io.clock.timeout(TIMEOUT, fetch(&endpoint, signer, headers.clone())).await {
             Ok(Ok(found)) => {
                 return found
                     .map_err(|why| NotDiscovered { why: format!("{url}/discover: {why}"), has_answered: true });
@@ -98,9 +104,13 @@ pub async fn discover(io: &Io, signer: &Signer, url: &str, is_http1: bool) -> Re
 }
 
 /// The outer error says that there was no answer.
-async fn fetch(endpoint: &Endpoint, signer: &Signer) -> Result<Result<PutDeployment, String>, String> {
+async fn fetch(
+    endpoint: &Endpoint,
+    signer: &Signer,
+    headers: http::HeaderMap,
+) -> Result<Result<PutDeployment, String>, String> {
     let (parts, body) =
-        endpoint.request((&endpoint.connection(), signer), ("/discover", ACCEPTED), None).await?.into_parts();
+        endpoint.request((&endpoint.connection(), signer), ("/discover", ACCEPTED), headers, None).await?.into_parts();
     match parts.status {
         status if status.is_server_error() => return Err(refusal(status)),
         status if !status.is_success() => return Ok(Err(refusal(status))),
@@ -132,7 +142,7 @@ pub fn read(manifest: &[u8], deployment: Deployment) -> Result<PutDeployment, St
         protocol.ok_or_else(|| format!("its SDK speaks the protocols {offered:?}; supported are {PROTOCOLS:?}"))?;
     let is_streaming = !deployment.is_http1 && manifest.protocol_mode.as_deref() != Some("REQUEST_RESPONSE");
     let services = manifest.services.iter().map(service).collect::<Result<_, _>>()?;
-    Ok(PutDeployment { deployment: Some(Deployment { protocol, is_streaming, ..deployment }), services })
+    Ok(PutDeployment { deployment: Some(Deployment { protocol, is_streaming, ..deployment }), services, force: false })
 }
 
 fn service(service: &Service) -> Result<DurableService, String> {

@@ -16,8 +16,7 @@ use serde_json::json;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-/// Streams on one HTTP/2 connection. Servers allow 100 or more; beyond theirs, a handler would wait for a free stream
-/// while the handlers that have one wait for it.
+/// Streams on one channel, which share a flow-control window. The channel itself respects a server's lower limit.
 const STREAMS_MAX: usize = 64;
 /// How far a deployment's clock may differ, in seconds.
 const SKEW: u64 = 60;
@@ -129,6 +128,7 @@ impl Endpoint {
         &self,
         (connection, signer): (&Connection<'_>, &Signer),
         (path, kind): (&str, &str),
+        headers: http::HeaderMap,
         body: Option<Body>,
     ) -> Result<Response<Body>, String> {
         let request = Request::builder().uri(format!("{}{path}", self.url)).header(http::header::ACCEPT, kind);
@@ -138,7 +138,8 @@ impl Endpoint {
             Some(body) => request.method(Method::POST).header(http::header::CONTENT_TYPE, kind).body(body),
             None => request.body(Body::empty()),
         };
-        let request = request.map_err(|error| error.to_string())?;
+        let mut request = request.map_err(|error| error.to_string())?;
+        request.headers_mut().extend(headers);
         Channel::clone(&connection.channel).oneshot(request).await.map_err(|error| root_cause(&error))
     }
 }

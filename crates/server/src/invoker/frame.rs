@@ -7,9 +7,9 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 const HEADER_BYTES: usize = 8;
 /// The flag of a frame that wants an acknowledgement.
 const WANTS_ACK: u16 = 0x8000;
-pub(super) const VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// A value with its names and headers.
-pub(super) const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX + VALUE_BYTES_MAX / 4;
+pub(super) const VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The names and headers beside a value.
+const OVERHEAD_BYTES_MAX: usize = 256 * 1024;
 
 /// The types of frames.
 pub(super) mod kind {
@@ -90,21 +90,32 @@ impl Decoder {
         Some(self.0.get(4..HEADER_BYTES)?.get_u32() as usize)
     }
 
+    /// The next frame's type, and as much of its message as has arrived.
+    pub(super) fn head(&self) -> Option<(u16, &[u8])> {
+        self.0.split_at_checked(HEADER_BYTES).map(|(mut header, begun)| (header.get_u16(), begun))
+    }
+
     /// Takes the next frame, if it is whole.
     ///
     /// # Errors
     /// Its header announces more than a frame may have.
     pub fn pop(&mut self) -> Result<Option<Frame>, String> {
+        self.pop_within(VALUE_BYTES_MAX)
+    }
+
+    /// [`Self::pop`] for values of at most `most` bytes.
+    pub(super) fn pop_within(&mut self, most: usize) -> Result<Option<Frame>, String> {
         match self.expected() {
-            Some(bytes) if bytes > BODY_BYTES_MAX => {
-                let what = match (&self.0[..]).get_u16() {
+            Some(bytes) if bytes > most + OVERHEAD_BYTES_MAX => {
+                let what = match self.head().unwrap_or_default().0 {
+                    kind::ERROR => "the handler's error, with its stack trace,".into(),
                     kind::OUTPUT => "the handler's result".into(),
                     kind::SET_STATE => "a value of the state".into(),
                     kind::STEP_RESULT => "the result of a step".into(),
                     kind::CALL | kind::SEND => "the input of a call".into(),
                     other => format!("a frame of type {other:#06x}"),
                 };
-                Err(format!("{what} has {bytes} bytes; at most {VALUE_BYTES_MAX}"))
+                Err(format!("{what} has {bytes} bytes; at most {most}"))
             }
             Some(bytes) if self.0.len() >= HEADER_BYTES + bytes => {
                 let mut header = self.0.split_to(HEADER_BYTES);
@@ -123,7 +134,7 @@ mod tests {
     #[test]
     fn frames_come_whole_however_the_stream_is_cut() {
         let stream =
-            b"\x00\x05\x80\x00\x00\x00\x00\x02hi\x00\x03\x00\x00\x00\x00\x00\x00\x04\x03\x00\x00\x00\x20\x00\x00";
+            b"\x00\x05\x80\x00\x00\x00\x00\x02hi\x00\x03\x00\x00\x00\x00\x00\x00\x04\x03\x00\x00\x00\x80\x00\x00";
         for piece in 1..stream.len() {
             let (mut decoder, mut frames, mut error) = (Decoder::default(), Vec::new(), None);
             for bytes in stream.chunks(piece) {
@@ -132,7 +143,7 @@ mod tests {
             }
             let frame = |kind, wants_ack, body: &'static str| Frame { kind, wants_ack, body: body.into() };
             assert_eq!(frames, [frame(kind::STEP_RESULT, true, "hi"), frame(kind::END, false, "")]);
-            assert!(error.unwrap().contains("a value of the state has 2097152 bytes"));
+            assert!(error.unwrap().contains("a value of the state has 8388608 bytes"));
         }
     }
 }

@@ -41,6 +41,8 @@ pub(super) struct Journal {
     pub(super) sent: u64,
     commands: u32,
     open: BTreeMap<u64, Open>,
+    /// The steps whose results the handler has yet to send.
+    pub(super) executing: BTreeSet<u64>,
     /// Where the journal last had a value for each name of the state.
     values: BTreeMap<String, u64>,
     /// The steps, and the commands by their index, that this attempt wants acknowledged.
@@ -79,12 +81,13 @@ pub(super) fn start(rows: &impl Read, run: &Run, handler: &DurableHandler, now: 
 
 impl Journal {
     pub(super) fn new(run: &Run) -> Self {
-        let (open, values, step_acks, command_acks) = Default::default();
+        let (open, executing, values, step_acks, command_acks) = Default::default();
         Self {
             replayed: run.entries,
             sent: 0,
             commands: 0,
             open,
+            executing,
             values,
             step_acks,
             command_acks,
@@ -133,6 +136,7 @@ impl Journal {
             return Ok(());
         }
         match &mut operation.kind {
+            Some(Kind::Step(_)) => drop(self.executing.insert(operation.answer)),
             Some(Kind::SawState(State { name, value, is_repeat: true })) => {
                 let earlier = self.values.get(name).map(|at| workflow::entry(rows, run, *at)).transpose()?.flatten();
                 if let Some(Kind::SawState(state) | Kind::WriteState(state)) =
@@ -178,6 +182,7 @@ impl Journal {
             run_entry::Kind::Signal => (Id::SignalName(entry.name.clone()), kind::SIGNAL),
             _ => {
                 let open = self.open.remove(&entry.call);
+                self.executing.remove(&entry.call);
                 if self.step_acks.remove(&entry.call) {
                     return frame::put(out, kind::STEP_ACK, &wire::Ack { number: entry.call as u32 });
                 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `mod` | the lease, and which runs have an attempt |
 //! | `attempt` | one attempt: its stream, its timeouts and its records |
+//! | `policy`, `awaited` | timeouts and retries; what a suspension waits for |
 //! | `journal` | a journal as frames |
 //! | `commands`, `frame` | commands as operations; the framing |
 //! | `built_in` | the service `cairn` |
@@ -13,16 +14,19 @@
 //! | `registrar` | the leader's requests for the manifests of jobs |
 
 mod attempt;
+mod awaited;
 mod built_in;
 pub mod commands;
 pub mod discovery;
 pub mod endpoint;
 pub mod frame;
 mod journal;
+pub mod policy;
 mod registrar;
 mod site;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -44,7 +48,7 @@ use cairn_model::table::Read;
 use cairn_state::command::Checked;
 use cairn_state::table::View;
 use cairn_state::workflow::object;
-use cairn_state::{command, workflow};
+use cairn_state::{command, format, workflow};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use self::endpoint::Signer;
@@ -52,8 +56,6 @@ pub use self::registrar::Registrar;
 use self::site::Site;
 use crate::Server;
 
-/// How long a member that stops waits for its handlers to suspend or end.
-const GRACE: Duration = Duration::from_secs(3);
 const _: () = assert!(frame::VALUE_BYTES_MAX == cairn_model::limits::RUN_VALUE_BYTES_MAX);
 /// Each this many bytes of journal count as one more attempt, because the frames stay in memory if a deployment hangs.
 const WEIGHT_BYTES: u64 = 64 * 1024;
@@ -66,11 +68,11 @@ pub struct Invoker {
 }
 
 impl Invoker {
-    /// Spawns the invoker's task; a fault in it stops the member.
-    pub fn start(server: &Arc<Server>) -> Self {
+    /// Spawns the invoker's task; a fault in it stops the member. [`Self::stop`] waits up to `grace` for steps.
+    pub fn start(server: &Arc<Server>, grace: Duration) -> Self {
         let ((stop, stopping), (end, ended), shared) = (oneshot::channel(), oneshot::channel(), server.clone());
         let work = async move {
-            if let Err(fault) = serve(&shared, stopping).await {
+            if let Err(fault) = serve(&shared, stopping, grace).await {
                 shared.io.spawn.fail_stop(fault);
             }
             let _ = end.send(());
@@ -85,10 +87,15 @@ impl Invoker {
     }
 }
 
-async fn serve(server: &Arc<Server>, mut stop: oneshot::Receiver<()>) -> Result<(), Fault> {
+async fn serve(server: &Arc<Server>, mut stop: oneshot::Receiver<()>, grace: Duration) -> Result<(), Fault> {
     let mut ids = server.io.rng.stream(&format!("invoker {:?}", server.io.clock.wall()));
     loop {
-        let host = Arc::new(Host { server: server.clone(), id: ids.bits().max(1), signer: Mutex::default() });
+        let host = Arc::new(Host {
+            server: server.clone(),
+            id: ids.bits().max(1),
+            signer: Mutex::default(),
+            is_stopping: false.into(),
+        });
         tokio::select! {
             biased;
             _ = &mut stop => return Ok(()),
@@ -101,10 +108,23 @@ async fn serve(server: &Arc<Server>, mut stop: oneshot::Receiver<()>) -> Result<
             biased;
             _ = &mut stop => {}
             () = host.keep_lease() => continue,
-            failed = runs.follow(false) => return failed,
+            failed = runs.follow() => return failed,
         }
-        runs.sites.values().for_each(|queue| queue.site.set_crowded(true));
-        server.io.clock.timeout(GRACE, runs.follow(true)).await.unwrap_or(Ok(()))?;
+        host.is_stopping.store(true, Ordering::Relaxed);
+        runs.active.values().for_each(|active| active.changed.notify_one());
+        tokio::select! {
+            biased;
+            followed = runs.follow() => followed?,
+            () = host.keep_lease() => {}
+            () = server.io.clock.sleep(grace) => {}
+        }
+        if !runs.active.is_empty() {
+            tracing::warn!(
+                calls = runs.active.len(),
+                ?grace,
+                "steps of deployments have not ended, and will be repeated; see --stop-grace"
+            );
+        }
         drop(runs);
         host.execute(Kind::KeepHost(KeepHost { id: host.id, leaves: true, ..KeepHost::default() })).await;
         return Ok(());
@@ -117,9 +137,14 @@ struct Host {
     id: u64,
     /// The cached signer, with the key from which it was derived.
     signer: Mutex<(Bytes, Option<Arc<Signer>>)>,
+    is_stopping: AtomicBool,
 }
 
 impl Host {
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
     /// `None` if the outcome is unknown.
     async fn execute(&self, kind: Kind) -> Option<reply::Kind> {
         // A renewal must leave time for another.
@@ -132,7 +157,10 @@ impl Host {
 
     /// Makes an attempt, and returns when this member's own state shows its end: an earlier state would ask for it again.
     async fn attempt(&self, site: &Site, run: &Run, changed: &Notify) -> Result<(), Fault> {
-        attempt::run(self, site, run, changed).await?;
+        match self.is_stopping() {
+            true => drop(self.say(run, (1, 0), run_record::Kind::Release(Default::default())).await),
+            false => attempt::run(self, site, run, changed).await?,
+        }
         loop {
             let view = self.server.reader.shared_view()?;
             let found = workflow::find(&view.1, &run.workflow, &run.id)?;
@@ -183,9 +211,13 @@ impl Host {
     }
 
     /// Commits a record with this number. Returns false if the attempt does not own the run afterwards.
-    async fn record(&self, run: &Run, (number, seen): (u64, u64), progress: AttemptProgress) -> bool {
+    async fn record(&self, run: &Run, position: (u64, u64), progress: AttemptProgress) -> bool {
+        self.say(run, position, run_record::Kind::Progress(progress)).await
+    }
+
+    async fn say(&self, run: &Run, (number, seen): (u64, u64), said: run_record::Kind) -> bool {
         let name = Some(RunName { workflow: run.workflow.clone(), id: run.id.clone() });
-        let (number, kind) = (run.recorded + number, Some(run_record::Kind::Progress(progress)));
+        let (number, kind) = (run.recorded + number, Some(said));
         let record = RunRecord { run: name, fence: run.fence, number, seen, kind, ..RunRecord::default() };
         let request = RecordRuns { host: self.id, records: vec![record] };
         loop {
@@ -241,18 +273,22 @@ fn needs_attempt(run: &Run, host: u64) -> bool {
 }
 
 impl Runs {
-    /// Follows the state. If it `is_stopping`, it starts no attempt, and returns when none is left.
-    async fn follow(&mut self, is_stopping: bool) -> Result<(), Fault> {
+    /// Follows the state. A stopping host passes due runs to other members, and returns when no attempt is left.
+    async fn follow(&mut self) -> Result<(), Fault> {
+        let is_stopping = self.host.is_stopping();
         let server = self.host.server.clone();
-        while !is_stopping || !self.active.is_empty() {
+        loop {
             let view = server.reader.shared_view()?;
             let (seen, (runs, after)) =
                 (Index(view.0.applied_index), workflow::changed(&view.1, self.host.id, self.after, RUN_NEWS_MAX)?);
             let has_more = runs.len() >= RUN_NEWS_MAX;
             self.after = after;
             runs.into_iter().try_for_each(|run| self.on_changed(&view.1, run))?;
-            if !is_stopping {
+            if !is_stopping || view.0.format >= format::LARGE_RUNS {
                 self.start_due(&view.1)?;
+            }
+            if is_stopping && self.active.is_empty() {
+                return Ok(());
             }
             let is_unused = view.0.objects.is_none();
             drop(view);
@@ -273,7 +309,6 @@ impl Runs {
                 () = server.raft.wait(|status| (status.applied > seen).then_some(())) => {}
             }
         }
-        Ok(())
     }
 
     fn remove(&mut self, number: u64, is_meant: impl Fn(&Active) -> bool) {

@@ -7,6 +7,7 @@ use cairn_model::error::Fault;
 use cairn_model::io::Io;
 use cairn_model::limits::DEPLOYMENT_BUFFER_BYTES;
 use cairn_model::proto::v1::Deployment;
+use cairn_model::rules::workflow::object::parse_headers;
 use cairn_model::table::Read;
 use cairn_state::job;
 use cairn_state::workflow::object::jobs;
@@ -16,10 +17,11 @@ use super::endpoint::Endpoint;
 
 pub(super) struct Site {
     pub(super) deployment: Deployment,
+    pub(super) headers: http::HeaderMap,
     io: Io,
     endpoints: Mutex<Endpoints>,
     pub(super) buffer: Arc<Semaphore>,
-    /// Runs wait for their turn, or the member stops: handlers that only wait are to suspend.
+    /// Runs wait for their turn: handlers that only wait are to suspend.
     is_crowded: AtomicBool,
     pub(super) crowded: Notify,
 }
@@ -38,7 +40,16 @@ impl Site {
         let own = deployment.job.is_empty().then(|| Arc::new(Endpoint::new(io, &deployment.url, deployment.is_http1)));
         let endpoints = Mutex::new(Endpoints { all: own.into_iter().collect(), ..Endpoints::default() });
         let buffer = Arc::new(Semaphore::new(DEPLOYMENT_BUFFER_BYTES));
-        Self { deployment, io: io.clone(), endpoints, buffer, is_crowded: false.into(), crowded: Notify::new() }
+        let headers = parse_headers(&deployment.headers).unwrap_or_default();
+        Self {
+            deployment,
+            headers,
+            io: io.clone(),
+            endpoints,
+            buffer,
+            is_crowded: false.into(),
+            crowded: Notify::new(),
+        }
     }
 
     /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none.

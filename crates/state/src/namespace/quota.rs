@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use cairn_model::error::{Fault, Reject};
+use cairn_model::error_text::RAISE_QUOTA;
 use cairn_model::proto::v1::Head;
 use cairn_model::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage, Worker};
 use cairn_model::rules::namespace;
@@ -209,8 +210,8 @@ fn check(head: &Head, rows: &impl Read, namespace: &Namespace, more: Amounts) ->
         if let Some(max) = max.filter(|max| more > 0 && used.saturating_add(more) > *max) {
             sometimes!("a namespace's quota refused a deployment");
             return Ok(Err(Reject::Conflict(format!(
-                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. Free some, or have \
-                 root raise it: cairn namespace update {0} --{name}",
+                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. \
+                 {RAISE_QUOTA}: cairn namespace update {0} --{name}",
                 namespace.name,
                 text(max),
                 text(used),

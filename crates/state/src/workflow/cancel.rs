@@ -12,7 +12,10 @@ use cairn_model::table::Table;
 
 use super::change::Answer;
 use super::index::Tag;
-use super::{append, end, find, first_rows, is_durable, key, missing, object, put, take};
+use super::{
+    append, end, find, first_rows, has_large_runs, is_durable, key, missing, object, overflow, put, quarantine, record,
+    take,
+};
 use crate::machine::Apply;
 use crate::task;
 
@@ -38,7 +41,7 @@ pub(crate) fn cancel_for_job(apply: &mut Apply<'_>, workflow: &str, id: &str) ->
 /// Cancels one run, and returns the keys of the children that are to follow.
 fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<u8>>, Fault> {
     let Some(mut run) = take(apply, key)? else { return Ok(Vec::new()) };
-    let mut children: Vec<_> = run.children.iter().map(|child| super::key(&child.workflow, &child.id)).collect();
+    let mut children = overflow::children(&apply.rows, &run, usize::MAX)?;
     let mut tasks: Vec<_> = run.pending.iter().map(|pending| pending.task).filter(|task| *task > 0).collect();
     if !is_ended(&run) && !force && object::cancel(apply, &mut run)? {
         children.clear();
@@ -51,8 +54,12 @@ fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<
         run.cancelled = true;
         end(apply, &mut run, RunState::Cancelled, RunEntry { error: FORCED.into(), ..RunEntry::default() })?;
     } else {
+        let can_compensate = run.is_paused || has_large_runs(apply) && record::fullness(apply, &run).is_some();
         run.cancelled = true;
         append(apply, &mut run, RunEntry { kind: run_entry::Kind::Cancel.into(), ..RunEntry::default() })?;
+        if can_compensate && run.state() == RunState::Stuck {
+            quarantine::resume(apply, &mut run)?;
+        }
     }
     put(apply, &mut run)?;
     for id in tasks {

@@ -1,16 +1,15 @@
 //! Dispatches user commands on runs, and starts and retries runs.
 
 use bytes::Bytes;
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::limits::RUNS_LIVE_MAX;
 use cairn_model::proto::v1::change_run::Change;
-use cairn_model::proto::v1::{ChangeRun, ChangeRunReply, Run, RunEntry, RunJob, RunState, StepWorkflow, run_entry};
+use cairn_model::proto::v1::{
+    ChangeRun, ChangeRunReply, NamespacePermission, Run, RunEntry, RunJob, RunState, StepWorkflow, run_entry,
+};
 use cairn_model::table::Table;
 
-use super::{
-    append, cancel, find, host, is_durable, key, missing, object, put, quarantine, reset, retention, settings, signal,
-    take,
-};
+use super::{append, cancel, find, host, is_durable, object, pause, put, reset, retention, settings, signal};
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta, Growth};
 use crate::{calendar, table};
@@ -21,7 +20,7 @@ pub(super) type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
 const TRACE_BYTES_MAX: usize = 55;
 
 /// Applies a user's command.
-pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun) -> Answer {
+pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> Answer {
     let (workflow, id) = (&*change.workflow, &*change.id);
     let has_trace = is_durable(apply) && change.trace.len() <= TRACE_BYTES_MAX;
     let trace = if has_trace { change.trace.clone() } else { String::new() };
@@ -30,11 +29,23 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun) -> Answer {
         Some(Change::Start(it)) => start(apply, new, &it.input),
         Some(Change::Signal(it)) => signal::signal(apply, new, it),
         Some(Change::Cancel(it)) => cancel::cancel(apply, workflow, id, it.force),
-        Some(Change::Retry(_)) => retry(apply, workflow, id),
+        Some(Change::Retry(_)) => pause::change(apply, workflow, id, pause::retry),
+        Some(Change::Pause(_)) => pause::change(apply, workflow, id, pause::pause),
+        Some(Change::Resume(it)) if it.deployment.is_some() && !may_deploy(apply, user, workflow)? => {
+            Ok(Err(AuthReject::Denied.into()))
+        }
+        Some(Change::Resume(it)) => {
+            pause::change(apply, workflow, id, |apply, run| pause::resume(apply, run, it.deployment))
+        }
         Some(Change::Reset(it)) => reset::reset(apply, workflow, id, it),
         Some(Change::Delete(_)) => retention::delete(apply, workflow, id),
         None => Err(Fault::new("the log holds a change of a run that this version does not know; upgrade this member")),
     }
+}
+
+fn may_deploy(apply: &Apply<'_>, user: &str, service: &str) -> Result<bool, Fault> {
+    let namespace = account::namespace_of(&apply.rows, service)?;
+    Ok(apply.auth.rights(user).and_then(|it| it.in_namespace(Some(&namespace), NamespacePermission::Deploy)).is_ok())
 }
 
 /// Starts a run, or returns the existing one if this is a retry of its start. `new` has what the starter knows: name,
@@ -107,16 +118,4 @@ pub(crate) fn start_for_job(
     let key = xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes().to_vec().into();
     let new = Run { workflow: step.name.clone(), id: id.into(), key, job: Some(job), ..Run::default() };
     Ok(start(apply, new, step.input.as_bytes())?.map(drop))
-}
-
-/// Resumes a stuck run from its journal.
-fn retry(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Answer {
-    let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
-    let is_stuck = run.state() == RunState::Stuck;
-    if is_stuck {
-        quarantine::resume(apply, &mut run)?;
-    }
-    put(apply, &mut run)?;
-    let answer = ChangeRunReply { number: run.number, ..ChangeRunReply::default() };
-    Ok(if is_stuck { Ok(answer) } else { Err(Reject::Conflict(format!("run {workflow}/{id} is not stuck"))) })
 }

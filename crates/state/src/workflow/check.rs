@@ -39,6 +39,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
             let counted = run.invocation.as_ref().map_or(0, |it| it.counted_bytes);
             row.calls += u64::from(counted > 0);
             row.calls_bytes += counted;
+            row.stuck += u64::from(check.head.format >= format::LARGE_RUNS && super::settings::holds_no_place(&run));
         }
         index_keys(&run, is_durable).iter().try_for_each(|(table, place)| check.expect(*table, place, key))?;
         object::check::call(check, &run)?;
@@ -49,7 +50,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.counter("runs_bytes", |head| &mut head.runs_bytes, bytes);
     check.counter("calls_ended", |head| &mut head.objects.get_or_insert_default().calls_ended, calls_ended);
     check.retain(Table::RunEntries, ALL, |_, key, _| Ok(numbers.contains(&number_at(key, 0))))?;
-    for tag in [Tag::SignalKey, Tag::SignalOrder] {
+    for tag in [Tag::SignalKey, Tag::SignalOrder, Tag::Timer, Tag::Child] {
         check.retain(Table::RunIndexes, tag.range(&[]), |_, key, _| Ok(numbers.contains(&number_at(key, 1))))?;
     }
     check.retain(Table::RunIndexes, Tag::TaskWaiter.range(&[]), |check, key, _| {
@@ -109,11 +110,12 @@ fn settings(check: &mut Check<'_>, mut counted: BTreeMap<String, WorkflowRow>) -
     let mut names = 0;
     check.each(Table::Workflows, |check, key, row: WorkflowRow| {
         names += u64::from(!row.namespace.is_empty());
-        let WorkflowRow { admitted, queued, calls, calls_bytes, .. } = counted.remove(&row.name).unwrap_or_default();
+        let WorkflowRow { admitted, queued, calls, calls_bytes, stuck, .. } =
+            counted.remove(&row.name).unwrap_or_default();
         check.expect(
             Table::Workflows,
             key,
-            &WorkflowRow { admitted, queued, calls, calls_bytes, ..row }.encode_to_vec(),
+            &WorkflowRow { admitted, queued, calls, calls_bytes, stuck, ..row }.encode_to_vec(),
         )
     })?;
     check.counter("names", |head| &mut head.objects.get_or_insert_default().names, names);

@@ -21,7 +21,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::command::check_kind;
 use cairn_model::rules::kind::traits;
-use cairn_model::rules::workflow::{check_name, check_value, is_ended, path};
+use cairn_model::rules::workflow::{check_change_within, check_name, check_value, is_ended, path};
 use cairn_model::spans;
 use cairn_model::table::Table;
 use prost::Message;
@@ -31,8 +31,8 @@ use super::index::Tag;
 use super::record::entry;
 use super::reset::reset;
 use super::{
-    append, count_pending, derived_key, find, first_rows, is_durable, key, key_of, object, put, set_pending, short,
-    tail, take,
+    append, count_pending, derived_key, find, first_rows, has_entry, has_large_runs, is_durable, key, key_of, object,
+    put, set_pending, short, tail, take, value_max,
 };
 use crate::command::{is_put_off, refusal, run_one};
 use crate::machine::Apply;
@@ -91,14 +91,14 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
             let reply = change(apply, run, record.call, command, &host.user)?;
             match rejection(&reply) {
                 _ if is_put_off(&reply) => Ok(Outcome::EntryFull),
-                Some(reject) if is_new && is_temporary(&reject) => Err(reject),
+                Some(reject) if is_new && is_temporary(apply, &reject) => Err(reject),
                 _ => Ok(Outcome::Answer(entry(record, kind, &reply.encode_to_vec(), ""))),
             }
         }
         _ => Ok(Outcome::Nothing),
     };
     Ok(done.unwrap_or_else(|reject| match kind {
-        _ if is_new && is_temporary(&reject) => Outcome::Deferred(reject.to_string()),
+        _ if is_new && is_temporary(apply, &reject) => Outcome::Deferred(reject.to_string()),
         // A service may be deployed after its caller.
         Kind::Answer if matches!(reject, Reject::NotFound(_)) => Outcome::Deferred(reject.to_string()),
         Kind::Change => Outcome::Answer(entry(record, kind, &refusal(&reject).encode_to_vec(), "")),
@@ -189,17 +189,18 @@ pub(super) fn rejection(reply: &v1::Reply) -> Option<Reject> {
 }
 
 /// Whether time or an operator can lift a refusal.
-pub(super) fn is_temporary(reject: &Reject) -> bool {
+pub(super) fn is_temporary(apply: &Apply<'_>, reject: &Reject) -> bool {
     match reject {
         Reject::LimitReached { .. } | Reject::Kv(KvReject::NoSpace | KvReject::Corrupt) => true,
         Reject::Auth(AuthReject::Denied) => true,
+        _ if Cause::of_reject(reject) == Some(Cause::QuotaFull) => has_large_runs(apply),
         _ => Cause::of_reject(reject) == Some(Cause::JournalFull),
     }
 }
 
 /// Whether the result of a call is in the part of the journal that the workflow host had not seen.
 pub(super) fn is_answered(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<bool, Fault> {
-    Ok(record.seen < run.entries && tail(&apply.rows, run, record.seen)?.iter().any(|entry| entry.call == record.call))
+    Ok(record.seen < run.entries && has_entry(&apply.rows, run, record.seen, |entry| entry.call == record.call)?)
 }
 
 /// The key of the run that a call starts. A reset repeats calls under their numbers, so the key must differ after one.
@@ -209,7 +210,7 @@ fn key_of_started(apply: &Apply<'_>, run: &Run, call: u64) -> Bytes {
 }
 
 /// The context of a run's span, for the runs that it starts.
-fn trace_of(apply: &Apply<'_>, run: &Run) -> String {
+pub(super) fn trace_of(apply: &Apply<'_>, run: &Run) -> String {
     if is_durable(apply) && !run.trace.is_empty() { spans::Context::of_run(run).to_string() } else { String::new() }
 }
 
@@ -245,7 +246,11 @@ pub(super) fn change(
             return Ok(refusal(&Reject::Invalid { field: "change".into(), why }));
         }
     };
-    match check_kind(&kind) {
+    let checked = match &kind {
+        Command::ChangeRun(change) => check_change_within(change, value_max(apply)),
+        kind => check_kind(kind),
+    };
+    match checked {
         Ok(()) => run_one(apply, user, &kind),
         Err(reject) => Ok(refusal(&reject)),
     }
@@ -265,7 +270,9 @@ fn start_child(
     user: &str,
 ) -> Result<Result<Outcome, Reject>, Fault> {
     let name = child.run.clone().unwrap_or_default();
-    if let Err(reject) = check_name(&name.workflow, &name.id).and_then(|()| check_value("input", &child.input)) {
+    if let Err(reject) =
+        check_name(&name.workflow, &name.id).and_then(|()| check_value("input", &child.input, value_max(apply)))
+    {
         return Ok(Err(reject));
     }
     let parent =

@@ -78,6 +78,9 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     if run.fence == 0 {
         // No handler has seen this journal yet.
         run.protocol = protocol.first().copied().unwrap_or(0).into();
+        run.has_large_limits = super::has_large_runs(apply)
+            && !object::is_deployed(run)
+            && find(&apply.rows, run.host)?.is_some_and(|host| host.has_large_limits);
     }
     fence(apply, run);
     served.last = run.host;
@@ -125,7 +128,9 @@ pub(crate) fn keep_host(
             Ok(Err(Reject::Conflict(format!("{name} has lost its lease; draw another number"))))
         }
         Some(host) if keep.leaves => leave(apply, host, false).map(|_| Ok(reply)),
-        Some(host) => Ok(renew(apply, host, protocol)?.map(|()| reply)),
+        Some(host) => {
+            Ok(renew(apply, RunHost { has_large_limits: keep.has_large_limits, ..host }, protocol)?.map(|()| reply))
+        }
         // Runs need calendar time, which a new cluster does not have at once.
         None if keep.serves.is_empty() && keep.member == 0 || keep.leaves || calendar::now(&apply.head).is_none() => {
             Ok(Err(Reject::NotFound(name)))
@@ -191,15 +196,25 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         }
     }
     let (id, label, renewed_ms) = (keep.id, keep.label.clone(), apply.head.cluster_time_ms);
-    let host =
-        RunHost { id, label, user: user.into(), serves, renewed_ms, protocol, member, namespace, ..RunHost::default() };
+    let host = RunHost {
+        id,
+        label,
+        user: user.into(),
+        serves,
+        renewed_ms,
+        protocol,
+        member,
+        namespace,
+        has_large_limits: keep.has_large_limits,
+        ..RunHost::default()
+    };
     set_listed(apply, &host, true)?;
     write(apply, &host)?;
     if protocol > 0 {
         object::put_hosted(apply, &keep.objects)?;
     }
     if protocol > 0 && keep.survived > 0 {
-        quarantine::pardon(apply, &host, keep.survived)?;
+        quarantine::pardon(apply, &host, &[keep.survived])?;
     }
     Ok(Ok(()))
 }
@@ -258,10 +273,10 @@ pub(super) fn drain(apply: &mut Apply<'_>, id: u64) -> Result<(), Fault> {
 }
 
 /// Deregisters a workflow host and starts to reassign its runs. Returns the number of runs handled.
-pub(super) fn leave(apply: &mut Apply<'_>, host: RunHost, is_lost: bool) -> Result<usize, Fault> {
+pub(super) fn leave(apply: &mut Apply<'_>, mut host: RunHost, is_lost: bool) -> Result<usize, Fault> {
     set_listed(apply, &host, false)?;
     if is_lost && host.protocol > 0 {
-        quarantine::judge(apply, &host)?;
+        quarantine::judge(apply, &mut host)?;
     }
     let host = RunHost { serves: Vec::new(), gone: true, is_lost: is_lost && is_durable(apply), ..host };
     write(apply, &host)?;
@@ -275,7 +290,7 @@ pub(super) fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, is_lost: bool
     for row in keys {
         let Some(mut run) = take_listed(apply, Table::RunsHosted, &row)? else { continue };
         run.host = 0;
-        if run.state() == RunState::Running && !quarantine::count_loss(&mut run, host, is_lost) {
+        if run.state() == RunState::Running && !quarantine::count_loss(apply, &mut run, host, is_lost) {
             place(apply, &mut run)?;
         }
         put(apply, &mut run)?;

@@ -9,6 +9,8 @@
 //! | `Suspect` | host, whether the run is on trial, the change at which it started, run | the run's key |
 //! | `Cancelling` | the run's key | whether by force |
 //! | `TaskWaiter` | task, run, call | the run's key |
+//! | `Timer` | run, calendar time, call | the timer |
+//! | `Child` | run, number of the child | the child's key |
 //! | `SignalKey` | run, hash of the idempotency key | hash of the signal |
 //! | `SignalOrder` | run, number of the idempotency key | hash of the key |
 
@@ -32,6 +34,8 @@ pub(super) enum Tag {
     Failed = 9,
     Retrying = 10,
     Charged = 11,
+    Timer = 12,
+    Child = 13,
 }
 
 impl Tag {

@@ -15,9 +15,10 @@
 //! |---|---|
 //! | `mod` | a run's row and journal, and its end |
 //! | `index` | the indexes that follow from a run's row |
+//! | `overflow` | the timers and children that a run's row does not list |
 //! | `check` | the invariants of these rows |
 //! | `query` | reads |
-//! | `change`, `signal`, `cancel`, `reset` | user commands |
+//! | `change`, `signal`, `cancel`, `pause`, `reset` | user commands |
 //! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
 //! | `retention` | deleting ended runs |
 //! | `host` | workflow hosts, their leases, and the assignment of runs |
@@ -34,6 +35,8 @@ mod effect;
 mod host;
 mod index;
 pub mod object;
+mod overflow;
+mod pause;
 mod quarantine;
 mod query;
 mod record;
@@ -43,16 +46,16 @@ mod settings;
 mod signal;
 mod turn;
 
-use std::ops::ControlFlow;
+use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::RUN_BYTES_CEILING;
+
 use cairn_model::limits::RUN_ERROR_BYTES_MAX;
 use cairn_model::proto::v1::{self, PendingCall, Run, RunEntry, RunState, run_entry};
 use cairn_model::rules::auth::DASHBOARD_ROLE;
 use cairn_model::rules::auth::Rights;
-use cairn_model::rules::workflow::child_call_name;
+use cairn_model::rules::workflow::{Bounds, child_call_name};
 pub use cairn_model::rules::workflow::{
     PROTOCOL, add_origin, check_change, check_host, check_records, is_ended, parse_state, path, paths, state_name,
 };
@@ -66,7 +69,7 @@ pub(crate) use self::effect::on_task_ended;
 pub(crate) use self::host::keep_host;
 pub use self::query::{Counts, Indexed, changed, counts, entries, entry, get, has_host, indexed, list, range_of};
 pub(crate) use self::record::record;
-pub(crate) use self::settings::{configure, migrate};
+pub(crate) use self::settings::{configure, count_all_stuck, migrate};
 pub(crate) use self::turn::turn;
 pub use self::turn::{is_due, next_due};
 use crate::damage::Subject;
@@ -104,6 +107,15 @@ fn served_by(run: &Run) -> Vec<u8> {
 
 fn is_durable(apply: &Apply<'_>) -> bool {
     apply.has(format::DURABLE_RUNS)
+}
+
+fn has_large_runs(apply: &Apply<'_>) -> bool {
+    apply.has(format::LARGE_RUNS)
+}
+
+/// The largest value that the format allows, in bytes.
+fn value_max(apply: &Apply<'_>) -> usize {
+    Bounds::of_format(apply.head.format).value
 }
 
 fn missing(workflow: &str, id: &str) -> Reject {
@@ -160,6 +172,7 @@ fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
     for (table, place) in index::of(&run, is_durable(apply)) {
         apply.rows.remove(table, &place)?;
     }
+    settings::count_stuck(apply, &run, -1)?;
     Ok(Some(run))
 }
 
@@ -195,17 +208,24 @@ fn put(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     for (table, place) in index::of(run, is_durable(apply)) {
         apply.rows.put(table, &place, &key)?;
     }
+    settings::count_stuck(apply, run, 1)?;
     apply.rows.put(Table::Runs, &key, &run.encode_to_vec())
 }
 
 /// Adds an entry to a run's journal, with the current time.
 fn append(apply: &mut Apply<'_>, run: &mut Run, entry: RunEntry) -> Result<(), Fault> {
     let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    let keeps_pause = has_large_runs(apply)
+        && object::is_backing_off(run)
+        && !matches!(entry.kind(), run_entry::Kind::Cancel | run_entry::Kind::End);
+    let waits_for = if keeps_pause { std::mem::take(&mut run.waits_for) } else { String::new() };
     // The entry makes the handler run. A suspect says by itself when it does.
-    run.idle &= !is_durable(apply) || run.losses > 0;
+    run.idle &= !is_durable(apply) || run.losses > 0 || keeps_pause;
     let pending = run.pending.extract_if(.., |pending| pending.call == entry.call).last();
     let took_ms = entry.took_ms.max(since(apply, pending.map_or(0, |pending| pending.began_ms)));
-    store(apply, run, &RunEntry { at_ms, took_ms: if is_durable(apply) { took_ms } else { 0 }, ..entry })
+    store(apply, run, &RunEntry { at_ms, took_ms: if is_durable(apply) { took_ms } else { 0 }, ..entry })?;
+    run.waits_for = waits_for;
+    Ok(())
 }
 
 /// The start of a call that begins now; 0 in the formats that do not store it.
@@ -239,19 +259,32 @@ fn count_journal(apply: &mut Apply<'_>, run: &Run, delta: Delta) -> Result<(), F
 /// Adds a result that comes from another run. It cannot wait, and a run may await a thousand, so one without space
 /// becomes an error.
 fn append_result(apply: &mut Apply<'_>, run: &mut Run, mut entry: RunEntry) -> Result<(), Fault> {
-    if run.bytes >= RUN_BYTES_CEILING && !entry.value.is_empty() && apply.has(format::CONTAINMENT) {
-        let bytes = std::mem::take(&mut entry.value).len();
-        entry.error = format!("a result of {bytes} bytes was dropped: the journal has over {RUN_BYTES_CEILING} bytes");
+    let (ceiling, bytes) = (Bounds::of(run, apply.head.format).ceiling(), entry.value.len() + entry.error.len());
+    if run.bytes >= ceiling && bytes > 0 && apply.has(format::CONTAINMENT) {
+        entry.value.clear();
+        entry.error = format!("a result of {bytes} bytes was dropped: the journal has over {ceiling} bytes");
     }
     append(apply, run, entry)
 }
 
+/// Whether a run's journal has such an entry from position `from` on.
+fn has_entry(rows: &impl Read, run: &Run, from: u64, is_it: impl Fn(&RunEntry) -> bool) -> Result<bool, Fault> {
+    let mut is_found = false;
+    table::each(rows, Table::RunEntries, journal_from(run, from), |entry| {
+        is_found = is_it(&entry);
+        Ok(if is_found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(is_found)
+}
+
+fn journal_from(run: &Run, from: u64) -> KeyRange {
+    (Bound::Included(entry_key(run.number, from)), Bound::Included(entry_key(run.number, u64::MAX)))
+}
+
 /// The entries of a run's journal from position `from` on.
 fn tail(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
-    use std::ops::Bound::Included;
-    let range = (Included(entry_key(run.number, from)), Included(entry_key(run.number, u64::MAX)));
     let mut found = Vec::new();
-    table::each(rows, Table::RunEntries, range, |entry| {
+    table::each(rows, Table::RunEntries, journal_from(run, from), |entry| {
         found.push(entry);
         Ok(ControlFlow::Continue(()))
     })?;
@@ -297,8 +330,12 @@ fn set_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> R
         return Ok(());
     }
     let due_ms = steady(apply).0.saturating_add(span_ms);
-    run.timers.push(v1::RunTimer { call, due_ms, began_ms: began_ms(apply) });
-    apply.rows.put(Table::RunTimers, &timer_key(due_ms, run.number, call), &key_of(run))
+    add_timer(apply, run, v1::RunTimer { call, due_ms, began_ms: began_ms(apply) })
+}
+
+fn add_timer(apply: &mut Apply<'_>, run: &mut Run, timer: v1::RunTimer) -> Result<(), Fault> {
+    run.timers.push(timer);
+    apply.rows.put(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call), &key_of(run))
 }
 
 /// Removes the pending timers of a run's calls from number `first` on.
@@ -318,6 +355,8 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
     run.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     (run.waits_for, run.trouble, run.blocked) = Default::default();
     run.children.clear();
+    run.is_paused = false;
+    overflow::clear(apply, run)?;
     // A reset must not submit these again.
     run.pending.retain(|pending| pending.task > 0);
     settings::on_ended(apply, run)?;
@@ -328,6 +367,7 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
     }
     retention::keep(apply, run)?;
     let Some(parent) = run.parent.take() else { return Ok(()) };
+    overflow::forget_child(apply, parent.number, run)?;
     let name = parent.name.unwrap_or_default();
     let Some(mut waiting) = take(apply, &key(&name.workflow, &name.id))? else { return Ok(()) };
     if waiting.number == parent.number && !is_ended(&waiting) {

@@ -8,6 +8,7 @@
 //!
 //! A run gets a strike if it was on trial and the only suspect that executed on a lost host, and two if no other run
 //! executed there at all. Two strikes quarantine it. Losses and strikes are erased once its steps have returned.
+//! When a run is quarantined, the hosts that were lost with it stop counting against its neighbours.
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{RUN_LOSSES_CEILING, RUN_LOSSES_MAX, TURN_RUNS_MAX};
@@ -16,14 +17,14 @@ pub(crate) use cairn_model::rules::workflow::is_on_trial;
 use cairn_model::table::{Table, prefix_range};
 
 use super::index::Tag;
-use super::{first_rows, host, object, put, take};
+use super::{first_rows, has_large_runs, object, put, settings, take};
 use crate::machine::Apply;
 use crate::table::{self, number_key};
 
 const STRIKES_MAX: u32 = 2;
 
 /// Weighs the evidence of a host that was just lost, before its runs are reassigned.
-pub(super) fn judge(apply: &mut Apply<'_>, host: &RunHost) -> Result<(), Fault> {
+pub(super) fn judge(apply: &mut Apply<'_>, host: &mut RunHost) -> Result<(), Fault> {
     let id = number_key(host.id);
     let on_trial = first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[&id, &[1]]), TURN_RUNS_MAX)?;
     let Some((_, last)) = on_trial.last() else { return Ok(()) };
@@ -36,7 +37,28 @@ pub(super) fn judge(apply: &mut Apply<'_>, host: &RunHost) -> Result<(), Fault> 
     let Some(mut run) = take(apply, last)? else { return Ok(()) };
     run.is_prime_suspect = true;
     run.strikes += strikes;
-    put(apply, &mut run)
+    put(apply, &mut run)?;
+    if run.strikes < STRIKES_MAX || !has_large_runs(apply) {
+        return Ok(());
+    }
+    host.explained = [&run.lost_hosts[..], &[host.id]].concat();
+    for (_, key) in first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[]), TURN_RUNS_MAX)? {
+        if key != *last
+            && let Some(mut neighbour) = take(apply, &key)?
+        {
+            acquit(&mut neighbour, &host.explained);
+            put(apply, &mut neighbour)?;
+        }
+    }
+    pardon(apply, host, &host.explained)
+}
+
+/// Takes back the losses of hosts that another run has killed.
+fn acquit(run: &mut Run, explained: &[u64]) {
+    let shared = run.lost_hosts.extract_if(.., |host| explained.contains(host)).count() as u32;
+    if shared > 0 {
+        (run.losses, run.strikes, run.is_prime_suspect) = (run.losses.saturating_sub(shared), 0, false);
+    }
 }
 
 /// Whether no other run executed on the host. False if the host has too many runs to check.
@@ -52,7 +74,12 @@ fn was_alone(apply: &Apply<'_>, host: &RunHost, suspect: &[u8]) -> Result<bool, 
 }
 
 /// Counts the departure of a run's host. Returns whether that has quarantined the run.
-pub(super) fn count_loss(run: &mut Run, host: &RunHost, is_lost: bool) -> bool {
+pub(super) fn count_loss(apply: &Apply<'_>, run: &mut Run, host: &RunHost, is_lost: bool) -> bool {
+    if !host.explained.is_empty() && run.strikes < STRIKES_MAX {
+        acquit(run, &host.explained);
+        return false;
+    }
+
     // A deployment's code does not run in the member.
     if !is_lost || run.idle || host.member > 0 {
         // A host of protocol 0 does not report when a suspect is cleared.
@@ -60,6 +87,7 @@ pub(super) fn count_loss(run: &mut Run, host: &RunHost, is_lost: bool) -> bool {
         return false;
     }
     run.losses += 1;
+    run.lost_hosts.extend((has_large_runs(apply) && host.protocol > 0).then_some(host.id));
     let is_guilty = match host.protocol {
         0 => run.losses >= RUN_LOSSES_MAX,
         _ => run.strikes >= STRIKES_MAX || run.losses >= RUN_LOSSES_CEILING,
@@ -74,11 +102,11 @@ pub(super) fn count_loss(run: &mut Run, host: &RunHost, is_lost: bool) -> bool {
 }
 
 pub(super) fn clear(run: &mut Run) {
-    (run.losses, run.strikes, run.is_prime_suspect, run.lost_host) = Default::default();
+    (run.losses, run.strikes, run.is_prime_suspect, run.lost_host, run.lost_hosts) = Default::default();
 }
 
-/// Resumes the runs that the loss of the host `survived` has quarantined: that host was only cut off.
-pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, survived: u64) -> Result<(), Fault> {
+/// Resumes the runs that the loss of an `explained` host has quarantined: it was only cut off, or killed by another run.
+pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, explained: &[u64]) -> Result<(), Fault> {
     let mut workflows: Vec<&str> = host.serves.iter().map(|served| &*served.workflow).collect();
     workflows.dedup();
     let mut left = TURN_RUNS_MAX;
@@ -87,7 +115,7 @@ pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, survived: u64) -> Re
             first_rows(&apply.rows, Table::RunIndexes, Tag::Stuck.range(&[workflow.as_bytes(), &[0]]), left)?
         {
             left -= 1;
-            if table::find::<Run>(&apply.rows, Table::Runs, &key)?.is_some_and(|run| run.lost_host == survived)
+            if table::find::<Run>(&apply.rows, Table::Runs, &key)?.is_some_and(|run| explained.contains(&run.lost_host))
                 && let Some(mut run) = take(apply, &key)?
             {
                 resume(apply, &mut run)?;
@@ -100,9 +128,12 @@ pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, survived: u64) -> Re
 
 /// Makes a stuck run go on, without suspicion.
 pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    run.set_state(RunState::Running);
     run.trouble.clear();
     clear(run);
     object::on_resumed(apply, run)?;
-    host::place(apply, run)
+    if has_large_runs(apply) {
+        return settings::readmit(apply, run);
+    }
+    run.set_state(RunState::Running);
+    super::host::place(apply, run)
 }

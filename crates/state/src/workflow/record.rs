@@ -4,22 +4,19 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{
-    RUN_BYTES_MAX, RUN_CHILDREN_MAX, RUN_ENTRIES_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, SMALL_RUN_BYTES,
-};
+use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, SMALL_RUN_BYTES};
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
     self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState,
 };
-use cairn_model::rules::workflow::growth;
-use cairn_model::rules::workflow::is_ended;
+use cairn_model::rules::workflow::{Bounds, child_call_name, growth, is_ended};
 use cairn_model::table::Table;
 
 use super::effect::Outcome;
 use super::{
-    append, clear, clear_timers, count_pending, effect, end, entry_key, host, is_durable, key, object, put, quarantine,
-    set_pending, set_timer, short, tail, take, timer_key,
+    append, clear, clear_timers, count_pending, effect, end, entry_key, has_large_runs, host, is_durable, key, object,
+    overflow, put, quarantine, set_pending, set_timer, short, tail, take, timer_key,
 };
 use crate::damage;
 use crate::damage::Subject;
@@ -49,7 +46,7 @@ pub(crate) fn record(
         let is_current = |run: &Run| run.host == request.host && run.fence == record.fence && !is_ended(run);
         match found.filter(is_current) {
             None => reply.fenced.push(record.fence),
-            Some(run) if let Some(reject) = refusal(apply, &run, record)? => {
+            Some(run) if let Some(reject) = refusal(apply, &run, record, &host)? => {
                 let mut run = take(apply, &key)?.unwrap_or(run);
                 be_stuck(&mut run, &format!("{reject}; then retry the run"));
                 put(apply, &mut run)?;
@@ -58,7 +55,10 @@ pub(crate) fn record(
             Some(run) if record.number <= run.recorded => {
                 sometimes!("a host said again what was recorded");
             }
-            Some(run) if object::is_deployed(&run) => {
+            Some(run)
+                if object::is_deployed(&run)
+                    && !(has_large_runs(apply) && matches!(record.kind, Some(Said::Release(_)))) =>
+            {
                 if let (Some(Said::Progress(progress)), RunState::Running) = (&record.kind, run.state()) {
                     let is_over =
                         !object::on_progress(apply, &run, record, progress)?.is_some_and(|it| is_current(&it));
@@ -87,7 +87,10 @@ pub(crate) fn record(
 }
 
 /// Why a run cannot go on with this record. It is stuck then, because waiting would repeat a step at each attempt.
-fn refusal(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<Option<String>, Fault> {
+fn refusal(apply: &Apply<'_>, run: &Run, record: &RunRecord, host: &RunHost) -> Result<Option<String>, Fault> {
+    if run.has_large_values && !host.has_large_limits {
+        return Ok(Some(format!("it has values of over 1 MiB; upgrade its host {} to 0.4", host.label)));
+    }
     let subject = Subject::from(run);
     if let Some(why) = damage::find(&apply.head, &apply.rows, &subject)? {
         return Ok(Some(damage::reject(&subject, &why).to_string()));
@@ -101,7 +104,9 @@ fn refusal(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<Option<St
     if more == 0 || run.bytes + more <= SMALL_RUN_BYTES || record.number <= run.recorded {
         return Ok(None);
     }
-    Ok(account::check(&apply.rows, &run.workflow, Growth::Journal(more))?
+    // A compensation may use the reserve that lets a run get its last signal.
+    let growth = if run.cancelled && more <= SMALL_RUN_BYTES { Growth::Signal(more) } else { Growth::Journal(more) };
+    Ok(account::check(&apply.rows, &run.workflow, growth)?
         .err()
         .map(|reject| format!("{reject}; free some or raise that")))
 }
@@ -121,6 +126,9 @@ fn apply_record(
     outcome: Outcome,
 ) -> Result<(), Fault> {
     let is_status = matches!(record.kind, Some(Said::Waits(_) | Said::StepFailed(_) | Said::Release(_)));
+    if let Some(said @ (Said::Change(_) | Said::Child(_) | Said::Operation(_))) = &record.kind {
+        run.has_large_values |= run.has_large_limits && said.encoded_len() > Bounds::SMALL.value;
+    }
     if !is_status {
         (run.waits_for, run.idle) = Default::default();
         run.invocation.iter_mut().for_each(|it| it.is_pinned = true);
@@ -156,6 +164,9 @@ fn apply_record(
                 apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
             }
             run.pending.retain(|pending| pending.call != record.call || pending.kind() != Kind::Step);
+            if run.has_large_limits {
+                abandon(apply, run, record.call)?;
+            }
         }
         Said::SetAside(it) => {
             sometimes!("a signal was set aside");
@@ -181,17 +192,48 @@ fn apply_record(
             host::place(apply, run)?;
         }
     }
-    if let Some(why) = fullness(run).filter(|_| run.state() == RunState::Running) {
-        be_stuck(run, &format!("its journal has {why}: have its code use run.restart(input)"));
+    if let Some(why) = fullness(apply, run).filter(|_| run.state() == RunState::Running && !object::is_deployed(run)) {
+        let why = format!("its journal has {why}: have its code use run.restart(input)");
+        if run.has_large_limits && run.invocation.is_some() {
+            return object::fail_at_limit(apply, run, &why);
+        }
+        be_stuck(run, &why);
     }
     Ok(())
 }
 
-/// The size and the bound of a journal that is full.
-pub(super) fn fullness(run: &Run) -> Option<String> {
-    (run.entries >= RUN_ENTRIES_MAX || run.bytes >= RUN_BYTES_MAX).then(|| {
-        format!("{} entries and {} bytes, at most {RUN_ENTRIES_MAX} and {RUN_BYTES_MAX}", run.entries, run.bytes)
-    })
+/// Stops waiting for a child, a call or a promise, so that it counts against no limit and closes no cycle.
+fn abandon(apply: &mut Apply<'_>, run: &mut Run, call: u64) -> Result<(), Fault> {
+    let is_it = |it: &mut PendingCall| it.call == call && matches!(it.kind(), Kind::Child | Kind::Answer);
+    let Some(pending) = run.pending.extract_if(.., is_it).last() else { return Ok(()) };
+    let callee = object::stop_awaiting(apply, run, &pending)?;
+    let may_be =
+        |it: &&v1::RunName| Some(*it) == callee.as_ref() || child_call_name(&it.workflow, &it.id) == pending.name;
+    for name in run.children.iter().filter(may_be).cloned().collect::<Vec<_>>() {
+        // The name of a call is cut, so it may be that of several children.
+        let parent = super::find(&apply.rows, &name.workflow, &name.id)?.and_then(|child| child.parent);
+        if parent.map_or(callee.is_some(), |parent| parent.call == call) {
+            overflow::unlist_child(apply, run, &name)?;
+        }
+    }
+    if callee.is_some() {
+        // After a reset the handler may await it again, which must not make a second call.
+        let error = "the handler had stopped waiting for this call".into();
+        append(apply, run, RunEntry { kind: pending.kind, call, name: pending.name, error, ..RunEntry::default() })?;
+    }
+    Ok(())
+}
+
+/// The size and the bound of a journal that is full. A cancelled run may compensate in further room, which the results
+/// of other runs cannot fill.
+pub(super) fn fullness(apply: &Apply<'_>, run: &Run) -> Option<String> {
+    let most = Bounds::of(run, apply.head.format);
+    let (entries, bytes) = match run.cancelled && has_large_runs(apply) {
+        true => (most.entries * 9 / 4, most.ceiling() + most.bytes / 4),
+        false => (most.entries, most.bytes),
+    };
+    (run.entries >= entries || run.bytes >= bytes)
+        .then(|| format!("{} entries and {} bytes, at most {entries} and {bytes}", run.entries, run.bytes))
 }
 
 pub(super) fn be_stuck(run: &mut Run, why: &str) {
@@ -271,8 +313,14 @@ fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fau
     clear(apply, run)?;
     clear_timers(apply, run, 0)?;
     run.generation += 1;
+    run.has_large_values = false;
     if is_durable(apply) {
-        // The children stay listed, so that a cancellation reaches them.
+        // A cancellation still reaches the children.
+        while has_large_runs(apply)
+            && let Some(child) = run.children.last().cloned()
+        {
+            overflow::unlist_child(apply, run, &child)?;
+        }
         run.cancelled = unused.iter().any(|entry| entry.kind() == Kind::Cancel);
         (run.fence, run.protocol, run.settled, run.signals_set_aside, run.pending, run.trouble) = Default::default();
         quarantine::clear(run);

@@ -10,7 +10,7 @@ use cairn_model::rules::workflow::{is_ended, pending_calls};
 
 use super::change::{Answer, check_live};
 use super::{
-    clear, clear_timers, effect, find, host, key, missing, put, quarantine, retention, settings, store, tail, take,
+    clear, clear_timers, effect, find, key, missing, overflow, put, quarantine, retention, settings, store, tail, take,
 };
 use crate::machine::Apply;
 use crate::namespace::account::{self, Growth};
@@ -50,17 +50,13 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
     run.resets += 1;
     (run.settled, run.trouble, run.blocked) = Default::default();
     quarantine::clear(&mut run);
-    let had_ended = is_ended(&run);
-    run.set_state(RunState::Running);
-    if had_ended {
+    if is_ended(&run) {
+        run.set_state(RunState::Running);
         retention::revive(apply, &mut run)?;
         effect::catch_up_on_tasks(apply, &mut run)?;
         settings::admit(apply, &mut run)?;
-    } else if run.host > 0 {
-        // The same host learns at once that it must drop the handler.
-        host::fence(apply, &mut run);
-    } else if !run.is_queued {
-        host::place(apply, &mut run)?;
+    } else {
+        settings::readmit(apply, &mut run)?;
     }
     put(apply, &mut run)?;
     for pending in tasks {
@@ -114,8 +110,8 @@ fn kept(mut entries: Vec<RunEntry>, first: u64, is_known: bool) -> Vec<RunEntry>
 
 /// Keeps the children of removed calls from answering them. They go on, and the handler finds them again.
 fn detach_children(apply: &mut Apply<'_>, run: &Run, first: u64) -> Result<(), Fault> {
-    for name in &run.children {
-        let Some(mut child) = take(apply, &key(&name.workflow, &name.id))? else { continue };
+    for key in overflow::children(&apply.rows, run, usize::MAX)? {
+        let Some(mut child) = take(apply, &key)? else { continue };
         child.parent.iter_mut().filter(|parent| parent.call >= first).for_each(|parent| parent.call = 0);
         put(apply, &mut child)?;
     }

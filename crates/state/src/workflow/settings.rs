@@ -12,7 +12,10 @@ use cairn_model::table::{Read, Table};
 use prost::Message;
 
 use super::index::Tag;
-use super::{first_key, first_rows, host, index, is_durable, is_reported_failure, key_of, object, put, take_listed};
+use super::{
+    first_key, first_rows, has_large_runs, host, index, is_durable, is_reported_failure, key_of, object, put,
+    take_listed,
+};
 use crate::machine::Apply;
 use crate::table::ALL;
 use crate::{event, table};
@@ -57,7 +60,51 @@ pub(super) fn never_served(workflow: &str) -> Reject {
 
 /// How many more runs may be admitted.
 fn room(row: &WorkflowRow) -> u64 {
-    if row.max_runs == 0 { u64::MAX } else { row.max_runs.saturating_sub(row.admitted) }
+    if row.max_runs == 0 { u64::MAX } else { (row.max_runs + row.stuck).saturating_sub(row.admitted) }
+}
+
+/// Whether an admitted run does not count against `max_runs`. A paused one does, or each pause would start another.
+pub(super) fn holds_no_place(run: &Run) -> bool {
+    run.state() == RunState::Stuck && !run.is_paused && !run.is_queued
+}
+
+/// Adds `delta` to the count of stuck runs, if this is one.
+pub(super) fn count_stuck(apply: &mut Apply<'_>, run: &Run, delta: i64) -> Result<(), Fault> {
+    if !holds_no_place(run) || !has_large_runs(apply) {
+        return Ok(());
+    }
+    let row = find(&apply.rows, &run.workflow)?;
+    write(apply, &WorkflowRow { stuck: row.stuck.saturating_add_signed(delta), ..row })
+}
+
+/// Counts the runs that became stuck before format 8.
+pub(crate) fn count_all_stuck(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    for (_, key) in first_rows(&apply.rows, Table::RunIndexes, Tag::Stuck.range(&[]), usize::MAX)? {
+        let run = table::find(&apply.rows, Table::Runs, &key)?;
+        count_stuck(apply, &run.unwrap_or_default(), 1)?;
+    }
+    Ok(())
+}
+
+/// Has a host load a live run again, which may be stuck. Unless cancelled, it queues if its place is taken.
+pub(super) fn readmit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    let mut row = find(&apply.rows, &run.workflow)?;
+    let is_full = row.max_runs > 0 && row.admitted > row.max_runs + row.stuck;
+    if has_large_runs(apply) && holds_no_place(run) && is_full && !run.cancelled {
+        (run.is_queued, run.host) = (true, 0);
+        row.admitted -= 1;
+        row.queued += 1;
+        write(apply, &row)?;
+    }
+    run.set_state(RunState::Running);
+    run.is_paused = false;
+    if run.host > 0 {
+        // The same host learns at once that it must drop the handler.
+        host::fence(apply, run);
+    } else if !run.is_queued {
+        host::place(apply, run)?;
+    }
+    Ok(())
 }
 
 /// Assigns a run that begins, or queues it.

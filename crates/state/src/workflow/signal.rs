@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::error_text::NO_MORE_SIGNALS;
-use cairn_model::limits::{RUN_BYTES_MAX, RUN_ENTRIES_MAX, RUN_SIGNAL_KEYS_MAX};
+use cairn_model::limits::RUN_SIGNAL_KEYS_MAX;
 use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
-use cairn_model::rules::workflow::is_ended;
+use cairn_model::rules::workflow::{Bounds, is_ended};
 use cairn_model::table::{Read, Table};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -45,7 +45,7 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     if is_ended(&run) {
         return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has ended"))));
     }
-    if let Err(reject) = check_room(&run, signal.value.len()) {
+    if let Err(reject) = check_room(apply, &run, signal.value.len()) {
         return Ok(Err(reject));
     }
     let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
@@ -59,9 +59,12 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     Ok(Ok(ChangeRunReply { number: run.number, started, is_repeat: false }))
 }
 
-/// The last tenth of a journal is reserved for the run's own records.
-pub(super) fn check_room(run: &Run, bytes: usize) -> Result<(), Reject> {
-    if run.entries >= RUN_ENTRIES_MAX / 10 * 9 || run.bytes + bytes as u64 > RUN_BYTES_MAX / 10 * 9 {
+/// The last tenth of a journal is reserved for a workflow's own records. A call gets its signal even so, and fails at its
+/// limit, because it would otherwise hold its object for ever.
+pub(super) fn check_room(apply: &Apply<'_>, run: &Run, bytes: usize) -> Result<(), Reject> {
+    let most = Bounds::of(run, apply.head.format);
+    let tenths = if run.invocation.is_some() && most == Bounds::LARGE { 11 } else { 9 };
+    if run.entries >= most.entries / 10 * tenths || run.bytes + bytes as u64 > most.bytes / 10 * tenths {
         let what = format!("the journal of {}/{} is nearly full: {} entries", run.workflow, run.id, run.entries);
         return Err(Reject::Conflict(format!("{what}, {} bytes; {NO_MORE_SIGNALS}", run.bytes)));
     }

@@ -29,7 +29,7 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
     Ok(next_due(rows)?.is_some_and(|due| due <= sleepers)
         || retention::is_due(head, rows, calendar::at(head, now).unwrap_or_default())?
         || object::has_old_results(rows, calendar::at(head, now).unwrap_or_default())?
-        || object::has_orphans(rows)?
+        || object::has_untold(rows)?
         || hosts(rows)?.iter().any(|host| host.gone || is_lost(head, host, now))
         || !placeable(rows)?.is_empty()
         || !settings::admissible(rows)?.is_empty()
@@ -70,7 +70,7 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
         }
     }
     left -= cancel::go_on(apply, left)?;
-    left -= object::tell_orphans(apply, left)?;
+    left -= object::tell_runs(apply, left)?;
     left -= wake(apply, left)?;
     left -= settings::admit_queued(apply, left)?;
     left -= retention::forget(apply, left)?;
@@ -121,11 +121,14 @@ fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
         let took_ms = super::since(apply, timer.map_or(0, |timer| timer.began_ms));
         match call {
             object::OWN_TIMER if run.invocation.is_some() => object::on_timer(apply, &mut run)?,
-            _ => append(
-                apply,
-                &mut run,
-                RunEntry { kind: run_entry::Kind::Sleep.into(), call, took_ms, ..RunEntry::default() },
-            )?,
+            _ => {
+                super::overflow::refill(apply, &mut run)?;
+                append(
+                    apply,
+                    &mut run,
+                    RunEntry { kind: run_entry::Kind::Sleep.into(), call, took_ms, ..RunEntry::default() },
+                )?;
+            }
         }
         put(apply, &mut run)?;
     }

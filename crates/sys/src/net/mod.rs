@@ -1,6 +1,7 @@
 //! The TCP network: listeners, and channels over tonic's transport.
 
 pub(crate) mod failure;
+mod http2;
 mod listener;
 pub(crate) mod tls;
 mod web;

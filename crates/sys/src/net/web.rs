@@ -18,8 +18,6 @@ use super::{CONNECT_TIMEOUT, KEEPALIVE};
 
 /// Shorter than the five seconds after which Node.js and uvicorn close an idle connection of HTTP/1.1.
 const IDLE_HTTP1: Duration = Duration::from_secs(3);
-/// What one response may buffer.
-const STREAM_BYTES: u32 = 128 * 1024;
 
 /// A server's certificate must be from an authority of the operating system, or from one of `authorities` in PEM.
 pub(super) fn channel(url: &http::Uri, is_http1: bool, authorities: &str) -> Channel {
@@ -42,18 +40,14 @@ pub(super) fn channel(url: &http::Uri, is_http1: bool, authorities: &str) -> Cha
     #[cfg(target_os = "linux")]
     tcp.set_tcp_user_timeout(Some(KEEPALIVE * 4));
     let connector = HttpsConnectorBuilder::new().with_tls_config(tls.with_no_client_auth()).https_or_http();
-    let connector = match is_http1 {
-        true => connector.enable_http1().wrap_connector(tcp),
-        false => connector.enable_http2().wrap_connector(tcp),
-    };
+    if !is_http1 {
+        return super::http2::channel(connector.enable_http2().wrap_connector(tcp), url.clone());
+    }
     let client = Client::builder(TokioExecutor::new())
         .timer(TokioTimer::new())
         .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(is_http1.then_some(IDLE_HTTP1))
-        .http2_only(!is_http1)
-        .http2_initial_stream_window_size(STREAM_BYTES)
-        .http2_initial_connection_window_size(STREAM_BYTES * 128)
-        .build::<_, Body>(connector);
+        .pool_idle_timeout(IDLE_HTTP1)
+        .build::<_, Body>(connector.enable_http1().wrap_connector(tcp));
     Channel::new(client.map_response(|response| response.map(Body::new)).map_err(|error| match error.is_connect() {
         true => ChannelError::Connect(error.into()),
         false => ChannelError::Broken(error.into()),

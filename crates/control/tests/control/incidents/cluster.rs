@@ -39,7 +39,7 @@ fn registration(job: &str, asked: v1::JobDeployment) -> Command {
         handlers,
         ..Default::default()
     }];
-    let found = Some(v1::PutDeployment { deployment: Some(Default::default()), services });
+    let found = Some(v1::PutDeployment { force: false, deployment: Some(Default::default()), services });
     let register = v1::RegisterJob { job: job.into(), asked: Some(asked), found, ..Default::default() };
     let change = Some(v1::change_deployment::Change::Register(register));
     command::plain(ROOT, Kind::ChangeDeployment(v1::ChangeDeployment { change }))

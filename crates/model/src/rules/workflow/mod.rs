@@ -1,11 +1,13 @@
 //! Validates commands on workflow runs, and has the names of runs and the predicates on them.
 
+mod bounds;
 pub mod object;
 
 use std::collections::BTreeSet;
 
 use prost::Message;
 
+pub use self::bounds::Bounds;
 use super::task;
 use crate::error::Reject;
 use crate::limits::{
@@ -59,11 +61,9 @@ pub fn check_name(workflow: &str, id: &str) -> Result<(), Reject> {
     invalid("id", format!("{id:?}; it has 1 to {RUN_ID_BYTES_MAX} bytes, and no control characters"))
 }
 
-/// Checks that a value is JSON of at most `RUN_VALUE_BYTES_MAX` bytes.
-pub fn check_value(field: &str, value: &[u8]) -> Result<(), Reject> {
-    if value.len() > RUN_VALUE_BYTES_MAX {
-        return invalid(field, format!("{} bytes; at most {RUN_VALUE_BYTES_MAX}", value.len()));
-    }
+/// Checks that a value is JSON of at most `most` bytes.
+pub fn check_value(field: &str, value: &[u8], most: usize) -> Result<(), Reject> {
+    object::check_bytes(field, value.len(), most)?;
     match serde_json::from_slice::<serde::de::IgnoredAny>(value) {
         Ok(_) => Ok(()),
         Err(error) => invalid(field, format!("no JSON: {error}; a text needs quotes, as in '\"text\"'")),
@@ -159,11 +159,16 @@ pub fn pending_calls(run: &Run) -> impl Iterator<Item = PendingCall> {
 /// # Errors
 /// Names the field that is missing or out of bounds.
 pub fn check_change(change: &ChangeRun) -> Result<(), Reject> {
+    check_change_within(change, RUN_VALUE_BYTES_MAX)
+}
+
+/// [`check_change`] for values of at most `most` bytes.
+pub fn check_change_within(change: &ChangeRun, most: usize) -> Result<(), Reject> {
     check_name(&change.workflow, &change.id)?;
     match &change.change {
         None => invalid("change", "missing, or from a newer version than this member's".into()),
-        Some(Change::Start(start)) => check_value("input", &start.input),
-        Some(Change::Signal(it)) => check_signal(it),
+        Some(Change::Start(start)) => check_value("input", &start.input, most),
+        Some(Change::Signal(it)) => check_signal(it, most),
         Some(Change::Reset(it)) if it.name.len() > WORKFLOW_NAME_BYTES_MAX => {
             invalid("to", format!("{} bytes; at most {WORKFLOW_NAME_BYTES_MAX}", it.name.len()))
         }
@@ -171,13 +176,14 @@ pub fn check_change(change: &ChangeRun) -> Result<(), Reject> {
             invalid("to", "give either the name of a step, or the number of a call from 1".into())
         }
         Some(Change::Cancel(_) | Change::Retry(_) | Change::Reset(_) | Change::Delete(_)) => Ok(()),
+        Some(Change::Pause(_) | Change::Resume(_)) => Ok(()),
     }
 }
 
 /// Validates the workflow and the input of a job's step.
 pub fn check_start(workflow: &str, input: &[u8]) -> Result<(), Reject> {
     check_workflow(workflow)?;
-    check_value("input", input)
+    check_value("input", input, Bounds::SMALL.value)
 }
 
 /// Validates a workflow host's request without reading the state.
@@ -242,7 +248,7 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
                 invalid("unused", "a position of the journal is listed twice".into())
             }
             Some(Said::Step(StepDone { value, error, .. }) | Said::End(RunEnd { value, error, .. })) => {
-                if error.is_empty() { check_value("value", value) } else { Ok(()) }
+                if error.is_empty() { check_value("value", value, RUN_VALUE_BYTES_MAX) } else { Ok(()) }
             }
             Some(Said::Change(command) | Said::Task(command)) => match v1::Command::decode(command.clone()) {
                 Ok(command) if command.kind.is_some() => Ok(()),
@@ -250,7 +256,7 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
             },
             Some(Said::Sleep(_) | Said::Child(_) | Said::Stuck(_) | Said::Waits(_) | Said::Woken(_)) => Ok(()),
             Some(Said::StepFailed(_) | Said::SetAside(_) | Said::Release(_)) => Ok(()),
-            Some(Said::Operation(operation)) => object::check_operation(operation),
+            Some(Said::Operation(operation)) => object::check_operation(operation, RUN_VALUE_BYTES_MAX),
             Some(Said::Progress(it)) if it.operations.len() > OPERATIONS_MAX => {
                 invalid("operations", format!("{}; at most {OPERATIONS_MAX}", it.operations.len()))
             }
@@ -281,7 +287,7 @@ pub fn check_settings(configure: &ConfigureWorkflow) -> Result<(), Reject> {
     invalid("retention", format!("{} s; from {least} s to {days} days", ms as f64 / 1000.0))
 }
 
-fn check_signal(signal: &SignalRun) -> Result<(), Reject> {
+fn check_signal(signal: &SignalRun, most: usize) -> Result<(), Reject> {
     let name = &signal.name;
     if !(1..=WORKFLOW_NAME_BYTES_MAX).contains(&name.len()) || name.chars().any(char::is_control) {
         let rule = format!("1 to {WORKFLOW_NAME_BYTES_MAX} bytes, and no control characters");
@@ -291,8 +297,8 @@ fn check_signal(signal: &SignalRun) -> Result<(), Reject> {
         let bytes = signal.idempotency_key.len();
         return invalid("idempotency key", format!("{bytes} bytes; at most {RUN_ID_BYTES_MAX}"));
     }
-    check_value("value", &signal.value)?;
-    signal.start.as_ref().map_or(Ok(()), |input| check_value("input", input))
+    check_value("value", &signal.value, most)?;
+    signal.start.as_ref().map_or(Ok(()), |input| check_value("input", input, most))
 }
 
 impl ResetRun {

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::{check_workflow, invalid};
 use crate::error::Reject;
 use crate::limits::{
-    AUTH_NAME_BYTES_MAX, CALL_DELAY_MAX, CALL_HEADERS_BYTES_MAX, DEPLOYMENT_SERVICES_MAX, OBJECT_KEY_BYTES_MAX,
-    RUN_ID_BYTES_MAX, RUN_KEPT_MAX, RUN_VALUE_BYTES_MAX, SERVICE_HANDLERS_MAX, STATE_NAME_BYTES_MAX, URL_BYTES_MAX,
-    WORKFLOW_NAME_BYTES_MAX,
+    AUTH_NAME_BYTES_MAX, CALL_DELAY_MAX, CALL_HEADERS_BYTES_MAX, DEPLOYMENT_HEADERS_BYTES_MAX, DEPLOYMENT_SERVICES_MAX,
+    OBJECT_KEY_BYTES_MAX, RUN_ID_BYTES_MAX, RUN_KEPT_MAX, RUN_VALUE_BYTES_MAX, SERVICE_HANDLERS_MAX,
+    STATE_NAME_BYTES_MAX, URL_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX,
 };
 use crate::proto::v1::change_deployment::Change;
 use crate::proto::v1::durable_service::Kind as ServiceKind;
@@ -26,6 +26,11 @@ pub const CANCEL_SIGNAL: u32 = 1;
 /// Whether a deployment executes the run.
 pub fn is_deployed(run: &Run) -> bool {
     run.invocation.as_ref().is_some_and(|it| it.is_deployed)
+}
+
+/// Whether a deployment's run waits out the pause before its next attempt.
+pub fn is_backing_off(run: &Run) -> bool {
+    is_deployed(run) && run.idle && run.timers.iter().any(|timer| timer.call == OWN_TIMER)
 }
 
 /// `SERVICE/KEY/HANDLER`, as the ingress has it.
@@ -86,6 +91,11 @@ pub fn check_service(service: &DurableService) -> Result<(), Reject> {
 pub fn check_change(change: &ChangeDeployment) -> Result<(), Reject> {
     match &change.change {
         Some(Change::Put(put)) => check_put(put),
+        Some(Change::SetState(it)) => {
+            check_workflow(&it.service).and(check_key(&it.key))?;
+            check_bytes("the name of the value", it.name.len(), STATE_NAME_BYTES_MAX)?;
+            check_bytes("the value", it.value().len(), RUN_VALUE_BYTES_MAX)
+        }
         Some(Change::DeleteObjects(it)) => check_workflow(&it.service).and(check_key(it.key())),
         // What a job's instance has said is checked when it is applied, so that the job's status can have the reason.
         Some(Change::Remove(_) | Change::Register(_)) => Ok(()),
@@ -94,14 +104,15 @@ pub fn check_change(change: &ChangeDeployment) -> Result<(), Reject> {
 }
 
 /// Validates a deployment and its services without reading the state.
-pub fn check_put(PutDeployment { deployment, services }: &PutDeployment) -> Result<(), Reject> {
-    let Deployment { url, role, sdk, namespace, .. } = deployment.clone().unwrap_or_default();
+pub fn check_put(PutDeployment { deployment, services, .. }: &PutDeployment) -> Result<(), Reject> {
+    let Deployment { url, role, sdk, namespace, headers, .. } = deployment.clone().unwrap_or_default();
     for (field, text, most) in [("url", url, URL_BYTES_MAX), ("role", role, AUTH_NAME_BYTES_MAX), ("sdk", sdk, 255)] {
         if text.len() > most {
             return invalid(field, format!("{} bytes; at most {most}", text.len()));
         }
     }
     namespace::check_name(&namespace)?;
+    parse_headers(&headers)?;
     if !(1..=DEPLOYMENT_SERVICES_MAX).contains(&services.len()) {
         return invalid("services", format!("{}; a deployment has 1 to {DEPLOYMENT_SERVICES_MAX}", services.len()));
     }
@@ -112,6 +123,35 @@ pub fn check_put(PutDeployment { deployment, services }: &PutDeployment) -> Resu
         }
     }
     Ok(())
+}
+
+/// Parses the extra headers of a deployment, each `NAME: VALUE`. Errors quote no value, which may be a secret.
+pub fn parse_headers(lines: &[String]) -> Result<http::HeaderMap, Reject> {
+    const OWN: [&str; 9] = [
+        "accept",
+        "connection",
+        "content-length",
+        "content-type",
+        "host",
+        "keep-alive",
+        "te",
+        "transfer-encoding",
+        "upgrade",
+    ];
+    check_bytes("headers", lines.iter().map(String::len).sum(), DEPLOYMENT_HEADERS_BYTES_MAX)?;
+    let parse = |line: &String| {
+        let parts = line
+            .split_once(':')
+            .and_then(|(name, value)| Some((name.parse::<http::HeaderName>().ok()?, value.trim().parse().ok()?)));
+        match parts {
+            None => invalid("header", "write NAME: VALUE, without control characters".into()),
+            Some((name, _)) if OWN.contains(&name.as_str()) || name.as_str().starts_with("x-restate-") => {
+                invalid("header", format!("{name}; the protocol sets it"))
+            }
+            Some(header) => Ok(header),
+        }
+    };
+    lines.iter().map(parse).collect()
 }
 
 /// Validates the key of an object or a workflow.
@@ -134,11 +174,16 @@ pub fn check_texts(field: &str, texts: &[NamedText]) -> Result<(), Reject> {
 
 /// Validates a call without reading the state.
 pub fn check_invoke(invoke: &Invoke) -> Result<(), Reject> {
+    check_invoke_within(invoke, RUN_VALUE_BYTES_MAX)
+}
+
+/// [`check_invoke`] for an input of at most `most` bytes.
+pub fn check_invoke_within(invoke: &Invoke, most: usize) -> Result<(), Reject> {
     let HandlerName { service, key, handler } = invoke.target.clone().unwrap_or_default();
     check_bytes("service", service.len(), WORKFLOW_NAME_BYTES_MAX)?;
     check_bytes("handler", handler.len(), WORKFLOW_NAME_BYTES_MAX)?;
     check_key(&key)?;
-    check_bytes("input", invoke.input.len(), RUN_VALUE_BYTES_MAX)?;
+    check_bytes("input", invoke.input.len(), most)?;
     check_bytes("idempotency key", invoke.idempotency_key.len(), RUN_ID_BYTES_MAX)?;
     check_texts("headers", &invoke.headers)?;
     if u128::from(invoke.delay_ms) > CALL_DELAY_MAX.as_millis() {
@@ -149,38 +194,33 @@ pub fn check_invoke(invoke: &Invoke) -> Result<(), Reject> {
 }
 
 /// Checks the sizes of an outcome's value and failure details, but not of its message.
-pub fn check_outcome(field: &str, outcome: &CallOutcome) -> Result<(), Reject> {
-    check_bytes(field, outcome.value.as_ref().map_or(0, Bytes::len), RUN_VALUE_BYTES_MAX)?;
+pub fn check_outcome(field: &str, outcome: &CallOutcome, most: usize) -> Result<(), Reject> {
+    check_bytes(field, outcome.value.as_ref().map_or(0, Bytes::len), most)?;
     check_texts("the details of a failure", &outcome.details)
 }
 
-/// Validates a signal without reading the state.
-pub fn check_signal(signal: &SignalInvocation) -> Result<(), Reject> {
+/// Validates a signal of at most `most` bytes without reading the state.
+pub fn check_signal(signal: &SignalInvocation, most: usize) -> Result<(), Reject> {
     if parse_id(&signal.id).is_none() {
         return invalid("invocation id", format!("{:.100}", signal.id.escape_debug().to_string()));
     }
     check_bytes("signal", signal.name.len(), WORKFLOW_NAME_BYTES_MAX)?;
-    signal.outcome.iter().try_for_each(|outcome| check_outcome("value", outcome))
+    signal.outcome.iter().try_for_each(|outcome| check_outcome("value", outcome, most))
 }
 
-/// Validates an operation without reading the state.
-pub fn check_operation(operation: &Operation) -> Result<(), Reject> {
+/// Validates an operation, whose value has at most `most` bytes, without reading the state.
+pub fn check_operation(operation: &Operation, most: usize) -> Result<(), Reject> {
     let check_name = |name: &str| check_bytes("the name of a value or a promise", name.len(), STATE_NAME_BYTES_MAX);
     match &operation.kind {
         None => invalid("operation", "of no kind, or from a newer version than this member's".into()),
         Some(Kind::ReadState(name) | Kind::AwaitPromise(name) | Kind::PeekPromise(name)) => check_name(name),
         Some(Kind::WriteState(state) | Kind::SawState(state)) => {
             let bytes = state.value.as_ref().map_or(0, Bytes::len);
-            check_name(&state.name).and(check_bytes(
-                &format!("the value {:.100}", state.name),
-                bytes,
-                RUN_VALUE_BYTES_MAX,
-            ))
+            check_name(&state.name).and(check_bytes(&format!("the value {:.100}", state.name), bytes, most))
         }
-        Some(Kind::CompletePromise(it)) => {
-            check_name(&it.name).and(it.outcome.iter().try_for_each(|it| check_outcome("the value of a promise", it)))
-        }
-        Some(Kind::StepResult(outcome)) => check_outcome("the result of a step", outcome),
+        Some(Kind::CompletePromise(it)) => check_name(&it.name)
+            .and(it.outcome.iter().try_for_each(|it| check_outcome("the value of a promise", it, most))),
+        Some(Kind::StepResult(outcome)) => check_outcome("the result of a step", outcome, most),
         // The others are checked where their refusal can be an answer.
         Some(Kind::Call(_) | Kind::Signal(_) | Kind::Attach(_) | Kind::Sleep(_) | Kind::Step(_)) => Ok(()),
         Some(Kind::ListState(_) | Kind::ClearState(_) | Kind::SawNames(_) | Kind::Custom(_)) => Ok(()),
@@ -200,4 +240,17 @@ pub fn id_of(id: &[u8]) -> String {
 pub fn parse_id(text: &str) -> Option<[u8; ID_BYTES]> {
     let digits = text.strip_prefix(ID_PREFIX).filter(|it| it.len() == 2 * ID_BYTES && !it.starts_with('+'))?;
     u128::from_str_radix(digits, 16).ok().map(u128::to_be_bytes)
+}
+
+/// A deployment's id in the form that Restate's clients accept.
+pub fn deployment_id(id: u32) -> String {
+    format!("dp_1{id:022}")
+}
+
+/// Parses a deployment's id, as a number or as [`deployment_id`] writes it. `latest` is 0.
+pub fn parse_deployment(text: &str) -> Result<u32, String> {
+    let id = text.strip_prefix("dp_1").unwrap_or(text).parse().ok().filter(|id| *id > 0);
+    id.or((text == "latest").then_some(0)).ok_or_else(|| {
+        format!("\"{:.100}\" is neither the id of a deployment nor `latest`", text.escape_debug().to_string())
+    })
 }

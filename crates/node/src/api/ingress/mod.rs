@@ -1,6 +1,17 @@
 //! The ingress: calls of handlers over HTTP, by the routes that Restate's clients use. It has its own listener,
-//! because the names of services are at the root of its paths.
+//! because the names of services are at the root of its paths. The admin port is a third listener with the same admission.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `mod`, `route` | requests, their bounds and their paths; calls and signals |
+//! | `results` | an invocation's result, status and id |
+//! | `pages` | which web pages may call |
+//! | `admin`, `catalog` | Restate's admin API, and its documents of deployments and services |
 
+mod admin;
+mod catalog;
+pub(crate) mod pages;
+mod results;
 mod route;
 
 use std::sync::Arc;
@@ -8,20 +19,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cairn_model::error::Reject;
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::Address;
 use cairn_model::io::{FORWARDED, Handler, Shown, USER_TOKEN, USER_TOKEN_JSON, hear_out, user_token};
 use cairn_model::limits::{INGRESS_BYTES_MAX, INGRESS_REQUESTS_MAX, REQUEST_TIMEOUT, RUN_VALUE_BYTES_MAX};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::durable_service::Kind as ServiceKind;
 use cairn_model::proto::v1::{
-    AddDeploymentRequest, CallOutcome, DurableService, GetInvocation, HandlerAccess, HandlerName, InvocationName,
-    InvocationRow, Invoke, NamedText, SignalInvocation, reply,
+    CallOutcome, DurableService, HandlerAccess, HandlerName, InvocationName, Invoke, NamedText, SignalInvocation, reply,
 };
 use cairn_server::invoker::commands::{NO_CODE, awakeable};
-use cairn_server::{Caller, ReadOptions, Server, internal};
+use cairn_server::{Caller, Server, internal};
 use cairn_state::command::{self, Checked};
+use cairn_state::table::View;
 use cairn_state::workflow::object;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, ORIGIN};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -29,20 +41,16 @@ use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use self::route::{Refusal, Route};
-use super::{Entered, admission, deployments, origin};
+use self::route::{Refusal, Route, Wanted};
+use super::{Entered, admission};
 
-/// After this, a member that waits for a result confirms that it is up to date.
-const POLL: Duration = Duration::from_secs(2);
 /// How long a request waits for a cluster without a leader.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The status of a result that is not there yet.
-const NOT_READY: u16 = 470;
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const INVOCATION_ID: &str = "x-restate-id";
 /// Clients repeat no call whose failure is the handler's.
 const ERROR_SOURCE: &str = "x-restate-error-source";
-/// Handlers see all headers but these.
+/// Handlers see all headers but these, and those that begin with `x-restate-`.
 const WITHHELD: [&str; 9] = [
     "connection",
     "host",
@@ -55,8 +63,17 @@ const WITHHELD: [&str; 9] = [
     FORWARDED,
 ];
 
+/// What a listener serves.
+pub(crate) enum Port {
+    /// The ingress, which the web pages of these origins may call.
+    Calls { origins: Vec<String> },
+    /// The admin API, which tells its clients where the ingress is.
+    Admin { ingress: Option<Address> },
+}
+
 struct Ingress {
     server: Arc<Server>,
+    port: Port,
     requests: Arc<AtomicUsize>,
     /// Of the bodies that are not committed yet.
     bytes: AtomicUsize,
@@ -64,18 +81,26 @@ struct Ingress {
 
 type Answer = Result<Response<Body>, Refusal>;
 
-pub(crate) fn handler(server: &Arc<Server>) -> Handler {
-    let ingress = Arc::new(Ingress { server: server.clone(), requests: Arc::default(), bytes: AtomicUsize::new(0) });
+/// The handler of one of the listeners.
+pub(crate) fn handler(server: &Arc<Server>, port: Port) -> Handler {
+    let ingress =
+        Arc::new(Ingress { server: server.clone(), port, requests: Arc::default(), bytes: AtomicUsize::new(0) });
     Arc::new(move |request: Request<Body>| {
         let ingress = ingress.clone();
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let mut body = Some(body);
-            let answer = ingress.answer(&parts, &mut body).await;
+            let page = pages::allowed(&ingress.port, &parts);
+            let answer = ingress.answer(&parts, &mut body, page.is_some()).await;
             if let Some(unread) = body {
                 hear_out(&*ingress.server.io.clock, unread).await;
             }
-            answer.unwrap_or_else(|(status, why)| failure(&object::failure(status.into(), why), "ingress"))
+            let mut response = answer.unwrap_or_else(|(status, why)| match ingress.port {
+                Port::Calls { .. } => failure(&object::failure(status.into(), why), "ingress"),
+                Port::Admin { .. } => document(status, &json!({ "message": why, "restate_code": null })),
+            });
+            page.into_iter().for_each(|page| pages::share(page, &parts, response.headers_mut()));
+            response
         })
     })
 }
@@ -103,9 +128,9 @@ fn failure(CallOutcome { code, message, details, .. }: &CallOutcome, source: &'s
 }
 
 fn with_id(mut response: Response<Body>, id: &str) -> Response<Body> {
-    response
-        .headers_mut()
-        .extend(HeaderValue::from_str(id).ok().map(|id| (http::HeaderName::from_static(INVOCATION_ID), id)));
+    if let Ok(id) = HeaderValue::from_str(id) {
+        response.headers_mut().insert(INVOCATION_ID, id);
+    }
     response
 }
 
@@ -141,17 +166,19 @@ impl Drop for Counted<'_> {
 }
 
 impl Ingress {
-    async fn answer(&self, parts: &Parts, body: &mut Option<Body>) -> Answer {
+    async fn answer(&self, parts: &Parts, body: &mut Option<Body>, is_allowed_page: bool) -> Answer {
         let server = &self.server;
         let busy = || (429, format!("this member serves {INGRESS_REQUESTS_MAX} requests already"));
         let _entered = Entered::among(&self.requests, INGRESS_REQUESTS_MAX).ok_or_else(busy)?;
-        // A web page could act in its visitor's name (CSRF). A URL typed into the browser is allowed.
-        if parts.headers.get("sec-fetch-site").is_some_and(|site| site != "none") || parts.headers.contains_key(ORIGIN)
-        {
-            return Err((403, "requests from web pages are refused".into()));
+        match is_allowed_page {
+            true if parts.method == http::Method::OPTIONS => return Ok(respond(204, "", Bytes::new())),
+            true => {}
+            false => pages::refuse(server, parts)?,
         }
-        origin::check_host(parts, || server.address_of(server.identity.id)).map_err(unserved)?;
         let path = route::segments(parts.uri.path())?;
+        if let Port::Admin { ingress } = &self.port {
+            return Box::pin(self.administer(parts, &path, body, ingress.as_ref())).await;
+        }
         if path == ["restate", "health"] {
             return self.health();
         }
@@ -159,15 +186,19 @@ impl Ingress {
         let service = self.service(path.first().filter(|name| *name != "restate")).await?;
         match route::parse(&parts.method, &path, service.as_ref().map(|it| it.kind() != ServiceKind::Service))? {
             Route::Health => self.health(),
-            Route::Lookup => self.look_up(&caller, &self.read(body).await?.0).await,
-            Route::Deploy => self.deploy(parts, &self.read(body).await?.0).await,
+            Route::Deploy | Route::Manage { .. } if is_allowed_page => {
+                Err((403, "web pages may not use this route".into()))
+            }
+            Route::Manage { id, verb } => Box::pin(self.manage(&caller, parts, &id, &verb)).await,
+            Route::Deploy => Box::pin(self.deploy(parts, &self.read(body).await?.0)).await,
             Route::Call { target, is_send } => {
                 self.call(&caller, parts, (target, &service.unwrap_or_default(), is_send), self.read(body).await?).await
             }
-            Route::Result { name, .. } if !name.id.is_empty() && object::parse_id(&name.id).is_none() => {
-                Err((400, format!("\"{:.100}\" is not an invocation id", name.id.escape_debug().to_string())))
+            Route::Read { name: Some(name), wanted } => self.result(&caller, name, (wanted, false)).await,
+            Route::Read { name: None, wanted } => {
+                let name = results::named(&self.read(body).await?.0)?;
+                self.result(&caller, name, (wanted, false)).await
             }
-            Route::Result { name, waits } => self.result(&caller, name, (waits, false)).await,
             Route::Awakeable { id, resolves } => {
                 let Input(value, _counted) = self.read(body).await?;
                 let outcome = match resolves {
@@ -189,53 +220,20 @@ impl Ingress {
         }
     }
 
-    async fn deploy(&self, parts: &Parts, body: &[u8]) -> Answer {
-        #[derive(serde::Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct Asked {
-            uri: String,
-            #[serde(default)]
-            use_http_11: bool,
-            #[serde(default, rename = "force")]
-            _force: bool,
-        }
-        let caller = admission::caller_of(&self.server, parts, "/cairn.v1.Deployments/Add").await;
-        let caller =
-            caller.map_err(|status| (unserved(status).0, "adding a deployment needs the role root".to_owned()))?;
-        let asked: Asked = parsed(body)?;
-        let asked = AddDeploymentRequest { url: asked.uri, is_http1: asked.use_http_11, ..Default::default() };
-        let added =
-            deployments::add(&self.server, (&caller, self.server.deadline_in(None)), asked).await.map_err(unserved)?;
-        let services: Vec<Value> = added.services.iter().map(|service| json!({ "name": service.name })).collect();
-        let id = added.deployment.unwrap_or_default().id.to_string();
-        Ok(document(if added.is_new { 201 } else { 200 }, &json!({ "id": id, "services": services })))
-    }
-
-    async fn look_up(&self, caller: &Caller, body: &[u8]) -> Answer {
-        #[derive(serde::Deserialize)]
-        #[serde(tag = "target", rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
-        enum Asked {
-            Workflow { workflow_name: String, workflow_key: String },
-        }
-        let Asked::Workflow { workflow_name: service, workflow_key: key } = parsed(body)?;
-        let target = Some(HandlerName { service, key, handler: String::new() });
-        let get = GetInvocation { name: Some(InvocationName { target, ..Default::default() }), wait_ms: 0 };
-        let options = ReadOptions { serializable: false, deadline: self.server.deadline_in(None) };
-        match self.server.await_invocation(options, caller, get).await.map_err(unserved)?.1.map_err(refused)?.id {
-            id if id.is_empty() => Err((404, "this workflow has no run".into())),
-            id => Ok(document(200, &json!({ "invocationId": id }))),
-        }
+    /// Reads this member's own state.
+    fn view<T>(&self, read: impl FnOnce(&View) -> Result<T, Fault>) -> Result<T, Refusal> {
+        self.server.reader.shared_view().and_then(|view| read(&view.1)).map_err(internal).map_err(unserved)
     }
 
     /// A member that lacks a service makes sure that it is up to date.
     async fn service(&self, name: Option<&String>) -> Result<Option<DurableService>, Refusal> {
         let Some(name) = name else { return Ok(None) };
-        let find = || object::service(&self.server.reader.shared_view()?.1, name);
-        if let Some(found) = find().map_err(internal).map_err(unserved)? {
+        let find = || self.view(|rows| object::service(rows, name));
+        if let Some(found) = find()? {
             return Ok(Some(found));
         }
         self.server.read_barrier(self.server.deadline_in(None)).await.map_err(unserved)?;
-        find().map_err(internal).map_err(unserved)
+        find()
     }
 
     async fn read(&self, body: &mut Option<Body>) -> Result<Input<'_>, Refusal> {
@@ -297,7 +295,7 @@ impl Ingress {
         (target, service, is_send): (HandlerName, &DurableService, bool),
         Input(input, counted): Input<'_>,
     ) -> Answer {
-        let delay = route::delay(parts.uri.query().unwrap_or_default(), is_send)?;
+        let delay = route::delay(parts.uri.query().unwrap_or_default())?;
         let is_main = object::handler_of(service, &target.handler).is_ok_and(|it| it.access() == HandlerAccess::Main);
         let once = parts.headers.get(IDEMPOTENCY_KEY).map(HeaderValue::to_str).transpose();
         let once = once.map_err(|_| (400, format!("the header {IDEMPOTENCY_KEY} is not ASCII")))?;
@@ -328,11 +326,22 @@ impl Ingress {
         let answer = match (is_send, reply.is_new) {
             (true, is_new) => {
                 let status = if is_new { "Accepted" } else { "PreviouslyAccepted" };
-                Ok(document(202, &json!({ "invocationId": reply.id, "status": status })))
+                let mut sent = json!({ "invocationId": reply.id, "status": status });
+                if delay.is_some()
+                    && let Some(due) = self.execution_time(&reply.id)?
+                {
+                    sent["executionTime"] = json!(catalog::time(due));
+                }
+                Ok(document(202, &sent))
             }
             (false, false) if is_main => Ok(failure(&object::failure(409, object::ALREADY_INVOKED), "invocation")),
             (false, _) => {
-                self.result(caller, InvocationName { id: reply.id.clone(), ..Default::default() }, (true, true)).await
+                self.result(
+                    caller,
+                    InvocationName { id: reply.id.clone(), ..Default::default() },
+                    (Wanted::Attach, true),
+                )
+                .await
             }
         };
         let lost = |(status, why): Refusal| {
@@ -340,53 +349,17 @@ impl Ingress {
         };
         Ok(with_id(answer.unwrap_or_else(lost), &reply.id))
     }
-
-    /// With `is_own`, this member's state is known to have the invocation.
-    async fn result(&self, caller: &Caller, name: InvocationName, (waits, mut is_own): (bool, bool)) -> Answer {
-        let (server, caller) = (&self.server, caller.clone().without_token());
-        let get = GetInvocation { name: Some(name), wait_ms: if waits { POLL.as_millis() as u64 } else { 0 } };
-        let mut until = server.io.clock.now() + PATIENCE;
-        loop {
-            let options = ReadOptions { serializable: std::mem::take(&mut is_own), deadline: server.deadline_in(None) };
-            let reply = match server.await_invocation(options, &caller, get.clone()).await {
-                Err(status) if status.code() == Code::Unavailable && server.pause(until).await => continue,
-                found => found.map_err(unserved)?.1.map_err(refused)?,
-            };
-            until = server.io.clock.now() + PATIENCE;
-            match reply.found {
-                None => return Err((404, "there is no such invocation, or its result is not kept any more".into())),
-                Some(InvocationRow { outcome: Some(outcome), workflow, handler, .. }) => {
-                    return Ok(with_id(self.outcome(outcome, &workflow, &handler)?, &reply.id));
-                }
-                Some(_) if !waits => return Err((NOT_READY, "the invocation has not ended yet".into())),
-                Some(_) => {}
-            }
-        }
-    }
-
-    fn outcome(&self, outcome: CallOutcome, service: &str, handler: &str) -> Answer {
-        if outcome.code != 0 {
-            return Ok(failure(&outcome, "invocation"));
-        }
-        let found = self.server.reader.shared_view().and_then(|view| object::service(&view.1, service));
-        let (service, value) =
-            (found.map_err(internal).map_err(unserved)?.unwrap_or_default(), outcome.value.unwrap_or_default());
-        let content_type = match object::handler_of(&service, handler) {
-            Ok(handler) if value.is_empty() && !handler.always_has_type => "",
-            Ok(handler) => &handler.content_type,
-            Err(_) => "application/json",
-        };
-        Ok(respond(200, content_type, value))
-    }
 }
 
 /// The headers that a handler gets: none that the cluster authenticates by.
 fn headers(parts: &Parts) -> Vec<NamedText> {
     let all: &HeaderMap = &parts.headers;
     let is_ours = |value| parts.extensions.get::<Shown>().is_some() || user_token(value).is_some();
-    let passed = all
-        .iter()
-        .filter(|(name, value)| !(WITHHELD.contains(&name.as_str()) || *name == AUTHORIZATION && is_ours(value)));
+    let passed = all.iter().filter(|(name, value)| {
+        !(WITHHELD.contains(&name.as_str())
+            || name.as_str().starts_with("x-restate-")
+            || *name == AUTHORIZATION && is_ours(value))
+    });
     let passed = passed.map(|(name, value)| (name.as_str(), String::from_utf8_lossy(value.as_bytes())));
     let path = ("x-restate-ingress-path", parts.uri.path_and_query().map_or("", |it| it.as_str()).into());
     std::iter::once(path).chain(passed).map(|(name, text)| NamedText { name: name.into(), text: text.into() }).collect()

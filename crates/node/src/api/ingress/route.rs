@@ -12,16 +12,15 @@ pub(super) enum Route {
     Health,
     /// Registers the deployment that the body names.
     Deploy,
-    /// Finds the invocation id of the workflow that the body names.
-    Lookup,
+
     Call {
         target: HandlerName,
         is_send: bool,
     },
-    /// A result: waited for, or only if it is there.
-    Result {
-        name: InvocationName,
-        waits: bool,
+    /// Without a name, the body has it.
+    Read {
+        name: Option<InvocationName>,
+        wanted: Wanted,
     },
     Awakeable {
         id: String,
@@ -30,6 +29,33 @@ pub(super) enum Route {
     Cancel {
         id: String,
     },
+    /// As on the admin port.
+    Manage {
+        id: String,
+        verb: String,
+    },
+}
+
+/// What a caller wants to know of an invocation.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Wanted {
+    /// Its result, however long that takes.
+    Attach,
+    /// Its result, if it has ended.
+    Output,
+    Status,
+    Id,
+}
+
+impl Wanted {
+    fn named(verb: &str) -> Self {
+        match verb {
+            "attach" => Self::Attach,
+            "output" => Self::Output,
+            "status" => Self::Status,
+            _ => Self::Id,
+        }
+    }
 }
 
 /// An HTTP status, and why.
@@ -56,9 +82,9 @@ pub(super) fn parse(method: &Method, path: &[String], has_keys: Option<bool>) ->
     };
     let result = |id: &str, target, once: &str, verb| {
         (
-            Route::Result {
-                name: InvocationName { id: id.into(), target, idempotency_key: once.into() },
-                waits: verb == "attach",
+            Route::Read {
+                name: Some(InvocationName { id: id.into(), target, idempotency_key: once.into() }),
+                wanted: Wanted::named(verb),
             },
             &[Method::GET][..],
         )
@@ -75,18 +101,24 @@ pub(super) fn parse(method: &Method, path: &[String], has_keys: Option<bool>) ->
             (Route::Awakeable { id: (*id).into(), resolves: *verb == "resolve" }, POST)
         }
         (["restate", "invocation", id, "cancel"], _) => (Route::Cancel { id: (*id).into() }, POST),
-        (["restate", "lookup"], _) => (Route::Lookup, POST),
+        (["invocations", id, verb], _) if method == Method::PATCH => {
+            (Route::Manage { id: (*id).into(), verb: (*verb).into() }, &[Method::PATCH][..])
+        }
+        (["restate", verb @ ("attach" | "output" | "status" | "lookup")], _) => {
+            (Route::Read { name: None, wanted: Wanted::named(verb) }, POST)
+        }
         (
-            ["restate", "invocation", id, verb @ ("attach" | "output")] | ["restate", verb @ ("attach" | "output"), id],
+            ["restate", "invocation", id, verb @ ("attach" | "output" | "status")]
+            | ["restate", verb @ ("attach" | "output" | "status"), id],
             _,
         ) => result(id, None, "", *verb),
-        (["restate", "invocation", service, handler, once, verb @ ("attach" | "output")], _) => {
+        (["restate", "invocation", service, handler, once, verb @ ("attach" | "output" | "status")], _) => {
             result("", Some(target(service, "", handler)), once, *verb)
         }
-        (["restate", "invocation", service, key, handler, once, verb @ ("attach" | "output")], _) => {
+        (["restate", "invocation", service, key, handler, once, verb @ ("attach" | "output" | "status")], _) => {
             result("", Some(target(service, key, handler)), once, *verb)
         }
-        (["restate", "workflow", service, key, verb @ ("attach" | "output")], _) => {
+        (["restate", "workflow", service, key, verb @ ("attach" | "output" | "status")], _) => {
             result("", Some(target(service, key, "")), "", *verb)
         }
         (["restate", "scope", ..], _) => return Err((501, "scopes are not supported".into())),
@@ -124,13 +156,9 @@ pub(super) fn parse(method: &Method, path: &[String], has_keys: Option<bool>) ->
 }
 
 /// The `delay` of a query, such as `10s`, `1h 30m` or `PT10S`.
-pub(super) fn delay(query: &str, is_send: bool) -> Result<Option<Duration>, Refusal> {
+pub(super) fn delay(query: &str) -> Result<Option<Duration>, Refusal> {
     let mut pairs = form_urlencoded::parse(query.as_bytes());
     let is_known = |name: &str| ["delay", "delaysec"].contains(&name);
-    // With a misspelt delay, the call would start at once.
-    if let Some((name, _)) = { pairs }.find(|(name, _)| is_send && !is_known(name)) {
-        return Err((400, format!("the parameter {name:.100} is unknown; a send takes only delay")));
-    }
     let Some((name, text)) = pairs.find(|(name, _)| is_known(name)) else { return Ok(None) };
     let span = match &*name {
         "delaysec" => text.parse().ok().map(Duration::from_secs),

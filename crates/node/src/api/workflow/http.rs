@@ -11,9 +11,10 @@ use axum::routing::{get, post};
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
-    CancelRun, ConfigureWorkflow, DeleteRun, ListRuns, ResetRun, RetryRun, Run, RunEntry, RunName, RunState, SignalRun,
-    StartRun, query_reply, query_request, reply,
+    CancelRun, ConfigureWorkflow, DeleteRun, ListRuns, PauseRun, ResetRun, ResumeRun, RetryRun, Run, RunEntry, RunName,
+    RunState, SignalRun, StartRun, query_reply, query_request, reply,
 };
+use cairn_model::rules::workflow::object::parse_deployment;
 use cairn_model::rules::workflow::{is_ended, state_name};
 use cairn_sdk::workflow::{describe, history};
 use cairn_server::Server;
@@ -42,6 +43,7 @@ pub fn routes(node: Arc<Server>) -> Router {
         .route(&format!("{RUN}/signal/{{name}}"), post(signal))
         .route(&format!("{RUN}/cancel"), post(cancel))
         .route(&format!("{RUN}/retry"), post(retry))
+        .route(&format!("{RUN}/pause"), post(pause))
         .route(&format!("{RUN}/reset"), post(reset))
         .route(&format!("{RUN}/result"), get(result))
         .route(&format!("{RUN}/history"), get(journal))
@@ -91,8 +93,16 @@ async fn cancel(mut call: Call) -> Answer {
     change(&call, Change::Cancel(CancelRun { force })).await
 }
 
-async fn retry(call: Call) -> Answer {
-    change(&call, Change::Retry(RetryRun {})).await
+async fn retry(mut call: Call) -> Answer {
+    let to = call.parameter::<String>("deployment", "a deployment")?;
+    match to.map(|it| parse_deployment(&it)).transpose().map_err(invalid)? {
+        None => change(&call, Change::Retry(RetryRun {})).await,
+        deployment => change(&call, Change::Resume(ResumeRun { deployment })).await,
+    }
+}
+
+async fn pause(call: Call) -> Answer {
+    change(&call, Change::Pause(PauseRun {})).await
 }
 
 async fn reset(mut call: Call) -> Answer {

@@ -38,36 +38,15 @@ pub(in crate::api) fn record(server: &Server, kind: &Kind, reply: &reply::Kind) 
             let is_cancel = matches!(change.change, Some(Change::Cancel(_)));
             let ended =
                 find(&change.workflow, &change.id).filter(|run| is_cancel && run.state() == RunState::Cancelled);
-            ended.into_iter().for_each(|run| tracer.record(of_run(&run, FORCED, now)));
+            ended.into_iter().for_each(|run| tracer.record(Span::of_run(&run, FORCED, now)));
         }
         _ => {}
     }
 }
 
-fn attributes(run: &Run) -> Vec<(&'static str, String)> {
-    vec![
-        ("cairn.workflow.name", run.workflow.clone()),
-        ("cairn.workflow.run", run.id.clone()),
-        ("cairn.workflow.version", run.version.to_string()),
-    ]
-}
-
-fn of_run(run: &Run, error: &str, now: WallTime) -> Span {
-    let began = WallTime(run.started_at_ms.min(now.0));
-    Span {
-        context: Context::of_run(run),
-        name: format!("workflow {}", run.workflow),
-        is_call: false,
-        began,
-        took: Duration::from_millis(now.0 - began.0),
-        attributes: attributes(run),
-        error: (!error.is_empty()).then(|| error.into()),
-    }
-}
-
 fn of_record(run: &Run, record: &RunRecord, now: WallTime) -> Option<Span> {
     let (error, attempt, took_ms) = match record.kind.as_ref()? {
-        Said::End(end) if !end.restart => return Some(of_run(run, &end.error, now)),
+        Said::End(end) if !end.restart => return Some(Span::of_run(run, &end.error, now)),
         Said::Step(step) => (&step.error, step.attempts, step.took_ms),
         Said::StepFailed(failed) => (&failed.error, failed.attempts, failed.took_ms),
         _ => return None,
@@ -80,7 +59,7 @@ fn of_record(run: &Run, record: &RunRecord, now: WallTime) -> Option<Span> {
         is_call: false,
         began: WallTime(now.0 - took_ms),
         took: Duration::from_millis(took_ms),
-        attributes: [attributes(run), vec![("cairn.workflow.attempt", attempt.to_string())]].concat(),
+        attributes: [Span::run_attributes(run), vec![("cairn.workflow.attempt", attempt.to_string())]].concat(),
         error: (!error.is_empty()).then(|| task::cut(error, cairn_model::limits::TROUBLE_BYTES_MAX).into()),
     })
 }

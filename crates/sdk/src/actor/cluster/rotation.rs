@@ -121,9 +121,11 @@ impl<'a> Search<'a> {
 
 /// A reachable member for a message that another has not taken.
 pub(in crate::actor) fn substitute(core: &Arc<Core>, group: &Arc<str>) -> Option<Arc<Outbox>> {
-    match Search::new(core, group).pick().ok()? {
+    let other = match Search::new(core, group).pick().ok()? {
         Pick::Ready(outbox) => Some(outbox),
         Pick::Full(mut all) => all.pop(),
         Pick::Unreachable(_) | Pick::Empty => None,
-    }
+    };
+    sometimes!(other.is_some(), "a letter was passed on within its group");
+    other
 }

@@ -4,17 +4,17 @@
 //! token: its last record takes a new one, and whatever it sends later changes nothing.
 //!
 //! ```text
-//!   due ──► attempt ──(result)──► ended
+//!   due ──► attempt ──(result, or a limit)──► ended
 //!    ▲         ├──(suspended)──► idle ──(any new entry)──► due
-//!    │         ├──(failed, or an operation must wait)──► idle ──(its timer, or any new entry)──► due
-//!    └─(retry)─┴──(out of attempts, or an operation is invalid)──► stuck
+//!    │         ├──(failed, or an operation must wait)──► idle ──(its timer, a cancellation, an operator)──► due
+//!    └─(retry)─┴──(out of attempts, or paused)──► stuck
 //! ```
 
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
 use cairn_model::error::{Fault, KvReject, Reject};
-use cairn_model::limits::RUN_TIMERS_MAX;
+use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_TIMERS_MAX, STACK_TRACE_BYTES_MAX};
 use cairn_model::proto::v1::attempt_progress::End;
 use cairn_model::proto::v1::operation::Kind;
 use cairn_model::proto::v1::{AttemptProgress, Operation, Run, RunEntry, RunRecord, RunState, run_entry};
@@ -27,11 +27,14 @@ use cairn_model::rules::workflow::object::{
 use prost::Message as _;
 
 use super::operate::{Actor, Done};
-use super::{CANCELLED, directory, entry_of, invocation, operate, permission_to_call, share, value};
+use super::{CANCELLED, OVER_LIMIT, directory, entry_of, invocation, operate, permission_to_call, share, value};
 use crate::calendar;
 use crate::machine::Apply;
 use crate::workflow::record::{be_stuck, fullness};
-use crate::workflow::{append, derived_key, effect, end, host, key_of, put, set_timer, short, tail, take};
+use crate::workflow::{
+    append, derived_key, effect, end, has_entry, has_large_runs, host, key_of, overflow, pause, put, set_timer, short,
+    take, value_max,
+};
 
 /// The pauses before an operation that had to wait is tried again.
 const BLOCKED: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
@@ -52,7 +55,7 @@ pub(in crate::workflow) fn on_progress(
     let user = role.map(|role| Principal::Deployment { id: deployment.id.into(), role }.name());
     let (actor, mut refused) = (Actor { user, namespace: Some(deployment.namespace.clone()) }, None);
     for operation in &progress.operations {
-        let checked = check(&run, record, operation).and(share::check(apply, &run.workflow, false)?);
+        let checked = check(apply, &run, record, operation).and(share::check(apply, &run.workflow, false)?);
         let reaches_runs = checked.is_ok() && operate::reaches_runs(operation);
         if reaches_runs {
             put(apply, &mut run)?;
@@ -77,23 +80,31 @@ pub(in crate::workflow) fn on_progress(
     }
     match (refused, &progress.end) {
         (Some((operation, reject)), _) => refuse(apply, &mut run, operation, &reject)?,
-        (None, Some(ended)) => finish(apply, &mut run, record, ended)?,
+        (None, Some(ended)) => {
+            let it = invocation(&mut run);
+            it.needed = progress.needed.clone().filter(|needed| needed.calls.len() <= RUN_CHILDREN_MAX);
+            it.stack_trace = crate::task::cut(&progress.stack_trace, STACK_TRACE_BYTES_MAX).into();
+            finish(apply, &mut run, record, ended)?;
+        }
         (None, None) => {}
+    }
+    if run.is_paused && run.state() == RunState::Running && run.fence != record.fence {
+        pause::take_effect(apply, &mut run);
     }
     share::count(apply, &mut run)?;
     put(apply, &mut run).map(|()| Some(run))
 }
 
-fn check(run: &Run, record: &RunRecord, operation: &Operation) -> Result<(), Reject> {
+fn check(apply: &Apply<'_>, run: &Run, record: &RunRecord, operation: &Operation) -> Result<(), Reject> {
     let invalid = |field: &str, why| Err(Reject::Invalid { field: field.into(), why });
     match &operation.kind {
-        _ if let Some(why) = fullness(run) => invalid("journal", why),
-        Some(Kind::Sleep(_)) if run.timers.len() >= RUN_TIMERS_MAX => {
+        _ if let Some(why) = fullness(apply, run) => invalid("journal", why),
+        Some(Kind::Sleep(_)) if run.timers.len() >= RUN_TIMERS_MAX && !has_large_runs(apply) => {
             Err(Reject::LimitReached { what: "the sleeps of one run".into(), limit: RUN_TIMERS_MAX as u64 })
         }
         // A call that is under way may go on, and so may free space.
         Some(Kind::Call(_)) if !record.deferred.is_empty() => Err(KvReject::NoSpace.into()),
-        _ => check_operation(operation),
+        _ => check_operation(operation, value_max(apply)),
     }
 }
 
@@ -113,7 +124,7 @@ fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done)
     let it = invocation(run);
     let attempts = if matches!(operation.kind, Some(Kind::StepResult(_))) { it.failures + 1 } else { 0 };
     (it.is_pinned, it.failures, it.progress_ms) = (true, 0, now);
-    it.is_wait_cancelled = false;
+    (it.is_wait_cancelled, it.stack_trace, it.needed) = Default::default();
     (run.trouble, run.blocked, run.deferrals) = Default::default();
     let (mut stored, mut id_answer, mut answer) = (operation.clone(), 0, done.answer);
     match &mut stored.kind {
@@ -130,9 +141,10 @@ fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done)
     }
     let answers = [done.id.map(|id| (id_answer, value(id))), answer.map(|answer| (operation.answer, answer))];
     for (call, outcome) in answers.into_iter().flatten() {
-        append(apply, run, RunEntry { attempts, ..entry_of(run_entry::Kind::Answer, call, &outcome) })?;
+        append(apply, run, RunEntry { attempts, ..entry_of(apply, run_entry::Kind::Answer, call, &outcome) })?;
     }
-    done.awaits.map_or(Ok(()), |awaited| operate::note_awaited(apply, run, operation.answer, awaited).map(drop))
+    done.awaits.map_or(Ok(()), |awaited| operate::note_awaited(apply, run, operation.answer, awaited).map(drop))?;
+    overflow::trim(apply, run)
 }
 
 /// Ends an attempt whose operation was refused. The journal does not have that operation, so the next attempt repeats it.
@@ -144,14 +156,24 @@ fn refuse(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, reject: &
             role => format!("; the role {role} needs {}", permission_for(apply, operation, &deployment.namespace)?),
         };
     }
+    // An operator can give the built-in service the role that it lacks.
+    if has_large_runs(apply) && matches!(reject, Reject::Invalid { field, .. } if field != "call") {
+        return fail_at_limit(apply, run, &why);
+    }
     // A service may be deployed after its caller.
-    if !effect::is_temporary(reject) && !matches!(reject, Reject::NotFound(_) | Reject::Kv(KvReject::EntryFull)) {
+    if !effect::is_temporary(apply, reject) && !matches!(reject, Reject::NotFound(_) | Reject::Kv(KvReject::EntryFull))
+    {
         be_stuck(run, &why);
         return Ok(());
     }
     let pause_ms = BLOCKED.nth(run.deferrals.try_into().unwrap_or(u32::MAX)).as_millis() as u64;
     effect::defer(run, &why);
     rest(apply, run, Some(pause_ms))
+}
+
+/// Ends a call that no retry could take further. Its callers get the reason, and its object is free.
+pub(in crate::workflow) fn fail_at_limit(apply: &mut Apply<'_>, run: &mut Run, why: &str) -> Result<(), Fault> {
+    end(apply, run, RunState::Failed, entry_of(apply, run_entry::Kind::End, 0, &failure(OVER_LIMIT, why)))
 }
 
 /// The permission that an operation needs, in words.
@@ -169,8 +191,11 @@ fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> 
 
 fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End) -> Result<(), Fault> {
     match ended {
-        End::Result(outcome) if let Err(reject) = check_outcome("the result", outcome) => {
-            be_stuck(run, &reject.to_string())
+        End::Result(outcome) if let Err(reject) = check_outcome("the result", outcome, value_max(apply)) => {
+            match has_large_runs(apply) {
+                true => fail_at_limit(apply, run, &reject.to_string())?,
+                false => be_stuck(run, &reject.to_string()),
+            }
         }
         End::Result(outcome) => {
             let state = match outcome.code {
@@ -179,7 +204,7 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
                 _ => RunState::Failed,
             };
             run.host = 0;
-            end(apply, run, state, entry_of(run_entry::Kind::End, 0, outcome))?;
+            end(apply, run, state, entry_of(apply, run_entry::Kind::End, 0, outcome))?;
         }
         End::Stuck(why) => be_stuck(run, why),
         End::Failed(failure) => {
@@ -187,12 +212,17 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
             run.trouble = short(&failure.why);
             rest(apply, run, Some(failure.pause_ms))?;
             note_wait(apply, run, "its next attempt");
+            // The handler may have failed before it heard of a cancellation, which must not wait out the pause.
+            let is_cancel = |entry: &RunEntry| entry.kind() == run_entry::Kind::Cancel;
+            if run.cancelled && has_large_runs(apply) && has_entry(&apply.rows, run, record.seen, is_cancel)? {
+                wake(apply, run)?;
+            }
         }
         End::Suspended(what) => {
             rest(apply, run, None)?;
             run.trouble.clear();
             let is_news = |entry: &RunEntry| entry.kind() != run_entry::Kind::Command;
-            run.idle = record.seen >= run.entries || !tail(&apply.rows, run, record.seen)?.iter().any(is_news);
+            run.idle = record.seen >= run.entries || !has_entry(&apply.rows, run, record.seen, is_news)?;
             sometimes!(!run.idle, "an answer came while its run was suspending");
             note_wait(apply, run, if run.idle { what } else { "" });
         }
@@ -207,20 +237,62 @@ fn note_wait(apply: &Apply<'_>, run: &mut Run, what: &str) {
 /// Ends the attempt. The next is due after a pause, or else when the journal gains an entry.
 fn rest(apply: &mut Apply<'_>, run: &mut Run, pause_ms: Option<u64>) -> Result<(), Fault> {
     host::fence(apply, run);
-    run.idle = true;
+    (run.idle, invocation(run).wants_suspension) = (true, false);
     crate::workflow::clear_timers(apply, run, OWN_TIMER)?;
     pause_ms.map_or(Ok(()), |pause_ms| set_timer(apply, run, OWN_TIMER, pause_ms))
 }
 
-/// A stuck run goes on, with all its attempts.
+/// A stuck run goes on. Unless it was only paused, it has all its attempts again.
 pub(in crate::workflow) fn on_resumed(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     if !is_deployed(run) {
         return Ok(());
     }
-    (run.idle, invocation(run).failures) = (false, 0);
+    run.idle = false;
+    if !run.is_paused {
+        invocation(run).failures = 0;
+    }
     // Only an operator has a journal replayed on other code.
     invocation(run).is_pinned &= directory::service_at(&apply.rows, &run.workflow, run.version)?.is_some();
     follow_service(apply, run)
+}
+
+/// Moves a call to a deployment, or with 0 to the one that gets new calls. Returns false if it is there already.
+pub(in crate::workflow) fn move_to(
+    apply: &mut Apply<'_>,
+    run: &mut Run,
+    to: u32,
+) -> Result<Result<bool, String>, Fault> {
+    if !is_deployed(run) {
+        return Ok(Err("is served by workflow hosts, and has no deployment".into()));
+    }
+    let service =
+        directory::service_at(&apply.rows, &run.workflow, to)?.filter(|it| it.is_deployed).unwrap_or_default();
+    let is_executing = run.host > 0 && !run.idle && !run.is_paused && run.trouble.is_empty();
+    let it = invocation(run);
+    let has_handler = directory::handler_of(&service, &it.handler).is_ok_and(|found| found.access == it.access);
+    let name = if to == 0 { "the latest deployment".into() } else { format!("deployment {to}") };
+    match directory::deployment(&apply.rows, service.version)?.filter(|_| has_handler) {
+        None => {
+            return Ok(Err(format!(
+                "cannot move: {name} does not exist, or has no handler {} of the same type",
+                it.handler
+            )));
+        }
+        Some(found) if found.is_standby => {
+            return Ok(Err(format!("cannot move: the version of {name} is not good yet")));
+        }
+        Some(found) if found.id == run.version => return Ok(Ok(false)),
+        Some(_) if is_executing => return Ok(Err("cannot move while it may be in a step; pause it first".into())),
+        Some(_) => {}
+    }
+    (invocation(run).is_pinned, invocation(run).failures) = (true, 0);
+    directory::pin(apply, run, run.version, service.version)?;
+    run.version = service.version;
+    if run.host > 0 {
+        host::fence(apply, run);
+    }
+    // A journal that does not suit the code shows at once, while the old deployment is still there.
+    wake(apply, run).map(|()| Ok(true))
 }
 
 /// A run's deployment is removed. Unless the run is pinned, the one that gets new calls takes it.
@@ -238,7 +310,7 @@ pub(super) fn on_orphaned(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fa
 }
 
 /// Makes a run's next attempt due.
-pub(super) fn wake(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+pub(in crate::workflow) fn wake(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     if is_deployed(run) && run.idle {
         (run.idle, run.waits_for) = Default::default();
         follow_service(apply, run)?;

@@ -18,14 +18,16 @@ pub(crate) use cairn_model::rules::workflow::object::check_put;
 use cairn_model::table::{Read, Table, prefix_range};
 use prost::Message as _;
 
-use super::{Refusable, attempt, counters, counters_mut, delete, jobs, names};
+use super::{Refusable, attempt, counters, counters_mut, edit, jobs, names};
 use crate::machine::Apply;
 use crate::table::{ALL, number_key};
-use crate::workflow::{first_key, first_rows, host, take_listed};
+use crate::workflow::{first_key, first_rows, has_large_runs, host, take_listed};
 use crate::{calendar, namespace, table};
 
-/// The tag of a removed deployment whose runs have not all been told.
-const REMOVED: u8 = b'r';
+/// The tag of a deployment that was removed or registered again, and whose runs have not all been told.
+const UNTOLD: u8 = b'r';
+/// Follows the id in such a key if another deployment has taken the new calls, which concerns only unpinned runs.
+const SUPERSEDED: &[u8] = b"s";
 
 fn service_key(name: &str, version: u32) -> Vec<u8> {
     [name.as_bytes(), &[0], &version.to_be_bytes()].concat()
@@ -65,7 +67,8 @@ pub(crate) fn change_deployment(apply: &mut Apply<'_>, change: &ChangeDeployment
     match &change.change {
         Some(Change::Put(it)) => put_url(apply, it),
         Some(Change::Remove(it)) => remove_asked(apply, it),
-        Some(Change::DeleteObjects(it)) => delete::delete(apply, it),
+        Some(Change::DeleteObjects(it)) => edit::delete(apply, it),
+        Some(Change::SetState(it)) => edit::set(apply, it),
         Some(Change::Register(it)) => jobs::register(apply, it).map(|()| Ok(ChangeDeploymentReply::default())),
         None => Err(Fault::new("the log holds a change of a deployment that this version does not know")),
     }
@@ -76,9 +79,10 @@ fn put_url(apply: &mut Apply<'_>, asked: &PutDeployment) -> Refusable<ChangeDepl
     let new = Deployment { job: String::new(), is_standby: false, ..asked.deployment.clone().unwrap_or_default() };
     let old = all(&apply.rows)?.into_iter().find(|old| old.job.is_empty() && old.url == new.url);
     let is_new = old.is_none();
+    let known = old.as_ref().filter(|_| !asked.force).map(|old| old.services.clone()).unwrap_or_default();
     let written = put(apply, (old, new), &asked.services)?;
-    written.iter().try_for_each(|it| activate(apply, it.id))?;
-    Ok(written.map(|it| ChangeDeploymentReply { deployment: Some(it), is_new, ..Default::default() }))
+    written.iter().try_for_each(|it| activate(apply, it.id, &known))?;
+    Ok(written.map(|it| ChangeDeploymentReply { deployment: Some(shown(it)), is_new, ..Default::default() }))
 }
 
 /// Writes a deployment and its services. It gets no new calls until it is [activated](activate).
@@ -138,13 +142,31 @@ pub(super) fn put(
         names::take(apply, name, &new.namespace)?;
     }
     apply.rows.put(Table::Deployments, &new.id.to_be_bytes(), &new.encode_to_vec())?;
+    if has_large_runs(apply) {
+        announce(apply, new.id, &[])?;
+    }
     Ok(Ok(new))
 }
 
-/// Sends the new calls of its services to a deployment.
-pub(super) fn activate(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
+/// Without the values of its headers, which may be secrets.
+fn shown(mut deployment: Deployment) -> Deployment {
+    deployment.headers.iter_mut().for_each(|line| line.truncate(line.find(':').unwrap_or(0)));
+    deployment
+}
+
+/// Sends the new calls of its services to a deployment, except those of `kept` that go elsewhere.
+pub(super) fn activate(apply: &mut Apply<'_>, id: u32, kept: &[String]) -> Result<(), Fault> {
     let Some(found) = deployment(&apply.rows, id)? else { return Ok(()) };
     for name in &found.services {
+        if let Some(other) =
+            service(&apply.rows, name)?.filter(|it| it.is_deployed && it.version != id && has_large_runs(apply))
+        {
+            if kept.contains(name) {
+                continue;
+            }
+            announce(apply, other.version, SUPERSEDED)?;
+        }
+
         // A host may have taken the name while this deployment stood by.
         if let Some(row) = service_at(&apply.rows, name, id)?
             && names::check(apply, &row, &found)?.is_ok()
@@ -177,32 +199,43 @@ fn remove_asked(
         return Ok(Err(Reject::Conflict(format!("deployment {id} has runs that have not ended, such as {run}"))));
     }
     jobs::forget(apply, &old)?;
-    remove(apply, id).map(|()| Ok(ChangeDeploymentReply { deployment: Some(old), ..Default::default() }))
+    remove(apply, id).map(|()| Ok(ChangeDeploymentReply { deployment: Some(shown(old)), ..Default::default() }))
 }
 
 pub(super) fn remove(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
     let Some(old) = deployment(&apply.rows, id)? else { return Ok(()) };
     apply.rows.remove(Table::Deployments, &id.to_be_bytes())?;
     counters_mut(apply).deployments -= 1;
-    if first_run(&apply.rows, id)?.is_some() {
-        apply.rows.put(Table::Invocations, &[&[REMOVED][..], &id.to_be_bytes()].concat(), &pin_prefix(id))?;
-    }
+    announce(apply, id, &[])?;
     old.services.iter().try_for_each(|name| remove_service(apply, name, id))
 }
 
-pub(in crate::workflow) fn has_orphans(rows: &impl Read) -> Result<bool, Fault> {
-    Ok(first_key(rows, Table::Invocations, prefix_range(&[REMOVED]))?.is_some())
+/// Has [`tell_runs`] visit the runs of a deployment.
+fn announce(apply: &mut Apply<'_>, id: u32, suffix: &[u8]) -> Result<(), Fault> {
+    if first_run(&apply.rows, id)?.is_some() {
+        apply.rows.put(Table::Invocations, &[&[UNTOLD][..], &id.to_be_bytes(), suffix].concat(), &pin_prefix(id))?;
+    }
+    Ok(())
 }
 
-/// Tells up to `most` runs that their deployment is removed, and returns their number.
-pub(in crate::workflow) fn tell_orphans(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let first = first_rows(&apply.rows, Table::Invocations, prefix_range(&[REMOVED]), 1)?.pop();
+pub(in crate::workflow) fn has_untold(rows: &impl Read) -> Result<bool, Fault> {
+    Ok(first_key(rows, Table::Invocations, prefix_range(&[UNTOLD]))?.is_some())
+}
+
+/// Tells up to `most` runs that their deployment is removed, or that a registration ends their pause. Returns their number.
+pub(in crate::workflow) fn tell_runs(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    let first = first_rows(&apply.rows, Table::Invocations, prefix_range(&[UNTOLD]), 1)?.pop();
     let Some((place, last)) = first.filter(|_| most > 0) else { return Ok(0) };
-    let rest = (Bound::Excluded(last), prefix_range(&[b"d", &place[1..]].concat()).1);
+    let rest = (Bound::Excluded(last), prefix_range(&[b"d", &place[1..5]].concat()).1);
     let runs = first_rows(&apply.rows, Table::Invocations, rest, most)?;
+    let is_removed = apply.rows.get(Table::Deployments, &place[1..5])?.is_none();
     for row in &runs {
         let Some(mut run) = take_listed(apply, Table::Invocations, row)? else { continue };
-        attempt::on_orphaned(apply, &mut run)?;
+        if is_removed {
+            attempt::on_orphaned(apply, &mut run)?;
+        } else if super::is_backing_off(&run) && !(place[5..] == *SUPERSEDED && super::invocation(&mut run).is_pinned) {
+            attempt::wake(apply, &mut run)?;
+        }
         crate::workflow::put(apply, &mut run)?;
     }
     match runs.last().filter(|_| runs.len() == most) {
@@ -286,7 +319,7 @@ pub fn list_deployments(
         }
         let (runs, instances) = (pinned.len() as u64, jobs::urls(rows, &deployment)?.len() as u32);
         let version = jobs::entry(rows, &deployment)?.map_or(0, |(_, entry)| entry.version);
-        reply.deployments.push(Listed { deployment: Some(deployment), runs, current, version, instances });
+        reply.deployments.push(Listed { deployment: Some(shown(deployment)), runs, current, version, instances });
     }
     Ok(reply)
 }

@@ -13,6 +13,8 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::workflow::object::{ID_BYTES, OWN_TIMER, check_key, failure, id_of, is_deployed};
 use cairn_model::rules::workflow::{invalid, path};
 
+use cairn_model::spans;
+
 use super::store::{Object, Part};
 use super::{CANCELLED, Refusable, attempt, directory, entry_of, invocation, is_admitted, queue, results, share};
 use crate::calendar;
@@ -23,7 +25,8 @@ use crate::namespace::account::{self, Growth};
 use crate::table::Table;
 use crate::workflow::change::{check_live, create};
 use crate::workflow::{
-    append, clear_timers, end, find, host, key, put, quarantine, retention, set_timer, settings, take_listed,
+    append, clear_timers, end, find, has_large_runs, host, key, put, quarantine, retention, set_timer, settings,
+    take_listed,
 };
 
 /// The failure code of a call that would wait for itself: Loop Detected.
@@ -45,7 +48,17 @@ pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &s
         }
     };
     let Ok(id) = call.id[..].try_into() else { return Ok(invalid("id", format!("it needs {ID_BYTES} bytes"))) };
-    Ok(invoke(apply, call, (id, false), permit)?.map(|it| InvokeReply { id: id_of(&it.id), is_new: it.is_new }))
+    Ok(invoke(apply, call, Origin { id, is_awaited: false, trace: String::new() }, permit)?
+        .map(|it| InvokeReply { id: id_of(&it.id), is_new: it.is_new }))
+}
+
+/// What a call has from its caller.
+pub(super) struct Origin {
+    pub(super) id: results::Topic,
+    /// Another run may wait for it, and so close a cycle.
+    pub(super) is_awaited: bool,
+    /// The caller's span. A header of the call takes precedence.
+    pub(super) trace: String,
 }
 
 pub(super) struct Invoked {
@@ -61,7 +74,7 @@ pub(super) struct Invoked {
 pub(super) fn invoke(
     apply: &mut Apply<'_>,
     call: &Invoke,
-    (id, is_awaited): (results::Topic, bool),
+    Origin { id, is_awaited, trace }: Origin,
     permit: impl FnOnce(Option<&DurableService>, &[u8]) -> Result<(), Reject>,
 ) -> Refusable<Invoked> {
     let HandlerName { service: name, key, handler } = call.target.clone().unwrap_or_default();
@@ -123,7 +136,9 @@ pub(super) fn invoke(
     }
     let invocation = Invocation { idempotency_key: once.into(), ..invocation_of(service, handler, &key) };
     let (key, invocation) = (Bytes::copy_from_slice(&id), Some(invocation));
-    let new = Run { workflow: name, id: run_id.clone(), key, invocation, ..Run::default() };
+    let given = call.headers.iter().find(|it| it.name == spans::HEADER).and_then(|it| spans::Context::parse(&it.text));
+    let trace = if has_large_runs(apply) { given.map_or(trace, |it| it.to_string()) } else { String::new() };
+    let new = Run { workflow: name, id: run_id.clone(), key, invocation, trace, ..Run::default() };
     let input = RunEntry { value: call.input.clone(), texts: call.headers.clone(), ..RunEntry::default() };
     let mut run = create(apply, new, input)?;
     started(apply, &mut run, call.delay_ms)?;
@@ -207,10 +222,10 @@ pub(in crate::workflow) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Res
         Stage::Delayed => arrive(apply, run),
         Stage::Admitted => attempt::wake(apply, run),
         Stage::Queued => {
-            let Some(cycle) = queue::cycle(&apply.rows, run)? else { return Ok(()) };
+            let Some(cycle) = super::cycle::find(apply, run)? else { return Ok(()) };
             sometimes!("a call cycle was found");
             let why = format!("call cycle: {cycle}; the last waits for the object that the first has");
-            end(apply, run, RunState::Failed, entry_of(Kind::End, 0, &failure(CYCLE, why)))
+            end(apply, run, RunState::Failed, entry_of(apply, Kind::End, 0, &failure(CYCLE, why)))
         }
     }
 }
@@ -219,12 +234,13 @@ pub(in crate::workflow) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Res
 pub(in crate::workflow) fn cancel(apply: &mut Apply<'_>, run: &mut Run) -> Result<bool, Fault> {
     if !is_admitted(run) {
         run.cancelled = true;
-        end(apply, run, RunState::Cancelled, entry_of(Kind::End, 0, &failure(CANCELLED, "canceled")))?;
+        end(apply, run, RunState::Cancelled, entry_of(apply, Kind::End, 0, &failure(CANCELLED, "canceled")))?;
         return Ok(true);
     }
     if is_deployed(run) {
         // Its SDK expects each cancellation, and cancels its calls itself.
         run.cancelled = true;
+        run.is_paused &= run.state() == RunState::Stuck;
         invocation(run).is_wait_cancelled |= !run.blocked.is_empty();
         append(apply, run, RunEntry { kind: Kind::Cancel.into(), ..RunEntry::default() })?;
         if run.state() == RunState::Stuck {

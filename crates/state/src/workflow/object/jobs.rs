@@ -111,6 +111,7 @@ fn put(
     let old = at.map(|at| deployment(&apply.rows, job.deployments[at].id)).transpose()?.flatten();
     let new = Deployment {
         url: String::new(),
+        headers: Vec::new(),
         job: job.name.clone(),
         port: spec.service.as_ref().map(|service| service.deployment.clone()).unwrap_or_default(),
         role: spec.steps.iter().flat_map(|step| &step.options).map(|options| options.role.clone()).collect(),
@@ -140,7 +141,7 @@ fn put(
 /// Sends new calls to the deployment of a job's last good version.
 pub(crate) fn on_good(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     let good = program_at(&apply.rows, job, job.good_version)?;
-    job.deployments.iter().filter(|it| it.program == good).try_for_each(|it| directory::activate(apply, it.id))
+    job.deployments.iter().filter(|it| it.program == good).try_for_each(|it| directory::activate(apply, it.id, &[]))
 }
 
 /// Whether a deployment is of neither the newest nor the last good version.

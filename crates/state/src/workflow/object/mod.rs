@@ -12,9 +12,10 @@
 //! | `names` | to whom the name of a service belongs |
 //! | `jobs` | deployments that a job's instances serve |
 //! | `invoke` | a call's start and its end |
-//! | `queue` | the order of an object's exclusive calls, and cycles among them |
+//! | `queue` | the order of an object's exclusive calls |
+//! | `cycle` | calls that wait for themselves |
 //! | `store` | an object's state and promises |
-//! | `delete` | an operator's deletion of those |
+//! | `edit` | an operator's changes of those |
 //! | `results` | invocation ids, idempotency keys, and the runs that wait for a result |
 //! | `share` | how much of the cluster's bounds one service may take |
 //! | `operate` | what a handler asks for |
@@ -35,12 +36,13 @@
 //! | `e` | calendar time, that hash | invocation id |
 //! | `w` | invocation id, or hash of a promise's name; run, call | the waiting run's key |
 //! | `d` | deployment, run | the key of a run that has not ended |
-//! | `r` | removed deployment | the key under `d` of the last run that was told |
+//! | `r` | deployment that has changed; a byte if it is only superseded | the key under `d` of the last run that was told |
 
 mod attempt;
 pub(crate) mod check;
-mod delete;
+mod cycle;
 mod directory;
+mod edit;
 mod invoke;
 pub mod jobs;
 mod names;
@@ -53,17 +55,17 @@ mod store;
 use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
 use cairn_model::proto::v1::{self, CallOutcome, Head, Invocation, ObjectCounters, Run, RunEntry, run_entry};
 use cairn_model::rules::workflow;
-pub(crate) use cairn_model::rules::workflow::object::OWN_TIMER;
 pub use cairn_model::rules::workflow::object::{
     CANCEL_SIGNAL, check_invoke, check_key, failure, id_of, is_deployed, parse_id,
 };
+pub(crate) use cairn_model::rules::workflow::object::{OWN_TIMER, is_backing_off};
 
-pub(super) use self::attempt::{on_progress, on_resumed};
+pub(super) use self::attempt::{fail_at_limit, move_to, on_progress, on_resumed, wake};
 pub(crate) use self::directory::change_deployment;
 pub use self::directory::{
     all as deployments, deployment, first_run, handler_of, list_deployments, service, service_at,
 };
-pub(super) use self::directory::{check_hosted, has_orphans, put_hosted, tell_orphans};
+pub(super) use self::directory::{check_hosted, has_untold, put_hosted, tell_runs};
 pub(crate) use self::invoke::invoke_from_outside;
 pub(super) use self::invoke::{as_main, cancel, on_ended, on_removed, on_timer, started};
 pub(crate) use self::names::first_of as first_name_of;
@@ -72,7 +74,7 @@ pub(crate) use self::operate::signal_from_outside;
 pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
 pub use self::results::find_invocation;
 pub(crate) use self::results::{each_result, migrate as migrate_results};
-pub(super) use self::results::{forget_results, has_old_results};
+pub(super) use self::results::{forget_results, has_old_results, stop_awaiting};
 pub use self::store::{each_object, get_object, state_page};
 use crate::machine::Apply;
 
@@ -81,6 +83,8 @@ pub(crate) const DEPLOYED: &str = "*";
 /// The failure code of a cancelled call, as the SDKs expect it.
 pub(crate) const CANCELLED: u32 = 409;
 
+/// The failure code of a call that has exceeded a limit: Content Too Large.
+pub const OVER_LIMIT: u32 = 413;
 /// The failure of a second call of a workflow, as the SDKs' users know it.
 pub const ALREADY_INVOKED: &str = "the workflow method was already invoked";
 
@@ -138,14 +142,26 @@ pub fn code_of(reject: &Reject) -> u32 {
 }
 
 /// An outcome as an entry of a journal.
-fn entry_of(kind: run_entry::Kind, call: u64, outcome: &CallOutcome) -> RunEntry {
+fn entry_of(apply: &Apply<'_>, kind: run_entry::Kind, call: u64, outcome: &CallOutcome) -> RunEntry {
     let entry = RunEntry { kind: kind.into(), call, ..RunEntry::default() };
     match (outcome.code, &outcome.value) {
         (0, Some(value)) => RunEntry { value: value.clone(), ..entry },
         (0, None) => RunEntry { is_void: true, ..entry },
         (code, _) => {
-            let error = if outcome.message.is_empty() { "failed".into() } else { super::short(&outcome.message) };
-            RunEntry { code, error, texts: outcome.details.clone(), ..entry }
+            let is_whole = super::has_large_runs(apply);
+            let error = match &*outcome.message {
+                // Hosts know a failure by its text.
+                "" => "failed".into(),
+                text if is_whole => text.into(),
+                text => super::short(text),
+            };
+            RunEntry {
+                code,
+                error,
+                is_void: is_whole && outcome.message.is_empty(),
+                texts: outcome.details.clone(),
+                ..entry
+            }
         }
     }
 }
@@ -157,7 +173,8 @@ pub fn outcome_of(entry: &RunEntry) -> CallOutcome {
             CallOutcome { value: (!entry.is_void).then(|| entry.value.clone()), ..CallOutcome::default() }
         }
         code => {
-            CallOutcome { details: entry.texts.clone(), ..failure(if code == 0 { 500 } else { code }, &entry.error) }
+            let message = if entry.is_void { "" } else { &entry.error };
+            CallOutcome { details: entry.texts.clone(), ..failure(if code == 0 { 500 } else { code }, message) }
         }
     }
 }

@@ -5,21 +5,22 @@
 use bytes::Bytes;
 use cairn_model::error::AuthReject;
 use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::error_text::Cause;
 use cairn_model::ids::TaskId;
-use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_VALUE_BYTES_MAX};
+use cairn_model::limits::RUN_CHILDREN_MAX;
 use cairn_model::proto::v1::operation::{Attach, Call, Kind};
 use cairn_model::proto::v1::{
     CallOutcome, ChangeRunReply, DurableService, HandlerAccess, Operation, Run, RunEntry, RunName, RunRecord,
     SignalInvocation, run_entry,
 };
 use cairn_model::rules::workflow::object::{
-    BUILT_IN, CANCEL_SIGNAL, check_bytes, check_invoke, check_signal, failure, id_of, is_deployed,
+    BUILT_IN, CANCEL_SIGNAL, check_bytes, check_invoke_within, check_signal, failure, id_of, is_deployed,
 };
 use cairn_model::rules::workflow::{invalid, is_ended, path};
 use cairn_model::table::Table;
 use prost::Message as _;
 
-use super::invoke::{invoke, run_key};
+use super::invoke::{Origin, invoke, run_key};
 use super::results::Topic;
 use super::store::{Object, Part};
 use super::{ALREADY_INVOKED, Refusable, code_of, entry_of, results, value};
@@ -27,7 +28,7 @@ use crate::command::is_put_off;
 use crate::machine::Apply;
 use crate::namespace::account::Growth;
 use crate::workflow::effect::Outcome;
-use crate::workflow::{append, cancel, derived_key, effect, put, retention, signal, take};
+use crate::workflow::{append, cancel, derived_key, effect, has_large_runs, put, retention, signal, take, value_max};
 use crate::{namespace, table};
 
 /// Whose permissions a handler has.
@@ -124,7 +125,7 @@ pub(super) fn perform(
         }
         Kind::ListState(_) => {
             let names = serde_json::to_vec(&object.names(&apply.rows, Part::State)?).expect("strings become JSON");
-            check_bytes("the names of the state", names.len(), RUN_VALUE_BYTES_MAX).map(|()| Done::answer(value(names)))
+            check_bytes("the names of the state", names.len(), value_max(apply)).map(|()| Done::answer(value(names)))
         }
         Kind::WriteState(it) => {
             object.write(apply, Part::State, &it.name, it.value.as_deref())?.map(|()| Done::default())
@@ -140,7 +141,7 @@ pub(super) fn perform(
         Kind::PeekPromise(name) => Ok(Done::answer(object.promise(&apply.rows, name)?.unwrap_or_default())),
         Kind::AwaitPromise(name) => match object.promise(&apply.rows, name)? {
             Some(outcome) => Ok(Done::answer(outcome)),
-            None if run.promises.len() >= RUN_CHILDREN_MAX => {
+            None if run.promises.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) => {
                 invalid("promise", format!("{name:?}; a run waits for at most {RUN_CHILDREN_MAX} promises"))
             }
             None => results::wait(apply, &promise(name), run, operation.answer)?
@@ -150,8 +151,12 @@ pub(super) fn perform(
             Ok(Done::answer(failure(409, "promise was already completed")))
         }
         Kind::CompletePromise(it) => {
-            let outcome =
-                super::outcome_of(&entry_of(run_entry::Kind::Answer, 0, &it.outcome.clone().unwrap_or_default()));
+            let outcome = super::outcome_of(&entry_of(
+                apply,
+                run_entry::Kind::Answer,
+                0,
+                &it.outcome.clone().unwrap_or_default(),
+            ));
             if let Err(reject) = object.write(apply, Part::Promise, &it.name, Some(&outcome.encode_to_vec()))? {
                 return Ok(Err(reject));
             }
@@ -159,6 +164,11 @@ pub(super) fn perform(
             Ok(Done::answer(CallOutcome::default()))
         }
     })
+}
+
+/// Whether only its journal bounds what a run waits for. An SDK does not say which waits it has abandoned.
+fn is_unlimited(apply: &Apply<'_>, run: &Run) -> bool {
+    is_deployed(run) && has_large_runs(apply)
 }
 
 fn call(
@@ -169,7 +179,10 @@ fn call(
 ) -> Refusable<Done> {
     let (asked, id) = (call.invoke.clone().unwrap_or_default(), derived_key(run, serial));
     let service = asked.target.as_ref().map(|target| target.service.clone()).unwrap_or_default();
+    let waits_for_quota = has_large_runs(apply);
     let refuse = |reject: Reject| match reject {
+        _ if waits_for_quota && Cause::of_reject(&reject) == Some(Cause::QuotaFull) => Err(reject),
+
         // Only a call that is awaited can be told.
         Reject::Invalid { .. } | Reject::Conflict(_) if !call.is_send => {
             Ok(Done { id: Some(id_of(&id)), ..Done::answer(failure(code_of(&reject), &reject)) })
@@ -183,15 +196,16 @@ fn call(
         let done = built_in(apply, run, call, (actor, serial))?;
         return Ok(done.map(|done| Done { id: Some(id_of(&id)), ..done }).or_else(refuse));
     }
-    if !call.is_send && run.children.len() >= RUN_CHILDREN_MAX {
+    if !call.is_send && run.children.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) {
         let what = "runs that a run waits for".into();
         return Ok(Err(Reject::LimitReached { what, limit: RUN_CHILDREN_MAX as u64 }));
     }
-    if let Err(reject) = check_invoke(&asked) {
+    if let Err(reject) = check_invoke_within(&asked, value_max(apply)) {
         return Ok(refuse(reject));
     }
     let (auth, topic) = (apply.auth.clone(), id[..].try_into().expect("a derived key has 16 bytes"));
-    let invoked = match invoke(apply, &asked, (topic, !call.is_send), |it, path| actor.permits(&auth, it, path))? {
+    let origin = Origin { id: topic, is_awaited: !call.is_send, trace: effect::trace_of(apply, run) };
+    let invoked = match invoke(apply, &asked, origin, |it, path| actor.permits(&auth, it, path))? {
         Ok(invoked) => invoked,
         Err(reject) => return Ok(refuse(reject)),
     };
@@ -241,7 +255,7 @@ fn built_in(apply: &mut Apply<'_>, run: &Run, call: &Call, (actor, serial): (&Ac
     let reply = effect::change(apply, run, serial, &call.command, user)?;
     Ok(match effect::rejection(&reply) {
         _ if is_put_off(&reply) => Err(KvReject::EntryFull.into()),
-        Some(reject) if effect::is_temporary(&reject) => Err(reject),
+        Some(reject) if effect::is_temporary(apply, &reject) => Err(reject),
         Some(reject) => invalid("call", reject.to_string()),
         None => Ok(Done::answer(value(reply.encode_to_vec()))),
     })
@@ -271,7 +285,7 @@ pub(crate) fn signal_from_outside(
 
 /// False if no run is there to get it.
 fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) -> Refusable<bool> {
-    if let Err(reject) = check_signal(signal) {
+    if let Err(reject) = check_signal(signal, value_max(apply)) {
         return Ok(Err(reject));
     }
     let Some(key) = run_key(apply, &results::parse_id(&signal.id).unwrap_or_default())? else { return Ok(Ok(false)) };
@@ -284,9 +298,10 @@ fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) 
         Ok(()) => {}
         Err(reject) => return Ok(Err(reject)),
     }
-    let entry = entry_of(run_entry::Kind::Signal, 0, &signal.outcome.clone().unwrap_or_default());
-    if let Err(reject) = retention::make_room(apply, &run.workflow, Growth::Signal(entry.value.len() as u64))?
-        .and_then(|()| signal::check_room(&run, entry.value.len()))
+    let entry = entry_of(apply, run_entry::Kind::Signal, 0, &signal.outcome.clone().unwrap_or_default());
+    let bytes = entry.value.len() + if has_large_runs(apply) { entry.error.len() } else { 0 };
+    if let Err(reject) = retention::make_room(apply, &run.workflow, Growth::Signal(bytes as u64))?
+        .and_then(|()| signal::check_room(apply, &run, bytes))
     {
         return Ok(Err(reject));
     }
@@ -333,7 +348,10 @@ pub(in crate::workflow) fn operate_for_host(
         Some(awaited) => Outcome::Awaiting(awaited),
         None => {
             let answer = answer.or_else(|| id.map(|id| value(format!("{id:?}")))).unwrap_or_default();
-            Outcome::Answer(RunEntry { name: record.name.clone(), ..entry_of(run_entry::Kind::Answer, call, &answer) })
+            Outcome::Answer(RunEntry {
+                name: record.name.clone(),
+                ..entry_of(apply, run_entry::Kind::Answer, call, &answer)
+            })
         }
     }))
 }

@@ -3,10 +3,11 @@
 use std::ops::Bound;
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{RESULTS_BYTES_MAX, WAITERS_MAX};
+use cairn_model::limits::{RESULTS_BYTES_MAX, RUN_CHILDREN_MAX, RUN_COMMAND_BYTES_MAX, WAITERS_MAX};
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::{
-    CallOutcome, GetInvocationReply, HandlerName, InvocationName, InvocationRow, Run, RunEntry, RunState,
+    CallOutcome, GetInvocationReply, HandlerName, InvocationName, InvocationRow, PendingCall, Run, RunEntry, RunName,
+    RunState,
 };
 use cairn_model::rules::workflow::is_ended;
 pub(crate) use cairn_model::rules::workflow::object::parse_id;
@@ -21,7 +22,9 @@ use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta};
 use crate::table::{key_number, number_key};
-use crate::workflow::{append_result, entry_key, find, first_key, first_rows, key_of, put, take};
+use crate::workflow::{
+    append_result, entry_key, find, first_key, first_rows, has_large_runs, key_of, overflow, put, take,
+};
 use crate::{calendar, table};
 
 /// What a result takes beside its row: two keys with their values.
@@ -175,13 +178,24 @@ pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) ->
 
 /// Has a run's call answered with the outcome of a topic.
 pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Refusable<()> {
-    let waiting = first_rows(&apply.rows, Table::Invocations, prefix_range(&tagged(b'w', &[topic])), WAITERS_MAX)?;
+    let (mut start, end) = prefix_range(&tagged(b'w', &[topic]));
+    // An SDK's loop may race one promise with a timeout thousands of times, so its waits count once.
+    let counts_runs = has_large_runs(apply);
     let mut live = 0;
-    for (place, key) in &waiting {
-        match waiter(&apply.rows, place, key)? {
-            Some(_) => live += 1,
-            None => drop(apply.rows.remove(Table::Invocations, place)?),
+    while live < WAITERS_MAX
+        && let Some((mut place, key)) = first_rows(&apply.rows, Table::Invocations, (start, end.clone()), 1)?.pop()
+    {
+        match waiter(&apply.rows, &place, &key)? {
+            None => drop(apply.rows.remove(Table::Invocations, &place)?),
+            Some(_) if counts_runs && key == key_of(run) && is_deployed(run) => break,
+            Some(_) => {
+                live += 1;
+                if counts_runs && key != key_of(run) {
+                    place[1 + ID_BYTES + 8..].fill(u8::MAX);
+                }
+            }
         }
+        start = Bound::Excluded(place);
     }
     if live >= WAITERS_MAX {
         let what = "the calls that wait for one result or promise".into();
@@ -189,6 +203,39 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
     }
     let key = tagged(b'w', &[topic, &number_key(run.number), &number_key(call)]);
     apply.rows.put(Table::Invocations, &key, &key_of(run)).map(Ok)
+}
+
+/// The calls of a run that wait for a topic, up to `RUN_CHILDREN_MAX`.
+pub(super) fn calls_for(rows: &impl Read, topic: &[u8], run: &Run) -> Result<Vec<u64>, Fault> {
+    let own = first_rows(
+        rows,
+        Table::Invocations,
+        prefix_range(&tagged(b'w', &[topic, &number_key(run.number)])),
+        RUN_CHILDREN_MAX,
+    )?;
+    own.iter().map(|(place, _)| key_number(&place[place.len() - 8..])).collect()
+}
+
+/// A Rust handler has dropped a call, which is not among the run's pending ones any more. Returns the invocation that it
+/// has waited for, unless another call still does.
+pub(in crate::workflow) fn stop_awaiting(
+    apply: &mut Apply<'_>,
+    run: &mut Run,
+    dropped: &PendingCall,
+) -> Result<Option<RunName>, Fault> {
+    let topic = &dropped.topic;
+    let is_last = run.pending.iter().all(|other| other.topic != topic);
+    let callee = row(&apply.rows, topic)?
+        .map(|it| RunName { workflow: it.workflow, id: it.id })
+        .filter(|it| is_last && run.children.contains(it));
+    // A child's end finds its caller by this row.
+    if callee.is_none() {
+        apply
+            .rows
+            .remove(Table::Invocations, &tagged(b'w', &[topic, &number_key(run.number), &number_key(dropped.call)]))?;
+    }
+    run.promises.retain(|other| !is_last || other != topic);
+    Ok(callee)
 }
 
 /// The call of a waiter's row, unless its run has ended, or has restarted or been reset since.
@@ -208,15 +255,29 @@ pub(super) fn answer_waiters(
     ended: Option<&Run>,
 ) -> Result<(), Fault> {
     let waiting = first_rows(&apply.rows, Table::Invocations, prefix_range(&tagged(b'w', &[topic])), usize::MAX)?;
-    for (place, key) in waiting {
+    let copies_max = WAITERS_MAX * RUN_COMMAND_BYTES_MAX / outcome.encoded_len().max(1);
+    let why =
+        || format!("a result of {} bytes was dropped: over {copies_max} calls wait for it", outcome.encoded_len());
+    for (at, (place, key)) in waiting.into_iter().enumerate() {
+        let outcome = if at < copies_max { outcome } else { &super::failure(super::OVER_LIMIT, why()) };
         apply.rows.remove(Table::Invocations, &place)?;
+        ended
+            .iter()
+            .try_for_each(|ended| overflow::forget_child(apply, key_number(&place[1 + ID_BYTES..][..8])?, ended))?;
         let is_own = ended.is_some_and(|ended| key_of(ended) == key);
         let Some(call) = waiter(&apply.rows, &place, &key)?.filter(|_| !is_own) else { continue };
         let Some(mut run) = take(apply, &key)? else { continue };
         run.children.retain(|child| ended.is_none_or(|it| (&it.workflow, &it.id) != (&child.workflow, &child.id)));
+        if has_large_runs(apply) {
+            run.promises.retain(|other| other != topic);
+        }
         let name = run.pending.iter().find(|it| it.call == call).map(|it| it.name.clone()).unwrap_or_default();
         let is_cancelled = run.cancelled && ended.is_some_and(|ended| ended.state() == RunState::Cancelled);
-        append_result(apply, &mut run, RunEntry { name, is_cancelled, ..entry_of(Kind::Answer, call, outcome) })?;
+        append_result(
+            apply,
+            &mut run,
+            RunEntry { name, is_cancelled, ..entry_of(apply, Kind::Answer, call, outcome) },
+        )?;
         put(apply, &mut run)?;
     }
     Ok(())

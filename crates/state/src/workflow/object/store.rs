@@ -105,7 +105,13 @@ impl Object {
                 ("the bytes of one object", size.bytes, OBJECT_BYTES_MAX),
                 ("the bytes of all objects", total, OBJECTS_BYTES_MAX),
             ];
-            if let Some((what, _, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit && new > old) {
+            if let Some((what, wanted, limit)) =
+                bounds.into_iter().find(|(_, wanted, limit)| wanted > limit && new > old)
+            {
+                // Only a call of this object could make room in it, so waiting would never end.
+                if limit != OBJECTS_BYTES_MAX && crate::workflow::has_large_runs(apply) {
+                    return Ok(Err(Reject::Invalid { field: what.into(), why: format!("{wanted}; at most {limit}") }));
+                }
                 return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
             }
             let service = crate::check::name_in(&self.0);

@@ -406,6 +406,7 @@ impl Outbox {
         drop(state);
         match (letter, unheard) {
             (Some(letter), _) if is_given_back && let Some(group) = letter.group.clone() => {
+                sometimes!("a member of a group gave a letter back");
                 let other = rotation::substitute(&self.core, &group).unwrap_or_else(|| self.clone());
                 other.push(&mut lock(&other.state), Letter { mode: Some(Mode::Tell), deadline: None, ..letter });
             }

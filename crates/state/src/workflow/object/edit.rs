@@ -1,23 +1,38 @@
-//! An operator deletes the state and the promises of one object, or of all objects of a service.
+//! An operator sets a value of an object, or deletes the state and the promises of objects.
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{OBJECT_BYTES_MAX, TURN_ENTRIES_MAX, TURN_RUNS_MAX};
-use cairn_model::proto::v1::{ChangeDeploymentReply, DeleteObjects};
+use cairn_model::proto::v1::{ChangeDeploymentReply, DeleteObjects, SetObjectState, durable_service};
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::{Read, Table, prefix_range};
 
 use super::store::{Object, Part};
 use super::{Refusable, counters, names};
+use crate::damage;
 use crate::machine::Apply;
 use crate::workflow::{find, first_key, settings};
+
+pub(super) fn set(apply: &mut Apply<'_>, asked: &SetObjectState) -> Refusable<ChangeDeploymentReply> {
+    let SetObjectState { service, key, name, value } = asked;
+    if super::service(&apply.rows, service)?.is_none_or(|it| it.kind() != durable_service::Kind::Object) {
+        return Ok(Err(Reject::NotFound(format!("the object {service:?}"))));
+    }
+    let (object, one) =
+        (Object::named(service, key), DeleteObjects { service: service.clone(), key: Some(key.clone()) });
+    if let Some(why) = damage::find(&apply.head, &apply.rows, &(&object).into())? {
+        return Ok(Err(damage::reject(&(&object).into(), &why)));
+    }
+    if has_calls(&apply.rows, &one)? {
+        return Ok(Err(busy(&one)));
+    }
+    Ok(object.write(apply, Part::State, name, value.as_deref())?.map(|()| ChangeDeploymentReply::default()))
+}
 
 /// Deletes whole objects, as many as one entry may. A call under way has read the state, so it prevents that.
 pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Refusable<ChangeDeploymentReply> {
     let service = &asked.service;
     if has_calls(&apply.rows, asked)? {
-        let name = asked.key.as_ref().map_or(service.clone(), |key| format!("{service}/{key}"));
-        let why = format!("{name} has calls that have not ended; see: cairn workflow list {service}");
-        return Ok(Err(Reject::Conflict(why)));
+        return Ok(Err(busy(asked)));
     }
     let mut reply = ChangeDeploymentReply::default();
     let bytes_before = counters(&apply.head).state_bytes;
@@ -35,6 +50,11 @@ pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Refusable<
         reply.deleted += 1;
     }
     names::release(apply, service).map(|()| Ok(reply))
+}
+
+fn busy(DeleteObjects { service, key }: &DeleteObjects) -> Reject {
+    let name = key.as_ref().map_or(service.clone(), |key| format!("{service}/{key}"));
+    Reject::Conflict(format!("{name} has calls that have not ended; see: cairn workflow list {service}"))
 }
 
 fn has_calls(rows: &impl Read, DeleteObjects { service, key }: &DeleteObjects) -> Result<bool, Fault> {

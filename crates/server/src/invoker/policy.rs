@@ -1,0 +1,73 @@
+//! A handler's timeouts and retry policy, and what a failed attempt leads to.
+
+use std::time::Duration;
+
+use cairn_model::backoff::Backoff;
+use cairn_model::limits::{RUN_ERROR_BYTES_MAX, RUN_KEPT_MAX, STACK_TRACE_BYTES_MAX};
+use cairn_model::proto::restate as wire;
+use cairn_model::proto::restate::error::Behavior;
+use cairn_model::proto::v1::attempt_progress::{End, Failure};
+use cairn_model::proto::v1::{DurableHandler, Run};
+use cairn_model::rules::task::cut;
+use cairn_state::workflow::object;
+
+const INACTIVITY: Duration = Duration::from_secs(60);
+const ABORT: Duration = Duration::from_secs(600);
+/// The default pause after the first failed attempt.
+pub const RETRY_FIRST_MS: u64 = 100;
+/// The default factor by which it grows, in thousandths.
+pub const RETRY_FACTOR: u64 = 2_000;
+/// The default longest pause.
+pub const RETRY_MOST_MS: u64 = 60_000;
+/// The default number of attempts without progress.
+pub const ATTEMPTS: u64 = 70;
+
+/// How long a handler may send no frame before it is asked to suspend, and how much later its attempt fails.
+pub fn timeouts(handler: &DurableHandler) -> (Duration, Duration) {
+    let span = |ms: Option<u64>, usual| ms.map_or(usual, Duration::from_millis).min(RUN_KEPT_MAX);
+    (span(handler.inactivity_ms, INACTIVITY), span(handler.abort_ms, ABORT))
+}
+
+pub(super) fn short(text: &str) -> String {
+    cut(text, RUN_ERROR_BYTES_MAX).into()
+}
+
+/// What the handler's retry policy makes of a failed attempt.
+pub(super) fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: bool, why: String) -> End {
+    let before = run.invocation.as_ref().filter(|_| !has_progressed).map_or(0, |it| it.failures);
+    let (failed, why) = (u64::from(before) + 1, short(&why));
+    if failed >= handler.attempts.unwrap_or(ATTEMPTS) {
+        return match handler.gives_up {
+            true => End::Result(object::failure(500, why)),
+            false => End::Stuck(short(&format!("{failed} attempts have failed, the last with: {why}"))),
+        };
+    }
+    let factor = handler.retry_factor.unwrap_or(RETRY_FACTOR) as f64 / 1_000.0;
+    let first = Duration::from_millis(handler.retry_first_ms.unwrap_or(RETRY_FIRST_MS));
+    let cap = Duration::from_millis(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
+    let pause_ms = Backoff::new(first, cap).nth_by(factor, before).as_millis() as u64;
+    End::Failed(Failure { why, pause_ms, is_unsent: false })
+}
+
+/// The end of an attempt whose SDK has reported an error.
+pub(super) fn on_error(run: &Run, handler: &DurableHandler, has_progressed: bool, error: &wire::Error) -> End {
+    let within = error.command_name.as_ref().filter(|name| !name.is_empty()).map(|name| format!("{name}: "));
+    let why = short(&format!("[{}] {}{}", error.code, within.unwrap_or_default(), error.message));
+    match (error.behavior(), error.retry_in_ms) {
+        (Behavior::Pause, _) => End::Stuck(why),
+        (Behavior::Fail, _) => End::Result(object::failure(error.code.max(1), &error.message)),
+        // The SDK counts the attempts of a step that has its own policy.
+        (Behavior::Retry, Some(pause_ms)) => End::Failed(Failure { why, pause_ms, is_unsent: false }),
+        (Behavior::Retry, None) => next_attempt(run, handler, has_progressed, why),
+    }
+}
+
+/// Keeps both ends of a long stack trace: Python has the innermost frame last, and the other languages first.
+pub(super) fn abridged(trace: &str) -> String {
+    const HALF: usize = STACK_TRACE_BYTES_MAX / 2 - 4;
+    if trace.len() <= STACK_TRACE_BYTES_MAX {
+        return trace.into();
+    }
+    let tail = (trace.len() - HALF..).find_map(|at| trace.get(at..)).unwrap_or_default();
+    format!("{}\n…\n{tail}", cut(trace, HALF))
+}

@@ -1,0 +1,132 @@
+//! An HTTP/2 client that opens another connection when a server's limit of concurrent streams is reached.
+//!
+//! hyper's pool queues such requests instead. A deployment's handlers would then hold all streams while the handlers that
+//! they call wait for one.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use cairn_model::io::{Channel, ChannelError};
+use http_body_util::BodyExt as _;
+use hyper::client::conn::http2::{Builder, Connection, SendRequest};
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tonic::body::Body;
+use tower::{BoxError, ServiceExt as _, service_fn};
+
+use super::CONNECT_TIMEOUT;
+
+/// What one response may buffer.
+const STREAM_BYTES: u32 = 128 * 1024;
+/// How long a server may take to send its settings. A handler may be blocking its thread.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(60);
+/// hyper gives no notice of their arrival.
+const SETTINGS_POLL: Duration = Duration::from_millis(1);
+
+type Driver = Connection<MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>, Body, TokioExecutor>;
+
+/// One connection. The pool and each open stream hold a reference.
+struct Link {
+    sender: SendRequest<Body>,
+    driver: Arc<Mutex<Option<Driver>>>,
+}
+
+struct Pool {
+    connector: HttpsConnector<HttpConnector>,
+    url: http::Uri,
+    links: Mutex<Vec<Arc<Link>>>,
+    /// Held while a connection opens, so that a burst shares it. It has the time and the cause of the last failure.
+    opening: tokio::sync::Mutex<Option<(tokio::time::Instant, String)>>,
+}
+
+pub(super) fn channel(connector: HttpsConnector<HttpConnector>, url: http::Uri) -> Channel {
+    let pool = Arc::new(Pool { connector, url, links: Mutex::default(), opening: Default::default() });
+    Channel::new(service_fn(move |request| pool.clone().send(request)))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no code panics while it holds a connection")
+}
+
+impl Link {
+    /// `None` once it is closed.
+    fn streams_max(&self) -> Option<usize> {
+        lock(&self.driver).as_ref().map(Connection::current_max_send_streams)
+    }
+}
+
+impl Pool {
+    async fn send(self: Arc<Self>, mut request: http::Request<Body>) -> Result<http::Response<Body>, ChannelError> {
+        let mut repeats = 0..=lock(&self.links).len();
+        loop {
+            let link = self.link().await.map_err(|why| ChannelError::Connect(why.into()))?;
+            match link.sender.clone().try_send_request(request).await {
+                Ok(response) => {
+                    return Ok(response.map(|body| {
+                        Body::new(body.map_frame(move |frame| {
+                            let _counts_as_stream = &link;
+                            frame
+                        }))
+                    }));
+                }
+                // A connection that the server has just closed gives the request back unsent.
+                Err(mut error) => match error.take_message().filter(|_| repeats.next().is_some()) {
+                    Some(unsent) => request = unsent,
+                    None => return Err(ChannelError::Broken(error.into_error().into())),
+                },
+            }
+        }
+    }
+
+    async fn link(&self) -> Result<Arc<Link>, String> {
+        if let Some(free) = self.free() {
+            return Ok(free);
+        }
+        let asked = tokio::time::Instant::now();
+        let mut failure = self.opening.lock().await;
+        match (self.free(), &*failure) {
+            (Some(free), _) => Ok(free),
+            (None, Some((at, why))) if *at > asked => Err(why.clone()),
+            (None, _) => self.open().await.map_err(|error| {
+                let cause =
+                    std::iter::successors(error.source(), |it| it.source()).last().unwrap_or(&*error).to_string();
+                failure.insert((tokio::time::Instant::now(), cause)).1.clone()
+            }),
+        }
+    }
+
+    fn free(&self) -> Option<Arc<Link>> {
+        let mut links = lock(&self.links);
+        links.retain(|link| link.streams_max().is_some());
+        links.iter().find(|link| Some(Arc::strong_count(link)) <= link.streams_max()).cloned()
+    }
+
+    async fn open(&self) -> Result<Arc<Link>, BoxError> {
+        let opened = async {
+            let stream = self.connector.clone().oneshot(self.url.clone()).await?;
+            let (sender, driver) = Builder::new(TokioExecutor::new())
+                .timer(TokioTimer::new())
+                .initial_max_send_streams(0)
+                .initial_stream_window_size(STREAM_BYTES)
+                .initial_connection_window_size(STREAM_BYTES * 128)
+                .handshake(stream)
+                .await?;
+            let driver = Arc::new(Mutex::new(Some(driver)));
+            let link = Arc::new(Link { sender, driver: driver.clone() });
+            tokio::spawn(std::future::poll_fn(move |cx| {
+                let mut driver = lock(&driver);
+                Pin::new(driver.as_mut().expect("only this task takes it")).poll(cx).map(|_| *driver = None)
+            }));
+            while link.streams_max().ok_or("it has closed the connection, or does not speak HTTP/2")? == 0 {
+                tokio::time::sleep(SETTINGS_POLL).await;
+            }
+            lock(&self.links).push(link.clone());
+            Ok(link)
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT + SETTINGS_TIMEOUT, opened)
+            .await
+            .map_err(|_| "it accepts no stream of HTTP/2")?
+    }
+}
