@@ -221,10 +221,10 @@ impl Worker {
                     }
                 }
             }
-            let spaces = client
-                .tuple_spaces()
-                .await
-                .map(|all| all.into_iter().filter(|it| it.name == SPACE).collect::<Vec<_>>());
+            for name in QUEUES {
+                while let Ok(Some(_)) = client.tuples(name).take(json!([null]), Duration::ZERO).await {}
+            }
+            let spaces = client.tuple_spaces().await;
             let is_followed = {
                 let seen = self.ledger.seen();
                 let has_all = |(since, got): &(Duration, Vec<(u64, u64)>)| {

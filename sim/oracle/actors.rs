@@ -12,6 +12,7 @@ use cairn_sdk::actor::Error;
 
 use super::{Evidence, Oracle, Violations};
 use crate::load::actors::Actors;
+use crate::record::mark;
 
 /// Holds only while clocks do.
 pub const SUCCESSOR: &str = "no actor acts after its successor";
@@ -27,6 +28,11 @@ const SAVES: &str = "an activation loads the last save";
 /// A sender, and its count of letters.
 pub type LetterId = (u64, u64);
 
+/// How often a letter has left a member of a group so far.
+pub fn passes() -> u64 {
+    mark::count("a letter was passed on within its group") + mark::count("a member of a group gave a letter back")
+}
+
 /// What callers were told and handlers have done, on all nodes.
 #[derive(Default)]
 pub struct Ledger(Mutex<Seen>);
@@ -38,6 +44,8 @@ struct Seen {
     handled: BTreeMap<LetterId, BTreeSet<String>>,
     /// The last letter of a sender that an actor got under an address.
     last: BTreeMap<(u64, String, String), u64>,
+    /// The letters of `tell_one`, each with [`passes`] when it was sent.
+    for_any: BTreeMap<LetterId, u64>,
     /// With an actor, not delivered to that one; otherwise to none.
     undelivered: Vec<(LetterId, Option<String>, String)>,
     /// The process of each watcher, whether its call has succeeded, and how often it has fired.
@@ -77,6 +85,11 @@ impl Ledger {
         self.seen().faults.push((promise, what));
     }
 
+    /// Notes a letter that a stopping or unreachable member of a group leaves to another, where it arrives late.
+    pub fn may_pass_on(&self, id: LetterId, passes: u64) {
+        self.seen().for_any.insert(id, passes);
+    }
+
     /// An actor's handler has a letter. `via` is the address under which order is promised.
     pub fn handle(&self, id: LetterId, via: Option<&str>, actor: &str, is_for_all: bool) {
         let mut seen = self.seen();
@@ -87,7 +100,8 @@ impl Ledger {
             seen.faults.push((AT_MOST_ONCE, what));
         }
         let last = via.and_then(|via| seen.last.insert((id.0, via.into(), actor.into()), id.1));
-        if let Some(last) = last.filter(|last| *last > id.1) {
+        let is_excused = seen.for_any.get(&id).is_some_and(|before| passes() > *before);
+        if let Some(last) = last.filter(|last| *last > id.1 && !is_excused) {
             seen.faults.push((ORDER, format!("{actor} got {id:?} after {last}")));
         }
     }

@@ -11,7 +11,7 @@ use madsim::time::TimeHandle;
 use super::program::{APPLICATION, Act, GUARDED, Letter, Probe, Role};
 use super::watcher::{Tie, Watcher};
 use super::{GROUP, LEADER, NODES};
-use crate::oracle::actors::{Ledger, LetterId};
+use crate::oracle::actors::{Ledger, LetterId, passes};
 use crate::oracle::tuples::at_least;
 
 /// The virtual actors that are activated by their first message.
@@ -131,8 +131,11 @@ impl Caller {
 
     async fn message_group(&mut self) {
         let (group, verb) = (self.group(), self.rng.range(0, 4));
-        // What a member leaves of `tell_one` goes to another, late. `load/deploys` knows when, and checks that order.
-        let letter = Letter { is_for_all: verb < 2, ..self.any_letter((verb != 2).then_some(GROUP)) };
+
+        let letter = Letter { is_for_all: verb < 2, ..self.any_letter(Some(GROUP)) };
+        if verb == 2 {
+            self.ledger.may_pass_on(letter.id, passes());
+        }
         let each = |actor: &str, result| self.ledger.returned(self.id, Some(actor), &result);
         match verb {
             0 => (group.tell_all(letter).await.into_iter().flatten())

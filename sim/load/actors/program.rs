@@ -154,6 +154,7 @@ impl Actor for Probe {
                 (Some((_, due)), now) if due <= now => {}
                 (set, now) => self.ledger.fault(TIMERS, format!("{:?} came at {now:?}; set is {set:?}", letter.id)),
             },
+            (Act::Refuse, _) if letter.id.1.is_multiple_of(2) => context.defer().refuse("it was told to"),
             (Act::Refuse, _) => return Err(ActorError::refuse("it was told to")),
             (Act::Fail, _) => return Err(ActorError::new("it was told to")),
             // Without the panic hook, which would print it.
@@ -181,10 +182,15 @@ pub fn application(ledger: &Arc<Ledger>, rng: &mut RngStream) -> Application {
         let inner = Supervisor::new("inner", Strategy::OneForOne).intensity(1, Duration::from_secs(20));
         let inner = inner.child(child("q").restart(Restart::Transient));
         let tree = Supervisor::new("root", strategy).intensity(1_000, Duration::from_secs(1)).backoff(backoff, backoff);
+        let tree = if mailbox == 4 { tree.stop_in_parallel() } else { tree };
         let tree = tree.child(Child::supervisor(inner)).child(child("p"));
         let ledger = ledger.clone();
         let factory = move |activation| std::future::ready(Probe::activate(&ledger, "account", &activation));
-        setup.register_kind("account", factory, Options::new().mailbox(mailbox).idle_timeout(idle));
+        setup.register_kind(
+            "account",
+            factory,
+            Options::new().mailbox(mailbox).idle_timeout(idle).rebalance(mailbox > 1),
+        );
         setup.check("nothing", || async { Ok(()) });
         std::future::ready(Ok(tree))
     })

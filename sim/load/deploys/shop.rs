@@ -180,7 +180,7 @@ pub fn application(ledger: &Arc<Ledger>, defect: Defect, idle: Duration) -> Appl
         let tree = Supervisor::new(NAME, Strategy::OneForOne)
             .child(Child::new("audit", part(Role::Audit)))
             .child(Child::with("worker", part(Role::Worker), Options::new().mailbox(4)))
-            .child(Child::singleton("leader", part(Role::Leader)));
+            .child(Child::singleton_with("leader", part(Role::Leader), Options::new().mailbox(512)));
         std::future::ready(Ok(tree))
     })
 }
