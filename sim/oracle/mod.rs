@@ -48,6 +48,7 @@ pub(crate) mod served;
 pub mod services;
 pub mod sessions;
 pub(crate) mod teams;
+pub mod timers;
 pub mod tuples;
 pub mod watch;
 pub mod watches;

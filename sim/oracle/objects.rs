@@ -9,7 +9,8 @@ use cairn_model::proto::v1::{ListRuns, RunState};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::Violations;
-use crate::load::objects::script::{KEYS, LOG, OBJECTS, Op, Script, Target};
+use super::timers::{NOT_EARLY, Timers};
+use crate::load::objects::script::{JAR, KEYS, LOG, OBJECTS, Op, Script, Target};
 
 const ONCE: &str = "a call runs exactly once";
 const ALONE: &str = "one exclusive call at a time";
@@ -36,6 +37,7 @@ struct Inner {
     results: BTreeMap<(i64, usize), Result<String, u32>>,
     passed: BTreeSet<(i64, usize)>,
     unique: i64,
+    timers: Timers,
 }
 
 impl Ledger {
@@ -57,6 +59,7 @@ impl Ledger {
 
     /// An attempt of a script has begun in a run, which its invocation id names or ends with.
     pub fn began(&self, script: &Script, run: &str, seed: Option<u64>) {
+        self.check_timer(&format!("the delay of {}", script.id));
         let inner = &mut *self.lock();
         let (_, first) = inner.begun.entry(script.id).or_insert_with(|| (script.clone(), run.into()));
         if first != run {
@@ -69,8 +72,24 @@ impl Ledger {
         inner.seeds.insert(seed, script.id);
     }
 
+    /// A handler is about to perform an operation.
+    pub fn asks(&self, id: i64, at: usize, op: &Op) {
+        match op {
+            Op::Sleep(span_ms) | Op::Race(span_ms) | Op::Timeouts(span_ms) => {
+                self.lock().timers.begin(format!("sleep {at} of {id}"), *span_ms)
+            }
+            Op::Send(callee, span_ms) => self.lock().timers.begin(format!("the delay of {}", callee.id), *span_ms),
+            _ => {}
+        }
+    }
+
+    fn check_timer(&self, name: &str) {
+        self.lock().timers.end(name).into_iter().for_each(|what| self.violations.add(NOT_EARLY, what));
+    }
+
     /// An operation has given a value, or the code of a failure.
     pub fn got(&self, script: &Script, at: usize, result: Result<String, u32>) {
+        self.check_timer(&format!("sleep {at} of {}", script.id));
         let expected = match &script.ops[at] {
             Op::Call(callee) if callee.blocks() => None,
             Op::Call(Script { id, .. })
@@ -78,6 +97,7 @@ impl Ledger {
             | Op::Promise(Script { id, .. })
             | Op::Awakeable(id) => Some(Ok(id.to_string())),
             Op::Cycle(_) => Some(Err(508)),
+            Op::Error(bytes) => Some(Ok(bytes.to_string())),
             Op::FailingStep => result.is_ok().then_some(Err(500)),
             _ => result.is_err().then(|| Ok(String::new())),
         };
@@ -184,6 +204,8 @@ impl Inner {
                         due.push(callee);
                     }
                     Op::Send(callee, _) => due.push(callee),
+                    // A Rust handler withdraws a call that has had to wait.
+                    Op::Abandon(callee) if callee.names().0 != JAR => due.push(callee),
                     Op::Cycle(callee) if self.begun.contains_key(&callee.id) => {
                         violations.add(ONCE, format!("{callee:?} has failed, and has run"));
                     }

@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use super::chores::CHORE;
 use super::jobs::Patience;
+use super::timers::{NOT_EARLY, Timers};
 use super::{Violations, outcomes};
 use crate::load::workflows::program::{Came, Features, Op, may_come};
 use crate::load::workflows::{INTRUDER, NAME, VAULT, start};
@@ -45,8 +46,11 @@ pub struct Ledger(Mutex<Seen>);
 #[derive(Default)]
 struct Seen {
     lives: u64,
-    /// The labels of the hosts that the poisonous run has killed, in order.
+    /// The labels of the hosts that poisonous runs have killed.
     poisoned: Vec<String>,
+    /// Each such run's first victim, which says nothing about the culprit.
+    first_victims: BTreeMap<String, String>,
+    timers: Timers,
     /// The labels of the hosts that the load has killed, stopped or frozen.
     struck: Vec<String>,
     /// The tokens of all attempts of each step, by its key.
@@ -124,7 +128,8 @@ impl Drop for Executing<'_> {
 
 #[allow(missing_docs)] // each notes the event of its name
 impl Life {
-    pub fn poison(&self) {
+    pub fn poison(&self, run: &str) {
+        self.ledger.seen().first_victims.entry(run.into()).or_insert(self.label.clone());
         self.ledger.seen().poisoned.push(self.label.clone());
         self.poisoned.notify_one();
     }
@@ -170,6 +175,17 @@ impl Life {
         if first != came {
             let what = format!("operation {number}, {op:?}, gave {first:?}, and {came:?} on {}", self.label);
             seen.fault(run, "replay is faithful", what);
+        }
+    }
+
+    pub fn begin_sleep(&self, place: &str, span_ms: u64) {
+        self.ledger.seen().timers.begin(place.into(), span_ms);
+    }
+
+    pub fn end_sleep(&self, place: &str) {
+        let mut seen = self.ledger.seen();
+        if let Some(what) = seen.timers.end(place) {
+            seen.fault(place, NOT_EARLY, what);
         }
     }
 
@@ -316,7 +332,9 @@ impl Check<'_> {
 
     /// Does what an operator would until all runs have ended, and returns them.
     async fn finish(&self) -> Result<Vec<Run>, String> {
-        let mut patience = Patience::begin(RUNS_MAX);
+        // Culprits are found one after the other.
+        let poisons = self.started.iter().filter(|started| is_poison(&started.ops)).count() as u32;
+        let mut patience = Patience::begin(RUNS_MAX * poisons.max(1));
         let mut puts = None;
         loop {
             if self.features.has_quota
@@ -356,6 +374,9 @@ impl Check<'_> {
             seen.disturbed.extend(is_guilty.then_some(top));
             return Some((run.id.clone(), cancel(true)));
         }
+        if run.is_paused {
+            return Some((run.id.clone(), Change::Retry(RetryRun {})));
+        }
         if run.state() == RunState::Stuck && !has_lost_hosts {
             self.violations.add("correct code is not stuck", format!("{run:?}"));
             return Some((run.id.clone(), cancel(true)));
@@ -367,7 +388,9 @@ impl Check<'_> {
             // the load strikes in between looks like one that the replay has killed.
             let is_unreported = run.is_prime_suspect && !run.idle && run.waits_for.is_empty();
             let is_cut_short = is_unreported && seen.struck.iter().any(is_blamed);
-            if only_waits && !is_cut_short || seen.poisoned.iter().skip(1).any(is_blamed) {
+            if only_waits && !is_cut_short
+                || seen.poisoned.iter().any(is_blamed) && !seen.first_victims.values().any(is_blamed)
+            {
                 self.violations.add(QUARANTINE, format!("{run:?}"));
             }
             // No cluster can tell a lone step from poison if a third host in a row dies under it. If that host was only

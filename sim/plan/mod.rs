@@ -262,6 +262,11 @@ impl Plan {
         self.faults.iter().all(far) && self.weather == Weather::CALM && room && keeps_up
     }
 
+    /// Whether no clock jumps or drifts.
+    pub fn has_true_clocks(&self) -> bool {
+        self.clocks_hold() && !self.faults.iter().any(|(_, fault)| fault.class() == Class::Clock)
+    }
+
     /// Whether all clock drift stays within the bound that leases require.
     pub fn clocks_hold(&self) -> bool {
         let even =

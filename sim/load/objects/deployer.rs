@@ -99,7 +99,12 @@ impl Deployer {
         }
         let url = format!("http://{}", rng.pick(&self.hosts).address(0));
         client
-            .add_deployment(AddDeploymentRequest { url, role: Some(ROLE.into()), ..Default::default() })
+            .add_deployment(AddDeploymentRequest {
+                url,
+                role: Some(ROLE.into()),
+                force: rng.chance(700),
+                ..Default::default()
+            })
             .await
             .map(drop)
     }

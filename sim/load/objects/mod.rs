@@ -15,7 +15,7 @@ use cairn_model::ids::Address;
 use cairn_model::io::{Io, RngStream};
 use cairn_model::proto::authpb::permission::Type;
 use cairn_model::proto::v1::change_run::Change;
-use cairn_model::proto::v1::{CancelRun, ListRuns, RetryRun, RunState};
+use cairn_model::proto::v1::{CancelRun, ListRuns, PauseRun, ResumeRun, RetryRun, RunState};
 use cairn_model::rules::task;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sdk::workflow::Host;
@@ -32,6 +32,7 @@ use crate::host::timer::sleep;
 use crate::oracle::jobs::Patience;
 use crate::oracle::objects::Ledger;
 use crate::oracle::recovery::RECOVERY_MAX;
+use crate::oracle::timers::NOT_EARLY;
 use crate::run::{GoesOn, Run, Verdict};
 
 /// The deployment's role.
@@ -116,9 +117,28 @@ impl Caller {
         }
     }
 
+    /// Pauses a call for a while. Other versions refuse its journal, so it moves only to its own deployment.
+    async fn interfere(&mut self) -> Result<(), ClientError> {
+        let asked = ListRuns {
+            workflow: (*self.author.rng.pick(&[BOX, FLOW, PLAIN, JAR])).into(),
+            state: RunState::Running.into(),
+            ..ListRuns::default()
+        };
+        let Some(run) = self.client.list_runs(asked).await?.runs.into_iter().find(|run| run.host > 0) else {
+            return Ok(());
+        };
+        self.client.change_run(&run.workflow, &run.id, Change::Pause(PauseRun {})).await?;
+        self.client.pause(Duration::from_millis(*self.author.rng.pick(&[0, 300, 2_000]))).await;
+        let deployment = run.invocation.is_some_and(|it| it.is_deployed && it.is_pinned).then_some(run.version);
+        self.client.change_run(&run.workflow, &run.id, Change::Resume(ResumeRun { deployment })).await.map(drop)
+    }
+
     async fn run(mut self, goes_on: GoesOn) {
         while goes_on() && self.ledger.count_accepted() < CALLS_MAX {
             self.call().await;
+            if self.author.rng.chance(150) {
+                drop(self.interfere().await);
+            }
             self.client.pause(Duration::from_millis(*self.author.rng.pick(&[0, 0, 100, 1_000, 4_000]))).await;
         }
     }
@@ -161,7 +181,10 @@ async fn drain(client: &Client, ledger: &Ledger) -> Result<(), String> {
         for run in live.iter().filter(|run| !run.cancelled && ledger.is_blocking_root(&run.id)) {
             cancel(client, &run.workflow, &run.id).await.map_err(failed)?;
         }
-        for run in live.iter().filter(|run| run.state() == RunState::Stuck) {
+        for run in live.iter().filter(|run| run.is_paused) {
+            drop(client.change_run(&run.workflow, &run.id, Change::Retry(RetryRun {})).await);
+        }
+        for run in live.iter().filter(|run| run.state() == RunState::Stuck && !run.is_paused) {
             // No cluster can tell a call from poison if the load kills three hosts in a row under it.
             let has_lost_hosts = run.workflow == JAR && run.losses >= 3 && run.trouble.contains("hosts were lost");
             if !has_lost_hosts || run.trouble.ends_with(LASTING_HOST) || !retried.insert(run.number) {
@@ -278,7 +301,8 @@ impl Load for Objects {
         };
         let verdict = run.ask(node.spawn(check)).await;
         self.lasting.lock().unwrap().drain(..).for_each(|task| task.abort());
-        let found = self.ledger.violations.all();
+        let mut found = self.ledger.violations.all();
+        found.retain(|it| it.oracle != NOT_EARLY || run.cluster.plan.has_true_clocks());
         found.iter().for_each(|it| watch.violations.add(it.oracle, it.what.clone()));
         if found.is_empty() { verdict } else { Err(Verdict::Safety(found)) }
     }

@@ -20,6 +20,9 @@ pub const KEYS: &str = "/objects/";
 /// The attempts of a step that always fails.
 pub const ATTEMPTS: u32 = 3;
 
+/// Longer than a call waits before it looks for a cycle.
+pub const PATIENCE_MS: u64 = 4_000;
+
 /// A handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
@@ -65,6 +68,8 @@ pub enum Op {
     Twice(Script),
     /// Calls its own object, which must fail.
     Cycle(Script),
+    /// Calls its own object, and gives up after [`PATIENCE_MS`]. That is no cycle.
+    Abandon(Script),
     /// Sends this script, which completes a promise of the same object, and waits for that promise.
     Promise(Script),
     /// Completes the promise of this name.
@@ -73,6 +78,10 @@ pub enum Op {
     Race(u64),
     /// Sends a script with this id, which completes an awakeable, and waits for that.
     Awakeable(i64),
+    /// A step that fails for good, with a text of so many bytes.
+    Error(usize),
+    /// Starts many sleeps that it never awaits, and then sleeps for so many milliseconds.
+    Timeouts(u64),
     /// Completes an awakeable.
     Complete(String),
     /// The first attempt that comes here misbehaves.
@@ -88,6 +97,8 @@ pub enum Misdeed {
     BreaksOff,
     /// It neither answers nor suspends.
     Hangs,
+    /// It suspends at its next wait, although its stream is open.
+    Suspends,
     /// It sends a frame that does not decode.
     Babbles,
 }
@@ -149,16 +160,23 @@ impl Author {
 
     fn ops(&mut self, target: Target, first: usize, depth: u32) -> Vec<Op> {
         let is_deployed = !matches!(target, Target::Exclusive(at) | Target::Shared(at) if OBJECTS[at].0 == JAR);
-        let span = *self.rng.pick(&[0, 5, 40, 300, 1_500]);
+        let span = *self.rng.pick(&[0, 5, 40, 300, 1_500, 4_000]);
         vec![match (self.rng.range(0, if depth < 2 { 20 } else { 9 }), target) {
             (0, _) => Op::Sleep(span),
             (1, _) if self.writes_keys => Op::Put,
             (2, _) => Op::FailingStep,
             (3 | 4, _) if is_deployed => return vec![Op::Race(span), Op::Step],
-            (5, _) if is_deployed => {
-                Op::Misbehave(*self.rng.pick(&[Misdeed::Throws, Misdeed::BreaksOff, Misdeed::Hangs, Misdeed::Babbles]))
-            }
+            (5, _) if is_deployed => Op::Misbehave(*self.rng.pick(&[
+                Misdeed::Throws,
+                Misdeed::BreaksOff,
+                Misdeed::Hangs,
+                Misdeed::Babbles,
+                Misdeed::Suspends,
+            ])),
             (6, _) if is_deployed => Op::Awakeable(self.script(Target::Plain, Vec::new()).id),
+            (7, _) if is_deployed => return vec![Op::Error(*self.rng.pick(&[0, 10, 4_200])), Op::Sleep(span)],
+            (8, _) if is_deployed && self.rng.chance(200) => Op::Timeouts(span),
+            (8, Target::Exclusive(_)) => Op::Abandon(self.script(target, Vec::new())),
             (9..=11, _) => Op::Call(self.draw(first, depth + 1)),
             (12, _) => Op::Send(self.draw(0, depth + 1), span),
             (13 | 14, _) => {
@@ -170,6 +188,7 @@ impl Author {
                 callee @ Script { target: Target::Flow | Target::Plain, .. } => Op::Call(callee),
                 callee => Op::Twice(callee),
             },
+
             (17, Target::Exclusive(_)) => Op::Cycle(self.script(target, Vec::new())),
             (18 | 19, Target::Exclusive(at) | Target::Shared(at)) => {
                 Op::Promise(self.script(Target::Shared(at), vec![Op::Sleep(span), Op::Resolve(self.id + 1)]))

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::body::Body;
 
-use super::script::{ATTEMPTS, BOX, FLOW, KEYS, LOG, Misdeed, Op, PLAIN, Script, Target};
+use super::script::{ATTEMPTS, BOX, FLOW, KEYS, LOG, Misdeed, Op, PATIENCE_MS, PLAIN, Script, Target};
 use crate::host::timer::sleep;
 use crate::oracle::objects::Ledger;
 
@@ -248,6 +248,7 @@ impl Attempt {
 
     async fn perform(&mut self, (id, at): (i64, usize), op: &Op) -> Result<Result<String, u32>, Halt> {
         let (ledger, none) = (self.program.ledger.clone(), Ok(Ok(String::new())));
+        ledger.asks(id, at, op);
         let handle = match op {
             Op::Sleep(span_ms) => self.sleep(*span_ms)?,
             Op::Block => self.vm.sys_awakeable()?.handle,
@@ -257,6 +258,28 @@ impl Attempt {
                 return self
                     .step("fails", RunExitResult::RetryableFailure { attempt_duration: Duration::ZERO, error })
                     .await;
+            }
+            Op::Error(bytes) => {
+                let failure = TerminalFailure { code: 418, message: "x".repeat(*bytes), metadata: Vec::new() };
+                let handle = self.vm.sys_run("error".into())?.handle;
+                return Ok(match self.result(handle, Some(RunExitResult::TerminalFailure(failure))).await? {
+                    Value::Failure(failure) => Ok(failure.message.len().to_string()),
+                    _ => Err(0),
+                });
+            }
+            Op::Timeouts(span_ms) => {
+                (0..80).try_for_each(|at| self.sleep(if at % 8 == 0 { 3_600_000 } else { span_ms / 2 }).map(drop))?;
+                self.sleep(*span_ms)?
+            }
+            Op::Abandon(callee) => {
+                let handles = [self.call(target(callee.names(), None), callee.json())?, self.sleep(PATIENCE_MS)?];
+                handles[self.first(&handles, None).await?]
+            }
+            Op::Misbehave(Misdeed::Suspends) => {
+                if ledger.is_first_pass(id, at) {
+                    self.vm.notify_input_closed();
+                }
+                return none;
             }
             Op::Put => {
                 let input = json!({ "key": format!("{KEYS}{id}/{at}"), "value": "" }).to_string();
@@ -306,7 +329,7 @@ impl Attempt {
                 self.vm.notify_error(core::Error::new(THROWN, "thrown"), None);
                 self.flush();
             }
-            Misdeed::BreaksOff => {}
+            Misdeed::BreaksOff | Misdeed::Suspends => {}
             Misdeed::Hangs => std::future::pending().await,
             Misdeed::Babbles => drop(self.output.send(Bytes::from_static(b"\x04\x03\0\0\0\0\0\x02\xff\xff"))),
         }

@@ -1,5 +1,5 @@
 //! Load: in some runs, two workflow hosts, which in most of those are killed, stopped or frozen, and an operator who
-//! starts, signals, cancels and resets runs. If the plan has users, one host is a user with few permissions.
+//! starts, signals, pauses, cancels and resets runs. If the plan has users, one host is a user with few permissions.
 //! `oracle/workflows` checks the runs. `chores` adds schedules, retention and deletion.
 
 mod chores;
@@ -33,6 +33,8 @@ use crate::run::{Run, Verdict};
 pub const NAME: &str = "effects";
 /// The workflow with a limit of concurrent runs.
 pub const HELPER: &str = "helper";
+/// The workflow that only sleeps.
+pub const NAP: &str = "nap";
 /// The workflow that only the limited user serves, and the one that this user may not start.
 pub const INTRUDER: &str = "intruder";
 /// See [`INTRUDER`].
@@ -79,6 +81,7 @@ impl Process {
             let life = life.clone();
             host = host.workflow(NAME, version, move |run, input| program::work(run, input, life.clone(), version));
         }
+        host = host.workflow(NAP, 1, |run, (): ()| run.sleep(Duration::from_secs(2)));
         let helper = life.clone();
         host = host.workflow(HELPER, 1, move |run, (): ()| program::help(run, helper.clone()));
         let chores = self.chores.clone();
@@ -139,7 +142,7 @@ impl Process {
 
 /// Adds the limited user.
 async fn add(client: &Client) -> Result<(), ClientError> {
-    let own = [NAME, HELPER, INTRUDER, CHORE].map(|name| (format!("/cairn/workflows/{name}/"), Type::Write));
+    let own = [NAME, HELPER, NAP, INTRUDER, CHORE].map(|name| (format!("/cairn/workflows/{name}/"), Type::Write));
     add_limited(client, USER, own.into_iter().chain([("/workflows".into(), Type::Readwrite)])).await
 }
 
@@ -156,7 +159,8 @@ struct Operator {
     rng: RngStream,
     features: Features,
     signals: u64,
-    may_poison: bool,
+    /// The poisonous runs that it may still start.
+    poisons: u64,
 }
 
 impl Operator {
@@ -166,10 +170,13 @@ impl Operator {
         let run = last.saturating_sub(*self.rng.pick(&[0, 0, 0, 1, 2]));
         // Under a quota, the shared key counts the puts of all runs.
         let may_disturb = !self.features.has_quota;
-        match self.rng.range(0, if self.features.is_modern { 16 } else { 1 }) {
+        match self.rng.range(0, if self.features.is_modern { 19 } else { 1 }) {
             0..=5 => self.signal(run).await,
             6..=8 => self.send(run, signal("other", "0", "")).await,
             9 => self.send(run, signal("more", "\"no number\"", "")).await,
+            16 => self.send(run, Change::Pause(Default::default())).await,
+            17 => self.send(run, Change::Resume(Default::default())).await,
+            18 => self.send(run, Change::Retry(Default::default())).await,
             10..=12 => self.cancel(run).await,
             13 if may_disturb => {
                 self.load.ledger.disturb(run);
@@ -214,9 +221,13 @@ impl Operator {
         }
         // A cancellation is likely to race with one of the run's writes.
         let is_interrupted = self.features.is_modern && !self.features.has_quota && self.rng.chance(100);
-        let ops = match self.may_poison && self.rng.chance(300) {
+        let ops = match self.poisons > 0 && self.rng.chance(300) {
             _ if is_interrupted => vec![Op::Put; 30],
             true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
+            false if self.poisons > 0 && self.rng.chance(200) => vec![Op::Step(25_000)],
+            false if self.features.is_modern && self.rng.chance(50) => {
+                (0..4).flat_map(|_| [Op::Impatient, Op::Restart(false)]).collect()
+            }
             false => program::draw(&mut self.rng, self.features, 0),
         };
         // The start is rejected while members run an older version, and before any host has registered. Otherwise the
@@ -224,7 +235,7 @@ impl Operator {
         if let Err(ClientError::Rejected(_)) = self.client.change_run(NAME, &run.to_string(), start(&ops)).await {
             return;
         }
-        self.may_poison &= !workflows::is_poison(&ops);
+        self.poisons -= u64::from(workflows::is_poison(&ops));
         let races_late = ops.iter().any(|op| matches!(op, Op::LateRace));
         self.load.started.lock().unwrap().push(Started { ops, signals: Vec::new() });
         if races_late {
@@ -315,9 +326,9 @@ impl Load for Workflows {
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let mut rng = run.rng("what workflows do");
-        let may_poison = features.is_modern && rng.chance(400);
+        let poisons = if features.is_modern && rng.chance(400) { rng.range(1, 4) } else { 0 };
         let pause_max = if run.cluster.plan.has_workflows { 1_000 } else { 3_000 };
-        let mut operator = Operator { load: self, client, rng, features, signals: 0, may_poison };
+        let mut operator = Operator { load: self, client, rng, features, signals: 0, poisons };
         run.background.start(&node, |goes_on| async move {
             while goes_on() {
                 operator.act().await;

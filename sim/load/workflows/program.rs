@@ -14,7 +14,7 @@ use cairn_sdk::workflow::{Run, Step, Stop};
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 
-use super::{HELPER, NAME, VAULT};
+use super::{HELPER, NAME, NAP, VAULT};
 use crate::host::timer::sleep;
 use crate::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 
@@ -49,6 +49,8 @@ pub enum Op {
     Forever,
     /// Waits for a child run.
     Child(Vec<Op>),
+    /// Gives up on a child after a timeout.
+    Impatient,
     /// Starts a helper, and signals it.
     Helper,
     /// Submits a task.
@@ -108,6 +110,7 @@ pub fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
             10 => Op::Restart(rng.chance(500)),
             12 | 13 if depth == 0 => Op::LateRace,
             14 if rng.chance(500) => Op::Forever,
+            14 => Op::Impatient,
             15 => Op::Helper,
             16 => Op::Submit,
             17 => Op::Task(rng.range(0, 2) as i32),
@@ -170,7 +173,7 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
         Op::Poison => {
             let kills = |_| async {
                 sleep(millis(400)).await;
-                life.poison();
+                life.poison(run.id());
                 pending::<Result<(), String>>().await
             };
             run.step("poison", kills).await.map(|()| Came::Done)?
@@ -187,7 +190,12 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             if is_once { Came::Done } else { Came::Failed("a change was applied twice".into()) }
         }
         Op::Draw => Came::Drawn(run.random(), run.now().0),
-        Op::Sleep(span) => run.sleep(millis(*span)).await.map(|()| Came::Done)?,
+        Op::Sleep(span) => {
+            life.begin_sleep(place, *span);
+            run.sleep(millis(*span)).await?;
+            life.end_sleep(place);
+            Came::Done
+        }
         Op::Race(span) => tokio::select! {
             biased;
             value = run.signal("more") => Came::Signal(value?),
@@ -215,6 +223,11 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             life.child_has_returned(place);
             ended.map(|()| Came::Done)?
         }
+        Op::Impatient => tokio::select! {
+            biased;
+            ended = run.run::<()>(NAP, place, &()) => ended.map(|()| Came::Done)?,
+            slept = run.sleep(millis(300)) => slept.map(|()| Came::Done)?,
+        },
         Op::Helper => {
             run.start(HELPER, place, &()).await?;
             match run.send(HELPER, place, "go", &()).await {
