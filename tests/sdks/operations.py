@@ -260,6 +260,19 @@ def handlers_change_keys_and_run_tasks_once(stack):
 
 
 @test
+def a_task_waits_for_its_namespaces_quota(stack):
+    cairn = Cairn(stack)
+    for line in ["namespace create shop --cpu 100m", "auth role add shop", "namespace grant shop shop deploy"]:
+        cairn.does(*line.split())
+    cairn.add(deployment(stack, "typescript-h2"), "-n", "shop", "--role", "shop")
+    it = Client(cairn, "a")
+    call = it.send("Plain/run", ["call", "cairn/task", {"command": ["true"], "cpu_milli": 200}])
+    until("it is blocked", lambda: "has a quota" in cairn.json("workflow", "status", call)["waits_for"])
+    cairn.does("namespace", "update", "shop", "--cpu", "1")
+    same(it.attach(call).json[0]["succeeded"], True)
+
+
+@test
 def the_ingress_has_tls_and_permissions(stack):
     secrets = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "secrets"
     subprocess.run([os.environ["CAIRN"], "credentials", "--dir", secrets, "127.0.0.1"], check=True, capture_output=True)
