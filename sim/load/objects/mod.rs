@@ -228,7 +228,7 @@ impl Objects {
     fn caller(&self, run: &Run, number: i64, io: Io, client: Client) -> Caller {
         let (rng, writes_keys) =
             (run.rng(&format!("caller {number} of objects")), run.cluster.plan.keys_quota.is_none());
-        let author = Author { rng, id: number * 1_000_000, writes_keys };
+        let author = Author { rng, id: number * 1_000_000, writes_keys, is_modern: run.cluster.plan.old == 0 };
         let ingresses = run.cluster.servers().iter().map(|member| member.ingress()).collect();
         Caller { io, client, ingresses, author, ledger: self.ledger.clone(), last: 0 }
     }

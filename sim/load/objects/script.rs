@@ -131,6 +131,8 @@ pub(super) struct Author {
     /// The last id.
     pub(super) id: i64,
     pub(super) writes_keys: bool,
+    /// Whether the cluster has the newest format from the start. Format 7 cuts error texts, and takes any call for awaited.
+    pub(super) is_modern: bool,
 }
 
 impl Author {
@@ -174,9 +176,11 @@ impl Author {
                 Misdeed::Suspends,
             ])),
             (6, _) if is_deployed => Op::Awakeable(self.script(Target::Plain, Vec::new()).id),
-            (7, _) if is_deployed => return vec![Op::Error(*self.rng.pick(&[0, 10, 4_200])), Op::Sleep(span)],
+            (7, _) if is_deployed && self.is_modern => {
+                return vec![Op::Error(*self.rng.pick(&[0, 10, 4_200])), Op::Sleep(span)];
+            }
             (8, _) if is_deployed && self.rng.chance(200) => Op::Timeouts(span),
-            (8, Target::Exclusive(_)) => Op::Abandon(self.script(target, Vec::new())),
+            (8, Target::Exclusive(_)) if self.is_modern => Op::Abandon(self.script(target, Vec::new())),
             (9..=11, _) => Op::Call(self.draw(first, depth + 1)),
             (12, _) => Op::Send(self.draw(0, depth + 1), span),
             (13 | 14, _) => {
