@@ -48,8 +48,10 @@ struct Seen {
     lives: u64,
     /// The labels of the hosts that poisonous runs have killed.
     poisoned: Vec<String>,
-    /// Each such run's first victim, which says nothing about the culprit.
+    /// Each such run's first victim. A neighbour may be blamed for that one, until the culprit is found.
     first_victims: BTreeMap<String, String>,
+    /// The ids of the hosts that were lost with a poisonous run that has been found.
+    explained: BTreeSet<u64>,
     timers: Timers,
     /// The labels of the hosts that the load has killed, stopped or frozen.
     struck: Vec<String>,
@@ -355,20 +357,28 @@ impl Check<'_> {
                 return Ok(runs);
             }
             for run in &live {
-                if let Some((id, change)) = self.remedy(run) {
+                if let Some((id, change)) = self.remedy(run, &live) {
                     drop(self.client.change_run(&run.workflow, &id, change).await);
                 }
             }
+            // The pages of one listing differ in age, so this counts from the next.
+            let found =
+                live.iter().filter(|run| self.is_guilty(run) && run.state() == RunState::Stuck && run.strikes >= 2);
+            self.ledger.seen().explained.extend(found.flat_map(|run| &run.lost_hosts));
             patience.pause(&format!("{} runs do not end, such as {:?}", live.len(), live[0])).await?;
         }
     }
 
+    fn is_guilty(&self, run: &Run) -> bool {
+        run.workflow == NAME && self.started.get(top(&run.id)).is_some_and(|started| is_poison(&started.ops))
+    }
+
     /// What a run needs from an operator, and the id of the run that is to get it.
-    fn remedy(&self, run: &Run) -> Option<(String, Change)> {
+    fn remedy(&self, run: &Run, live: &[&Run]) -> Option<(String, Change)> {
         let cancel = |force| Change::Cancel(CancelRun { force });
         let mut seen = self.ledger.seen();
         let (top, latest) = (top(&run.id), seen.under_way.get(&run.id).cloned().flatten());
-        let is_guilty = run.workflow == NAME && self.started.get(top).is_some_and(|started| is_poison(&started.ops));
+        let is_guilty = self.is_guilty(run);
         let has_lost_hosts = run.trouble.contains("hosts were lost");
         if run.workflow == INTRUDER || is_guilty && run.state() == RunState::Stuck && has_lost_hosts {
             seen.disturbed.extend(is_guilty.then_some(top));
@@ -389,9 +399,14 @@ impl Check<'_> {
             let is_unreported = run.is_prime_suspect && !run.idle && run.waits_for.is_empty();
             let is_cut_short = is_unreported && seen.struck.iter().any(is_blamed);
             if only_waits && !is_cut_short
+                || seen.explained.contains(&run.lost_host)
                 || seen.poisoned.iter().any(is_blamed) && !seen.first_victims.values().any(is_blamed)
             {
                 self.violations.add(QUARANTINE, format!("{run:?}"));
+            }
+            // It must go on without help when that culprit is found.
+            if live.iter().any(|other| self.is_guilty(other) && other.lost_hosts.contains(&run.lost_host)) {
+                return None;
             }
             // No cluster can tell a lone step from poison if a third host in a row dies under it. If that host was only
             // cut off, the run must go on without help.
