@@ -159,8 +159,17 @@ fn runs_count_against_the_namespace_of_their_host() {
     let result = || json!({"value": value(10_000)});
     assert_eq!(it.record("2", "step", result()), RunState::Running);
     assert_eq!(it.record("2", "step", result()), RunState::Stuck);
+    let later = |it: &mut Cluster| {
+        for _ in 0..3 {
+            it.0.wait(std::time::Duration::from_secs(2));
+            it.host(&team(), 1, "w").unwrap();
+            it.root(json!({"turn_runs": {}})).unwrap();
+        }
+        workflow::find(&it.0.view().1, "w", "2").unwrap().unwrap().state()
+    };
+    assert_eq!(later(&mut it), RunState::Stuck);
     assert_eq!(it.record("1", "end", result()), RunState::Succeeded);
-    it.root(json!({"change_run": {"workflow": "w", "id": "2", "retry": {}}})).unwrap();
+    assert_eq!(later(&mut it), RunState::Running);
     assert_eq!(it.record("2", "step", result()), RunState::Running);
     assert_refused(it.root(json!({"change_run": {"workflow": "w", "id": "1", "reset": {"call": 1}}})), "--stored");
     assert_eq!(it.0.findings(), [""; 0]);

@@ -69,12 +69,17 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         let range = (Bound::Excluded(served_key(&version, host)), Bound::Included(served_key(&version, u64::MAX)));
         Ok::<_, Fault>(first_rows(&apply.rows, Table::Served, range, 1)?.pop())
     };
-    let next = match after(served.last)? {
-        Some(next) => Some(next),
-        None => after(0)?,
-    };
-    let Some((next, protocol)) = next else { return Ok(()) };
-    run.host = key_number(&next[next.len() - 8..])?;
+    let mut next = None;
+    // A released host gets a run with large values only if there is no other, and then reports it as stuck.
+    for _ in 0..served.hosts {
+        next = after(served.last)?.map_or_else(|| after(0), |found| Ok(Some(found)))?;
+        served.last = next.as_ref().map_or(Ok(0), |(key, _)| key_number(&key[key.len() - 8..]))?;
+        if !run.has_large_values || find(&apply.rows, served.last)?.is_some_and(|host| host.has_large_limits) {
+            break;
+        }
+    }
+    let Some((_, protocol)) = next else { return Ok(()) };
+    run.host = served.last;
     if run.fence == 0 {
         // No handler has seen this journal yet.
         run.protocol = protocol.first().copied().unwrap_or(0).into();
@@ -83,7 +88,7 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
             && find(&apply.rows, run.host)?.is_some_and(|host| host.has_large_limits);
     }
     fence(apply, run);
-    served.last = run.host;
+
     apply.rows.put(Table::Served, &served_key(&version, 0), &served.encode_to_vec())
 }
 

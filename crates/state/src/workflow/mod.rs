@@ -20,6 +20,7 @@
 //! | `query` | reads |
 //! | `change`, `signal`, `cancel`, `pause`, `reset` | user commands |
 //! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
+//! | `space` | runs that wait for their quota of stored bytes |
 //! | `retention` | deleting ended runs |
 //! | `host` | workflow hosts, their leases, and the assignment of runs |
 //! | `quarantine` | which run is to blame for lost hosts |
@@ -44,6 +45,7 @@ mod reset;
 mod retention;
 mod settings;
 mod signal;
+mod space;
 mod turn;
 
 use std::ops::{Bound, ControlFlow};
@@ -356,6 +358,7 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
     (run.waits_for, run.trouble, run.blocked) = Default::default();
     run.children.clear();
     run.is_paused = false;
+    run.lacking_bytes = 0;
     overflow::clear(apply, run)?;
     // A reset must not submit these again.
     run.pending.retain(|pending| pending.task > 0);

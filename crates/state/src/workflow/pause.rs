@@ -30,7 +30,7 @@ pub(super) fn pause(apply: &mut Apply<'_>, run: &mut Run) -> Changed {
     if let Some(why) = why_inactive(run) {
         return Ok(Err(why));
     }
-    if run.is_paused || run.state() == RunState::Stuck {
+    if run.is_paused || run.state() == RunState::Stuck && run.lacking_bytes == 0 {
         return Ok(Ok(false));
     }
     sometimes!("a run was paused");

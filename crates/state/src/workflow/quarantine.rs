@@ -109,11 +109,11 @@ pub(super) fn clear(run: &mut Run) {
 pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, explained: &[u64]) -> Result<(), Fault> {
     let mut workflows: Vec<&str> = host.serves.iter().map(|served| &*served.workflow).collect();
     workflows.dedup();
+    let own = workflows.iter().map(|workflow| Tag::Stuck.range(&[workflow.as_bytes(), &[0]]));
     let mut left = TURN_RUNS_MAX;
-    for workflow in workflows {
-        for (_, key) in
-            first_rows(&apply.rows, Table::RunIndexes, Tag::Stuck.range(&[workflow.as_bytes(), &[0]]), left)?
-        {
+    // A culprit's earlier hosts may have served other workflows than its last.
+    for stuck in own.chain((!host.explained.is_empty()).then(|| Tag::Stuck.range(&[]))) {
+        for (_, key) in first_rows(&apply.rows, Table::RunIndexes, stuck, left)? {
             left -= 1;
             if table::find::<Run>(&apply.rows, Table::Runs, &key)?.is_some_and(|run| explained.contains(&run.lost_host))
                 && let Some(mut run) = take(apply, &key)?

@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, SMALL_RUN_BYTES};
+use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX};
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
     self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState,
 };
-use cairn_model::rules::workflow::{Bounds, child_call_name, growth, is_ended};
+use cairn_model::rules::workflow::{Bounds, child_call_name, is_ended};
 use cairn_model::table::Table;
 
 use super::effect::Outcome;
 use super::{
     append, clear, clear_timers, count_pending, effect, end, entry_key, has_large_runs, host, is_durable, key, object,
-    overflow, put, quarantine, set_pending, set_timer, short, tail, take, timer_key,
+    overflow, put, quarantine, set_pending, set_timer, short, space, tail, take, timer_key,
 };
 use crate::damage;
 use crate::damage::Subject;
 use crate::format;
 use crate::machine::Apply;
-use crate::namespace::account::{self, Growth};
+
 use crate::{calendar, table};
 
 pub(crate) fn record(
@@ -46,9 +46,15 @@ pub(crate) fn record(
         let is_current = |run: &Run| run.host == request.host && run.fence == record.fence && !is_ended(run);
         match found.filter(is_current) {
             None => reply.fenced.push(record.fence),
-            Some(run) if let Some(reject) = refusal(apply, &run, record, &host)? => {
+            Some(run) if let Some(reject) = refusal(apply, &run, &host)? => {
                 let mut run = take(apply, &key)?.unwrap_or(run);
                 be_stuck(&mut run, &format!("{reject}; then retry the run"));
+                put(apply, &mut run)?;
+                reply.fenced.push(record.fence);
+            }
+            Some(run) if let Some((bytes, reject)) = space::shortage(apply, &run, record)? => {
+                let mut run = take(apply, &key)?.unwrap_or(run);
+                space::wait(apply, &mut run, bytes, &reject)?;
                 put(apply, &mut run)?;
                 reply.fenced.push(record.fence);
             }
@@ -86,29 +92,13 @@ pub(crate) fn record(
     Ok(Ok(reply))
 }
 
-/// Why a run cannot go on with this record. It is stuck then, because waiting would repeat a step at each attempt.
-fn refusal(apply: &Apply<'_>, run: &Run, record: &RunRecord, host: &RunHost) -> Result<Option<String>, Fault> {
+/// Why a run cannot go on without an operator.
+fn refusal(apply: &Apply<'_>, run: &Run, host: &RunHost) -> Result<Option<String>, Fault> {
     if run.has_large_values && !host.has_large_limits {
         return Ok(Some(format!("it has values of over 1 MiB; upgrade its host {} to 0.4", host.label)));
     }
     let subject = Subject::from(run);
-    if let Some(why) = damage::find(&apply.head, &apply.rows, &subject)? {
-        return Ok(Some(damage::reject(&subject, &why).to_string()));
-    }
-    let ends = match &record.kind {
-        Some(Said::Progress(it)) => it.operations.is_empty(),
-        said => matches!(said, Some(Said::End(_))),
-    };
-    // The journal of an ended run does not count.
-    let more = growth(record).saturating_sub(if ends { run.bytes } else { 0 });
-    if more == 0 || run.bytes + more <= SMALL_RUN_BYTES || record.number <= run.recorded {
-        return Ok(None);
-    }
-    // A compensation may use the reserve that lets a run get its last signal.
-    let growth = if run.cancelled && more <= SMALL_RUN_BYTES { Growth::Signal(more) } else { Growth::Journal(more) };
-    Ok(account::check(&apply.rows, &run.workflow, growth)?
-        .err()
-        .map(|reject| format!("{reject}; free some or raise that")))
+    Ok(damage::find(&apply.head, &apply.rows, &subject)?.map(|why| damage::reject(&subject, &why).to_string()))
 }
 
 /// The entry that answers a record's call.

@@ -98,6 +98,7 @@ pub(super) fn readmit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault>
     }
     run.set_state(RunState::Running);
     run.is_paused = false;
+    super::space::stop_waiting(apply, run)?;
     if run.host > 0 {
         // The same host learns at once that it must drop the handler.
         host::fence(apply, run);

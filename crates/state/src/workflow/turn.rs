@@ -120,6 +120,7 @@ fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
         let timer = run.timers.extract_if(.., |timer| timer.call == call).last();
         let took_ms = super::since(apply, timer.map_or(0, |timer| timer.began_ms));
         match call {
+            object::OWN_TIMER if run.lacking_bytes > 0 => super::space::on_timer(apply, &mut run)?,
             object::OWN_TIMER if run.invocation.is_some() => object::on_timer(apply, &mut run)?,
             _ => {
                 super::overflow::refill(apply, &mut run)?;

@@ -301,6 +301,7 @@ pub(super) fn on_orphaned(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fa
         host::fence(apply, run);
     }
     if invocation(run).is_pinned || run.state() == RunState::Stuck {
+        crate::workflow::space::stop_waiting(apply, run)?;
         let why = format!("deployment {} was removed; `cairn workflow retry` moves the run to the newest", run.version);
         be_stuck(run, &why);
         return Ok(());

@@ -108,8 +108,8 @@ impl Object {
             if let Some((what, wanted, limit)) =
                 bounds.into_iter().find(|(_, wanted, limit)| wanted > limit && new > old)
             {
-                // Only a call of this object could make room in it, so waiting would never end.
-                if limit != OBJECTS_BYTES_MAX && crate::workflow::has_large_runs(apply) {
+                // A call that waited would hold its object, and so keep out the calls that make room.
+                if crate::workflow::has_large_runs(apply) {
                     return Ok(Err(Reject::Invalid { field: what.into(), why: format!("{wanted}; at most {limit}") }));
                 }
                 return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
