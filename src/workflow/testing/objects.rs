@@ -156,11 +156,9 @@ mod tests {
         (counters.results_bytes, counters.state_bytes) = (RESULTS_BYTES_MAX, OBJECTS_BYTES_MAX);
         assert_eq!(add_once(&mut cluster, "k"), first);
         assert!(matches!(add_once(&mut cluster, "new"), Err(Reject::LimitReached { .. })));
-        let waiting = cluster.send("Counter", "b", "add", 1);
+        assert!(cluster.call::<i64>("Counter", "b", "add", 1).unwrap_err().contains("the bytes of all objects"));
         assert_eq!(cluster.call("Counter", "a", "add", 1), Ok(2));
-        cluster.run_for(Duration::from_secs(5));
-        assert!(cluster.find("Counter", &waiting).blocked.contains("the bytes of all objects"));
         assert_eq!(cluster.call("Counter", "a", "clear", ()), Ok(()));
-        assert_eq!(cluster.result("Counter", &waiting), Ok(1));
+        assert_eq!(cluster.call("Counter", "b", "add", 1), Ok(1));
     }
 }

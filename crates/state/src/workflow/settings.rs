@@ -63,9 +63,9 @@ fn room(row: &WorkflowRow) -> u64 {
     if row.max_runs == 0 { u64::MAX } else { (row.max_runs + row.stuck).saturating_sub(row.admitted) }
 }
 
-/// Whether an admitted run does not count against `max_runs`. A paused one does, or each pause would start another.
+/// Whether an admitted run does not count against `max_runs`. A pause frees no place, or each would start another run.
 pub(super) fn holds_no_place(run: &Run) -> bool {
-    run.state() == RunState::Stuck && !run.is_paused && !run.is_queued
+    run.state() == RunState::Stuck && (!run.is_paused || run.lacking_bytes > 0) && !run.is_queued
 }
 
 /// Adds `delta` to the count of stuck runs, if this is one.
