@@ -125,7 +125,9 @@ pub(super) fn substitute_spec(rows: &impl Read, name: &str) -> Result<JobSpec, F
 pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
     let found = find(&apply.rows, name)?;
     apply.head.jobs += u64::from(found.is_none());
-    let mut job = found.unwrap_or_else(|| Job { name: name.into(), version: 1, ..Job::default() });
+    // The newest version names the network that the job has to leave.
+    let version = all_of::<JobVersion>(&apply.rows, Table::JobVersions, name)?.pop().map_or(1, |it| it.version);
+    let mut job = found.unwrap_or_else(|| Job { name: name.into(), version, ..Job::default() });
     let spec = Some(super::spec(&apply.rows, &job)?);
     let row = JobVersion { version: job.version, spec, ..JobVersion::default() };
     apply.rows.put(Table::JobVersions, &job_key(name, job.version), &row.encode_to_vec())?;

@@ -102,11 +102,11 @@ fn remember(apply: &mut Apply<'_>, run: &mut Run, hashes: &Hashes) -> Result<(),
 }
 
 pub(super) fn forget_keys(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
-    let slots = Tag::SignalOrder.range(&[&number_key(run.number)]);
     let count = run.signal_keys.min(RUN_SIGNAL_KEYS_MAX) as usize;
-    for (slot, hash) in first_rows(&apply.rows, Table::RunIndexes, slots, count)? {
-        apply.rows.remove(Table::RunIndexes, &slot)?;
-        apply.rows.remove(Table::RunIndexes, &row_of(run, &hash))?;
+    for tag in [Tag::SignalOrder, Tag::SignalKey] {
+        for (key, _) in first_rows(&apply.rows, Table::RunIndexes, tag.range(&[&number_key(run.number)]), count)? {
+            apply.rows.remove(Table::RunIndexes, &key)?;
+        }
     }
     Ok(())
 }
