@@ -22,7 +22,7 @@ const STORED_AS_JSON: [&str; 10] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 25] = [
+const HASHED: [&str; 26] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
@@ -34,6 +34,7 @@ const HASHED: [&str; 25] = [
     "Invoke",
     "Job",
     "JoinRequest",
+    "LocateActorReply",
     "Operation",
     "Operation.Call",
     "Operation.Promise",

@@ -93,7 +93,7 @@ impl Worker {
         let (tuple, span, long) = ([self.number], Duration::from_secs(2), Duration::from_secs(15));
         let expect = |holds: bool, what, until: Option<Duration>| {
             let is_due = until.is_none_or(|until| now() < until);
-            self.ledger.seen().queue_faults.extend((!holds && is_due).then_some((what, until.is_some())));
+            self.ledger.queue_faults.lock().unwrap().extend((!holds && is_due).then_some((what, until.is_some())));
         };
         let [queue, dead, done] = QUEUES.map(|name| self.client.tuples(name));
         let lives_until = Some(now() + at_least(long));

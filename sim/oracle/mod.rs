@@ -151,8 +151,6 @@ pub struct Evidence<'a> {
     pub loads: &'a Loads,
     /// The oracles, with the state that they collected during the run.
     pub oracles: &'a Oracles,
-    /// What the workers have really started.
-    pub attempts: &'a attempts::Ledger,
     /// When disks were full.
     pub full_disks: &'a [Interval],
 }

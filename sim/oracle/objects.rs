@@ -10,7 +10,7 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::Violations;
 use super::timers::{NOT_EARLY, Timers};
-use crate::load::objects::script::{JAR, KEYS, LOG, OBJECTS, Op, Script, Target};
+use crate::load::objects::script::{Further, JAR, KEYS, LOG, OBJECTS, Op, Script, Target};
 
 const ONCE: &str = "a call runs exactly once";
 const ALONE: &str = "one exclusive call at a time";
@@ -75,9 +75,8 @@ impl Ledger {
     /// A handler is about to perform an operation.
     pub fn asks(&self, id: i64, at: usize, op: &Op) {
         match op {
-            Op::Sleep(span_ms) | Op::Race(span_ms) | Op::Timeouts(span_ms) => {
-                self.lock().timers.begin(format!("sleep {at} of {id}"), *span_ms)
-            }
+            _ if let Some(Further::Timeouts(span_ms)) = op.further() => self.asks(id, at, &Op::Sleep(span_ms)),
+            Op::Sleep(span_ms) | Op::Race(span_ms) => self.lock().timers.begin(format!("sleep {at} of {id}"), *span_ms),
             Op::Send(callee, span_ms) => self.lock().timers.begin(format!("the delay of {}", callee.id), *span_ms),
             _ => {}
         }
@@ -97,7 +96,7 @@ impl Ledger {
             | Op::Promise(Script { id, .. })
             | Op::Awakeable(id) => Some(Ok(id.to_string())),
             Op::Cycle(_) => Some(Err(508)),
-            Op::Error(bytes) => Some(Ok(bytes.to_string())),
+            op if let Some(Further::Error(bytes)) = op.further() => Some(Ok(bytes.to_string())),
             Op::FailingStep => result.is_ok().then_some(Err(500)),
             _ => result.is_err().then(|| Ok(String::new())),
         };
@@ -192,6 +191,7 @@ impl Inner {
                 violations.add(ORDER, format!("the calls {ids:?} have the places {found:?} in {logs:?}"));
             }
         };
+        let mut abandoned = Vec::new();
         // One that is cancelled in its queue never begins.
         let mut due: Vec<&Script> =
             self.accepted.values().map(|(script, _)| script).filter(|it| !it.blocks()).collect();
@@ -205,7 +205,11 @@ impl Inner {
                     }
                     Op::Send(callee, _) => due.push(callee),
                     // A Rust handler withdraws a call that has had to wait.
-                    Op::Abandon(callee) if callee.names().0 != JAR => due.push(callee),
+                    _ if let Some(Further::Abandon(callee)) = op.further()
+                        && callee.names().0 != JAR =>
+                    {
+                        abandoned.push(callee)
+                    }
                     Op::Cycle(callee) if self.begun.contains_key(&callee.id) => {
                         violations.add(ONCE, format!("{callee:?} has failed, and has run"));
                     }
@@ -218,6 +222,7 @@ impl Inner {
             check_order(&prompt);
             due.push(script);
         }
+        due.extend(&abandoned);
         for script in due {
             let has_written = !matches!(script.target, Target::Exclusive(_)) || places.contains_key(&script.id);
             let has_ended = script.ops.is_empty() || self.results.contains_key(&(script.id, script.ops.len() - 1));

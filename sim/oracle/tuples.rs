@@ -17,7 +17,11 @@ const HOLDER: &str = "a tuple has one holder at a time";
 
 /// What clients have done and seen.
 #[derive(Default)]
-pub struct Ledger(Mutex<Seen>);
+pub struct Ledger {
+    seen: Mutex<Seen>,
+    /// What a queue has done wrong, with whether that rests on the clocks.
+    pub(crate) queue_faults: Mutex<Vec<(&'static str, bool)>>,
+}
 
 /// See [`Ledger`].
 #[derive(Default)]
@@ -30,8 +34,6 @@ pub struct Seen {
     pub unknown_takes: usize,
     /// When the subscription began, and the number and id of each tuple that it got.
     pub followed: Option<(Duration, Vec<(u64, u64)>)>,
-    /// What a queue has done wrong, with whether that rests on the clocks.
-    pub queue_faults: Vec<(&'static str, bool)>,
     /// The space was emptied at the end.
     pub is_drained: bool,
 }
@@ -95,7 +97,7 @@ pub enum Found {
 impl Ledger {
     /// Locks the records.
     pub fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().unwrap()
+        self.seen.lock().unwrap()
     }
 }
 
@@ -214,7 +216,8 @@ impl Oracle for Promises {
                 violations.add(HOLDER, format!("tuple {number}: {why}: {tuple:?}"));
             }
         }
-        for (what, _) in seen.queue_faults.iter().filter(|(_, is_timed)| !is_timed || evidence.plan.clocks_hold()) {
+        let queue_faults = evidence.loads.get::<Tuples>().ledger.queue_faults.lock().unwrap();
+        for (what, _) in queue_faults.iter().filter(|(_, is_timed)| !is_timed || evidence.plan.clocks_hold()) {
             violations.add("a queue keeps its times and limits", what.to_string());
         }
         let looks = seen.looks.iter().map(|look| seen.check_look(look).map_err(|why| format!("{look:?}: {why}")));

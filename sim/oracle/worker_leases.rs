@@ -15,7 +15,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::command::refused;
 use prost::Message;
 
-use super::{Applied, Disks, Evidence, Oracle, Violations};
+use super::{Applied, Disks, Oracle, Violations};
 
 /// The cluster time after a renewal at which the cluster considers the lease expired.
 pub const LEASE_OVER: Duration = WORKER_LEASE.saturating_add(WORKER_LEASE_MARGIN);
@@ -56,16 +56,19 @@ impl Known {
     }
 }
 
-impl Oracle for WorkerLeases {
-    fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
-        for assignment in self.to_draining.iter().filter(|it| evidence.attempts.is_without_volume(TaskId(it.task))) {
+impl WorkerLeases {
+    /// `attempts` knows what the workers have really started.
+    pub(crate) fn check_drains(&self, attempts: &super::attempts::Ledger, violations: &Violations) {
+        for assignment in self.to_draining.iter().filter(|it| attempts.is_without_volume(TaskId(it.task))) {
             violations.add(
                 "tasks go to workers that are there",
                 format!("a draining worker got a task without a volume: {assignment:?}"),
             );
         }
     }
+}
 
+impl Oracle for WorkerLeases {
     fn on_applied(&mut self, applied: &Applied<'_>, _: &mut dyn Disks, violations: &Violations) {
         let Applied { entry, outcome, .. } = *applied;
         let Body::Commands { stamp, commands } = &entry.body else { return };

@@ -130,8 +130,12 @@ impl Drop for Executing<'_> {
 
 #[allow(missing_docs)] // each notes the event of its name
 impl Life {
-    pub fn poison(&self, run: &str) {
+    pub(crate) fn poison_by(&self, run: &str) {
         self.ledger.seen().first_victims.entry(run.into()).or_insert(self.label.clone());
+        self.poison();
+    }
+
+    pub fn poison(&self) {
         self.ledger.seen().poisoned.push(self.label.clone());
         self.poisoned.notify_one();
     }

@@ -623,7 +623,8 @@ const AIMS: &[(&str, Aim)] = &[
         let (node, span) = (member(rng, plan), millis(rng, 500, 12_000));
         add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
     }),
-    ("actors-that-are-deployed", |_, plan| plan.has_deploys = true),
+    // See `Plan::has_deploys`.
+    ("actors-that-are-deployed", |_, _| {}),
     ("long-leases-whose-leader-changes", |rng, plan| {
         (plan.has_long_leases, plan.lease_holders) = (true, 6);
         for to in [1, 0] {

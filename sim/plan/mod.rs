@@ -131,9 +131,6 @@ pub struct Plan {
     /// Whether actor nodes run beside the cluster.
     #[serde(default)]
     pub has_actors: bool,
-    /// Whether good and bad versions of an application of actors are deployed.
-    #[serde(default)]
-    pub has_deploys: bool,
     /// Whether clients use a tuple space.
     #[serde(default)]
     pub has_tuples: bool,
@@ -182,7 +179,7 @@ pub struct Plan {
     pub beyond_budget: bool,
     /// Seeds the choice of the quorum that must serve while the other members stay broken.
     pub core: u64,
-    /// The plan's [aim](aim::names), if any, for display.
+    /// The plan's [aim](aim::names), if any.
     #[serde(default)]
     pub aim: Option<String>,
 }
@@ -343,7 +340,6 @@ impl Plan {
             has_team: false,
             has_placement: false,
             has_actors: false,
-            has_deploys: false,
             has_tuples: false,
             has_long_leases: false,
             has_executor: false,
@@ -373,6 +369,11 @@ impl Plan {
             self.weather = Weather::CALM;
         }
         self
+    }
+
+    /// Whether good and bad versions of an application of actors are deployed.
+    pub(crate) fn has_deploys(&self) -> bool {
+        self.aim.as_deref() == Some("actors-that-are-deployed")
     }
 
     /// Generates a random plan. `wanted` selects its [aim](aim::names).
@@ -435,7 +436,6 @@ impl Plan {
             has_team: false,
             has_placement: false,
             has_actors: false,
-            has_deploys: false,
             has_tuples: false,
             has_long_leases: false,
             has_executor: false,
@@ -488,7 +488,7 @@ impl Plan {
         plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
         let publishers = u64::from(plan.runs_services(rng)) + 2 * u64::from(plan.has_networks);
         plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);
-        plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_deploys) * ACTOR_KEY_BYTES);
+        plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_deploys()) * ACTOR_KEY_BYTES);
         plan.lease_reads &= plan.clocks_hold();
         plan
     }

@@ -372,12 +372,16 @@ impl Run {
         let evidence = Evidence {
             plan: &self.cluster.plan,
             records: &records,
-            attempts: &self.cluster.world.ledger,
+
             loads: &self.loads,
             oracles: &watched.oracles,
             full_disks: &full_disks,
         };
         judge(&evidence, &self.cluster.watch.violations);
+        watched
+            .oracles
+            .get::<crate::oracle::worker_leases::WorkerLeases>()
+            .check_drains(&self.cluster.world.ledger, &self.cluster.watch.violations);
     }
 
     /// Fails if a violation or an unexplained fail-stop has occurred so far.

@@ -149,7 +149,7 @@ impl Shrinker<'_> {
 
     fn leave_out_loads(&mut self) {
         let loads: [fn(&mut Plan); 4] = [
-            |it| it.has_deploys = false,
+            |it| it.aim = it.aim.clone().filter(|_| !it.has_deploys()),
             |it| it.has_actors = false,
             |it| it.has_objects = false,
             |it| it.has_tuples = false,

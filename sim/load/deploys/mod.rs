@@ -154,7 +154,7 @@ impl Deploys {
 #[async_trait(?Send)]
 impl Load for Deploys {
     fn start(self: Arc<Self>, run: &Run) {
-        if run.cluster.plan.has_deploys {
+        if run.cluster.plan.has_deploys() {
             let (cluster, rng) = (run.cluster.clone(), run.rng("deploys of actors"));
             run.background.start(&run.caller().1, |goes_on| async move {
                 self.operate(&cluster, rng, goes_on).await;
@@ -165,7 +165,7 @@ impl Load for Deploys {
 
     /// The singleton, the group and the virtual actors are back, and have worked off what was accepted.
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_deploys {
+        if !run.cluster.plan.has_deploys() {
             return Ok(());
         }
         let patience = Patience::begin(RECOVERY_MAX * 2);

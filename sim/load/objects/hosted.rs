@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_sdk::workflow::{Call, HandlerCall, Object, ObjectType, SharedObject, Stop};
 
-use super::script::{ATTEMPTS, JAR, KEYS, LOG, Op, PATIENCE_MS, Script};
+use super::script::{ATTEMPTS, Further, JAR, KEYS, LOG, Op, PATIENCE_MS, Script};
 use crate::oracle::objects::Ledger;
 
 pub(super) fn object(ledger: &Arc<Ledger>) -> ObjectType {
@@ -70,7 +70,7 @@ async fn perform(object: &SharedObject, (id, at): (i64, usize), op: &Op, ledger:
         Op::Put => object.put(format!("{KEYS}{id}/{at}"), "").await.map(|revision| revision.to_string()),
         Op::Call(callee) | Op::Cycle(callee) => handler(callee).call(callee).await.map(number),
         Op::Send(callee, delay_ms) => handler(callee).delay(Duration::from_millis(*delay_ms)).send(callee).await,
-        Op::Abandon(callee) => tokio::select! {
+        _ if let Some(Further::Abandon(callee)) = &op.further() => tokio::select! {
             biased;
             result = handler(callee).call(callee) => result.map(number),
             slept = object.sleep(Duration::from_millis(PATIENCE_MS)) => slept.map(none),
@@ -85,7 +85,7 @@ async fn perform(object: &SharedObject, (id, at): (i64, usize), op: &Op, ledger:
             object.promise(&callee.id.to_string()).await.map(number)
         }
         Op::Resolve(name) => object.resolve_promise(&name.to_string(), name).await.map(none),
-        Op::Race(_) | Op::Error(_) | Op::Timeouts(_) | Op::Awakeable(_) | Op::Complete(_) | Op::Misbehave(_) => {
+        Op::Race(_) | Op::Awakeable(_) | Op::Complete(_) | Op::Misbehave(_) => {
             unreachable!("only deployments get {op:?}")
         }
     }

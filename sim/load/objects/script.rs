@@ -68,8 +68,6 @@ pub enum Op {
     Twice(Script),
     /// Calls its own object, which must fail.
     Cycle(Script),
-    /// Calls its own object, and gives up after [`PATIENCE_MS`]. That is no cycle.
-    Abandon(Script),
     /// Sends this script, which completes a promise of the same object, and waits for that promise.
     Promise(Script),
     /// Completes the promise of this name.
@@ -78,14 +76,35 @@ pub enum Op {
     Race(u64),
     /// Sends a script with this id, which completes an awakeable, and waits for that.
     Awakeable(i64),
-    /// A step that fails for good, with a text of so many bytes.
-    Error(usize),
-    /// Starts many sleeps that it never awaits, and then sleeps for so many milliseconds.
-    Timeouts(u64),
     /// Completes an awakeable.
     Complete(String),
     /// The first attempt that comes here misbehaves.
     Misbehave(Misdeed),
+}
+
+/// Further operations. [`Op`] is released and cannot grow, so each is an [`Op::Complete`] with JSON in place of an id.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Further {
+    /// Calls its own object, and gives up after [`PATIENCE_MS`]. That is no cycle.
+    Abandon(Script),
+    /// A step that fails for good, with a text of so many bytes.
+    Error(usize),
+    /// Starts many sleeps that it never awaits, and then sleeps for so many milliseconds.
+    Timeouts(u64),
+    /// The first attempt that comes here suspends at its next wait, although its stream is open.
+    Suspends,
+}
+
+impl Further {
+    fn op(&self) -> Op {
+        Op::Complete(serde_json::to_string(self).expect("an operation becomes JSON"))
+    }
+}
+
+impl Op {
+    pub(crate) fn further(&self) -> Option<Further> {
+        if let Self::Complete(json) = self { serde_json::from_str(json).ok() } else { None }
+    }
 }
 
 /// What a deployment does wrong.
@@ -97,8 +116,6 @@ pub enum Misdeed {
     BreaksOff,
     /// It neither answers nor suspends.
     Hangs,
-    /// It suspends at its next wait, although its stream is open.
-    Suspends,
     /// It sends a frame that does not decode.
     Babbles,
 }
@@ -168,19 +185,16 @@ impl Author {
             (1, _) if self.writes_keys => Op::Put,
             (2, _) => Op::FailingStep,
             (3 | 4, _) if is_deployed => return vec![Op::Race(span), Op::Step],
-            (5, _) if is_deployed => Op::Misbehave(*self.rng.pick(&[
-                Misdeed::Throws,
-                Misdeed::BreaksOff,
-                Misdeed::Hangs,
-                Misdeed::Babbles,
-                Misdeed::Suspends,
-            ])),
+            (5, _) if is_deployed && self.rng.chance(200) => Further::Suspends.op(),
+            (5, _) if is_deployed => {
+                Op::Misbehave(*self.rng.pick(&[Misdeed::Throws, Misdeed::BreaksOff, Misdeed::Hangs, Misdeed::Babbles]))
+            }
             (6, _) if is_deployed => Op::Awakeable(self.script(Target::Plain, Vec::new()).id),
             (7, _) if is_deployed && self.is_modern => {
-                return vec![Op::Error(*self.rng.pick(&[0, 10, 4_200])), Op::Sleep(span)];
+                return vec![Further::Error(*self.rng.pick(&[0, 10, 4_200])).op(), Op::Sleep(span)];
             }
-            (8, _) if is_deployed && self.rng.chance(200) => Op::Timeouts(span),
-            (8, Target::Exclusive(_)) if self.is_modern => Op::Abandon(self.script(target, Vec::new())),
+            (8, _) if is_deployed && self.rng.chance(200) => Further::Timeouts(span).op(),
+            (8, Target::Exclusive(_)) if self.is_modern => Further::Abandon(self.script(target, Vec::new())).op(),
             (9..=11, _) => Op::Call(self.draw(first, depth + 1)),
             (12, _) => Op::Send(self.draw(0, depth + 1), span),
             (13 | 14, _) => {

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::body::Body;
 
-use super::script::{ATTEMPTS, BOX, FLOW, KEYS, LOG, Misdeed, Op, PATIENCE_MS, PLAIN, Script, Target};
+use super::script::{ATTEMPTS, BOX, FLOW, Further, KEYS, LOG, Misdeed, Op, PATIENCE_MS, PLAIN, Script, Target};
 use crate::host::timer::sleep;
 use crate::oracle::objects::Ledger;
 
@@ -259,7 +259,7 @@ impl Attempt {
                     .step("fails", RunExitResult::RetryableFailure { attempt_duration: Duration::ZERO, error })
                     .await;
             }
-            Op::Error(bytes) => {
+            _ if let Some(Further::Error(bytes)) = &op.further() => {
                 let failure = TerminalFailure { code: 418, message: "x".repeat(*bytes), metadata: Vec::new() };
                 let handle = self.vm.sys_run("error".into())?.handle;
                 return Ok(match self.result(handle, Some(RunExitResult::TerminalFailure(failure))).await? {
@@ -267,15 +267,15 @@ impl Attempt {
                     _ => Err(0),
                 });
             }
-            Op::Timeouts(span_ms) => {
+            _ if let Some(Further::Timeouts(span_ms)) = &op.further() => {
                 (0..80).try_for_each(|at| self.sleep(if at % 8 == 0 { 3_600_000 } else { span_ms / 2 }).map(drop))?;
                 self.sleep(*span_ms)?
             }
-            Op::Abandon(callee) => {
+            _ if let Some(Further::Abandon(callee)) = &op.further() => {
                 let handles = [self.call(target(callee.names(), None), callee.json())?, self.sleep(PATIENCE_MS)?];
                 handles[self.first(&handles, None).await?]
             }
-            Op::Misbehave(Misdeed::Suspends) => {
+            _ if let Some(Further::Suspends) = op.further() => {
                 if ledger.is_first_pass(id, at) {
                     self.vm.notify_input_closed();
                 }
@@ -329,7 +329,7 @@ impl Attempt {
                 self.vm.notify_error(core::Error::new(THROWN, "thrown"), None);
                 self.flush();
             }
-            Misdeed::BreaksOff | Misdeed::Suspends => {}
+            Misdeed::BreaksOff => {}
             Misdeed::Hangs => std::future::pending().await,
             Misdeed::Babbles => drop(self.output.send(Bytes::from_static(b"\x04\x03\0\0\0\0\0\x02\xff\xff"))),
         }

@@ -226,7 +226,7 @@ impl Operator {
             true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
             false if self.poisons > 0 && self.rng.chance(200) => vec![Op::Step(25_000)],
             false if self.features.is_modern && self.rng.chance(50) => {
-                (0..4).flat_map(|_| [Op::Impatient, Op::Restart(false)]).collect()
+                (0..4).flat_map(|_| [program::IMPATIENT, Op::Restart(false)]).collect()
             }
             false => program::draw(&mut self.rng, self.features, 0),
         };

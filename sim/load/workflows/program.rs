@@ -23,7 +23,7 @@ use crate::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 pub enum Op {
     /// A step of so many milliseconds, which sometimes fails after its effect.
     Step(u64),
-    /// This many concurrent steps.
+    /// This many concurrent steps. With 0 it gives up on a child after a timeout: this enum is released, and cannot grow.
     Steps(u64),
     /// A step that always fails; with `true`, by an error that is not retried.
     Fail(bool),
@@ -49,8 +49,7 @@ pub enum Op {
     Forever,
     /// Waits for a child run.
     Child(Vec<Op>),
-    /// Gives up on a child after a timeout.
-    Impatient,
+
     /// Starts a helper, and signals it.
     Helper,
     /// Submits a task.
@@ -60,6 +59,8 @@ pub enum Op {
     /// Restarts with the rest of the program; with `true`, on the newest version.
     Restart(bool),
 }
+
+pub(super) const IMPATIENT: Op = Op::Steps(0);
 
 /// The outcome of an [`Op`].
 #[allow(missing_docs)] // named after the operations
@@ -110,7 +111,7 @@ pub fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
             10 => Op::Restart(rng.chance(500)),
             12 | 13 if depth == 0 => Op::LateRace,
             14 if rng.chance(500) => Op::Forever,
-            14 => Op::Impatient,
+            14 => IMPATIENT,
             15 => Op::Helper,
             16 => Op::Submit,
             17 => Op::Task(rng.range(0, 2) as i32),
@@ -156,7 +157,7 @@ fn task(place: &str, status: i32) -> SubmitWith {
 async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, Stop> {
     Ok(match op {
         Op::Step(takes) => Came::Steps(vec![step(run, life, "effect", *takes).await?]),
-        Op::Steps(count) => {
+        Op::Steps(count @ 1..) => {
             let steps = join_all((0..*count).map(|at| step(run, life, "effect", at * 200))).await;
             Came::Steps(steps.into_iter().collect::<Result<_, _>>()?)
         }
@@ -173,7 +174,7 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
         Op::Poison => {
             let kills = |_| async {
                 sleep(millis(400)).await;
-                life.poison(run.id());
+                life.poison_by(run.id());
                 pending::<Result<(), String>>().await
             };
             run.step("poison", kills).await.map(|()| Came::Done)?
@@ -223,7 +224,7 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             life.child_has_returned(place);
             ended.map(|()| Came::Done)?
         }
-        Op::Impatient => tokio::select! {
+        Op::Steps(0) => tokio::select! {
             biased;
             ended = run.run::<()>(NAP, place, &()) => ended.map(|()| Came::Done)?,
             slept = run.sleep(millis(300)) => slept.map(|()| Came::Done)?,
@@ -253,6 +254,7 @@ impl std::fmt::Display for Refused {
 /// Whether this is a valid outcome of the operation, apart from cancellations.
 pub fn may_come(op: &Op, came: &Came, features: Features) -> bool {
     match (op, came) {
+        (Op::Steps(0), came) => *came == Came::Done,
         (Op::Step(_) | Op::Steps(_), Came::Steps(_)) | (Op::Draw, Came::Drawn(..)) => true,
         (Op::Fail(is_final), Came::Failed(why)) => why == if *is_final { "attempt 1" } else { "attempt 3" },
         (Op::Race(_) | Op::LateRace, Came::Signal(_)) | (Op::LateRace, Came::OtherSignal) => true,

@@ -114,8 +114,7 @@ impl Watch {
         let oracles = &self.seen().oracles;
         // A default plan will do: the oracles need no details of this cluster.
         let plan = Plan::quiet(self.clients.len());
-        let evidence =
-            Evidence { attempts: &Default::default(), plan: &plan, records, loads, oracles, full_disks: &[] };
+        let evidence = Evidence { plan: &plan, records, loads, oracles, full_disks: &[] };
         oracles.each().for_each(|oracle| oracle.at_end(&evidence, &self.violations));
     }
 
