@@ -7,6 +7,7 @@
 //! | 2 | invalid command line or configuration |
 //! | 3 | not done: no member or no majority could be reached |
 //! | 4 | the outcome is unknown |
+//! | 5 | `apply --check` has found changes |
 //! | 70 | the node stopped itself because it could not continue safely |
 //! | 141 | the reader of the output has gone |
 //!
@@ -22,7 +23,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use self::node::{credentials, start, stopped};
 
-/// Consensus node with an etcd-compatible key-value store and a task scheduler
+/// Runs services, jobs, VMs, durable workflows and actors on one machine or many, with an etcd-compatible store
 #[derive(Parser)]
 #[command(
     name = "cairn",
@@ -86,7 +87,7 @@ enum Command {
         The authority and the token in the directory are reused, so that all nodes share them."
     )]
     Credentials(credentials::Credentials),
-    /// Generate shell completions and manual pages
+    /// Generate shell completions, manual pages and the schema of job files
     #[command(
         subcommand,
         after_help = "Examples:\n  source <(cairn generate completions bash)\n  cairn generate man ~/.local/share/man/man1"
@@ -171,6 +172,23 @@ mod tests {
     #[test]
     fn the_command_line_is_sound() {
         cairn_cli::parse::negatives_are_values(Cli::command()).debug_assert();
+    }
+
+    #[test]
+    fn each_command_is_in_a_group_of_the_help() {
+        let all = Cli::command();
+        let visible = BTreeSet::from_iter(all.get_subcommands().filter(|it| !it.is_hide_set()).map(|it| it.get_name()));
+        assert_eq!(visible, cairn_cli::help::GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect());
+    }
+
+    #[test]
+    fn nouns_share_their_verbs() {
+        let all = Cli::command();
+        for noun in "job vm volume network workflow object deployment worker lease namespace token context".split(' ') {
+            for verb in ["list", "status", "delete"] {
+                assert!(all.find_subcommand(noun).unwrap().find_subcommand(verb).is_some(), "{noun} {verb}");
+            }
+        }
     }
 
     /// The options under a heading, and those of all subcommands, each with the command's name.

@@ -11,6 +11,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("control", &["cairn-raft", "cairn-worker", "cairn-sys"]),
     ("worker", &["cairn-state", "cairn-raft", "cairn-sys"]),
     ("server", &["cairn-sys"]),
+    ("jobs", &["cairn-state", "cairn-sys", "cairn-sdk"]),
     ("drivers", &["cairn-state", "cairn-raft", "cairn-sdk"]),
     ("cli", &["cairn-state", "cairn-raft"]),
     ("node", &["cairn-drivers"]),

@@ -3,14 +3,17 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests are the outside world
 
 mod actors;
+mod apply;
 mod artifacts;
 mod bank;
 mod bounds;
 mod containers;
 mod containment;
+mod contexts;
 mod embedded;
 mod embedded_actors;
 mod from_etcd;
+mod http_api;
 mod instances;
 mod job_verbs;
 mod jobs;
@@ -18,6 +21,7 @@ mod keeping;
 mod kept;
 mod kubernetes;
 mod leases;
+mod logs;
 mod monitoring;
 mod moves;
 mod neighbours;

@@ -97,6 +97,17 @@ impl TraceService for Collector {
     }
 }
 
+/// Serves until the tests end, and returns the URL.
+pub fn serve(listener: std::net::TcpListener, routes: tonic::service::Routes) -> String {
+    listener.set_nonblocking(true).unwrap();
+    let runtime = cairn::os::runtime().unwrap();
+    let incoming = runtime.block_on(async { TcpIncoming::from(tokio::net::TcpListener::from_std(listener).unwrap()) });
+    let url = format!("http://{}", incoming.local_addr().unwrap());
+    let server = tonic::transport::Server::builder().add_routes(routes);
+    std::thread::spawn(move || runtime.block_on(server.serve_with_incoming(incoming)));
+    url
+}
+
 impl Collector {
     /// Serves until the tests end, and returns its URL.
     pub fn start(&self) -> String {
@@ -104,14 +115,7 @@ impl Collector {
     }
 
     fn serve(&self, listener: std::net::TcpListener) -> String {
-        listener.set_nonblocking(true).unwrap();
-        let runtime = cairn::os::runtime().unwrap();
-        let incoming =
-            runtime.block_on(async { TcpIncoming::from(tokio::net::TcpListener::from_std(listener).unwrap()) });
-        let url = format!("http://{}", incoming.local_addr().unwrap());
-        let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(self.clone()));
-        std::thread::spawn(move || runtime.block_on(server.serve_with_incoming(incoming)));
-        url
+        serve(listener, tonic::service::Routes::new(TraceServiceServer::new(self.clone())))
     }
 
     fn span(&self, id: &str) -> Span {

@@ -100,6 +100,13 @@ fn routes() -> BTreeSet<(String, String)> {
             ["get", "post", "put", "patch", "delete"].into_iter().filter(|it| handlers.contains(&format!("{it}(")));
         routes.extend(verbs.map(|verb| (verb.to_uppercase(), pattern.clone())));
     }
+    let table = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/node/src/api/rest/mod.rs")).unwrap();
+    routes.extend(
+        table
+            .split('"')
+            .filter_map(|it| it.split_once(" /v1/"))
+            .map(|(verb, path)| (verb.into(), format!("/v1/{path}"))),
+    );
     routes.extend(all.split(r#"("/ui/api/"#).skip(1).map(|it| ("POST".into(), literal(&format!(r#""/ui/api/{it}"#)))));
     routes
 }

@@ -52,6 +52,24 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: job::JobCommand,
     },
+    /// Deploy a folder of job files
+    ///
+    /// It checks all files first, deploys the changed jobs in the order of their dependencies, and waits for them.
+    #[command(after_help = "Examples:\n  cairn apply jobs --check\n  cairn apply jobs --prune --var tag=1.4\n\n\
+        Exit status with --check: 0 if nothing would change, 5 if something would, 1 if the folder cannot be applied.")]
+    Apply {
+        #[command(flatten)]
+        apply: job::apply::Apply,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Store connection options under a name
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  cairn context set prod --endpoints n1:7400,n2:7400 --tls-ca ca.pem --token-file token\n  \
+        cairn context use prod\n  cairn --context staging job list"
+    )]
+    Context(crate::context::ContextCommand),
     /// Run the services of a Compose file as jobs
     #[command(after_help = "Examples:\n  cairn compose up\n  cairn compose -f compose.yaml -f production.yaml up\n  \
         cairn compose convert --dir jobs\n  cairn compose down\n\n\
@@ -175,7 +193,7 @@ pub enum ClientCommand {
         #[command(flatten)]
         connection: Connection,
     },
-    /// List, drain and resume workers
+    /// List, drain, resume and delete workers
     #[command(after_help = "Examples:\n  cairn worker list\n  cairn worker drain 2")]
     Worker {
         #[command(flatten)]
@@ -332,6 +350,8 @@ impl ClientCommand {
             match self {
                 Self::Run { connection, spec } => run::run(&connection, &spec, needs).await,
                 Self::Task { connection, command } => command.run(&connection).await,
+                Self::Apply { apply, connection } => apply.run(&connection).await,
+                Self::Context(command) => command.run().map(|()| 0),
                 Self::Compose { source, connection, command } => command.run(&source, &connection).await,
                 Self::Job { connection, command } => command.run(&connection).await,
                 Self::Vm { connection, command } => command.run(&connection).await,

@@ -16,6 +16,9 @@ use crate::{Failure, Output};
 #[derive(Args)]
 #[command(next_help_heading = "Connection and output")]
 pub struct Connection {
+    /// Take the connection options from this context; see `cairn context`
+    #[arg(long, global = true, env = "CAIRN_CONTEXT", value_name = "NAME")]
+    context: Option<String>,
     /// Addresses of members, separated by commas; tried in turn until one answers
     #[arg(long, global = true, env = "CAIRN_ENDPOINTS", value_delimiter = ',', default_value = connection::DEFAULT_ENDPOINT)]
     pub endpoints: Vec<Address>,
@@ -76,7 +79,7 @@ impl Connection {
     pub fn connect(&self, io: Io, login: Option<&(String, String)>) -> Client {
         let namespace = self.namespace.as_deref().unwrap_or_default();
         let client = connection::client(io, &self.endpoints, self.command_timeout, namespace, login)
-            .with_notice(|why| tell!("no member has served the request yet; still trying: {why}"));
+            .with_notice(|why| tell!("still trying: {why}"));
         *latest_client() = Some(client.clone());
         client
     }

@@ -19,6 +19,15 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Begins the message with what it is about, unless it is the cluster's.
+    pub(crate) fn about(self, subject: impl std::fmt::Display) -> Self {
+        match self {
+            Self::Client(_) => self,
+            Self::Usage(why) => Self::Usage(format!("{subject}: {why}")),
+            Self::Fault(_) | Self::Refused(_) => Self::Refused(format!("{subject}: {self}")),
+        }
+    }
+
     /// The failure for an invalid command line, with `why` as its message.
     pub fn usage(why: impl ToString) -> Self {
         Self::Usage(why.to_string())

@@ -1,4 +1,4 @@
-//! `cairn generate`: completions and manual pages, from the definition of the command line.
+//! `cairn generate`: completions, manual pages and the schema of job files.
 
 use std::path::PathBuf;
 
@@ -15,6 +15,8 @@ pub enum Generate {
         /// The shell
         shell: clap_complete::Shell,
     },
+    /// Print the JSON Schema of job files, for editors
+    Schema,
     /// Write a manual page for each command
     Man {
         /// Directory for the pages
@@ -32,6 +34,7 @@ impl Generate {
                 clap_complete::generate(*shell, &mut command, "cairn", &mut script);
                 output::print(&script);
             }
+            Self::Schema => output::json(&cairn_jobs::file::schema()),
             Self::Man { dir } => {
                 let written = cairn_sys::make_dir(dir).and_then(|()| clap_mangen::generate_to(command, dir));
                 written.context(|| format!("write manual pages to {}", dir.display()))?;

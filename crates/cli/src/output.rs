@@ -80,6 +80,13 @@ pub fn table(output: Output, head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) {
     columns(head, rows).iter().for_each(|line| say!("{line}"));
 }
 
+/// Prints one row of a list: as its document, as that row, or with a line for each column.
+pub(crate) fn one(output: Output, document: &Value, head: &[&str], row: &[String]) {
+    let lines: Vec<_> =
+        head.iter().zip(row).map(|(name, cell)| vec![name.to_lowercase() + ":", cell.clone()]).collect();
+    told(output, document, row, format_args!("{}", columns(&["", ""], &lines)[1..].join("\n")));
+}
+
 /// The lines of a table.
 pub(crate) fn columns(head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) -> Vec<String> {
     // Escape newlines and tabs, which would break the layout.

@@ -7,13 +7,15 @@ use cairn_model::rules::actor::{APPLICATIONS, GROUPS, INBOXES, NODES};
 use cairn_model::rules::namespace;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory, FromArgMatches};
+
+use crate::{Connection, context};
 
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 10] =
-    ["run", "task", "job", "compose", "vm", "network", "volume", "events", "deployment", "app"];
+const NAMESPACED: [&str; 11] =
+    ["apply", "run", "task", "job", "compose", "vm", "network", "volume", "events", "deployment", "app"];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 
@@ -30,18 +32,25 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
     words: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<Parsed<T>, clap::Error> {
     let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
-    // Users of kubectl write it before the command.
-    if words.len() > 3 && (words[1] == "-n" || words[1] == "--namespace") {
-        words[1..4].rotate_right(1);
-    }
-    let command = || negatives_are_values(T::command());
+    move_command_first(&mut words);
+    let command = || crate::help::grouped(negatives_are_values(T::command()));
     let mut matches = command().try_get_matches_from(&words)?;
+    if let Some((name, given)) = matches.subcommand() {
+        let mut options = context::options_for(given)
+            .map_err(|fault| clap::Error::raw(ErrorKind::InvalidValue, format!("{fault}\n")))?;
+        options.retain(|(id, _)| *id != NAMESPACE || NAMESPACED.contains(&name));
+        if !options.is_empty() {
+            words.splice(2..2, options.iter().map(|(id, value)| format!("--{}={value}", id.replace('_', "-")).into()));
+            matches = command().try_get_matches_from(&words)?;
+        }
+    }
     let path: Vec<_> = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand()).collect();
     let (Some((name, _)), Some((verb, leaf))) = (path.first(), path.last()) else {
         unreachable!("a command is required")
     };
     let is_namespaced = NAMESPACED.contains(name);
     if !is_namespaced
+        && *name != "context"
         && text(leaf, NAMESPACE).is_some()
         && leaf.value_source(NAMESPACE) == Some(ValueSource::CommandLine)
     {
@@ -57,6 +66,25 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
         matches = with_each_arg(command(), &|arg| qualify(arg, within.into())).try_get_matches_from(&words)?;
     }
     Ok(Parsed { cli: T::from_arg_matches(&matches)?, needs })
+}
+
+/// Moves the command before the connection options that precede it, each of which has a value.
+fn move_command_first(words: &mut [OsString]) {
+    let connection = Connection::augment_args(Command::new(""));
+    let mut at = 1;
+    while let Some(word) = words.get(at).map(|word| word.to_string_lossy()) {
+        if !word.starts_with('-') {
+            // The options of `context` belong to its verbs.
+            let count = if word == "context" && at + 1 < words.len() { 2 } else { 1 };
+            return words[1..at + count].rotate_right(count);
+        }
+        let rest = |arg: &Arg| match word.strip_prefix("--") {
+            Some(long) => long.strip_prefix(arg.get_long()?).filter(|rest| rest.is_empty() || rest.starts_with('=')),
+            None => word[1..].strip_prefix(arg.get_short()?),
+        };
+        let Some(value) = connection.get_arguments().find_map(rest) else { return };
+        at += if value.is_empty() { 2 } else { 1 };
+    }
 }
 
 /// The name that the program was called by: `cairn` or `node`. Usage lines and `--version` show it.
@@ -84,7 +112,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         ("kv", "compact")
         | ("network", "create" | "delete" | "release")
         | ("volume", "adopt" | "discard" | "import")
-        | ("deployment", "add" | "remove")
+        | ("deployment", "add" | "delete")
         | ("object", "delete" | "set") => {
             return "This needs the role root".into();
         }
@@ -98,13 +126,13 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         ("object", _) => {
             let raw = |id| leaf.try_get_raw(id).ok()??.next()?.to_str();
             let name = raw("object").or_else(|| Some(raw("handler")?.rsplit_once('/')?.0)).unwrap_or("NAME/KEY");
-            let access = if verb == "get" { "read" } else { "write" };
+            let access = if verb == "status" { "read" } else { "write" };
             return format!(
                 "This needs {access} permission for the prefix /cairn/workflows/{name}/; see: cairn auth whoami"
             );
         }
         ("tuple", "write") => return key("write", "/cairn/tuples/", text(leaf, "space")),
-        ("tuple", "read" | "count" | "subscribe" | "spaces") => {
+        ("tuple", "read" | "count" | "subscribe" | "list") => {
             return key("read", "/cairn/tuples/", text(leaf, "space"));
         }
         ("tuple", _) if let Some(other) = text(leaf, "to").or(text(leaf, "dead_letters")) => {
@@ -146,10 +174,14 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         ("app", "start" | "stop") => return key("write", APPLICATIONS, text(leaf, "application")),
         ("actor" | "app", _) => return key("read", NODES, text(leaf, "node")),
         ("auth", "whoami") => return "The role of this token was deleted".into(),
-        ("worker" | "deployment", "list") => return "This needs the permission view in any namespace".into(),
+        ("worker" | "deployment", "list" | "status") => {
+            return "This needs the permission view in any namespace".into();
+        }
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
         (_, "exec" | "console") => "exec",
-        (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => "view",
+        ("job", "export") | (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => {
+            "view"
+        }
         _ => "deploy",
     };
     let place =

@@ -5,6 +5,7 @@
 
 pub mod calls;
 pub(crate) mod history;
+pub mod logs;
 pub mod tracer;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -129,6 +130,12 @@ pub struct Metrics {
     pub last_backup: Level,
     #[doc(hidden)]
     pub spans_dropped: Count,
+    /// Lines of output that the collector has taken.
+    pub log_lines_shipped: Count,
+    /// Places where output was lost before the collector took it.
+    pub log_gaps: Count,
+    /// Failed calls to the collector of output.
+    pub log_export_failures: Count,
     #[doc(hidden)]
     pub history: history::History,
     /// Set at the start of a node that sends traces.
@@ -176,6 +183,9 @@ impl Metrics {
             ),
             backups: add(r, "backups", "Backups that the member has sent to their end"),
             last_backup: add(r, "backup_last_timestamp_seconds", "When it sent the last; 0 if none since its start"),
+            log_lines_shipped: add(r, "log_lines_shipped", "Lines of output that the collector has taken"),
+            log_gaps: add(r, "log_gaps", "Places where output was lost before the collector took it"),
+            log_export_failures: add(r, "log_export_failures", "Failed calls to the collector of output"),
             spans_dropped: add(r, "spans_dropped", "Spans that did not reach the collector"),
             streams: Streams::default(),
             watches: Arc::default(),

@@ -34,7 +34,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXPORT_SPANS_MAX: usize = 2_048;
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// The longest pause that a collector can ask for.
-const THROTTLE_MAX: Duration = Duration::from_secs(300);
+pub(crate) const THROTTLE_MAX: Duration = Duration::from_secs(300);
 
 /// Queues the spans of a node, and sends them.
 pub struct Tracer {
@@ -178,7 +178,7 @@ impl Tracer {
 }
 
 /// The minimum delay before a failed export is retried; `None` if it is not retryable.
-fn retry_after(status: &Status) -> Option<Duration> {
+pub(crate) fn retry_after(status: &Status) -> Option<Duration> {
     use Code::{Aborted, Cancelled, DataLoss, DeadlineExceeded, OutOfRange, ResourceExhausted, Unavailable};
     let asked = status.get_details_retry_info().map(|info| info.retry_delay.unwrap_or_default());
     match status.code() {
@@ -207,7 +207,7 @@ fn encoded(span: &Span) -> otlp::Span {
     }
 }
 
-fn attributes(pairs: Vec<(&'static str, String)>) -> Vec<KeyValue> {
+pub(crate) fn attributes(pairs: Vec<(&'static str, String)>) -> Vec<KeyValue> {
     let text = |text| Some(AnyValue { value: Some(Value::StringValue(text)) });
     pairs
         .into_iter()

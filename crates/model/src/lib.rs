@@ -22,6 +22,7 @@ pub mod history;
 pub mod ids;
 pub mod io;
 pub mod limits;
+pub mod lines;
 pub mod natural;
 pub mod problems;
 pub mod proto;

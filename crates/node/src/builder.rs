@@ -74,6 +74,7 @@ pub struct NodeBuilder {
     pub(crate) threads: usize,
     pub(crate) collector: Option<Channel>,
     pub(crate) sample_ratio: f64,
+    pub(crate) log_collector: Option<Channel>,
     pub(crate) ingress: Option<Address>,
     pub(crate) ingress_origins: Vec<String>,
     pub(crate) admin: Option<Address>,
@@ -118,6 +119,7 @@ impl NodeBuilder {
             threads: 1,
             collector: None,
             sample_ratio: 1.0,
+            log_collector: None,
             ingress: None,
             ingress_origins: Vec::new(),
             admin: None,
@@ -322,6 +324,12 @@ impl NodeBuilder {
     /// Exports a span for each call and each attempt to an OpenTelemetry collector, by OTLP over gRPC.
     pub fn otlp(mut self, collector: Channel) -> Self {
         self.collector = Some(collector);
+        self
+    }
+
+    /// Sends each line that this node's tasks write to an OpenTelemetry collector, by OTLP over gRPC, at least once.
+    pub fn otlp_logs(mut self, collector: Channel) -> Self {
+        self.log_collector = Some(collector);
         self
     }
 

@@ -123,6 +123,7 @@ pub struct Node {
     keeps_tasks: bool,
     serving: Serving,
     tracer: Option<Arc<Tracer>>,
+    shipper: Option<Arc<cairn_worker::shipper::Shipper>>,
     tasks: Vec<TaskHandle>,
     /// The actor nodes that run on it.
     systems: Mutex<Vec<Owner>>,
@@ -310,6 +311,9 @@ impl Node {
         let _ = self.io.clock.timeout(limits::TICK * 5, self.serving.ended).await;
         if let Some(tracer) = self.tracer {
             let _ = self.io.clock.timeout(limits::TICK * 5, tracer.flush()).await;
+        }
+        if let Some(shipper) = self.shipper {
+            let _ = self.io.clock.timeout(limits::TICK * 10, shipper.flush()).await;
         }
         drop(self.tasks);
     }

@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use cairn_metrics::Metrics;
+use cairn_metrics::logs::LogExporter;
 use cairn_metrics::tracer::Tracer;
 use cairn_model::ids::{ClusterId, NodeId};
 use cairn_model::io::FORWARDED;
 use cairn_model::io::{Channel, ChannelError, Io, TaskHandle};
 use cairn_model::limits::{CERTIFICATE_WARNING, NO_LEADER_PATIENCE, SAMPLE_PERIOD};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
-use cairn_model::proto::v1::{HeardRequest, StatusRequest};
+use cairn_model::proto::v1::{HeardRequest, StatusRequest, Worker};
 use cairn_raft::log::Identity;
 use cairn_server::Server;
+use cairn_worker::shipper::Shipper;
+use cairn_worker::{Outputs, WorkerConfig};
 use futures_util::future::join_all;
 use tonic::Request;
 
@@ -84,6 +87,20 @@ pub(crate) fn trace(
     let tracer = Tracer::new(io, collector?, ratio, identity.cluster, identity.id, metrics.spans_dropped.clone());
     let _ = metrics.tracer.set(tracer.clone());
     Some((tracer.clone(), io.spawn.spawn("spans", Box::pin(tracer.run()))))
+}
+
+/// Starts sending the output of tasks, if the node runs any and a collector is configured.
+pub(crate) fn ship_logs(
+    io: &Io,
+    collector: Option<Channel>,
+    (outputs, config): (Option<Outputs>, &WorkerConfig),
+    identity: Identity,
+    metrics: &Arc<Metrics>,
+) -> Option<(Arc<Shipper>, TaskHandle)> {
+    let worker = Worker { features: config.features.clone(), ..Worker::default() };
+    let exporter = LogExporter::new(io, collector?, identity.cluster, identity.id, cairn_jobs::worker::name(&worker));
+    let shipper = Shipper::new(io, outputs?, identity.cluster, exporter, metrics.clone())?;
+    Some((shipper.clone(), io.spawn.spawn("logs", Box::pin(shipper.run()))))
 }
 
 impl Node {

@@ -178,6 +178,10 @@ impl NodeBuilder {
         });
         let invoker = Some(Invoker::start(&server, self.stop_grace));
         tasks.push(io.spawn.spawn("blobs", Box::pin(api::blobs::FilesService(server.clone()).repair())));
+        let (shipper, shipping) =
+            observe::ship_logs(&io, self.log_collector, (outputs.clone(), &self.worker), identity, &server.metrics)
+                .unzip();
+        tasks.extend(shipping);
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
         let start = |outputs| {
@@ -201,6 +205,7 @@ impl NodeBuilder {
             serving,
             tracer,
             tasks,
+            shipper,
             systems: Default::default(),
         })
     }

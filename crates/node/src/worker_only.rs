@@ -63,6 +63,15 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         tasks.push(io.spawn.spawn("certificate", Box::pin(crate::observe::watch_certificate(io.clone()))));
     }
     tasks.extend(sending);
+    let (shipper, shipping) = crate::observe::ship_logs(
+        &io,
+        builder.log_collector,
+        (Some(outputs.clone()), &builder.worker),
+        identity,
+        &metrics,
+    )
+    .unzip();
+    tasks.extend(shipping);
     let keeps_tasks = builder.keeps_tasks;
     let config = WorkerConfig { host: address.host().into(), ..builder.worker };
     let worker = Worker::start_traced(
@@ -90,6 +99,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         serving,
         tracer,
         tasks,
+        shipper,
         systems: Default::default(),
     })
 }

@@ -45,8 +45,8 @@ pub(crate) fn of_environment(overrides: Overrides) -> Result<(Io, Client, Vec<Ad
     let login = login(variable("CAIRN_USER")?.as_deref(), variable("CAIRN_PASSWORD")?.as_deref())?;
     let client = client(io.clone(), &endpoints, TIMEOUT, &namespace, login.as_ref());
     let client = client.with_notice(|why| match lacks_subscriber() {
-        true => warn(&format!("no member has served the request yet; still trying: {}", with_variables(why))),
-        false => tracing::warn!("no member has served the request yet; still trying: {}", with_variables(why)),
+        true => warn(&format!("still trying: {}", with_variables(why))),
+        false => tracing::warn!("still trying: {}", with_variables(why)),
     });
     Ok((io, client, endpoints))
 }

@@ -139,6 +139,8 @@ pub struct Server {
     secrets: Mutex<RngStream>,
     /// Runs long reads.
     pub readers: Pool,
+    /// Parses job files, so that a slow one delays no query.
+    pub parser: Pool,
     /// Bounds the memory that large answers take on this member.
     pub budget: Budget,
     /// Orders the commands that wait for the log.
@@ -178,6 +180,7 @@ impl Server {
     ) -> Arc<Self> {
         let ids = Mutex::new(io.rng.stream("ids"));
         let secrets = Mutex::new(io.rng.stream("secrets"));
+        let parser = Pool::new(&*io.spawn, "job files", 1, QUERIES_WAITING_MAX);
         let readers = Pool::new(&*io.spawn, "questions", READERS, QUERIES_WAITING_MAX);
         let hashers = Pool::new(&*io.spawn, "passwords", 1, PASSWORDS_WAITING_MAX);
         let forwarder = Forwarder::new(io.clone(), identity.cluster);
@@ -205,6 +208,7 @@ impl Server {
             ids,
             secrets,
             readers,
+            parser,
             budget: Budget::new(bounds.answer_budget),
             renewals: Renewals::default(),
             differs_from: Mutex::default(),

@@ -353,7 +353,7 @@ impl Query for v1::PlanJob {
         let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, head };
-        let permitted = deployer.check(&v1::command::Kind::PutJob(put))?;
+        let permitted = deployer.check(&v1::command::Kind::PutJob(put))?.and(job::check_change(head, rows, &spec)?);
         let mut reply = match permitted.and(network::allocation::check_put(rows, &spec)?.map(drop)) {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },
             Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,

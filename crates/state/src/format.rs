@@ -98,6 +98,7 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
         Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
             spec.images.clear();
+            spec.folder.clear();
             let guests = spec.steps.iter_mut().flat_map(|step| &mut step.options).flat_map(|it| &mut it.guest);
             guests.flat_map(|guest| &mut guest.imported).for_each(|manifest| manifest.owner.clear());
             spec.service.iter_mut().flat_map(|it| &mut it.update).for_each(|update| update.before_timeout_ms = 0);

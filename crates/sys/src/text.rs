@@ -62,6 +62,20 @@ pub fn write_new(path: &Path, text: &str, secret: bool) -> std::io::Result<()> {
     file.sync_all()
 }
 
+/// Replaces a file that only its owner may read, so that a reader sees the old content or the new.
+///
+/// # Errors
+/// An I/O error.
+pub fn replace_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    use std::io::Write;
+    use std::os::unix::fs::OpenOptionsExt;
+    let new = path.with_added_extension("new");
+    let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(bytes)?;
+    file.sync_data()?;
+    std::fs::rename(new, path)
+}
+
 /// Whether a file's mode, and that of each directory above it, lets every user read it.
 pub fn is_world_readable(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;

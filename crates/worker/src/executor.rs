@@ -1,6 +1,6 @@
 //! The executor owns the worker's processes. Each round compares the attempts that the state assigns with those that run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cairn_model::ids::Token;
 use cairn_model::io::{Clock, Found, Launch, LaunchRequest, Launcher, LogPiece, Readiness, SnapshotOrder, Worker};
 use cairn_model::limits::{
-    EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, OUTPUT_PIECE_BYTES, SERVICE_LASTS,
+    EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, LOG_GAPS_MAX, OUTPUT_PIECE_BYTES, SERVICE_LASTS,
 };
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Exit, File, Snapshot, TemplateStatus};
@@ -82,12 +82,20 @@ pub(crate) enum Job {
     Order { token: Token, order: SnapshotOrder, reply: oneshot::Sender<Option<u64>> },
     /// Polls for the result of that order; `None` if the VM has ended.
     Answer { token: Token, number: u64, reply: oneshot::Sender<Option<Answer>> },
+    /// Lists the attempts that have output, and those that were deleted since the last such job.
+    List { reply: oneshot::Sender<Listing> },
     /// A reader that applied backpressure has disconnected.
     Release { token: Token },
 }
 
 /// The [times](Launcher::log_times) of the records in a piece of output, and that piece.
 pub(crate) type TimedPiece = (Vec<u32>, LogPiece);
+
+pub(crate) struct Listing {
+    pub(crate) present: BTreeSet<Token>,
+    /// Those that had output, with the names of their tasks.
+    pub(crate) deleted: VecDeque<(Token, String)>,
+}
 
 /// Starts, extends and stops the worker's attempts.
 pub(crate) struct Executor {
@@ -103,12 +111,14 @@ pub(crate) struct Executor {
     followers: BTreeMap<Token, Follower>,
     /// The names of the tasks of ended attempts.
     names: BTreeMap<Token, Option<String>>,
+    /// For the next listing: the last `LOG_GAPS_MAX`.
+    deleted: VecDeque<(Token, String)>,
 }
 
 impl Executor {
     pub(crate) fn new(launcher: Arc<dyn Launcher>, clock: Arc<dyn Clock>) -> Self {
         let (started, failing, not_started, followers, names) = Default::default();
-        Self { launcher, clock, started, failing, not_started, followers, names }
+        Self { launcher, clock, started, failing, not_started, followers, names, deleted: VecDeque::new() }
     }
 
     fn round(&mut self, goal: &Goal) -> io::Result<Observed> {
@@ -192,6 +202,10 @@ impl Executor {
         }
         let over = |found: &&Found| found.exit.is_some() && !tokens.contains(&found.token);
         for token in self.outdated(&found.values().filter(over).collect::<Vec<_>>()) {
+            if self.launcher.read_log(token, 0, 1).is_ok_and(|piece| piece.next > 0) {
+                self.deleted.push_back((token, self.names[&token].clone().unwrap_or_default()));
+                self.deleted.drain(..self.deleted.len().saturating_sub(LOG_GAPS_MAX));
+            }
             note(token, "remove", self.launcher.remove(token));
         }
         let mut now = self.launcher.list()?;
@@ -344,6 +358,12 @@ impl Worker for Executor {
                 }
                 Job::Order { token, order, reply } => drop(reply.send(self.launcher.order(token, &order).ok())),
                 Job::Answer { token, number, reply } => drop(reply.send(self.launcher.answer(token, number).ok())),
+                Job::List { reply } => {
+                    if let Ok(found) = self.launcher.list() {
+                        let present = found.iter().map(|found| found.token).collect();
+                        drop(reply.send(Listing { present, deleted: std::mem::take(&mut self.deleted) }));
+                    }
+                }
                 Job::Release { token } => note(token, "release", self.launcher.note_reader(token, None)),
                 Job::Read { token, offset, holds, reply } => match self.read(token, offset, holds) {
                     Ok(piece) => drop(reply.send(piece)),

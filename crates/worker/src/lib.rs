@@ -34,6 +34,7 @@ mod outputs;
 pub mod resolve;
 mod retention;
 mod rounds;
+pub mod shipper;
 pub mod supervisor;
 pub mod template;
 mod trace;

@@ -7,7 +7,7 @@ use cairn_model::limits::{WORKER_JOBS_MAX, WORKER_PERIOD};
 use cairn_model::proto::v1::Snapshot;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::executor::{Executor, Job, TimedPiece};
+use crate::executor::{Executor, Job, Listing, TimedPiece};
 
 /// A handle on the worker's executor. Cheap to clone.
 #[derive(Clone)]
@@ -30,6 +30,12 @@ impl Outputs {
         let (reply, answer) = oneshot::channel();
         self.0.send(Job::Read { token, offset, holds, reply }).await.ok()?;
         answer.await.ok()?
+    }
+
+    pub(crate) async fn list(&self) -> Option<Listing> {
+        let (reply, answer) = oneshot::channel();
+        self.0.send(Job::List { reply }).await.ok()?;
+        answer.await.ok()
     }
 
     /// Writes to a VM's console. Returns whether the VM runs here.

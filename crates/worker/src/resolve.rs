@@ -5,11 +5,9 @@ use std::io;
 use cairn_model::io::{Launch, LaunchRequest, NamedPort, Rendered, lookup, port_variables, substitute, variable};
 use cairn_model::rules::package::ARTIFACT_DIR;
 use cairn_model::rules::secret::{Part, parts};
+pub use cairn_model::rules::template::TEMPLATE_DIR;
 
 use crate::template;
-
-/// The variable with the directory of the rendered templates.
-pub const TEMPLATE_DIR: &str = "TEMPLATE_DIR";
 
 /// Where the program finds its directories.
 pub struct Directories {

@@ -36,6 +36,9 @@ struct Job {
     namespace: String,
     #[prost(bool, tag = "5")]
     is_strict: bool,
+    /// Only parses the templates.
+    #[prost(bool, tag = "6")]
+    is_check: bool,
 }
 
 /// Runs an encoded job, and returns the texts or the first error as JSON. A template can exhaust the caller's stack,
@@ -47,7 +50,10 @@ pub fn run_job(job: &[u8]) -> io::Result<Vec<u8>> {
     let job = Job::decode(job)?;
     let keys: Keys = Arc::new(job.keys.into_iter().map(|key| (key.name, key.value)).collect());
     let env: Vec<_> = job.env.into_iter().map(|it| (it.name, it.value)).collect();
-    let texts = job.templates.iter().map(|template| render_one(template, &keys, (&job.namespace, &env), job.is_strict));
+    let texts = job.templates.iter().map(|template| match job.is_check {
+        true => check_syntax(&template.name, &template.text).map(|_| String::new()),
+        false => render_one(template, &keys, (&job.namespace, &env), job.is_strict),
+    });
     let cut = |why: String| task::cut(&why, 2 * RENDERED_BYTES_MAX).to_owned();
     Ok(serde_json::to_vec(&texts.collect::<Result<Vec<_>, _>>().map_err(cut))?)
 }
@@ -70,6 +76,7 @@ pub(crate) fn render(
     let job = Job {
         templates: request.options.templates.clone(),
         keys: inputs.keys,
+        is_check: false,
         env: env.iter().cloned().map(|(name, value)| EnvVar { name, value }).collect(),
         namespace: namespace::of(&request.launch.name).into(),
         // `update.before` shares its templates with instances, and lacks their volumes. Only instances have a health check.
@@ -97,6 +104,14 @@ pub(crate) fn render(
     rendered.signalled_hash = signalled.digest();
     rendered.fixed_hash = fixed.digest();
     Ok(rendered)
+}
+
+/// Has another process parse templates, and returns the first error. Without such a process, their worker finds it.
+pub fn find_error(launcher: &dyn Launcher, templates: Vec<Template>) -> Option<String> {
+    match launcher.render_isolated(&Job { templates, is_check: true, ..Job::default() }.encode_to_vec()) {
+        Ok(answer) => serde_json::from_slice::<Result<Vec<String>, String>>(&answer).ok()?.err(),
+        Err(error) => (error.kind() == io::ErrorKind::InvalidData).then(|| error.to_string()),
+    }
 }
 
 fn engine() -> Environment<'static> {

@@ -3,5 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests use the operating system
 
 mod pool;
+mod shipper;
 mod storage;
 mod worker;

@@ -35,6 +35,8 @@ pub struct Config {
     pub log_level: Option<String>,
     /// Endpoint of the trace collector.
     pub otlp: Option<String>,
+    /// Endpoint of the collector for tasks' output.
+    pub otlp_logs: Option<String>,
     /// File with the headers for the collector.
     pub otlp_headers_file: Option<PathBuf>,
     /// Share of new traces to record.
@@ -77,6 +79,8 @@ pub struct Config {
     pub format_max: Option<u32>,
     /// Role of the node: server, worker or both.
     pub role: Option<Role>,
+    /// Name of the worker.
+    pub name: Option<String>,
     /// CPUs that tasks may reserve.
     pub cpu: Option<Amount>,
     /// Memory that tasks may reserve.

@@ -7,8 +7,9 @@ use std::path::Path;
 
 use cairn_cli::units::bytes_text;
 use cairn_drivers::storage::atomic;
+use cairn_jobs::worker::{NAME, check_name};
 use cairn_model::error::{Context, Fault};
-use cairn_model::limits::FEATURE_BYTES_MAX;
+use cairn_model::limits::{FEATURE_BYTES_MAX, FEATURES_MAX};
 use cairn_model::proto::v1::{Counted, Resources};
 use cairn_model::rules::scheduling::check_counted;
 use cairn_model::rules::worker::check_features;
@@ -24,6 +25,7 @@ const FILE: &str = "options.json";
 pub struct Remembered {
     /// Whether the role is `server`.
     pub(super) is_server: Option<bool>,
+    pub(super) name: Option<String>,
     pub(super) cpu: Option<u64>,
     pub(super) memory: Option<u64>,
     pub(super) disk: Option<u64>,
@@ -56,6 +58,7 @@ impl Remembered {
         }
         let (mut now, mut kept) = (Self::default(), Self::default());
         (now.is_server, kept.is_server) = pick(self.is_server, configured.is_server, earlier.is_server);
+        (now.name, kept.name) = pick(self.name, configured.name, earlier.name.clone());
         // A server offers nothing.
         let earlier = if now.is_server == Some(true) { Self::default() } else { earlier };
         (now.cpu, kept.cpu) = pick(self.cpu, configured.cpu, earlier.cpu);
@@ -92,6 +95,24 @@ impl Remembered {
         let all: Vec<String> = self.features.iter().chain(&self.labels).flatten().cloned().collect();
         check_features(&all).map_err(|reject| Fault::new(reject.to_string()))?;
         Ok(all)
+    }
+
+    /// Adds the worker's name to what it announces. By default that is an existing label `name`, or else the host's.
+    pub(super) fn with_name(&self, mut features: Vec<String>) -> Result<Vec<String>, Fault> {
+        let label = format!("{NAME}=");
+        let is_labelled = features.iter().any(|it| it.starts_with(&label));
+        let name = match &self.name {
+            Some(name) => Some(check_name(name).context(|| "read name".into())?),
+            // It must not displace a feature that the worker detects.
+            None if is_labelled || features.len() >= FEATURES_MAX / 2 => None,
+            None => cairn_sys::host_name().split('.').next().and_then(|host| check_name(host).ok()),
+        };
+        if let Some(name) = name {
+            features.retain(|it| !it.starts_with(&label));
+            features.push(label + &name);
+        }
+        check_features(&features).map_err(|reject| Fault::new(reject.to_string()))?;
+        Ok(features)
     }
 
     pub(super) fn listed(counted: Vec<Counted>) -> Vec<(String, u32)> {

@@ -91,7 +91,10 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
     if let Some(config) = &options.config {
         reloader.log_level(config.clone());
     }
-    let collector = options.traces.collector(tls.as_ref())?;
+    let [collector, log_collector] = options.traces.collectors(tls.as_ref())?;
+    if log_collector.is_some() && options.role == Role::Server {
+        return Err(Failure::usage("a node with the role server runs no tasks: give otlp_logs to the workers"));
+    }
     let program = program(data_dir, &options).map_err(Failure::usage)?;
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
@@ -139,6 +142,7 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
     }
     builder = options.ingress.into_iter().fold(builder, NodeBuilder::ingress);
     builder = options.objects.configure(builder);
+    builder = log_collector.into_iter().fold(builder, NodeBuilder::otlp_logs);
     let stop_timeout = STOP_TIMEOUT + options.objects.stop_grace();
     let advertises = options.advertise.is_some();
     if let Some(advertise) = options.advertise {

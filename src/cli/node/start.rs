@@ -243,6 +243,9 @@ pub struct Start {
     /// need it.
     #[arg(long, help_heading = STORAGE, value_parser = span, value_name = "TIME")]
     watch_progress_notify_interval: Option<Duration>,
+    /// Name of the worker, which commands take in place of its id [default: the host's name]
+    #[arg(long, help_heading = TASKS)]
+    name: Option<String>,
     /// CPUs that tasks may reserve: 2, 0.5 or 500m [default: all]
     #[arg(long, help_heading = TASKS, value_parser = cpu)]
     cpu: Option<u64>,
@@ -285,7 +288,7 @@ pub struct Start {
     /// Label that tasks may require and services are spread over, such as zone=a; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", help_heading = TASKS)]
     labels: Vec<String>,
-    /// Forget the role server, and the resources, features, labels and service ports, of earlier starts
+    /// Forget the role server, and the name, resources, features, labels and service ports, of earlier starts
     ///
     /// Without it, the node keeps each of them unless this command or the configuration sets it.
     #[arg(long, help_heading = TASKS)]
@@ -321,7 +324,11 @@ impl Dev {
             election_timeout: ELECTION_TIMEOUT,
             retention: Retention::default(),
             role: cairn_node::Role::Both,
-            worker: WorkerConfig { ends_services: true, features: vec![NAMESPACES.into()], ..WorkerConfig::default() },
+            worker: WorkerConfig {
+                ends_services: true,
+                features: Remembered::default().with_name(vec![NAMESPACES.into()])?,
+                ..WorkerConfig::default()
+            },
             offer: Offer::default(),
             task_user: None,
             keep_tasks: false,
@@ -435,6 +442,7 @@ impl Start {
         )?);
         let client_ca = self.client_ca.or(config.client_ca);
         let given = Remembered {
+            name: self.name,
             is_server: self.role.map(|role| role == Role::Server),
             cpu: self.cpu,
             memory: self.memory,
@@ -448,6 +456,7 @@ impl Start {
         };
         let ports = config.service_ports.as_deref().map(port_range).transpose();
         let configured = Remembered {
+            name: config.name,
             is_server: config.role.map(|role| role == Role::Server),
             cpu: Amount::read("cpu", config.cpu.as_ref(), cpu)?,
             memory: Amount::read("memory", config.memory.as_ref(), bytes)?,
@@ -543,7 +552,7 @@ impl Start {
             server_tls,
             retention: Retention { entries: log_entries, ..Retention::default() },
             role: role.into(),
-            worker: WorkerConfig { capacity, features, ..WorkerConfig::default() },
+            worker: WorkerConfig { capacity, features: offered.with_name(features)?, ..WorkerConfig::default() },
             offer,
             task_user: self.task_user.or(config.task_user),
             keep_tasks: self.keep_tasks || config.keep_tasks == Some(true),
@@ -564,6 +573,7 @@ impl Start {
             objects,
             traces: Traces {
                 endpoint: self.otlp.or(config.otlp),
+                otlp_logs: self.traces.otlp_logs.or(config.otlp_logs),
                 otlp_headers_file: self.traces.otlp_headers_file.or(config.otlp_headers_file),
                 otlp_sample_ratio: self.traces.otlp_sample_ratio.or(config.otlp_sample_ratio),
             },

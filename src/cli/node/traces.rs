@@ -1,4 +1,4 @@
-//! The options for traces, and the channel to their collector.
+//! The options for traces and logs, and the channels to their collectors.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,10 @@ pub struct Traces {
     /// The value of `--otlp`.
     #[arg(skip)]
     pub endpoint: Option<String>,
-    /// File with headers for the collector, such as an API key: one NAME: VALUE or NAME=VALUE on each line
+    /// Send the output of this node's tasks to the gRPC port of an OpenTelemetry collector
+    #[arg(long, value_name = "ENDPOINT")]
+    pub otlp_logs: Option<String>,
+    /// File with headers for the collectors, such as an API key: one NAME: VALUE or NAME=VALUE on each line
     #[arg(long, value_name = "FILE")]
     pub otlp_headers_file: Option<PathBuf>,
     /// Share of new traces to record, from 0 to 1; a call with a traceparent follows that [default: 1]
@@ -30,20 +33,25 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// Checks the options, and returns a channel to the collector. It does not carry the cluster's token.
-    pub(super) fn collector(&self, tls: Option<&Tls>) -> Result<Option<Channel>, Failure> {
+    /// Checks the options, and returns the channels for traces and for logs. They do not carry the cluster's token.
+    pub(super) fn collectors(&self, tls: Option<&Tls>) -> Result<[Option<Channel>; 2], Failure> {
         if let Some(ratio) = self.otlp_sample_ratio.filter(|ratio| !(0.0..=1.0).contains(ratio)) {
             return Err(Failure::usage(format!("otlp_sample_ratio {ratio}: write a number from 0 to 1")));
         }
-        let Some(endpoint) = self.endpoint.as_ref().filter(|endpoint| !endpoint.is_empty()) else {
-            return match self.otlp_headers_file.is_some() || self.otlp_sample_ratio.is_some() {
-                true => Err(Failure::usage("otlp_headers_file and otlp_sample_ratio need a collector: set --otlp")),
-                false => Ok(None),
-            };
-        };
+        let traces = self.channel("otlp", self.endpoint.as_deref(), tls)?;
+        let logs = self.channel("otlp_logs", self.otlp_logs.as_deref(), tls)?;
+        if traces.is_none() && (self.otlp_sample_ratio.is_some() || self.otlp_headers_file.is_some() && logs.is_none())
+        {
+            return Err(Failure::usage("otlp_headers_file and otlp_sample_ratio need a collector: set --otlp"));
+        }
+        Ok([traces, logs])
+    }
+
+    fn channel(&self, key: &str, endpoint: Option<&str>, tls: Option<&Tls>) -> Result<Option<Channel>, Failure> {
+        let Some(endpoint) = endpoint.filter(|endpoint| !endpoint.is_empty()) else { return Ok(None) };
         let origin = origin(endpoint).ok_or_else(|| {
             let example = "such as http://127.0.0.1:4317";
-            Failure::usage(format!("otlp {endpoint:?}: write the address of a collector's gRPC port, {example}"))
+            Failure::usage(format!("{key} {endpoint:?}: write the address of a collector's gRPC port, {example}"))
         })?;
         let headers = match &self.otlp_headers_file {
             Some(path) => headers(&access::read(path).map_err(Failure::usage)?)

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cairn_jobs::file::wasm::WasmFile;
 use cairn_model::error::Reject;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::{ApplicationStatus, EnvVar, JobStep, JobSummary, TaskSpec};
@@ -10,7 +11,7 @@ use cairn_sdk::client::wasm::program_of;
 use cairn_sdk::client::{Client, ClientError};
 use clap::Args;
 
-use crate::package::WasmFile;
+use crate::package::wasm::pin;
 use crate::units::whole;
 use crate::{Connection, Failure, job};
 
@@ -44,7 +45,7 @@ pub struct Deploy {
 impl Deploy {
     pub(super) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let mut sources = Vec::new();
-        let pinned = WasmFile::at(self.file.clone()).pin(&mut TaskSpec::default(), &mut sources)?;
+        let pinned = pin(&WasmFile::at(self.file.clone()), &mut TaskSpec::default(), &mut sources)?;
         let client = connection.client()?;
         let (mut spec, replaces) = client.wasm_application(&self.job, pinned.file.unwrap_or_default()).await?;
         if let Some((service, count)) = spec.service.as_mut().zip(self.count) {

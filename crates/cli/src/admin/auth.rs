@@ -83,6 +83,7 @@ pub enum User {
     /// List users
     List,
     /// List the roles of a user
+    #[command(name = "status", visible_alias = "get")]
     Get(Named),
     /// Delete a user
     Delete(Named),
@@ -107,6 +108,7 @@ pub enum Role {
     /// List roles
     List,
     /// List the permissions of a role
+    #[command(name = "status", visible_alias = "get")]
     Get(Named),
     /// Delete a role and revoke it from all users
     Delete(Named),

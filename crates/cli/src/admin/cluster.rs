@@ -1,5 +1,6 @@
 //! `cairn cluster`.
 
+use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::{Address, NodeId};
 use cairn_model::proto::v1::{self, command::Kind, reply};
 use cairn_model::proto::v1::{Member, StatusReply};
@@ -9,8 +10,9 @@ use cairn_sdk::client::Client;
 use clap::Subcommand;
 use serde_json::json;
 
+use super::worker::{id_of, optional_id};
 use crate::units::bytes_text;
-use crate::{Connection, Failure, Output, output, units};
+use crate::{Connection, Failure, Output, output};
 
 #[derive(Subcommand)]
 pub enum Cluster {
@@ -34,31 +36,27 @@ pub enum Cluster {
     ///
     /// Learners that joined without --standby are promoted automatically.
     Promote {
-        /// Id of the member, as `status` shows it
-        #[arg(value_parser = units::member)]
-        id: NodeId,
+        /// Name or id of the member, as `status` shows it
+        id: WorkerName,
     },
     /// Remove a member or a worker permanently; its node exits
     ///
     /// Volumes on it are not deleted, but their VMs cannot start. Move them first: cairn worker drain ID --move-volumes
     Remove {
-        /// Id of the member or worker, as `status` shows it
-        #[arg(value_parser = units::member)]
-        id: NodeId,
+        /// Name or id of the member or worker, as `status` shows it
+        id: WorkerName,
     },
     /// Transfer leadership to another voter
     TransferLeader {
-        /// Id of the new leader [default: the voter with the most up-to-date log]
-        #[arg(value_parser = units::member)]
-        id: Option<NodeId>,
+        /// Name or id of the new leader [default: the voter with the most up-to-date log]
+        id: Option<WorkerName>,
     },
     /// Rewrite the members' database files, one member at a time, to return free space
     ///
     /// Members keep serving meanwhile. Each needs disk space for a second copy of its file. The leader comes last.
     Defragment {
-        /// Ids of the members, as `status` shows them [default: all]
-        #[arg(value_parser = units::member)]
-        ids: Vec<NodeId>,
+        /// Names or ids of the members, as `status` shows them [default: all]
+        ids: Vec<WorkerName>,
     },
     /// Rebuild the indexes and counters of jobs, tasks, runs and objects, and list what stays damaged
     ///
@@ -95,37 +93,42 @@ impl Cluster {
                 );
             }
             (Self::Promote { id }, output) => {
+                let id = &id_of(&client, id).await?;
                 client.promote_member(*id).await?;
                 let document = json!({ "promoted": id.0 });
                 output::told(output, &document, &[id.to_string()], format_args!("member {id} votes"));
             }
-            (Self::Remove { id }, output) => {
-                // Without a majority this fails, and the removal says why.
-                let mut stranded = super::volume::on_worker(&client, *id).await.unwrap_or_default();
-                stranded.extend(super::volume::of_services_on(&client, *id).await.unwrap_or_default());
-                client.remove_member(*id).await?;
-                for (vm, volume) in &stranded {
-                    tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");
-                }
-                if !stranded.is_empty() {
-                    tell!(
-                        "to bring them back, run `cairn reset` on that node's data directory, and start it with --join"
-                    );
-                }
-                let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
-                let document = json!({ "removed": id.0, "stranded_volumes": volumes });
-                output::told(output, &document, &[id.to_string()], format_args!("member {id} is removed"));
-            }
+            (Self::Remove { id }, output) => remove(&client, id_of(&client, id).await?, output).await?,
             (Self::TransferLeader { id }, output) => {
-                let leader = client.transfer_leader(*id).await?;
+                let leader = client.transfer_leader(optional_id(&client, id).await?).await?;
                 let document = json!({ "leader": leader.0 });
                 output::told(output, &document, &[leader.to_string()], format_args!("member {leader} leads"));
             }
             (Self::Repair { delete }, output) => return repair(&client, delete.as_ref(), output).await,
-            (Self::Defragment { ids }, output) => defragment(&client, ids, output).await?,
+            (Self::Defragment { ids }, output) => {
+                let ids = futures_util::future::try_join_all(ids.iter().map(|id| id_of(&client, id))).await?;
+                defragment(&client, &ids, output).await?;
+            }
         }
         Ok(0)
     }
+}
+
+pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Result<(), Failure> {
+    // Without a majority this fails, and the removal says why.
+    let mut stranded = super::volume::on_worker(client, id).await.unwrap_or_default();
+    stranded.extend(super::volume::of_services_on(client, id).await.unwrap_or_default());
+    client.remove_member(id).await?;
+    for (vm, volume) in &stranded {
+        tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");
+    }
+    if !stranded.is_empty() {
+        tell!("to bring them back, run `cairn reset` on that node's data directory, and start it with --join");
+    }
+    let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
+    let document = json!({ "removed": id.0, "stranded_volumes": volumes });
+    output::told(output, &document, &[id.to_string()], format_args!("member {id} is removed"));
+    Ok(())
 }
 
 /// Defragments the members' databases, one member at a time.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{KILL_GRACE_MAX, UPDATE_PATIENCE};
 use cairn_model::proto::v1::departure::State;
@@ -16,7 +17,7 @@ use cairn_sdk::client::Client;
 use cairn_sys::terminal::progress::Bar;
 use clap::Args;
 
-use crate::{Failure, job, output, task, units, vm};
+use crate::{Failure, job, output, task, vm};
 
 /// Interval between polls of what is left on a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,9 +29,8 @@ const NAMED_MAX: usize = 20;
 /// The arguments of `drain`.
 #[derive(Args)]
 pub struct Drain {
-    /// Id of the worker, as `list` shows it
-    #[arg(value_parser = units::member)]
-    pub(super) id: NodeId,
+    /// Name or id of the worker, as `list` shows it
+    pub(super) worker: WorkerName,
     /// Wait until no service runs on it any more, and name the tasks that do; the exit status is 1 if one cannot be moved
     #[arg(long)]
     wait: bool,
@@ -43,8 +43,8 @@ pub struct Drain {
 }
 
 impl Drain {
-    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let (id, client) = (self.id, &client.in_namespace(""));
+    pub(super) async fn run(&self, client: &Client, id: NodeId) -> Result<(), Failure> {
+        let client = &client.in_namespace("");
         if !client.list_workers().await?.iter().any(|worker| worker.id == id.0) {
             return Err(Failure::Refused(format!("there is no worker {id}; see: cairn worker list")));
         }

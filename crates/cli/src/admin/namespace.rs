@@ -22,6 +22,12 @@ pub enum NamespaceCommand {
     Update(Settings),
     /// List the namespaces that you may view, with their usage, quotas and permissions
     List,
+    /// Show a namespace's usage, quotas and permissions
+    Status {
+        /// Name of the namespace
+        #[arg(value_parser = units::namespace)]
+        name: String,
+    },
     /// Delete a namespace that has no jobs, tasks or volumes, and all permissions in it
     Delete {
         /// Name of the namespace
@@ -177,6 +183,20 @@ impl NamespaceCommand {
             tell!("warning: --cpu counts thousandths of a CPU, and is 0: the namespace can start nothing");
         }
         let change = match self {
+            Self::Status { name } => {
+                let found = client
+                    .list_namespaces()
+                    .await?
+                    .into_iter()
+                    .find(|it| it.namespace.as_ref().is_some_and(|row| row.name == *name));
+                let found =
+                    found.ok_or_else(|| Failure::Refused(format!("there is no namespace {name} that you may view")))?;
+                match connection.output {
+                    Output::Json => output::json(&document(&found)),
+                    output => list(output, &[found]),
+                }
+                return Ok(());
+            }
             Self::List => {
                 list(connection.output, &client.list_namespaces().await?);
                 return Ok(());

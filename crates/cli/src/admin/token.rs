@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_model::ids::NodeId;
+use cairn_jobs::worker::WorkerName;
 use cairn_model::proto::v1::change_access::Change;
 use cairn_model::proto::v1::{CreateToken, ListTokensReply, TokenRow, WorkerCredential};
 use clap::builder::NonEmptyStringValueParser;
@@ -10,7 +10,7 @@ use clap::{ArgGroup, Subcommand};
 use serde_json::{Value, json};
 
 use crate::units::{span, time_text, whole};
-use crate::{Connection, Failure, Output, output, units};
+use crate::{Connection, Failure, Output, output};
 
 const JOIN_TTL: Duration = Duration::from_secs(3600);
 
@@ -38,17 +38,24 @@ pub enum TokenCommand {
     },
     /// List the valid tokens, and what each worker-only node authenticates with
     List,
+    /// Show a token, without its text
+    Status {
+        /// Id of the token
+        #[arg(value_parser = whole::<u64>("token id", 1..=u64::MAX))]
+        id: u64,
+    },
     /// Revoke a token, or a worker's credential
     ///
     /// Revoking a join token does not affect the workers that have joined with it.
     #[command(group(ArgGroup::new("what").required(true)))]
+    #[command(name = "delete", visible_alias = "revoke")]
     Revoke {
         /// Id of the token, as `list` shows it
         #[arg(group = "what", value_parser = whole::<u64>("token id", 1..=u64::MAX))]
         id: Option<u64>,
-        /// Id of a worker; its tasks end with its lease, and it needs a new join token to come back
-        #[arg(long, group = "what", value_name = "ID", value_parser = units::member)]
-        worker: Option<NodeId>,
+        /// Name or id of a worker; its tasks end with its lease, and it needs a new join token to come back
+        #[arg(long, group = "what")]
+        worker: Option<WorkerName>,
     },
 }
 
@@ -69,7 +76,14 @@ impl TokenCommand {
                 }
             }
             Self::List => list(connection.output, &client.list_tokens().await?),
+            Self::Status { id } => {
+                let found = client.list_tokens().await?.tokens.into_iter().find(|it| it.id == *id);
+                let found =
+                    found.ok_or_else(|| Failure::Refused(format!("there is no token {id}; see: cairn token list")))?;
+                output::one(connection.output, &token_json(&found), &HEAD, &token_row(&found));
+            }
             Self::Revoke { id, worker } => {
+                let worker = super::worker::optional_id(&client, worker).await?;
                 let (change, what) = match (worker, id.unwrap_or_default()) {
                     (Some(worker), _) => (Change::RevokeWorker(worker.0), format!("the credential of worker {worker}")),
                     (None, id) => (Change::RevokeToken(id), format!("token {id}")),
@@ -88,6 +102,12 @@ fn purpose(row: &TokenRow) -> String {
 
 fn expiry(row: &TokenRow) -> String {
     if row.expires_ms == 0 { "never".into() } else { time_text(row.expires_ms) }
+}
+
+const HEAD: [&str; 5] = ["ID", "NAME", "USE", "CREATED", "EXPIRES"];
+
+fn token_row(it: &TokenRow) -> Vec<String> {
+    vec![it.id.to_string(), it.name.clone(), purpose(it), time_text(it.created_ms), expiry(it)]
 }
 
 fn token_json(TokenRow { id, name, role, created_ms, expires_ms }: &TokenRow) -> Value {
@@ -119,9 +139,8 @@ fn list(output: Output, ListTokensReply { tokens, workers }: &ListTokensReply) {
             (tokens.iter().map(token_json).collect(), workers.iter().map(worker).collect());
         return output::json(&json!({ "tokens": tokens, "workers": workers }));
     }
-    let token =
-        |it: &TokenRow| vec![it.id.to_string(), it.name.clone(), purpose(it), time_text(it.created_ms), expiry(it)];
-    output::table(output, &["ID", "NAME", "USE", "CREATED", "EXPIRES"], &tokens.iter().map(token).collect::<Vec<_>>());
+
+    output::table(output, &HEAD, &tokens.iter().map(token_row).collect::<Vec<_>>());
     if output == Output::Table && !workers.is_empty() {
         let worker = |it: &WorkerCredential| {
             let join_token = if it.token == 0 { "-".into() } else { it.token.to_string() };

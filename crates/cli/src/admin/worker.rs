@@ -1,21 +1,32 @@
 //! `cairn worker`.
 
+use std::collections::BTreeMap;
+
+use cairn_jobs::worker::WorkerName;
+pub(super) use cairn_jobs::worker::status_name;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{Counted, Member, MemberRole, Worker, WorkerStatus};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::units_of;
+use cairn_model::rules::task;
+use cairn_sdk::client::Client;
 use clap::Subcommand;
 use serde_json::json;
 
 use super::drain::Drain;
 use crate::units::bytes_text;
-use crate::{Connection, Failure, Output, output, units};
+use crate::{Connection, Failure, Output, output};
 
 /// The commands for workers.
 #[derive(Subcommand)]
 pub enum WorkerCommand {
     /// List workers with their capacity and reservations
     List,
+    /// Show a worker and its tasks
+    Status {
+        /// Name or id of the worker
+        worker: WorkerName,
+    },
     /// Stop assigning tasks to a worker; its running tasks continue, and its services are moved
     ///
     /// The cluster goes on with a drain, also on a worker that is offline or restarts, until the worker is resumed.
@@ -23,68 +34,122 @@ pub enum WorkerCommand {
     Drain(Drain),
     /// Assign tasks to a drained worker again, and cancel the moves of its drain
     Resume {
-        /// Id of the worker, as `list` shows it
-        #[arg(value_parser = units::member)]
-        id: NodeId,
+        /// Name or id of the worker, as `list` shows it
+        worker: WorkerName,
+    },
+    /// Remove a worker permanently; its node exits, and its volumes are not deleted
+    Delete {
+        /// Name or id of the worker
+        worker: WorkerName,
     },
 }
 
-pub(super) fn status_name(status: WorkerStatus) -> &'static str {
-    match status {
-        WorkerStatus::Online => "online",
-        WorkerStatus::Draining => "draining",
-        WorkerStatus::Offline => "offline",
-        WorkerStatus::Unspecified => "unknown",
+/// A worker, and its member if the caller may see that.
+type Listed = (Worker, Option<Member>);
+
+const HEAD: [&str; 10] = ["ID", "NAME", "ADDRESS", "STATE", "STATUS", "CPU", "MEMORY", "DISK", "FEATURES", "RESOURCES"];
+
+/// All workers, except the removed ones that run nothing.
+async fn all(client: &Client) -> Result<Vec<Listed>, Failure> {
+    let (workers, status) = (client.list_workers().await?, client.status().await?);
+    let mut members: BTreeMap<u64, Member> =
+        status.members.into_iter().filter_map(|row| row.member).map(|it| (it.id, it)).collect();
+    let with_member = |worker: Worker| {
+        let member = members.remove(&worker.id);
+        (worker, member)
+    };
+    Ok(workers
+        .into_iter()
+        .map(with_member)
+        .filter(|it| !is_removed(it) || it.0.status() != WorkerStatus::Offline)
+        .collect())
+}
+
+fn is_removed((_, member): &Listed) -> bool {
+    member.as_ref().is_some_and(|member| member.role() == MemberRole::Removed)
+}
+
+async fn find(client: &Client, name: &WorkerName) -> Result<Listed, Failure> {
+    let all = all(client).await?;
+    let id = name.find(all.iter().filter(|it| !is_removed(it)).map(|it| &it.0)).map_err(Failure::Refused)?.id;
+    Ok(all.into_iter().find(|it| it.0.id == id).unwrap_or_default())
+}
+
+/// An id is not looked up, so it works without a majority, and for a member that is no worker.
+pub(crate) async fn id_of(client: &Client, name: &WorkerName) -> Result<NodeId, Failure> {
+    match name {
+        WorkerName::Id(id) => Ok(*id),
+        WorkerName::Name(_) => Ok(NodeId(find(client, name).await?.0.id)),
     }
+}
+
+pub(crate) async fn optional_id(client: &Client, name: &Option<WorkerName>) -> Result<Option<NodeId>, Failure> {
+    match name {
+        Some(name) => id_of(client, name).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+fn list(output: Output, workers: &[Listed]) {
+    let columns = HEAD.len() - usize::from(workers.iter().all(|it| it.0.counted.is_empty()));
+    match output {
+        Output::Json => output::json(&workers.iter().map(worker_json).collect()),
+        Output::Simple => workers.iter().for_each(|it| output::simple(&worker_row(it))),
+        Output::Table => output::table(output, &HEAD[..columns], &workers.iter().map(table_row).collect::<Vec<_>>()),
+    }
+}
+
+async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<(), Failure> {
+    let found = find(client, name).await?;
+    let tasks = crate::task::list(&client.in_namespace("")).await?;
+    let tasks: Vec<&str> =
+        tasks.iter().filter(|it| task::current(it).is_some_and(|it| it.worker == found.0.id)).map(task::name).collect();
+    let mut document = worker_json(&found);
+    document["tasks"] = json!(tasks);
+    output::one(
+        output,
+        &document,
+        &[&HEAD[..], &["TASKS"]].concat(),
+        &[table_row(&found), vec![tasks.join(" ")]].concat(),
+    );
+    Ok(())
+}
+
+/// The row for scripts, with what only people read.
+fn table_row(listed @ (worker, _): &Listed) -> Vec<String> {
+    let mut row = worker_row(listed);
+    let is_offline = worker.status() == WorkerStatus::Offline;
+    row[3] += if is_offline && worker.drain_wanted { ", drained" } else { "" };
+    row[3] += if !is_offline && worker.is_disk_full { ", disk full" } else { "" };
+    row.insert(1, cairn_jobs::worker::name(worker).unwrap_or("-").into());
+    row.push(counted_text(worker));
+    row
 }
 
 impl WorkerCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
-        let as_json = connection.output == Output::Json;
         let set = match self {
-            Self::List => {
-                let (workers, status) = (client.list_workers().await?, client.status().await?);
-                let members: Vec<Member> = status.members.into_iter().filter_map(|row| row.member).collect();
-                // Hide removed workers that run nothing.
-                let is_there = |worker: &&(Worker, Option<&Member>)| {
-                    let removed = worker.1.is_some_and(|member| member.role() == MemberRole::Removed);
-                    !removed || worker.0.status() != WorkerStatus::Offline
-                };
-                let with_member = |worker: Worker| {
-                    let at = members.binary_search_by_key(&worker.id, |member| member.id);
-                    (worker, at.ok().map(|at| &members[at]))
-                };
-                let workers: Vec<_> = workers.into_iter().map(with_member).collect();
-                let workers = workers.iter().filter(is_there);
-                match as_json {
-                    true => output::json(&workers.map(worker_json).collect()),
-                    false => {
-                        let mut rows: Vec<_> = workers.clone().map(worker_row).collect();
-                        let mut head = vec!["ID", "ADDRESS", "STATE", "STATUS", "CPU", "MEMORY", "DISK", "FEATURES"];
-                        for (row, (worker, _)) in
-                            rows.iter_mut().zip(workers.clone()).filter(|_| connection.output == Output::Table)
-                        {
-                            let is_offline = worker.status() == WorkerStatus::Offline;
-                            row[3] += if is_offline && worker.drain_wanted { ", drained" } else { "" };
-                            row[3] += if !is_offline && worker.is_disk_full { ", disk full" } else { "" };
-                        }
-                        if connection.output == Output::Table && workers.clone().any(|it| !it.0.counted.is_empty()) {
-                            head.push("RESOURCES");
-                            rows.iter_mut().zip(workers).for_each(|(row, (worker, _))| row.push(counted_text(worker)));
-                        }
-                        output::table(connection.output, &head, &rows);
-                    }
+            Self::List => return all(&client).await.map(|workers| list(connection.output, &workers)),
+            Self::Status { worker } => return status(&client, worker, connection.output).await,
+            Self::Delete { worker } => {
+                let (Worker { id, .. }, member) = find(&client, worker).await?;
+                if keeps_state(member.as_ref()) {
+                    return Err(Failure::Refused(format!(
+                        "worker {id} is a server too; to remove both: cairn cluster remove {id}"
+                    )));
                 }
-                return Ok(());
+                return super::cluster::remove(&client, NodeId(id), connection.output).await;
             }
             Self::Drain(drain) => {
-                drain.run(&client).await?;
-                (drain.id, WorkerStatus::Draining)
+                let id = id_of(&client, &drain.worker).await?;
+                drain.run(&client, id).await?;
+                (id, WorkerStatus::Draining)
             }
-            Self::Resume { id } => {
-                client.set_worker_status(*id, WorkerStatus::Online).await?;
-                (*id, WorkerStatus::Online)
+            Self::Resume { worker } => {
+                let id = id_of(&client, worker).await?;
+                client.set_worker_status(id, WorkerStatus::Online).await?;
+                (id, WorkerStatus::Online)
             }
         };
         let (id, status) = (set.0, status_name(set.1));
@@ -101,13 +166,13 @@ fn keeps_state(member: Option<&Member>) -> bool {
     member.is_some_and(is_server)
 }
 
-fn worker_row((worker, member): &(Worker, Option<&Member>)) -> Vec<String> {
+fn worker_row((worker, member): &Listed) -> Vec<String> {
     let (has, used) = (worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default());
     let of = |used: u64, has: u64| format!("{} of {}", bytes_text(used), bytes_text(has));
     vec![
         worker.id.to_string(),
-        member.map_or("-".into(), |member| member.address.clone()),
-        if keeps_state(*member) { "kept".into() } else { "-".into() },
+        member.as_ref().map_or("-".into(), |member| member.address.clone()),
+        if keeps_state(member.as_ref()) { "kept".into() } else { "-".into() },
         status_name(worker.status()).into(),
         format!("{}m of {}m", used.cpu_milli, has.cpu_milli),
         of(used.memory_bytes, has.memory_bytes),
@@ -121,14 +186,15 @@ fn counted_text(worker: &Worker) -> String {
     if worker.counted.is_empty() { "-".into() } else { worker.counted.iter().map(one).collect::<Vec<_>>().join(", ") }
 }
 
-fn worker_json((worker, member): &(Worker, Option<&Member>)) -> serde_json::Value {
+fn worker_json((worker, member): &Listed) -> serde_json::Value {
     let (has, used) = (worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default());
     let counted =
         |it: &Counted| (it.name.clone(), json!({ "count": it.count, "taken": units_of(&worker.taken, &it.name) }));
     json!({
         "id": worker.id,
-        "address": member.map(|member| &member.address),
-        "keeps_state": keeps_state(*member),
+        "name": cairn_jobs::worker::name(worker),
+        "address": member.as_ref().map(|member| &member.address),
+        "keeps_state": keeps_state(member.as_ref()),
         "status": status_name(worker.status()),
         "drained": worker.drain_wanted,
         "disk_full": worker.is_disk_full,

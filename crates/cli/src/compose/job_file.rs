@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use cairn_jobs::file::vars::escape;
 use serde_json::{Value, json};
 
 use super::load::label;
 use super::mounts::{Mounted, Text};
 use super::service::Service;
-use crate::job::file::escape;
 
 /// These keys come first, in this order.
 const FIRST: [&str; 5] = ["name", "project", "run", "count", "command"];

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 
 use cairn_drivers::source::build::{BUILDERS, Builder};
 use cairn_model::error::{Context, Fault};
-use cairn_model::proto::v1::JobSpec;
+
 use cairn_model::rules::namespace::DEFAULT;
 use clap::Subcommand;
 use serde_json::json;
@@ -37,7 +37,7 @@ use self::fields::Notes;
 pub(crate) use self::load::Source;
 use self::load::{Project, absolute, label};
 use self::service::Service;
-use crate::job::file::{Local, read_job};
+use crate::job::file::Local;
 use crate::{Connection, Failure, Output, output};
 
 /// The commands for Compose files.
@@ -126,8 +126,8 @@ fn services(project: &Project, builder: Builder) -> Result<Vec<Service>, Fault> 
 }
 
 /// Reads the text of a service's job, as a file in `dir`.
-fn parse(service: &Service, text: &str, dir: &Path) -> Result<(JobSpec, Local), Fault> {
-    read_job(text, &dir.join(&service.job), &[]).context(|| format!("convert the service {}", service.name))
+fn parse(service: &Service, text: &str, dir: &Path) -> Result<Local, Fault> {
+    Local::parse(text, &dir.join(&service.job), &[]).context(|| format!("convert the service {}", service.name))
 }
 
 fn convert(connection: &Connection, project: &Project, dir: &Path, builder: Builder) -> Result<(), Failure> {

@@ -1,3 +1,5 @@
+use cairn_model::proto::v1::JobSpec;
+
 use super::*;
 
 /// A project of these files, of which those that end in `.yaml` are merged.
@@ -24,7 +26,7 @@ impl Converted {
         assert_eq!(self.notes.errors.take(), [""; 0]);
         let service = self.services.iter().find(|it| it.name == name).unwrap();
         let text = job_file::text(service, "my-shop", self.dir.path(), &[("password".into(), "/key".into())].into());
-        (text.parse().unwrap(), parse(service, &text, self.dir.path()).unwrap().0)
+        (text.parse().unwrap(), parse(service, &text, self.dir.path()).unwrap().draft.spec)
     }
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use cairn_drivers::source::build::Builder;
+use cairn_jobs::change::keep_count;
 use cairn_model::error::Context as _;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{self, JobSpec, PutJob, RunPhase, TaskOptions};
-use cairn_model::rules::job::check_put;
-use cairn_model::rules::service::{check_change, lender};
+use cairn_model::proto::v1::{self, JobSpec, RunPhase, TaskOptions};
+use cairn_model::rules::service::lender;
 use cairn_sdk::client::{Client, ClientError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -46,9 +46,15 @@ pub(super) async fn up(
         }
     }
     let mut specs = Vec::new();
-    for (service, (spec, local)) in services.iter().zip(files) {
-        let (spec, sources) = local.pin(client, JobSpec { name: client.qualified(&spec.name), ..spec }).await?;
-        if let Some(why) = objection(client, &spec, cluster.jobs.get(&service.job)).await? {
+    for (service, mut local) in services.iter().zip(files) {
+        local.draft.qualify(super::namespace(connection))?;
+        local.pin(Some(client)).await.map_err(|failure| failure.about(format_args!("service {}", service.name)))?;
+        let (mut spec, sources) = (local.draft.spec, local.sources);
+        let stored = client.get_job(&spec.name).await?;
+        if local.draft.keeps_count {
+            keep_count(&mut spec, &stored);
+        }
+        if let Some(why) = job::plan::objection(client, &spec, &stored).await? {
             return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
         }
         specs.push(spec);
@@ -107,21 +113,6 @@ fn check_neighbours(
         tell!("warning: the file has no service for {}; to remove such jobs, add --remove-orphans", orphans.join(", "));
     }
     Ok(())
-}
-
-/// Why the cluster would refuse a job, or could never run it.
-async fn objection(client: &Client, spec: &JobSpec, before: Option<&JobSpec>) -> Result<Option<String>, Failure> {
-    let checked = check_put(&PutJob { spec: Some(spec.clone()), replaces: None });
-    if let Err(reject) = checked.and_then(|()| before.map_or(Ok(()), |before| check_change(before, spec, false))) {
-        return Ok(Some(reject.to_string()));
-    }
-    let plan = job::plan::placement(client, spec).await?.unwrap_or_default();
-    let never = plan.unplaceable.iter().find(|it| it.is_permanent).map(|it| {
-        let hint = "; a network for containers needs a worker that runs as root, with iproute2 and nftables";
-        let is_rootless = it.why.contains(cairn_model::rules::network::container::FEATURE);
-        format!("it fits on no worker ({}){}", it.why, if is_rootless { hint } else { "" })
-    });
-    Ok(Some(plan.refusal).filter(|why| !why.is_empty()).or(never))
 }
 
 /// Only an instance creates a volume. This starts one whose program does nothing, and removes its job again.

@@ -1,117 +1,78 @@
 //! The output of all instances of a service.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 
 use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::{GetJobReply, Task};
-use cairn_model::rules::task::is_ended;
-use cairn_sdk::client::Client;
+use cairn_model::rules::task::{is_ended, name as name_of};
+use cairn_sdk::client::{Client, ClientError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::{LOOK, find};
-use crate::task::follow::{Follower, follow, print_once};
-use crate::{Failure, output, task};
-
-/// Prints complete lines, each prefixed with the instance's name.
-struct Lines {
-    name: String,
-    rest: [Vec<u8>; 2],
-}
-
-impl Lines {
-    fn add(&mut self, is_error: bool, bytes: &[u8]) {
-        let rest = &mut self.rest[usize::from(is_error)];
-        rest.extend_from_slice(bytes);
-        let whole = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        for line in rest.drain(..whole).as_slice().split_inclusive(|byte| *byte == b'\n') {
-            let line = [self.name.as_bytes(), b" | ", line].concat();
-            // A closed standard error must not stop the command.
-            if is_error { drop(std::io::stderr().lock().write_all(&line)) } else { output::print(&line) }
-        }
-    }
-
-    fn end(&mut self) {
-        for is_error in [false, true] {
-            if !self.rest[usize::from(is_error)].is_empty() {
-                self.add(is_error, b"\n");
-            }
-        }
-    }
-}
-
-impl Follower for Lines {
-    fn begin(&mut self, _: u64) {
-        self.end();
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.add(false, bytes);
-    }
-
-    fn write_error(&mut self, bytes: &[u8]) {
-        self.add(true, bytes);
-    }
-
-    fn miss(&mut self, what: String) {
-        tell!("{}: {what}", self.name);
-    }
-
-    fn has_gone(&self) -> bool {
-        output::unprinted().is_some()
-    }
-
-    fn holds(&self) -> bool {
-        false
-    }
-}
+use crate::task::follow::show_from;
+use crate::task::printer::{Printer, Selection};
+use crate::{Failure, output};
 
 /// Prints the output of all instances, each line prefixed with the instance's name.
-pub(super) async fn logs(client: &Client, name: &str, reply: GetJobReply, follows: bool) -> Result<(), Failure> {
-    let lines = |task: &Task| Lines { name: task::name(task).into(), rest: Default::default() };
-    if !follows {
-        let live = reply.instances.iter().filter(|task| !is_ended(task));
-        let (mut failures, mut has_printed) = (Vec::new(), false);
-        for task in reply.hook.iter().chain(live).filter(|task| !task.attempts.is_empty()) {
-            let mut lines = lines(task);
-            // An unreachable instance must not hide the output of the others.
-            match print_once(client, task, &mut lines).await {
-                Ok(_) => has_printed = true,
-                Err(failure) => failures.push((task::name(task), failure)),
-            }
-            lines.end();
-        }
-        let last = if has_printed { None } else { failures.pop() };
-        failures.iter().for_each(|(name, failure)| tell!("{name}: {failure}"));
-        return last.map_or(Ok(()), |(_, failure)| Err(failure));
+pub(super) async fn logs(client: &Client, name: &str, reply: GetJobReply, selection: Selection) -> Result<(), Failure> {
+    let mut attempts = selection.scope().of_service(&reply);
+    if selection.follow {
+        attempts.retain(|(task, attempt)| {
+            selection.since.is_some() && (is_ended(task) || task.attempts.last() != Some(attempt))
+        });
+    } else if attempts.is_empty() {
+        tell!("job {name} has no such attempt; --previous and --since show those that have ended");
     }
-    let (mut known, mut following) = (BTreeSet::new(), FuturesUnordered::new());
-    let mut instances: Vec<Task> = reply.hook.into_iter().chain(reply.instances).collect();
-    loop {
-        for task in instances.into_iter().filter(|task| !is_ended(task)) {
-            if known.insert(task.id) {
-                let mut lines = lines(&task);
-                following.push(async move {
-                    let ended = follow(client, TaskId(task.id), &mut lines).await;
-                    lines.end();
-                    ended.map(|_| ())
-                });
+    let (mut failures, mut unreachable, mut has_printed) = (Vec::new(), BTreeSet::new(), false);
+    for (task, attempt) in &attempts {
+        if unreachable.contains(&attempt.worker) {
+            continue;
+        }
+        if selection.since.is_some()
+            && let Some(instance) = &task.instance
+        {
+            tell!("{}: version {}, attempt {}", name_of(task), instance.version, attempt.token);
+        }
+        let printer = Printer::new(Selection { follow: false, ..selection }, Some(name_of(task)));
+        // An unreachable instance must not hide the output of the others.
+        match show_from(client, TaskId(task.id), Some(attempt.token), printer).await {
+            Ok(()) => has_printed = true,
+            Err(failure) => {
+                unreachable
+                    .extend(matches!(failure, Failure::Client(ClientError::Unavailable(_))).then_some(attempt.worker));
+                failures.push((name_of(task), failure));
             }
         }
+    }
+    let last = if has_printed || selection.follow { None } else { failures.pop() };
+    failures.iter().for_each(|(name, failure)| tell!("{name}: {failure}"));
+    match last {
+        Some((_, failure)) => Err(failure),
+        None if selection.follow => follow(client, name, reply, selection).await,
+        None => Ok(()),
+    }
+}
+
+async fn follow(client: &Client, name: &str, mut reply: GetJobReply, mut selection: Selection) -> Result<(), Failure> {
+    let (mut known, mut following) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let is_new = |task: &&Task| !is_ended(task) && known.insert(task.id);
+        for task in reply.hook.iter().chain(&reply.instances).filter(is_new) {
+            let token = task.attempts.last().map(|attempt| attempt.token);
+            following.push(show_from(client, TaskId(task.id), token, Printer::new(selection, Some(name_of(task)))));
+        }
+        // Later instances print from their start.
+        selection.tail = None;
         tokio::select! {
             biased;
-            Some(ended) = following.next(), if !following.is_empty() => {
-                if let Err(failure) = ended {
-                    tell!("{failure}");
-                }
-            }
+            Some(ended) = following.next(), if !following.is_empty() => ended.unwrap_or_else(|failure| tell!("{failure}")),
             () = client.pause(LOOK * 5) => {}
         }
-        let (job, reply) = find(client, name).await?;
+        let job;
+        (job, reply) = find(client, name).await?;
         if output::unprinted().is_some() || job.stopped && following.is_empty() {
             return Ok(());
         }
-        instances = reply.hook.into_iter().chain(reply.instances).collect();
     }
 }

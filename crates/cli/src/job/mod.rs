@@ -1,6 +1,8 @@
 //! `cairn job`.
 
+pub(crate) mod apply;
 pub(crate) mod events;
+mod export;
 pub(crate) mod file;
 mod logs;
 pub(crate) mod plan;
@@ -9,23 +11,27 @@ mod runs;
 pub(crate) mod service;
 mod verbs;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_jobs::change::as_stored;
+use cairn_jobs::rollout::Goal;
+pub(crate) use cairn_jobs::status::newest;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, PutJob, PutJobReply, RunPhase};
 use cairn_model::rules::job::check_put;
 use cairn_model::rules::namespace;
 use cairn_model::rules::schedule::Schedule;
-use cairn_model::rules::service::{volume_names, wanted};
+use cairn_model::rules::service::wanted;
 use cairn_model::rules::vm;
 use cairn_sdk::client::Client;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use self::file::JobFile;
-use self::rollout::Goal;
+use self::file::{JobFile, Vars};
 use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
+use crate::task::printer::Selection;
 use crate::units::{time_text, whole};
 use crate::upload::Sources;
 use crate::{Connection, Failure, Output, output, upload};
@@ -46,6 +52,25 @@ pub enum JobCommand {
     Run {
         #[command(flatten)]
         file: JobFile,
+        /// Return as soon as the cluster has the job
+        #[arg(short, long)]
+        detach: bool,
+    },
+    /// Check job files, and the local files that they name; needs no cluster, and downloads nothing
+    Validate {
+        /// Job files, or folders of them
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        vars: Vars,
+    },
+    /// Print a job as a file that `run` takes
+    Export {
+        /// Name of the job
+        job: String,
+        /// Number of the version [default: the newest]
+        #[arg(long, value_parser = whole::<u64>("version number", 1..=u64::MAX))]
+        version: Option<u64>,
     },
     /// Show what `run` would change, where its tasks would go, and which could not be placed
     Plan {
@@ -74,9 +99,8 @@ pub enum JobCommand {
         /// Name of one step [default: all, one after the other]
         #[arg(long)]
         step: Option<String>,
-        /// Follow the output until the run, or the service, has ended
-        #[arg(short, long)]
-        follow: bool,
+        #[command(flatten)]
+        selection: Selection,
     },
     /// Change the number of instances of a service
     Scale {
@@ -147,6 +171,11 @@ pub enum JobCommand {
         #[arg(long)]
         remove: bool,
     },
+    /// Stop a job, and delete it with its runs; a service's volumes are kept, and a VM's disk is deleted
+    Delete {
+        /// Name of the job
+        job: String,
+    },
 }
 
 /// The next scheduled times of a job; none while it is stopped or paused.
@@ -165,11 +194,16 @@ impl JobCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         match self {
-            Self::Run { file } => {
-                let (spec, sources) = file.read(connection).await?;
-                return run(connection, spec, None, &sources).await;
+            Self::Run { file, detach } => {
+                let (local, replaces) = file.read(connection).await?;
+                if !detach {
+                    return run(connection, local.draft.spec, replaces, &local.sources).await;
+                }
+                submit(connection, local.draft.spec, replaces, &local.sources).await?;
             }
-            Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0).await?,
+            Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0.draft.spec).await?,
+            Self::Validate { files, vars } => return export::validate(connection, files, vars).await,
+            Self::Export { job, version } => export::export(connection, job, *version).await?,
             Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
             Self::Revert { job, version, migrate } => return verbs::revert(connection, job, *version, *migrate).await,
             Self::Start { job } => return start(connection, &connection.client()?, job).await,
@@ -194,59 +228,31 @@ impl JobCommand {
                     }
                 }
             }
-            Self::Logs { job, run, step, follow } => {
+            Self::Logs { job, run, step, selection } => {
                 let client = connection.client()?;
                 let (_, reply) = find(&client, job).await?;
                 if newest(&reply).service.is_some() && run.is_none() {
-                    logs::logs(&client, job, reply, *follow).await?;
+                    logs::logs(&client, job, reply, *selection).await?;
                 } else {
-                    runs::logs(&client, job, *run, step.as_deref(), *follow).await?;
+                    let runs = selection.scope().runs(&reply, *run);
+                    if runs.is_empty() && run.is_none() && selection.scope().since_s.is_some() {
+                        return Ok(0);
+                    }
+                    let none = || Failure::Refused(format!("there is no such run; see: cairn job history {job}"));
+                    let (last, earlier) = runs.split_last().ok_or_else(none)?;
+                    for run in earlier {
+                        runs::logs(&client, job, run, step.as_deref(), *selection)
+                            .await
+                            .unwrap_or_else(|failure| tell!("run {}: {failure}", run.run));
+                    }
+                    runs::logs(&client, job, last, step.as_deref(), *selection).await?;
                 }
             }
-            Self::Stop { job, remove } => {
-                let client = connection.client()?;
-                let before = client.get_job(job).await?;
-                let what = if newest(&before).service.is_some() { "instance" } else { "run" };
-                let reply = client.stop_job(job, *remove).await?;
-                if let Some(job) = before.job.as_ref().filter(|job| *remove && job.home > 0) {
-                    tell!("the volume {} on worker {} is deleted with it", job.volume, job.home);
-                }
-                if *remove && !volume_names(&newest(&before)).is_empty() {
-                    tell!("its volumes stay, and a job of this name finds them again; see: cairn volume list");
-                }
-                service::tell_silent(&client, job).await?;
-                let document = json!({ "name": job, "stopping": reply.stopping, "removed": remove });
-                let words = match (reply.stopping, remove) {
-                    (0, true) => format!("job {job} is removed"),
-                    (0, false) => format!("job {job} is stopped"),
-                    (1, _) => format!("job {job} is stopped; 1 {what} is stopping"),
-                    (many, _) => format!("job {job} is stopped; {many} {what}s are stopping"),
-                };
-                let words = if *remove && reply.stopping > 0 { words + ", and then the job is removed" } else { words };
-                let is_unproven = |row: &&Job| row.good_version > 0 && row.good_version != row.version && !*remove;
-                if let Some(Job { version, good_version, .. }) = before.job.as_ref().filter(is_unproven) {
-                    tell!(
-                        "warning: `cairn job start {job}` starts version {version} everywhere, without canaries; \
-                         `cairn job revert {job}` starts the last good one, {good_version}"
-                    );
-                }
-                let row = [job.clone(), reply.stopping.to_string()];
-                output::told(connection.output, &document, &row, format_args!("{words}"));
-            }
+            Self::Stop { job, remove } => verbs::stop(connection, job, *remove).await?,
+            Self::Delete { job } => verbs::stop(connection, job, true).await?,
         }
         Ok(0)
     }
-}
-
-/// The job's newest specification.
-pub(crate) fn newest(reply: &GetJobReply) -> JobSpec {
-    reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
-}
-
-/// Returns the stored specification if it differs only in its images' configurations, which released clients omit.
-fn as_stored(spec: JobSpec, reply: &GetJobReply) -> JobSpec {
-    let stored = newest(reply);
-    if stored == (JobSpec { images: stored.images.clone(), ..spec.clone() }) { stored } else { spec }
 }
 
 /// Qualifies the job's name with its namespace, and returns a client in that namespace.
@@ -264,20 +270,43 @@ pub(crate) async fn run(
     sources: &Sources,
 ) -> Result<i32, Failure> {
     let client = client_for(connection, &mut spec)?;
-    // Validate the job before uploading anything.
-    check_put(&PutJob { spec: Some(spec.clone()), replaces }).map_err(|reject| Failure::Refused(reject.to_string()))?;
-    if !sources.is_empty()
-        && let Some(placed) = plan::placement(&client, &spec).await?.filter(|placed| !placed.refusal.is_empty())
-    {
-        return Err(Failure::Refused(placed.refusal));
-    }
-    upload::send(&client, sources).await?;
+    upload_checked(&client, &spec, sources).await?;
     let report = deploy(&client, spec.clone(), replaces).await?;
     let status = report.print(connection.output);
     if report.is_success && vm::of(&spec).is_some() {
         crate::vm::status::warn_if_exposed(&client, &spec.name).await?;
     }
     Ok(status)
+}
+
+async fn upload_checked(client: &Client, spec: &JobSpec, sources: &Sources) -> Result<(), Failure> {
+    check_put(&PutJob { spec: Some(spec.clone()), replaces: None })
+        .map_err(|reject| Failure::Refused(reject.to_string()))?;
+    if !sources.is_empty()
+        && let Some(placed) = plan::placement(client, spec).await?.filter(|placed| !placed.refusal.is_empty())
+    {
+        return Err(Failure::Refused(placed.refusal));
+    }
+    upload::send(client, sources).await
+}
+
+/// Creates or updates a job, and does not wait.
+async fn submit(
+    connection: &Connection,
+    mut spec: JobSpec,
+    replaces: Option<u64>,
+    sources: &Sources,
+) -> Result<(), Failure> {
+    let client = client_for(connection, &mut spec)?;
+    upload_checked(&client, &spec, sources).await?;
+    let name = spec.name.clone();
+    let before = client.get_job(&name).await?;
+    plan::warn(&client, &spec, &before).await?;
+    let PutJobReply { version, changed, run } = client.put_job(as_stored(spec, &before), replaces).await?;
+    let document = json!({ "name": name, "version": version, "changed": changed, "run": (run > 0).then_some(run) });
+    let words = format_args!("version {version} of job {name} is submitted; see: cairn job status {name}");
+    output::told(connection.output, &document, &[&name, &version.to_string(), &changed.to_string()], words);
+    Ok(())
 }
 
 /// The result of a rollout or a run, in each output format.

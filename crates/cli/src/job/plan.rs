@@ -1,15 +1,15 @@
 //! `cairn job plan`, and the warnings that `run` shares with it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
+use cairn_jobs::change::{as_stored, effect, harms};
 use cairn_model::error::Reject;
 use cairn_model::proto::descriptors;
-use cairn_model::proto::v1::PutJob;
+
 use cairn_model::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobReply, PlannedTask, Unplaceable};
-use cairn_model::rules::service::{check_change, hook_command, is_alike, lender};
+use cairn_model::rules::service::{check_change, lender};
 use cairn_model::rules::task::is_ended;
-use cairn_model::rules::{job, vm};
+
 use cairn_sdk::client::{Client, ClientError};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, SerializeOptions};
@@ -28,8 +28,26 @@ pub(crate) async fn placement(client: &Client, spec: &JobSpec) -> Result<Option<
     }
 }
 
+/// Why the cluster would refuse a job, or could never run it.
+pub(crate) async fn objection(
+    client: &Client,
+    spec: &JobSpec,
+    stored: &GetJobReply,
+) -> Result<Option<String>, Failure> {
+    if let Err(reject) = check_change(&newest(stored), spec, stored.instances.iter().any(|task| !is_ended(task))) {
+        return Ok(Some(reject.to_string()));
+    }
+    let plan = placement(client, spec).await?.unwrap_or_default();
+    let never = plan.unplaceable.iter().find(|it| it.is_permanent).map(|it| {
+        let hint = "; a network for containers needs a worker that runs as root, with iproute2 and nftables";
+        let is_rootless = it.why.contains(cairn_model::rules::network::container::FEATURE);
+        format!("it fits on no worker ({}){}", it.why, if is_rootless { hint } else { "" })
+    });
+    Ok(Some(plan.refusal).filter(|why| !why.is_empty()).or(never))
+}
+
 /// One line for each reason why instances cannot be placed.
-fn unplaceable_lines(job: &str, unplaceable: &[Unplaceable]) -> Vec<String> {
+pub(super) fn unplaceable_lines(job: &str, unplaceable: &[Unplaceable]) -> Vec<String> {
     let line = |same: &[Unplaceable]| {
         let Unplaceable { place, why, .. } = &same[0];
         let more = if same.len() > 1 { format!(" and {} more", same.len() - 1) } else { String::new() };
@@ -38,46 +56,9 @@ fn unplaceable_lines(job: &str, unplaceable: &[Unplaceable]) -> Vec<String> {
     unplaceable.chunk_by(|one, other| one.why == other.why).map(line).collect()
 }
 
-/// What kind of job a specification is, with its article.
-fn kind(spec: &JobSpec) -> &'static str {
-    match () {
-        () if vm::of(spec).is_some() => "a VM",
-        () if spec.service.is_some() => "a service",
-        () if spec.schedule.is_empty() => "a job that runs once",
-        () => "a scheduled job",
-    }
-}
-
-/// Warns of settings that would end a job's instances or its schedule.
-fn warn_of_harm(spec: &JobSpec, reply: &GetJobReply) {
-    let (name, before) = (&spec.name, newest(reply));
-    let is_in_force = reply.job.as_ref().is_some_and(|job| !job.stopped);
-    let loss = match () {
-        () if before.service.is_some() => Some("all its instances are stopped"),
-        () => (!before.schedule.is_empty()).then_some("its schedule ends"),
-    };
-    if let Some(loss) = loss.filter(|_| is_in_force && kind(&before) != kind(spec)) {
-        tell!(
-            "warning: {name} is {}, and this makes it {}, so {loss}. If that is a mistake, use another name; to undo \
-             it: cairn job revert {name}",
-            kind(&before),
-            kind(spec)
-        );
-    }
-    let timeout = spec.steps.iter().flat_map(|step| &step.task).map(|task| task.timeout_ms).find(|millis| *millis > 0);
-    if let Some(millis) = timeout.filter(|_| spec.service.is_some()) {
-        let instead =
-            if hook_command(spec).is_empty() { "" } else { "; to limit only update.before, use update.before_timeout" };
-        tell!(
-            "warning: timeout ends every instance after {:?}, healthy or not, and so all at once{instead}",
-            Duration::from_millis(millis)
-        );
-    }
-}
-
 /// Warns of what would do harm, and of names that the cluster does not know, which are probably mistyped.
-pub(super) async fn warn(client: &Client, spec: &JobSpec, reply: &GetJobReply) -> Result<(), Failure> {
-    warn_of_harm(spec, reply);
+pub(crate) async fn warn(client: &Client, spec: &JobSpec, reply: &GetJobReply) -> Result<(), Failure> {
+    harms(spec, reply).iter().for_each(|text| tell!("warning: {text}"));
     for options in spec.steps.iter().flat_map(|step| &step.options).filter(|it| !it.volumes_of.is_empty()) {
         // The jobs of a project start together.
         let is_coming =
@@ -135,7 +116,7 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
         }
     }
     // Placement rules are shown under the keys that the job's file uses.
-    let (mut spec, mut rules) = (JobSpec { images: Vec::new(), ..spec.clone() }, Vec::new());
+    let (mut spec, mut rules) = (JobSpec { images: Vec::new(), folder: String::new(), ..spec.clone() }, Vec::new());
     for step in &mut spec.steps {
         let keys = step.options.as_mut().and_then(|options| options.scheduling.take()).map(|it| placement::json(&it));
         let prefix = if step.name.is_empty() { String::new() } else { format!("steps.{}.", step.name) };
@@ -156,14 +137,22 @@ fn flat(spec: &JobSpec) -> BTreeMap<String, String> {
     all.into_iter().map(|(path, value)| (short(path), value)).chain(rules).collect()
 }
 
+/// The settings in which two specifications differ.
+pub(crate) fn changed_keys(before: &JobSpec, spec: &JobSpec) -> Vec<String> {
+    let (old, new) = (flat(before), flat(spec));
+    BTreeSet::from_iter(old.keys().chain(new.keys()))
+        .into_iter()
+        .filter(|it| old.get(*it) != new.get(*it))
+        .cloned()
+        .collect()
+}
+
 /// Prints what would change if this specification were put.
 pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(), Failure> {
     let client = super::client_for(connection, &mut spec)?;
     let spec = &spec;
-    job::check_put(&PutJob { spec: Some(spec.clone()), replaces: None })
-        .map_err(|reject| Failure::Refused(reject.to_string()))?;
     let reply = client.get_job(&spec.name).await?;
-    let spec = &super::as_stored(spec.clone(), &reply);
+    let spec = &as_stored(spec.clone(), &reply);
     let before = reply.job.is_some().then(|| newest(&reply));
     let (old, new) = (before.as_ref().map(flat).unwrap_or_default(), flat(spec));
     let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
@@ -252,50 +241,4 @@ fn shortened(text: &str, output: Output) -> String {
         Some((at, _)) => format!("{}… ({} bytes)", &text[..at], text.len()),
         None => text.into(),
     }
-}
-
-/// Describes the effect of putting a specification, in one sentence.
-fn effect(before: Option<&JobSpec>, spec: &JobSpec, reply: &GetJobReply, placed: Option<&PlanJobReply>) -> String {
-    let count = |spec: &JobSpec| spec.service.as_ref().map_or(0, |service| service.count);
-    let is_stopped = reply.job.as_ref().is_some_and(|job| job.stopped);
-    let Some(before) = before else { return format!("job {} is new", spec.name) };
-    match () {
-        () if is_stopped => format!("job {} is stopped, and begins again", spec.name),
-        () if before.service.is_some() && spec.service.is_none() => {
-            format!("all instances are stopped, and it becomes {}", kind(spec))
-        }
-        () if before == spec && spec.service.is_some() => "nothing changes".into(),
-        () if spec.service.is_none() && spec.schedule.is_empty() => "it runs again".into(),
-        () if before == spec => "nothing changes".into(),
-        () if spec.service.is_none() => "it begins with its next moment".into(),
-        () if is_alike(before, spec) && count(before) != count(spec) => {
-            format!("from {} instances to {}; those that stay go on", count(before), count(spec))
-        }
-        () if is_alike(before, spec) => "all instances go on".into(),
-        () => placed.map_or("the instances are replaced".into(), |placed| replacement(spec, placed)),
-    }
-}
-
-fn replacement(spec: &JobSpec, placed: &PlanJobReply) -> String {
-    if placed.unplaceable.iter().any(|it| it.is_permanent) {
-        return "the update would fail at once, and the running instances would stay".into();
-    }
-    let update = spec.service.as_ref().and_then(|service| service.update.clone()).unwrap_or_default();
-    let hook = if hook_command(spec).is_empty() { "" } else { "update.before runs first; then " };
-    let pace =
-        if update.parallel > 1 { format!("{} at a time", update.parallel) } else { "one after the other".into() };
-    let what = match placed.wanted {
-        1 => "the instance is replaced".into(),
-        count => format!("{count} instances are replaced, {pace}"),
-    };
-    let gap = match placed.stopped_first {
-        _ if !placed.unplaceable.is_empty() => "an old one stays until its successor has room".into(),
-        0 => "each new one is healthy before its predecessor ends".into(),
-        all if all == placed.wanted => "each old one ends before its successor begins, so there is a gap".into(),
-        1 => "one old instance ends before its successor begins, so there is a gap".into(),
-        some => format!("{some} old ones end before their successors begin, so there is a gap"),
-    };
-    let canary =
-        if update.canary > 0 { format!("; after {} it waits for promotion", update.canary) } else { String::new() };
-    format!("{hook}{what}; {gap}{canary}")
 }

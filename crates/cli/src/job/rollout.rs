@@ -2,49 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use cairn_model::limits::UPDATE_FAILURES;
-use cairn_model::proto::v1::exit::Reason;
+use cairn_jobs::rollout::{Goal, Outcome, is_newest, last_attempt, outcome};
 use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{GetJobReply, Job, ListEvents, Task, TaskPhase};
-use cairn_model::rules::service::{awaits_promotion, is_alike, wanted};
+use cairn_model::proto::v1::{ListEvents, Task, TaskPhase};
+use cairn_model::rules::service::wanted;
 use cairn_model::rules::task::{current, is_ended, progress};
 use cairn_sdk::client::Client;
 use serde_json::json;
 
 use super::service::{health, trouble};
 use super::{LOOK, Report, find, newest};
-use crate::vm::orders::is_suspending;
+
 use crate::{Connection, Failure, task};
-
-/// What a command waits for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Goal {
-    /// A version that the command has put, or whose update it has continued.
-    Update,
-    /// A version that was in force before.
-    Unchanged,
-    /// A stopped job that it has started.
-    Start,
-    Restart,
-    Rebalance,
-}
-
-impl Goal {
-    pub(super) fn of_put(has_changed: bool, was_stopped: bool) -> Self {
-        match (has_changed, was_stopped) {
-            (true, _) => Self::Update,
-            (false, true) => Self::Start,
-            (false, false) => Self::Unchanged,
-        }
-    }
-}
-
-/// How the wait has ended.
-struct Outcome {
-    result: &'static str,
-    why: String,
-    is_success: bool,
-}
 
 /// The number of a job's newest event.
 pub(super) async fn newest_event(client: &Client, job: &str) -> Result<u64, Failure> {
@@ -73,14 +42,14 @@ pub(super) async fn follow(
     let (mut told, mut looks) = (BTreeMap::new(), 0_u32);
     // Ignore the failures of attempts that predate this command.
     let instances = if goal == Goal::Update { Vec::new() } else { find(client, name).await?.1.instances };
-    let before = instances.iter().flat_map(|task| &task.attempts).map(|attempt| attempt.token).max().unwrap_or(0);
+    let before = last_attempt(&instances);
     loop {
         let (job, reply) = find(client, name).await?;
         let events = client.list_events(ListEvents { after, job: name.into(), ..ListEvents::default() }).await?;
         after = events.last().map_or(after, |event| event.number);
-        // The jobs of a project report at the same time.
+        // The jobs of a project or a folder report at the same time.
         let has_project = newest(&reply).steps.iter().flat_map(|step| &step.options).any(|it| !it.project.is_empty());
-        let prefix = if has_project { format!("{name}: ") } else { String::new() };
+        let prefix = if has_project || !newest(&reply).folder.is_empty() { format!("{name}: ") } else { String::new() };
         events.iter().for_each(|event| tell!("{prefix}{}: {}", event.kind, event.text));
         if let Some(Outcome { result, why, is_success }) = outcome(&job, &reply, (version, goal), before) {
             let changed = goal == Goal::Update;
@@ -138,105 +107,4 @@ pub(super) async fn follow(
         }
         client.pause(LOOK).await;
     }
-}
-
-/// Whether a task runs what the newest version runs.
-pub(super) fn is_newest(task: &Task, reply: &GetJobReply) -> bool {
-    let spec_of = |number| reply.versions.iter().find(|it| it.version == number)?.spec.as_ref();
-    let own = task.instance.as_ref().and_then(|instance| spec_of(instance.version));
-    own.zip(reply.versions.last().and_then(|it| it.spec.as_ref())).is_some_and(|(own, newest)| is_alike(own, newest))
-}
-
-/// Whether all canaries are healthy, and nothing else happens before the version is promoted.
-pub(super) fn is_held(job: &Job, reply: &GetJobReply) -> bool {
-    let spec = newest(reply);
-    let canaries = spec.service.as_ref().and_then(|it| it.update.as_ref()).map_or(0, |update| update.canary);
-    let serving = reply.instances.iter().filter(|task| health(task) == "healthy");
-    // A canary has proved itself when its predecessor is retired.
-    let is_alone = |task: &&Task| {
-        let is_other = |other: &&Task| other.id != task.id && task::name(other) == task::name(task);
-        !reply.instances.iter().filter(is_other).any(|other| health(other) == "healthy")
-    };
-    let proven = serving.filter(|task| is_newest(task, reply)).filter(is_alone).count() as u32;
-    awaits_promotion(job, &spec) && job.good_version != job.version && proven >= canaries.min(wanted(job, &spec)).max(1)
-}
-
-fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before: u64) -> Option<Outcome> {
-    let failure = |result, why: &str| Some(Outcome { result, why: why.into(), is_success: false });
-    let success = |result, why: String| Some(Outcome { result, why, is_success: true });
-    let (name, spec) = (&job.name, newest(reply));
-    if job.version != version {
-        let why = reply.versions.last().and_then(|now| now.why.split_once(": ")).map_or("", |(_, why)| why);
-        return match job.gone_back_from == version {
-            true => failure("went back", why),
-            false => failure("was replaced", &format!("version {} is in force", job.version)),
-        };
-    }
-    if job.stopped {
-        return failure("was stopped", "");
-    }
-    if is_suspending(reply) {
-        return None;
-    }
-    let live = || reply.instances.iter().filter(|task| !is_ended(task));
-    if spec.service.as_ref().is_some_and(|service| service.count == 0 && !service.on_all_workers) {
-        return live()
-            .all(|task| health(task) == "silent")
-            .then_some(())
-            .and(success("has no instances", String::new()));
-    }
-    let is_new = |task: &&Task| goal != Goal::Restart || task.id > job.restart_up_to;
-    let healthy = live().filter(|task| health(task) == "healthy").filter(is_new).count() as u32;
-    let has_old = live().any(|task| !is_new(&task) && health(task) == "healthy");
-    let is_complete = healthy >= wanted(job, &spec).max(1) && !has_old;
-    let is_complete = is_complete && (goal != Goal::Rebalance || job.rebalance_up_to == 0);
-    if job.good_version == version && (is_complete || goal == Goal::Update && healthy > 0 && job.asked_ms == 0) {
-        return match goal {
-            Goal::Update | Goal::Start => success("is healthy", String::new()),
-            Goal::Unchanged => success("is healthy, and was in force already", String::new()),
-            Goal::Restart => success("is restarted", String::new()),
-            Goal::Rebalance => success("is rebalanced", String::new()),
-        };
-    }
-    if job.paused
-        && (job.good_version != version || job.asked_ms > 0 || matches!(goal, Goal::Restart | Goal::Rebalance))
-    {
-        return failure("is paused", &format!("cairn job resume {name}"));
-    }
-    if is_held(job, reply) {
-        return success("waits for promotion", format!("cairn job promote {name}, or: cairn job revert {name}"));
-    }
-    if let Some(status) = job.status.as_ref().filter(|status| !status.halted.is_empty()) {
-        let result =
-            if job.good_version == version && healthy > 0 { "is not healthy in all places" } else { "has halted" };
-        return failure(result, &format!("{}. It goes on when it can; see: cairn job status {name}", status.halted));
-    }
-    // With a good version that runs something else, the cluster ends a failing update by itself.
-    let good = reply.versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.as_ref());
-    if good.is_some_and(|good| good.service.is_some() && !is_alike(good, &spec)) {
-        return None;
-    }
-    if let Some(error) = job.rollout.as_ref().map(|rollout| &rollout.hook_error).filter(|error| !error.is_empty()) {
-        return failure("does not get healthy", &format!("{error}; see: cairn job logs {name}"));
-    }
-    if let Some(rollout) = job.rollout.as_ref().filter(|rollout| rollout.is_deployment_refused) {
-        return failure("is no deployment", &rollout.deployment_error);
-    }
-    if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Restart && !it.blocked.is_empty()) {
-        return failure("is not restarted yet", &status.blocked);
-    }
-    if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Rebalance && !it.blocked.is_empty()) {
-        return failure("is not rebalanced yet", &status.blocked);
-    }
-    let failing = live().find(|task| is_newest(task, reply) && fails(task, before))?;
-    let text = format!("{} keeps failing, and is still being retried: {}", task::name(failing), trouble(failing));
-    failure("does not get healthy", &text)
-}
-
-/// Whether a task's attempts after the token `after` have failed often enough to need an operator's attention.
-fn fails(task: &Task, after: u64) -> bool {
-    let by_itself =
-        |reason| matches!(reason, Reason::Exited | Reason::TimedOut | Reason::NotStarted | Reason::Unhealthy);
-    let exits = task.attempts.iter().filter(|one| one.token > after).filter_map(|attempt| attempt.exit.as_ref());
-    health(task) != "healthy" && exits.filter(|exit| by_itself(exit.reason())).count() as u32 >= UPDATE_FAILURES
 }

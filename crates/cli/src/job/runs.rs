@@ -1,5 +1,7 @@
 //! Displays and follows runs for `cairn job`.
 
+pub(super) use cairn_jobs::status::run_phase_name as phase_name;
+use cairn_jobs::status::step_text;
 use cairn_model::ids::TaskId;
 use cairn_model::problems;
 use cairn_model::proto::v1::exit::Reason;
@@ -9,27 +11,10 @@ use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
 use super::{LOOK, find};
+use crate::Failure;
 use crate::task::follow::show;
+use crate::task::printer::Selection;
 use crate::units::time_text;
-use crate::{Failure, task};
-
-pub(super) fn phase_name(phase: RunPhase) -> &'static str {
-    match phase {
-        RunPhase::Running => "running",
-        RunPhase::Succeeded => "succeeded",
-        RunPhase::Failed => "failed",
-        RunPhase::Stopped => "stopped",
-        RunPhase::Unspecified => "unknown",
-    }
-}
-
-fn step_text(step: &RunStep) -> &'static str {
-    match step.phase() {
-        _ if step.skipped => "skipped",
-        TaskPhase::Unspecified => "waiting",
-        phase => task::phase_name(phase),
-    }
-}
 
 pub(super) fn run_json(run: &JobRun) -> Value {
     let step = |step: &RunStep| json!({ "name": step.name, "task": step.task, "phase": step_text(step), "workflow_run": step.workflow_run });
@@ -114,16 +99,10 @@ async fn why_not_started(client: &Client, step: &RunStep) -> Result<Option<Strin
 pub(super) async fn logs(
     client: &Client,
     job: &str,
-    run: Option<u64>,
+    run: &JobRun,
     step: Option<&str>,
-    follow: bool,
+    selection: Selection,
 ) -> Result<(), Failure> {
-    let (_, reply) = find(client, job).await?;
-    let found = match run {
-        Some(number) => reply.runs.into_iter().find(|run| run.run == number),
-        None => reply.runs.into_iter().next_back(),
-    };
-    let run = found.ok_or_else(|| Failure::Refused(format!("there is no such run; see: cairn job history {job}")))?;
     if let Some(step) = step.filter(|step| !run.steps.iter().any(|other| other.name == **step)) {
         return Err(Failure::Refused(format!("run {} has no step {step}; see: cairn job status {job}", run.run)));
     }
@@ -133,7 +112,7 @@ pub(super) async fn logs(
         }
         let mut now = run.steps[at].clone();
         // A later step may not have begun.
-        while follow && now.phase() == TaskPhase::Unspecified && !now.skipped {
+        while selection.follow && now.phase() == TaskPhase::Unspecified && !now.skipped {
             client.pause(LOOK).await;
             let (_, reply) = find(client, job).await?;
             let Some(run) = reply.runs.into_iter().find(|other| other.run == run.run) else { return Ok(()) };
@@ -142,7 +121,7 @@ pub(super) async fn logs(
         if let Some(why) = why_not_started(client, &now).await? {
             tell!("it {why}");
         } else if now.task > 0 {
-            show(client, TaskId(now.task), None, (follow, None)).await?;
+            show(client, TaskId(now.task), selection).await?;
         } else if !now.workflow_run.is_empty() {
             tell!("a workflow has no output; see: cairn workflow history {}", now.workflow_run);
         } else if now.phase() == TaskPhase::Failed {

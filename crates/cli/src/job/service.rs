@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_jobs::status::state;
+pub(crate) use cairn_jobs::status::{health, trouble};
 use cairn_model::limits::SERVICE_LASTS;
-use cairn_model::problems;
 use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::rollout::Origin;
-use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Port, Service, Task, TaskPhase};
+
+use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Port, Service, Task};
 use cairn_model::rules::publish::healthy_places;
 use cairn_model::rules::service::wanted;
 use cairn_model::rules::task::{current, disconnect, is_ended, progress};
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
-use super::rollout::is_held;
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output, task};
 
@@ -34,34 +34,6 @@ pub(super) fn json(service: &Service) -> Value {
     })
 }
 
-/// An instance's state in one word.
-pub(crate) fn health(task: &Task) -> &'static str {
-    let instance = task.instance.clone().unwrap_or_default();
-    match task.phase() {
-        _ if is_ended(task) => "ended",
-        _ if instance.silent => "silent",
-        _ if cairn_model::rules::task::is_ending(task) => "stopping",
-        _ if instance.retired_ms > 0 => "leaving",
-        TaskPhase::Pending if task.attempts.is_empty() => "waiting",
-        TaskPhase::Pending => "restarting",
-        _ if instance.healthy => "healthy",
-        TaskPhase::Assigned => "starting",
-        _ => "unhealthy",
-    }
-}
-
-/// Why an instance is unhealthy, if known. For a healthy one, its template error.
-pub(crate) fn trouble(task: &Task) -> String {
-    let instance = task.instance.clone().unwrap_or_default();
-    let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref());
-    match task.phase() {
-        _ if instance.silent => "its worker is silent; it may still run there".into(),
-        _ if instance.healthy => instance.templates.unwrap_or_default().error,
-        TaskPhase::Pending => last.map(problems::exit_text).unwrap_or_default(),
-        _ => progress(task).map_or(instance.trouble, str::to_owned),
-    }
-}
-
 /// Maps worker ids to their hosts.
 pub(crate) async fn hosts(client: &Client) -> Result<BTreeMap<u64, String>, Failure> {
     let members = client.status().await?.members.into_iter().filter_map(|row| row.member);
@@ -78,34 +50,6 @@ pub(crate) fn address(task: &Task, hosts: &BTreeMap<u64, String>) -> String {
     };
     let addresses: Vec<String> = ports.map(text).collect();
     if addresses.is_empty() { "-".into() } else { addresses.join(" ") }
-}
-
-/// The state of a whole service in a few words. It says "healthy" only if all instances are.
-fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
-    let (healthy, wanted) = (healthy_places(&reply.instances), wanted(job, spec));
-    let is_hook_live = reply.hook.as_ref().is_some_and(|hook| !is_ended(hook)) && job.good_version != job.version;
-    let hook_error = job.rollout.as_ref().map_or("", |rollout| &rollout.hook_error);
-    let good = job.good_version;
-    let is_revert = job.rollout.as_ref().is_some_and(|rollout| rollout.origin() == Origin::Revert);
-    let state = match () {
-        () if job.stopped => return "stopped".into(),
-        () if !hook_error.is_empty() => format!("failed: {hook_error}"),
-        () if is_hook_live && reply.hook.as_ref().is_some_and(|hook| hook.attempts.is_empty()) => {
-            format!("waits for update.before, which has not started; see: cairn task why {}/before", job.name)
-        }
-        () if is_hook_live => "waits for update.before".into(),
-        () if job.status.as_ref().is_some_and(|it| !it.halted.is_empty()) && good != job.version => "halted".into(),
-        () if wanted == 0 && spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "no worker matches".into(),
-        () if wanted == 0 => "scaled to 0".into(),
-        () if is_revert && good != job.version => "being reverted".into(),
-        () if good == 0 => "starting".into(),
-        () if is_held(job, reply) => format!("waits for promotion; the last good version is {good}"),
-        () if good != job.version => format!("an update; the last good version is {good}"),
-        () if healthy >= wanted => "healthy".into(),
-        () if healthy == 0 => "down".into(),
-        () => "degraded".into(),
-    };
-    if job.paused { format!("{state}; paused") } else { state }
 }
 
 pub(super) async fn status(

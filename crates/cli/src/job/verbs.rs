@@ -1,16 +1,16 @@
-//! `cairn job restart`, `rebalance`, `trigger`, `pause`, `resume`, `promote`, `revert` and `scale`.
+//! `cairn job restart`, `rebalance`, `trigger`, `pause`, `resume`, `promote`, `revert`, `scale` and `stop`.
 
+use cairn_jobs::change::{reverted, scaled};
+use cairn_jobs::rollout::Goal;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{JobSpec, RevertJob, Task};
+use cairn_model::proto::v1::{Job, JobSpec, RevertJob, Task};
 use cairn_model::rules::format;
 use cairn_model::rules::publish::is_fit;
-use cairn_model::rules::service::hook_command;
-use cairn_model::rules::service::release::{Target, revert_target};
-use cairn_model::rules::service::rollout::is_open;
+use cairn_model::rules::service::release::Target;
+use cairn_model::rules::service::{hook_command, volume_names};
 use serde_json::json;
 
-use super::rollout::Goal;
-use super::{await_run, find, moments, newest, rollout, run};
+use super::{await_run, find, moments, newest, rollout, run, service};
 use crate::{Connection, Failure, output};
 
 /// Gives a job a verb, and waits for what follows from it.
@@ -22,15 +22,10 @@ pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> 
     let (job, reply) = find(&client, name).await?;
     let spec = newest(&reply);
     let is_updating = spec.service.is_some() && job.good_version != done.version;
-    let goal = match verb {
-        Verb::Trigger => return Ok(await_run(&client, name, done.run).await?.print(connection.output)),
-        Verb::Restart => Some(Goal::Restart),
-        Verb::Rebalance => Some(Goal::Rebalance),
-        Verb::Promote => Some(Goal::Update),
-        Verb::Resume => is_updating.then_some(Goal::Update),
-        Verb::Pause | Verb::Unspecified => None,
-    };
-    if let Some(goal) = goal {
+    if verb == Verb::Trigger {
+        return Ok(await_run(&client, name, done.run).await?.print(connection.output));
+    }
+    if let Some(goal) = Goal::of_verb(verb, is_updating) {
         return rollout::wait(connection, &client, name, (done.version, goal), after).await;
     }
     let next = moments(&spec, &job);
@@ -51,26 +46,14 @@ pub(super) async fn revert(
     let client = connection.client()?;
     let (job, reply) = find(&client, name).await?;
     let current = newest(&reply);
-    let wanted = version.unwrap_or(if current.service.is_some() { 0 } else { job.version - 1 });
-    if wanted == 0 && current.service.is_none() {
-        return Err(Failure::Refused(format!(
-            "version 0 of job {name} is not in its history; see: cairn job history {name}"
-        )));
-    }
-    let Target { version: wanted, spec, .. } =
-        revert_target(&job, &reply.versions, wanted).map_err(Failure::Refused)?;
+    let Target { version: wanted, spec, .. } = reverted(&job, &reply, version).map_err(Failure::Refused)?;
     let is_service = current.service.is_some() && spec.service.is_some();
     let is_in_apply = is_service && !client.is_before(format::RELEASES).await?;
     if wanted != job.version {
         tell!("putting version {wanted} of job {name} again");
         tell_consequences(&current, &spec, !is_in_apply || migrates);
     } else if version.is_none() {
-        let text = format!("job {name} has gone back already; for another version use --version");
-        // After a later change the operator may mean the release that has failed, or the one before this one.
-        if job.gone_back_from == 0 && !is_open(&job) {
-            return Err(Failure::Refused(format!("{text}; see: cairn job history {name}")));
-        }
-        tell!("{text}");
+        tell!("job {name} has gone back already; for another version use --version");
     }
     // The workers of an update under way still have the good version.
     if wanted != job.good_version && wanted != job.version {
@@ -99,17 +82,44 @@ fn tell_consequences(current: &JobSpec, spec: &JobSpec, migrates: bool) {
 /// Puts the newest version with another count.
 pub(super) async fn scale(connection: &Connection, name: &str, count: u32) -> Result<i32, Failure> {
     let (job, reply) = find(&connection.client()?, name).await?;
-    let mut spec = newest(&reply);
-    let Some(service) = spec.service.as_mut() else {
-        return Err(Failure::Refused(format!("job {name} is not a service: it has no instances")));
-    };
-    if service.on_all_workers {
-        return Err(Failure::Refused(format!("job {name} has count = \"all\"; change its features, or stop it")));
-    }
+    let spec = scaled(&reply, count).map_err(Failure::Refused)?;
     let is_surplus = |task: &Task| is_fit(task) && task.instance.as_ref().is_some_and(|it| it.place >= count);
-    if service.count == count && job.good_version != job.version && reply.instances.iter().any(is_surplus) {
+    if spec == newest(&reply) && job.good_version != job.version && reply.instances.iter().any(is_surplus) {
         tell!("the update of job {name} has count {count} already; the surplus instances stay until it has succeeded");
     }
-    service.count = count;
+
     run(connection, spec, Some(job.version), &Vec::new()).await
+}
+
+/// Stops a job, and with `remove` deletes it.
+pub(super) async fn stop(connection: &Connection, job: &str, remove: bool) -> Result<(), Failure> {
+    let client = connection.client()?;
+    let before = client.get_job(job).await?;
+    let what = if newest(&before).service.is_some() { "instance" } else { "run" };
+    let reply = client.stop_job(job, remove).await?;
+    if let Some(job) = before.job.as_ref().filter(|job| remove && job.home > 0) {
+        tell!("the volume {} on worker {} is deleted with it", job.volume, job.home);
+    }
+    if remove && !volume_names(&newest(&before)).is_empty() {
+        tell!("its volumes stay, and a job of this name finds them again; see: cairn volume list");
+    }
+    service::tell_silent(&client, job).await?;
+    let document = json!({ "name": job, "stopping": reply.stopping, "removed": remove });
+    let words = match (reply.stopping, remove) {
+        (0, true) => format!("job {job} is removed"),
+        (0, false) => format!("job {job} is stopped"),
+        (1, _) => format!("job {job} is stopped; 1 {what} is stopping"),
+        (many, _) => format!("job {job} is stopped; {many} {what}s are stopping"),
+    };
+    let words = if remove && reply.stopping > 0 { words + ", and then the job is removed" } else { words };
+    let is_unproven = |row: &&Job| row.good_version > 0 && row.good_version != row.version && !remove;
+    if let Some(Job { version, good_version, .. }) = before.job.as_ref().filter(is_unproven) {
+        tell!(
+            "warning: `cairn job start {job}` starts version {version} everywhere, without canaries; \
+                         `cairn job revert {job}` starts the last good one, {good_version}"
+        );
+    }
+    let row = [job.to_owned(), reply.stopping.to_string()];
+    output::told(connection.output, &document, &row, format_args!("{words}"));
+    Ok(())
 }

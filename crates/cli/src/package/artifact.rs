@@ -1,164 +1,65 @@
-//! An entry of `artifacts`: a file or directory of this machine, or a URL.
-
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+//! Pins an artifact: a file or directory of this machine, or a URL.
 
 use cairn_drivers::source::{self, Local, download};
 use cairn_drivers::storage::archive;
+use cairn_jobs::file::artifact::ArtifactFile;
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::ARTIFACT_BYTES_MAX;
 use cairn_model::proto::v1::Artifact;
 use cairn_model::proto::v1::artifact::Kind;
-use cairn_model::rules::package::check_artifact_name;
-use cairn_model::rules::vm::check_hash;
 use cairn_sdk::client::Client;
-use serde::Deserialize;
 
-use super::{add, plain, stored};
+use super::{add, stored, unread_file};
 use crate::Failure;
 use crate::upload::Sources;
 
-/// The endings of the archives that are unpacked by default.
-const ARCHIVES: [&str; 6] = [".tar.gz", ".tgz", ".tar.zst", ".tzst", ".tar", ".zip"];
-const UNSUPPORTED: [&str; 4] = [".tar.xz", ".txz", ".tar.bz2", ".7z"];
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct ArtifactFile {
-    path: Option<PathBuf>,
-    url: Option<String>,
-    sha256: Option<String>,
-    name: Option<String>,
-    unpack: Option<bool>,
-}
-
-impl FromStr for ArtifactFile {
-    type Err = String;
-
-    /// Reads `PATH`, `URL` or `URL#sha256=HASH`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        if !text.contains("://") {
-            return Ok(Self { path: Some(text.into()), ..Self::default() });
-        }
-        let (url, sha256) = text.split_once("#sha256=").map_or((text, None), |(url, hash)| (url, Some(hash.into())));
-        Ok(Self { url: Some(url.into()), sha256, ..Self::default() })
+pub(super) async fn pin(
+    artifact: &ArtifactFile,
+    client: Option<&Client>,
+    sources: &mut Sources,
+) -> Result<Artifact, Failure> {
+    if let Some(stored) = artifact.stored()? {
+        return Ok(stored);
     }
-}
-
-impl ArtifactFile {
-    pub(super) fn move_to(&mut self, dir: &Path) {
-        // An empty path would become the whole directory.
-        self.path.iter_mut().filter(|path| !path.as_os_str().is_empty()).for_each(|path| *path = dir.join(&*path));
-    }
-
-    /// What it is called where it comes from.
-    fn source_name(&self) -> String {
-        match (&self.path, &self.url) {
-            (Some(path), _) => path.file_name().unwrap_or_default().to_string_lossy().into(),
-            (None, url) => {
-                let path = url.iter().flat_map(|url| url.parse::<http::Uri>()).map(|url| url.path().to_owned());
-                let last = path.collect::<String>().rsplit('/').next().unwrap_or_default().to_owned();
-                percent_encoding::percent_decode_str(&last).decode_utf8_lossy().into()
+    let (name, source_name) = (artifact.name(), artifact.source_name());
+    let origin =
+        artifact.path.as_ref().map(|path| path.display().to_string()).or(artifact.url.as_deref().map(without_secrets));
+    let what = || format!("read the artifact {}", origin.clone().unwrap_or_default());
+    let expected = artifact.check(&name).context(what)?;
+    let kind = |local| match local {
+        Local::Directory => Kind::Archive,
+        Local::Executable => artifact.kind(true),
+        Local::File => artifact.kind(false),
+    };
+    let (held, local) = match (&artifact.path, &artifact.url) {
+        (Some(path), _) => source::open(path).context(what)?,
+        (None, url) => {
+            let Some(client) = client else {
+                return Ok(Artifact { name, file: Some(unread_file()), kind: kind(Local::Executable).into() });
+            };
+            // HTTP has no execute bit, and a file that is downloaded is most often a program.
+            if let Some(hash) = &expected
+                && let Some(file) = stored(client, hash, source_name.clone()).await?
+            {
+                return Ok(Artifact { name, file: Some(file), kind: kind(Local::Executable).into() });
             }
+            tell!("downloading {source_name}");
+            (download::get(url.as_deref().unwrap_or_default(), ARTIFACT_BYTES_MAX).context(what)?, Local::Executable)
         }
+    };
+    let path = held.path();
+    let file = add(sources, held, source_name, ARTIFACT_BYTES_MAX).context(what)?;
+    match expected {
+        Some(hash) if hash != file.hash => {
+            Err(Fault::new(format!("its SHA-256 is {}, not {hash}", file.hash))).context(what)?
+        }
+        None if artifact.url.is_some() => tell!("warning: {name} is not verified; add sha256 = \"{}\"", file.hash),
+        _ => {}
     }
-
-    /// Its name without the ending of an archive, if it has one.
-    fn stem(&self) -> Option<String> {
-        let name = self.source_name();
-        let ending = ARCHIVES.into_iter().find(|ending| name.to_ascii_lowercase().ends_with(ending))?;
-        Some(name[..name.len() - ending.len()].into())
+    if kind(local) == Kind::Archive {
+        archive::artifact::check(&path).context(what)?;
     }
-
-    /// What it is called on the worker.
-    pub(super) fn name(&self) -> String {
-        let stem = self.stem().filter(|_| self.unpack != Some(false));
-        self.name.clone().or(stem).unwrap_or_else(|| self.source_name())
-    }
-
-    /// The place of a program among the artifacts, if it is in this one: by the name on the worker, or by its `local` path.
-    pub(super) fn find(&self, written: &Path, local: &Path) -> Option<String> {
-        let name = self.name();
-        let by_name = written.strip_prefix(&name).ok().filter(|_| !name.is_empty() && written.is_relative());
-        let rest =
-            by_name.or_else(|| local.strip_prefix(plain(self.path.as_ref()?)).ok().filter(|it| it.is_relative()))?;
-        Some(plain(&Path::new(&name).join(rest)).to_string_lossy().into())
-    }
-
-    pub(super) async fn pin(&self, client: &Client, sources: &mut Sources) -> Result<Artifact, Failure> {
-        let (name, source_name) = (self.name(), self.source_name());
-        let origin =
-            self.path.as_ref().map(|path| path.display().to_string()).or(self.url.as_deref().map(without_secrets));
-        let what = || format!("read the artifact {}", origin.clone().unwrap_or_default());
-        let expected = self.check(&name).context(what)?;
-        let is_archive = self.unpack.unwrap_or(self.stem().is_some());
-        let kind = |local| match local {
-            _ if is_archive => Kind::Archive,
-            Local::Directory => Kind::Archive,
-            Local::Executable => Kind::Executable,
-            Local::File => Kind::File,
-        };
-        let (held, local) = match (&self.path, &self.url) {
-            (Some(path), _) => source::open(path).context(what)?,
-            (None, url) => {
-                // HTTP has no execute bit, and a file that is downloaded is most often a program.
-                if let Some(hash) = &expected
-                    && let Some(file) = stored(client, hash, source_name.clone()).await?
-                {
-                    return Ok(Artifact { name, file: Some(file), kind: kind(Local::Executable).into() });
-                }
-                tell!("downloading {source_name}");
-                (
-                    download::get(url.as_deref().unwrap_or_default(), ARTIFACT_BYTES_MAX).context(what)?,
-                    Local::Executable,
-                )
-            }
-        };
-        let path = held.path();
-        let file = add(sources, held, source_name, ARTIFACT_BYTES_MAX).context(what)?;
-        match expected {
-            Some(hash) if hash != file.hash => {
-                Err(Fault::new(format!("its SHA-256 is {}, not {hash}", file.hash))).context(what)?
-            }
-            None if self.url.is_some() => tell!("warning: {name} is not verified; add sha256 = \"{}\"", file.hash),
-            _ => {}
-        }
-        if kind(local) == Kind::Archive {
-            archive::artifact::check(&path).context(what)?;
-        }
-        Ok(Artifact { name, file: Some(file), kind: kind(local).into() })
-    }
-
-    /// Checks what needs no file. Returns the hash that it must have.
-    fn check(&self, name: &str) -> Result<Option<String>, Fault> {
-        let is_web = |url: &str| ["http://", "https://"].iter().any(|scheme| url.starts_with(scheme));
-        if self.path.is_some() == self.url.is_some() || self.url.as_deref().is_some_and(|url| !is_web(url)) {
-            return Err(Fault::new("write either a path, or a url that begins with http:// or https://"));
-        }
-        if let Some((_, fragment)) = self.url.as_ref().and_then(|url| url.split_once('#')) {
-            return Err(Fault::new(format!("#{fragment} is not understood; write #sha256=HASH, or sha256 beside url")));
-        }
-        if name.is_empty() {
-            return Err(Fault::new("it has no name; write it as a table with name = \"...\""));
-        }
-        check_artifact_name(name).map_err(|reject| Fault::new(format!("{reject}; set one with name = \"...\"")))?;
-        let source_name = self.source_name();
-        if let Some(ending) =
-            UNSUPPORTED.iter().find(|ending| source_name.ends_with(*ending) && self.unpack != Some(false))
-        {
-            let known = ARCHIVES.join(" ");
-            return Err(Fault::new(format!(
-                "{ending} cannot be unpacked; use one of {known}, or write unpack = false"
-            )));
-        }
-        let hash = self.sha256.as_ref().map(|hash| hash.trim_start_matches("sha256:").to_ascii_lowercase());
-        match hash {
-            Some(hash) if check_hash("", &hash).is_err() => {
-                Err(Fault::new(format!("sha256 = {hash:?}: write 64 hexadecimal digits")))
-            }
-            hash => Ok(hash),
-        }
-    }
+    Ok(Artifact { name, file: Some(file), kind: kind(local).into() })
 }
 
 /// A URL without its password and its query, which often is a signature.

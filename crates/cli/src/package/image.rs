@@ -1,13 +1,14 @@
-//! The key `image`.
+//! Pins an image from a registry or a file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::str::FromStr;
+
 use std::time::Duration;
 
 use cairn_drivers::driver::container::architecture;
 use cairn_drivers::source::Held;
-use cairn_drivers::source::registry::{Description, FILE_TRANSPORTS, Process, Reference};
+use cairn_drivers::source::registry::{Description, Process, Reference};
+use cairn_jobs::file::image::ImageFile;
 use cairn_model::error::{AuthReject, Context, Fault, Reject};
 use cairn_model::limits::{ARTIFACT_BYTES_MAX, SERVICE_TIME_MAX, TASK_RETRIES_MAX};
 use cairn_model::proto::v1::health_check::Way;
@@ -18,7 +19,6 @@ use cairn_model::rules::namespace;
 use cairn_model::rules::package::SIGNAL_MAX;
 use cairn_sdk::client::{Client, ClientError};
 use nix::sys::signal::Signal;
-use serde::Deserialize;
 
 use super::{add, stored};
 use crate::units::signal;
@@ -30,44 +30,6 @@ const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
 const TIME_MIN: Duration = Duration::from_millis(100);
 /// A larger configuration is not kept with its job.
 const CONFIG_BYTES_MAX: usize = 16 * 1024;
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ImageFile {
-    name: String,
-    /// The key whose value is `USER:PASSWORD`.
-    credentials: Option<String>,
-    entrypoint: Option<Vec<String>>,
-    user: Option<String>,
-    platform: Option<String>,
-    init: Option<bool>,
-    #[serde(default)]
-    read_only: bool,
-    #[serde(default)]
-    tmpfs: Vec<String>,
-    #[serde(default)]
-    drop_capabilities: Vec<String>,
-    /// The name with its path resolved, if it has one.
-    #[serde(skip)]
-    local: Option<String>,
-    /// The task has a `kill_signal`, which may be the default.
-    #[serde(skip)]
-    pub(crate) has_kill_signal: bool,
-    /// The task is an instance of a service.
-    #[serde(skip)]
-    pub(crate) is_service: bool,
-    /// The task has no health check if the image has none.
-    #[serde(skip)]
-    pub(crate) may_lack_check: bool,
-}
-
-impl FromStr for ImageFile {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, String> {
-        Ok(Self { name: name.into(), ..Self::default() })
-    }
-}
 
 fn layer_name(hash: &str) -> String {
     format!("layer {hash:.12}")
@@ -88,226 +50,218 @@ fn signal_number(text: &str) -> Option<u32> {
     (1..=SIGNAL_MAX).contains(&number).then_some(number)
 }
 
-impl ImageFile {
-    pub(super) fn move_to(&mut self, dir: &Path) {
-        let moved =
-            |transport: &&str| Some(format!("{transport}{}", dir.join(self.name.strip_prefix(transport)?).display()));
-        self.local = FILE_TRANSPORTS.iter().find_map(moved);
+/// Stands for an image that a validation does not pull. The task is assumed to get what it lacks from there.
+pub(super) fn unread(file: &ImageFile, task: &mut TaskSpec, options: &mut TaskOptions) -> Image {
+    task.command.insert(0, "entrypoint".into());
+    for check in options.health.iter_mut().filter(|check| check.way.is_none()) {
+        check.way = Some(Way::Exec(HealthProgram { command: task.command.clone() }));
     }
+    Image { layers: vec![super::unread_file()], ..file.settings() }
+}
 
-    /// The task gets the image's entrypoint, and its command and stop signal by default.
-    pub(super) async fn pin(
-        &self,
-        client: &Client,
-        (task, options): (&mut TaskSpec, &mut TaskOptions),
-        mounts: &[Mount],
-        (sources, configs): (&mut Sources, &mut Vec<ImageConfig>),
-    ) -> Result<Image, Failure> {
-        let what = || format!("read the image {}", self.name);
-        let (Description { digest, config, .. }, layers) = self.read(client, sources).await?;
-        let json = serde_json::to_string(&config).ok().filter(|json| json.len() <= CONFIG_BYTES_MAX);
-        let is_new = self.local.is_none() && configs.iter().all(|it| it.digest != digest);
-        configs.extend(json.filter(|_| is_new).map(|json| ImageConfig { digest: digest.clone(), json }));
-        if config.os != "linux" {
-            Err(Fault::new(format!("it is for {:?}, not for linux", config.os))).context(what)?;
-        }
-        // skopeo chooses only among the images of an index.
-        let own = format!("linux/{}", config.architecture);
-        if let Some(platform) = self.platform.as_ref().filter(|platform| **platform != own) {
-            Err(Fault::new(format!("it is for {own}, and platform is {platform}"))).context(what)?;
-        }
-        let process = config.config.unwrap_or_default();
-        self.adopt_check(&process, options).context(what)?;
-        self.warn_of_volumes(&process, mounts, options);
-        // As with Docker, another entrypoint also drops the image's command.
-        let default = process.cmd.filter(|_| self.entrypoint.is_none()).unwrap_or_default();
-        let arguments = if task.command.is_empty() { default } else { std::mem::take(&mut task.command) };
-        // Builders write an entrypoint that was removed as one empty word.
-        let entrypoint = self.entrypoint.clone().or(process.entrypoint).filter(|words| *words != [""]);
-        task.command = [entrypoint.unwrap_or_default(), arguments].concat();
-        if task.command.is_empty() {
-            Err(Fault::new("it has no entrypoint and no command; give the task a command")).context(what)?;
-        }
-        let mut stop_signal = 0;
-        if let Some(text) = process.stop_signal.filter(|text| !text.is_empty() && !self.has_kill_signal) {
-            let unknown = || Fault::new(format!("its stop signal {text:?} is unknown; give the task a kill_signal"));
-            let number = signal_number(&text).ok_or_else(unknown).context(what)?;
-            match Signal::try_from(number.cast_signed()).ok().and_then(|it| signal(it.as_str()).ok()) {
-                Some(name) => options.kill_signal = if name == "TERM" { String::new() } else { name },
-                None => stop_signal = number,
-            }
-        }
-        Ok(Image {
-            name: self.name.clone(),
-            digest,
-            layers,
-            architecture: config.architecture,
-            env: process.env.unwrap_or_default(),
-            user: self.user.clone().or(process.user).unwrap_or_default(),
-            dir: Path::new("/").join(process.working_dir.unwrap_or_default()).display().to_string(),
-            without_init: self.init == Some(false),
-            stop_signal,
-            is_read_only: self.read_only,
-            tmpfs: self.tmpfs.clone(),
-            drop_capabilities: self.drop_capabilities.clone(),
-        })
+/// The task gets the image's entrypoint, and its command and stop signal by default.
+pub(super) async fn pin(
+    written: &ImageFile,
+    client: &Client,
+    (task, options): (&mut TaskSpec, &mut TaskOptions),
+    mounts: &[Mount],
+    (sources, configs): (&mut Sources, &mut Vec<ImageConfig>),
+) -> Result<Image, Failure> {
+    let what = || format!("read the image {}", written.name);
+    let (Description { digest, config, .. }, layers) = read(written, client, sources).await?;
+    let json = serde_json::to_string(&config).ok().filter(|json| json.len() <= CONFIG_BYTES_MAX);
+    let is_new = written.local.is_none() && configs.iter().all(|it| it.digest != digest);
+    configs.extend(json.filter(|_| is_new).map(|json| ImageConfig { digest: digest.clone(), json }));
+    if config.os != "linux" {
+        Err(Fault::new(format!("it is for {:?}, not for linux", config.os))).context(what)?;
     }
-
-    /// Completes `health = "image"`, which is a check without a way.
-    fn adopt_check(&self, process: &Process, options: &mut TaskOptions) -> Result<(), Fault> {
-        let own = process.healthcheck.as_ref();
-        let shell =
-            || process.shell.clone().filter(|it| !it.is_empty()).unwrap_or(["/bin/sh", "-c"].map(String::from).into());
-        let command = match own.and_then(|own| own.test.as_ref()?.split_first()) {
-            Some((kind, words)) if kind == "CMD" && !words.is_empty() => Some(words.to_vec()),
-            Some((kind, words)) if kind == "CMD-SHELL" && !words.is_empty() => Some([&shell(), words].concat()),
-            _ => None,
-        };
-        match (&mut options.health, own.zip(command)) {
-            (Some(HealthCheck { way: None, .. }), None) if self.may_lack_check => options.health = None,
-            (None, Some(_)) if self.is_service && options.project.is_empty() => {
-                tell!("warning: the HEALTHCHECK of {} is not used; to use it, write health = \"image\"", self.name);
-            }
-            (Some(HealthCheck { way: None, .. }), None) => {
-                return Err(Fault::new("it has no HEALTHCHECK for health = \"image\""));
-            }
-            (Some(check @ HealthCheck { way: None, .. }), Some((own, command))) => {
-                let fill = |millis: &mut u64, nanos: u64, default: Duration| {
-                    let time =
-                        if nanos > 0 { Duration::from_nanos(nanos).clamp(TIME_MIN, SERVICE_TIME_MAX) } else { default };
-                    *millis = Some(*millis).filter(|it| *it > 0).unwrap_or(time.as_millis() as u64);
-                };
-                fill(&mut check.interval_ms, own.interval, DOCKER_DEFAULT);
-                fill(&mut check.timeout_ms, own.timeout, DOCKER_DEFAULT);
-                fill(&mut check.start_period_ms, own.start_period, Duration::ZERO);
-                check.retries = Some(check.retries).filter(|it| *it > 0).unwrap_or(own.retries.min(TASK_RETRIES_MAX));
-                check.way = Some(Way::Exec(HealthProgram { command }));
-            }
-            _ => {}
-        }
-        Ok(())
+    // skopeo chooses only among the images of an index.
+    let own = format!("linux/{}", config.architecture);
+    if let Some(platform) = written.platform.as_ref().filter(|platform| **platform != own) {
+        Err(Fault::new(format!("it is for {own}, and platform is {platform}"))).context(what)?;
     }
+    let process = config.config.unwrap_or_default();
+    adopt_check(written, &process, options).context(what)?;
+    warn_of_volumes(written, &process, mounts, options);
+    // As with Docker, another entrypoint also drops the image's command.
+    let default = process.cmd.filter(|_| written.entrypoint.is_none()).unwrap_or_default();
+    let arguments = if task.command.is_empty() { default } else { std::mem::take(&mut task.command) };
+    // Builders write an entrypoint that was removed as one empty word.
+    let entrypoint = written.entrypoint.clone().or(process.entrypoint).filter(|words| *words != [""]);
+    task.command = [entrypoint.unwrap_or_default(), arguments].concat();
+    if task.command.is_empty() {
+        Err(Fault::new("it has no entrypoint and no command; give the task a command")).context(what)?;
+    }
+    let mut stop_signal = 0;
+    if let Some(text) = process.stop_signal.filter(|text| !text.is_empty() && !written.has_kill_signal) {
+        let unknown = || Fault::new(format!("its stop signal {text:?} is unknown; give the task a kill_signal"));
+        let number = signal_number(&text).ok_or_else(unknown).context(what)?;
+        match Signal::try_from(number.cast_signed()).ok().and_then(|it| signal(it.as_str()).ok()) {
+            Some(name) => options.kill_signal = if name == "TERM" { String::new() } else { name },
+            None => stop_signal = number,
+        }
+    }
+    Ok(Image {
+        digest,
+        layers,
+        architecture: config.architecture,
+        env: process.env.unwrap_or_default(),
+        user: written.user.clone().or(process.user).unwrap_or_default(),
+        dir: Path::new("/").join(process.working_dir.unwrap_or_default()).display().to_string(),
+        stop_signal,
+        ..written.settings()
+    })
+}
 
-    fn warn_of_volumes(&self, process: &Process, mounts: &[Mount], options: &TaskOptions) {
-        let covers =
-            || mounts.iter().map(|mount| &*mount.path).chain(self.tmpfs.iter().flat_map(|it| it.split(':').next()));
-        let is_lost = |path: &&String| !covers().any(|cover| Path::new("/").join(path).starts_with(cover));
-        for path in process.volumes.iter().filter(|_| self.is_service).flat_map(BTreeMap::keys).filter(is_lost) {
-            let remedy = match options.project.is_empty() {
-                true => format!("write volumes = [\"data\"] and mounts = {{ data = {path:?} }}"),
-                false => "mount a named volume there".into(),
+/// Completes `health = "image"`, which is a check without a way.
+fn adopt_check(written: &ImageFile, process: &Process, options: &mut TaskOptions) -> Result<(), Fault> {
+    let own = process.healthcheck.as_ref();
+    let shell =
+        || process.shell.clone().filter(|it| !it.is_empty()).unwrap_or(["/bin/sh", "-c"].map(String::from).into());
+    let command = match own.and_then(|own| own.test.as_ref()?.split_first()) {
+        Some((kind, words)) if kind == "CMD" && !words.is_empty() => Some(words.to_vec()),
+        Some((kind, words)) if kind == "CMD-SHELL" && !words.is_empty() => Some([&shell(), words].concat()),
+        _ => None,
+    };
+    match (&mut options.health, own.zip(command)) {
+        (Some(HealthCheck { way: None, .. }), None) if written.may_lack_check => options.health = None,
+        (None, Some(_)) if written.is_service && options.project.is_empty() => {
+            tell!("warning: the HEALTHCHECK of {} is not used; to use it, write health = \"image\"", written.name);
+        }
+        (Some(HealthCheck { way: None, .. }), None) => {
+            return Err(Fault::new("it has no HEALTHCHECK for health = \"image\""));
+        }
+        (Some(check @ HealthCheck { way: None, .. }), Some((own, command))) => {
+            let fill = |millis: &mut u64, nanos: u64, default: Duration| {
+                let time =
+                    if nanos > 0 { Duration::from_nanos(nanos).clamp(TIME_MIN, SERVICE_TIME_MAX) } else { default };
+                *millis = Some(*millis).filter(|it| *it > 0).unwrap_or(time.as_millis() as u64);
             };
-            tell!(
-                "warning: {} keeps data in {path:?}, which is lost at every restart; to keep it, {remedy}",
-                self.name
-            );
+            fill(&mut check.interval_ms, own.interval, DOCKER_DEFAULT);
+            fill(&mut check.timeout_ms, own.timeout, DOCKER_DEFAULT);
+            fill(&mut check.start_period_ms, own.start_period, Duration::ZERO);
+            check.retries = Some(check.retries).filter(|it| *it > 0).unwrap_or(own.retries.min(TASK_RETRIES_MAX));
+            check.way = Some(Way::Exec(HealthProgram { command }));
         }
+        _ => {}
     }
+    Ok(())
+}
 
-    /// Describes the image, and pulls the layers that the cluster lacks.
-    async fn read(&self, client: &Client, sources: &mut Sources) -> Result<(Description, Vec<File>), Failure> {
-        let what = || format!("read the image {}", self.name);
-        if let Some(known) = self.find_in_cluster(client).await? {
-            return Ok(known);
-        }
-        let (reference, mut files) = (self.reference(client).await?, BTreeMap::new());
-        let (found, pulled): (Description, Vec<(String, Held)>) = match reference.inspect().context(what)? {
-            Some(found) => {
-                for hash in &found.layers {
-                    files.extend(stored(client, hash, layer_name(hash)).await?.map(|file| (hash.clone(), file)));
-                }
-                let (lacking, mut held): (Vec<_>, _) =
-                    (found.layers.iter().filter(|it| !files.contains_key(*it)).collect(), Vec::new());
-                if !lacking.is_empty() {
-                    tell!("pulling {} ({} of {} layers)", self.name, lacking.len(), found.layers.len());
-                    held = reference.pull(&found, &lacking).context(what)?;
-                }
-                let pulled = lacking.into_iter().cloned().zip(held).collect();
-                (found, pulled)
-            }
-            None => {
-                let (found, held) = reference.read_local().context(what)?;
-                let pulled = found.layers.iter().cloned().zip(held).collect();
-                (found, pulled)
-            }
+fn warn_of_volumes(written: &ImageFile, process: &Process, mounts: &[Mount], options: &TaskOptions) {
+    let covers =
+        || mounts.iter().map(|mount| &*mount.path).chain(written.tmpfs.iter().flat_map(|it| it.split(':').next()));
+    let is_lost = |path: &&String| !covers().any(|cover| Path::new("/").join(path).starts_with(cover));
+    for path in process.volumes.iter().filter(|_| written.is_service).flat_map(BTreeMap::keys).filter(is_lost) {
+        let remedy = match options.project.is_empty() {
+            true => format!("write volumes = [\"data\"] and mounts = {{ data = {path:?} }}"),
+            false => "mount a named volume there".into(),
         };
-        for (hash, held) in pulled {
-            let file = add(sources, held, layer_name(&hash), ARTIFACT_BYTES_MAX).context(what)?;
-            if file.hash != hash {
-                Err(Fault::new(format!("its layer {hash} has the SHA-256 {}", file.hash))).context(what)?;
-            }
-            files.insert(hash, file);
-        }
-        let layers = found.layers.iter().map(|hash| files[hash].clone()).collect();
-        Ok((found, layers))
+        tell!("warning: {} keeps data in {path:?}, which is lost at every restart; to keep it, {remedy}", written.name);
     }
+}
 
-    /// An image that is named by its digest, if a job of the namespace has it and the cluster all its layers.
-    async fn find_in_cluster(&self, client: &Client) -> Result<Option<(Description, Vec<File>)>, Failure> {
-        let Some((_, digest)) = self.name.split_once('@').filter(|_| self.local.is_none()) else { return Ok(None) };
-        let architecture = self.platform.as_deref().map_or(architecture(), |it| it.trim_start_matches("linux/"));
-        let repository =
-            |name: &str| name.rsplit('/').next().and_then(|it| it.split([':', '@']).next()).map(String::from);
-        fn images(spec: &JobSpec) -> impl Iterator<Item = &Image> {
-            spec.steps.iter().filter_map(|step| step.options.as_ref()?.image())
-        }
-        // A digest proves nothing about a specification, so those of other teams are not believed.
-        let own = client.in_namespace(namespace::of(&client.qualified("")));
-        for newest in job::all(&own).await.unwrap_or_default().into_iter().flat_map(|summary| summary.spec) {
-            let is_related =
-                images(&newest).any(|it| it.digest == digest || repository(&it.name) == repository(&self.name));
-            let versions = if is_related { client.get_job(&newest.name).await?.versions } else { Vec::new() };
-            for spec in versions.iter().rev().flat_map(|version| &version.spec) {
-                let image = images(spec).find(|it| it.digest == digest && it.architecture == architecture);
-                let config = spec
-                    .images
-                    .iter()
-                    .find(|it| it.digest == digest)
-                    .and_then(|it| serde_json::from_str(&it.json).ok());
-                let Some((Image { layers, .. }, config)) = image.zip(config) else { continue };
-                for layer in layers {
-                    if !client.restore_file(layer).await? {
-                        return Ok(None);
-                    }
-                }
-                let hashes = layers.iter().map(|layer| layer.hash.clone()).collect();
-                return Ok(Some((Description { digest: digest.into(), layers: hashes, config }, layers.clone())));
+/// Describes the image, and pulls the layers that the cluster lacks.
+async fn read(
+    written: &ImageFile,
+    client: &Client,
+    sources: &mut Sources,
+) -> Result<(Description, Vec<File>), Failure> {
+    let what = || format!("read the image {}", written.name);
+    if let Some(known) = find_in_cluster(written, client).await? {
+        return Ok(known);
+    }
+    let (reference, mut files) = (reference(written, client).await?, BTreeMap::new());
+    let (found, pulled): (Description, Vec<(String, Held)>) = match reference.inspect().context(what)? {
+        Some(found) => {
+            for hash in &found.layers {
+                files.extend(stored(client, hash, layer_name(hash)).await?.map(|file| (hash.clone(), file)));
             }
+            let (lacking, mut held): (Vec<_>, _) =
+                (found.layers.iter().filter(|it| !files.contains_key(*it)).collect(), Vec::new());
+            if !lacking.is_empty() {
+                tell!("pulling {} ({} of {} layers)", written.name, lacking.len(), found.layers.len());
+                held = reference.pull(&found, &lacking).context(what)?;
+            }
+            let pulled = lacking.into_iter().cloned().zip(held).collect();
+            (found, pulled)
         }
-        Ok(None)
+        None => {
+            let (found, held) = reference.read_local().context(what)?;
+            let pulled = found.layers.iter().cloned().zip(held).collect();
+            (found, pulled)
+        }
+    };
+    for (hash, held) in pulled {
+        let file = add(sources, held, layer_name(&hash), ARTIFACT_BYTES_MAX).context(what)?;
+        if file.hash != hash {
+            Err(Fault::new(format!("its layer {hash} has the SHA-256 {}", file.hash))).context(what)?;
+        }
+        files.insert(hash, file);
     }
+    let layers = found.layers.iter().map(|hash| files[hash].clone()).collect();
+    Ok((found, layers))
+}
 
-    async fn reference(&self, client: &Client) -> Result<Reference, Failure> {
-        let architecture = match &self.platform {
-            Some(platform) => platform.strip_prefix("linux/").filter(|rest| !rest.is_empty() && !rest.contains('/')),
-            None => Some(architecture()),
-        };
-        let wrong = || {
-            Failure::usage(format!(
-                "image.platform = {:?}: write linux/amd64 or linux/arm64",
-                self.platform.clone().unwrap_or_default()
-            ))
-        };
-        let architecture = architecture.ok_or_else(wrong)?;
-        let mut login = None;
-        if let Some(text) = &self.credentials {
-            // What is written here instead of a key may be the password, so no error repeats it.
-            let key = text.strip_prefix("{key:").and_then(|rest| rest.strip_suffix('}'));
-            let key =
-                key.ok_or_else(|| Failure::usage("image.credentials: write a key, as in \"{key:/secrets/registry}\""))?;
-            let refused = |why: &str| Failure::Refused(format!("image.credentials: the key {key} {why}"));
-            login = Some(match client.get(key.to_owned()).await {
-                Err(ClientError::Rejected(Reject::Auth(AuthReject::Denied))) => {
-                    return Err(refused("is not yours to read"));
-                }
-                Ok(None) => return Err(refused("does not exist")),
-                row => {
-                    row?.filter(|row| row.value.contains(&b':')).ok_or_else(|| refused("is not USER:PASSWORD"))?.value
-                }
-            });
-        }
-        let name = self.local.as_deref().unwrap_or(self.name.trim_start_matches("docker://"));
-        let reference = Reference::new(name, architecture, login.as_deref().map(<[u8]>::trim_ascii_end));
-        Ok(reference.context(|| format!("read the image {}", self.name))?)
+/// An image that is named by its digest, if a job of the namespace has it and the cluster all its layers.
+async fn find_in_cluster(written: &ImageFile, client: &Client) -> Result<Option<(Description, Vec<File>)>, Failure> {
+    let Some((_, digest)) = written.name.split_once('@').filter(|_| written.local.is_none()) else { return Ok(None) };
+    let architecture = written.platform.as_deref().map_or(architecture(), |it| it.trim_start_matches("linux/"));
+    let repository = |name: &str| name.rsplit('/').next().and_then(|it| it.split([':', '@']).next()).map(String::from);
+    fn images(spec: &JobSpec) -> impl Iterator<Item = &Image> {
+        spec.steps.iter().filter_map(|step| step.options.as_ref()?.image())
     }
+    // A digest proves nothing about a specification, so those of other teams are not believed.
+    let own = client.in_namespace(namespace::of(&client.qualified("")));
+    for newest in job::all(&own).await.unwrap_or_default().into_iter().flat_map(|summary| summary.spec) {
+        let is_related =
+            images(&newest).any(|it| it.digest == digest || repository(&it.name) == repository(&written.name));
+        let versions = if is_related { client.get_job(&newest.name).await?.versions } else { Vec::new() };
+        for spec in versions.iter().rev().flat_map(|version| &version.spec) {
+            let image = images(spec).find(|it| it.digest == digest && it.architecture == architecture);
+            let config =
+                spec.images.iter().find(|it| it.digest == digest).and_then(|it| serde_json::from_str(&it.json).ok());
+            let Some((Image { layers, .. }, config)) = image.zip(config) else { continue };
+            for layer in layers {
+                if !client.restore_file(layer).await? {
+                    return Ok(None);
+                }
+            }
+            let hashes = layers.iter().map(|layer| layer.hash.clone()).collect();
+            return Ok(Some((Description { digest: digest.into(), layers: hashes, config }, layers.clone())));
+        }
+    }
+    Ok(None)
+}
+
+async fn reference(written: &ImageFile, client: &Client) -> Result<Reference, Failure> {
+    let architecture = match &written.platform {
+        Some(platform) => platform.strip_prefix("linux/").filter(|rest| !rest.is_empty() && !rest.contains('/')),
+        None => Some(architecture()),
+    };
+    let wrong = || {
+        Failure::usage(format!(
+            "image.platform = {:?}: write linux/amd64 or linux/arm64",
+            written.platform.clone().unwrap_or_default()
+        ))
+    };
+    let architecture = architecture.ok_or_else(wrong)?;
+    let mut login = None;
+    if let Some(text) = &written.credentials {
+        // What is written here instead of a key may be the password, so no error repeats it.
+        let key = text.strip_prefix("{key:").and_then(|rest| rest.strip_suffix('}'));
+        let key =
+            key.ok_or_else(|| Failure::usage("image.credentials: write a key, as in \"{key:/secrets/registry}\""))?;
+        let refused = |why: &str| Failure::Refused(format!("image.credentials: the key {key} {why}"));
+        login = Some(match client.get(key.to_owned()).await {
+            Err(ClientError::Rejected(Reject::Auth(AuthReject::Denied))) => {
+                return Err(refused("is not yours to read"));
+            }
+            Ok(None) => return Err(refused("does not exist")),
+            row => row?.filter(|row| row.value.contains(&b':')).ok_or_else(|| refused("is not USER:PASSWORD"))?.value,
+        });
+    }
+    let name = written.local.as_deref().unwrap_or(written.name.trim_start_matches("docker://"));
+    let reference = Reference::new(name, architecture, login.as_deref().map(<[u8]>::trim_ascii_end));
+    Ok(reference.context(|| format!("read the image {}", written.name))?)
 }

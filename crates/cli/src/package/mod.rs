@@ -1,105 +1,60 @@
-//! The keys `artifacts`, `image`, `wasm` and `mounts`, and how the command line pins what they name.
+//! Pins the artifacts, image or WebAssembly program that a file names.
 //!
 //! Everything is read, downloaded and checked here, before the job is put. The cluster gets hashes and blobs, so a worker
 //! never calls a URL or a registry, and a tag that moves changes nothing.
 
 mod artifact;
+mod beside;
 mod image;
-mod mount;
-mod wasm;
-
-use std::marker::PhantomData;
-use std::path::{Component, Path};
-use std::str::FromStr;
+pub(crate) mod wasm;
 
 use cairn_drivers::source::Held;
 use cairn_drivers::storage::user_files::{WHOLE, digest};
-use cairn_model::error::Fault;
-use cairn_model::proto::v1::{File, ImageConfig, JobSpec, Mount, Package, TaskOptions, TaskSpec};
-use cairn_model::rules::package::ARTIFACT_DIR;
+use cairn_jobs::file::package::PackageFile;
+use cairn_model::proto::v1::{File, ImageConfig, JobSpec, Package, TaskOptions, TaskSpec};
 use cairn_sdk::client::Client;
-use serde::de::value::MapAccessDeserializer;
-use serde::{Deserialize, Deserializer, de};
 
-pub(crate) use self::artifact::ArtifactFile;
-pub(crate) use self::image::ImageFile;
-pub(crate) use self::mount::{Targets, mounts, parse_mount};
-pub(crate) use self::wasm::WasmFile;
+pub(crate) use self::beside::Beside;
 use crate::Failure;
-use crate::task::with_absolute_program;
 use crate::upload::{Source, Sources};
 
-/// A package as the user wrote it.
-#[derive(Debug, Default)]
-pub(crate) struct PackageFile {
-    pub(crate) artifacts: Vec<ArtifactFile>,
-    pub(crate) image: Option<ImageFile>,
-    pub(crate) wasm: Option<WasmFile>,
-    pub(crate) mounts: Vec<Mount>,
-}
-
-impl PackageFile {
-    /// Makes the paths relative to the directory of the file that names them.
-    pub(crate) fn beside(mut self, dir: &Path) -> Self {
-        self.artifacts.iter_mut().for_each(|artifact| artifact.move_to(dir));
-        self.image.iter_mut().for_each(|image| image.move_to(dir));
-        self.wasm.iter_mut().for_each(|wasm| wasm.path = dir.join(&wasm.path));
-        self
+/// Completes a task with its package, and returns the blobs that the cluster may lack. Without a client nothing is
+/// downloaded, and the result is only good for validation.
+pub(crate) async fn pin(
+    file: &PackageFile,
+    client: Option<&Client>,
+    task: &mut TaskSpec,
+    options: &mut Option<TaskOptions>,
+    configs: &mut Vec<ImageConfig>,
+) -> Result<Sources, Failure> {
+    if file.is_empty() {
+        return Ok(Sources::new());
     }
-
-    /// Makes a command's program one of the artifacts if it names one, and otherwise a path on the worker or in the image.
-    pub(crate) fn locate(&self, mut command: Vec<String>, beside: Option<&Path>) -> Result<Vec<String>, Fault> {
-        let program = command.first().filter(|program| program.contains('/') && self.wasm.is_none());
-        let shipped = program.and_then(|program| {
-            let local = plain(&beside.unwrap_or(Path::new("")).join(program));
-            // A program in a read-only mount is started at that path, where it finds the mounts below it.
-            let is_mounted = |name: String| self.mounts.iter().any(|it| it.name == name && it.is_read_only());
-            self.artifacts
-                .iter()
-                .filter(|artifact| !is_mounted(artifact.name()))
-                .find_map(|artifact| artifact.find(&plain(Path::new(program)), &local))
+    if file.image.is_some() && file.wasm.is_some() {
+        return Err(Failure::usage("image and wasm do not go together"));
+    }
+    let (options, mut sources) = (options.get_or_insert_default(), Sources::new());
+    let mut package = Package { mounts: file.mounts.clone(), ..Package::default() };
+    for artifact in &file.artifacts {
+        package.artifacts.push(artifact::pin(artifact, client, &mut sources).await?);
+    }
+    package.wasm = file.wasm.as_ref().map(|it| wasm::pin(it, task, &mut sources)).transpose()?;
+    if let Some(it) = &file.image {
+        package.image = Some(match (it.stored()?, client) {
+            (Some(stored), _) => stored,
+            (None, Some(client)) => {
+                image::pin(it, client, (task, options), &package.mounts, (&mut sources, configs)).await?
+            }
+            (None, None) => image::unread(it, task, options),
         });
-        match shipped {
-            Some(path) => command[0] = format!("${ARTIFACT_DIR}/{path}"),
-            None if self.image.is_none() && self.wasm.is_none() => return with_absolute_program(command, beside),
-            None => {}
-        }
-        Ok(command)
     }
-
-    /// Completes a task with its package, and returns the blobs that the cluster may lack.
-    pub(crate) async fn pin(
-        &self,
-        client: &Client,
-        task: &mut TaskSpec,
-        options: &mut Option<TaskOptions>,
-        configs: &mut Vec<ImageConfig>,
-    ) -> Result<Sources, Failure> {
-        if self.artifacts.is_empty() && self.image.is_none() && self.wasm.is_none() && self.mounts.is_empty() {
-            return Ok(Sources::new());
-        }
-        if self.image.is_some() && self.wasm.is_some() {
-            return Err(Failure::usage("image and wasm do not go together"));
-        }
-        let (options, mut sources) = (options.get_or_insert_default(), Sources::new());
-        let mut package = Package { mounts: self.mounts.clone(), ..Package::default() };
-        for artifact in &self.artifacts {
-            package.artifacts.push(artifact.pin(client, &mut sources).await?);
-        }
-        if let Some(wasm) = &self.wasm {
-            package.wasm = Some(wasm.pin(task, &mut sources)?);
-        }
-        if let Some(image) = &self.image {
-            package.image = Some(image.pin(client, (task, options), &package.mounts, (&mut sources, configs)).await?);
-        }
-        options.package = Some(package);
-        Ok(sources)
-    }
+    options.package = Some(package);
+    Ok(sources)
 }
 
-/// A path without `.`.
-fn plain(path: &Path) -> std::path::PathBuf {
-    path.components().filter(|part| *part != Component::CurDir).collect()
+/// Stands for a file that a validation does not download.
+fn unread_file() -> File {
+    File { hash: "0".repeat(64), ..File::default() }
 }
 
 /// Hashes a file, and adds it to the uploads.
@@ -160,31 +115,4 @@ pub(crate) fn json(options: Option<&TaskOptions>) -> serde_json::Value {
             "wasm": package.wasm.as_ref().and_then(|wasm| wasm.file.as_ref()).map(|it| file(&it.name, it)),
         })
     }))
-}
-
-/// A setting that is written as a table, or as the text of its main key.
-pub(crate) struct Short<T>(pub(crate) T);
-
-impl<'de, T: Deserialize<'de> + FromStr<Err = String>> Deserialize<'de> for Short<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor<T>(PhantomData<T>);
-
-        impl<'de, T: Deserialize<'de> + FromStr<Err = String>> de::Visitor<'de> for Visitor<T> {
-            type Value = T;
-
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("a string or a table")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-                text.parse().map_err(E::custom)
-            }
-
-            fn visit_map<M: de::MapAccess<'de>>(self, map: M) -> Result<T, M::Error> {
-                T::deserialize(MapAccessDeserializer::new(map))
-            }
-        }
-
-        deserializer.deserialize_any(Visitor(PhantomData)).map(Self)
-    }
 }

@@ -26,6 +26,7 @@ pub enum Lease {
     },
     /// Revoke a lease and delete its keys
     #[command(after_help = "Example:\n  cairn lease revoke 4a1c")]
+    #[command(name = "delete", visible_alias = "revoke")]
     Revoke {
         /// Id of the lease, in hexadecimal
         id: LeaseId,
@@ -41,6 +42,7 @@ pub enum Lease {
     },
     /// Show the remaining time of a lease
     #[command(after_help = "Example:\n  cairn lease ttl 4a1c --keys")]
+    #[command(name = "status", visible_alias = "ttl")]
     Ttl {
         /// Id of the lease, in hexadecimal
         id: LeaseId,

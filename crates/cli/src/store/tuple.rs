@@ -80,6 +80,7 @@ pub enum TupleCommand {
     /// Print each match that is written from now on
     Subscribe(Matching),
     /// List the spaces that have tuples
+    #[command(name = "list", visible_alias = "spaces")]
     Spaces,
 }
 

@@ -1,19 +1,20 @@
 //! Prints a task's output, attempt by attempt, until the task has ended.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::io::Write;
+use std::collections::BTreeSet;
+
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::OUTPUT_BYTES_KEPT;
 use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{OutputRequest, Task};
+use cairn_model::proto::v1::{OutputRecord, OutputRequest, Task};
 use cairn_model::rules::task::{current, is_ended};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::name;
-use crate::{Failure, output};
+use super::printer::{Printer, Selection};
+use crate::Failure;
 
 /// Shortest and longest interval between two polls of a task; it doubles while nothing happens.
 const POLL_MIN: Duration = Duration::from_millis(10);
@@ -25,13 +26,8 @@ const POLLS_BEFORE_REPORT: u32 = 9;
 pub(crate) trait Follower {
     /// Called when an attempt starts.
     fn begin(&mut self, attempt: u64);
-    /// Receives bytes of standard output.
-    fn write(&mut self, bytes: &[u8]);
-    /// Receives bytes of standard error.
-    fn write_error(&mut self, bytes: &[u8]) {
-        // A closed standard error must not stop the command.
-        let _ = std::io::stderr().lock().write_all(bytes);
-    }
+    /// Receives bytes of standard output or standard error.
+    fn write(&mut self, record: &OutputRecord);
     /// Reports that part of the output is unavailable.
     fn miss(&mut self, what: String);
     /// Whether the reader has closed the output.
@@ -40,110 +36,37 @@ pub(crate) trait Follower {
     fn holds(&self) -> bool;
 }
 
-/// Prints the available output, without backpressure.
-struct Shown;
-
-impl Follower for Shown {
-    fn begin(&mut self, _: u64) {}
-
-    fn write(&mut self, bytes: &[u8]) {
-        output::print(bytes);
+/// Prints the selected output of a task.
+pub(crate) async fn show(client: &Client, id: TaskId, selection: Selection) -> Result<(), Failure> {
+    let task = client.get_task(By::Id(id.0)).await?.found.unwrap_or_default();
+    let attempts = selection.scope().of_task(&task);
+    if selection.previous && attempts.is_empty() {
+        tell!("task {} has no previous attempt", name(&task));
     }
-
-    fn miss(&mut self, what: String) {
-        tell!("{what}");
+    let (last, earlier) = attempts.split_last().unzip();
+    for attempt in earlier.unwrap_or_default() {
+        let printer = Printer::new(Selection { follow: false, ..selection }, None);
+        show_from(client, id, Some(attempt.token), printer).await.unwrap_or_else(|failure| tell!("{failure}"));
     }
-
-    fn has_gone(&self) -> bool {
-        output::unprinted().is_some()
-    }
-
-    fn holds(&self) -> bool {
-        false
-    }
+    show_from(client, id, last.map(|attempt| attempt.token), Printer::new(selection, None)).await
 }
 
-/// Keeps the last lines, each with whether it went to standard error.
-struct Tail {
-    lines: VecDeque<(bool, Vec<u8>)>,
-    most: usize,
-}
-
-impl Tail {
-    fn add(&mut self, is_error: bool, bytes: &[u8]) {
-        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let last = self.lines.iter_mut().rev().find(|(of_error, _)| *of_error == is_error);
-            match last.filter(|(_, line)| !line.ends_with(b"\n")) {
-                Some((_, line)) => line.extend_from_slice(piece),
-                None => self.lines.push_back((is_error, piece.to_vec())),
-            }
-            let excess = self.lines.len().saturating_sub(self.most);
-            self.lines.drain(..excess);
-        }
-    }
-}
-
-impl Follower for Tail {
-    fn begin(&mut self, _: u64) {}
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.add(false, bytes);
-    }
-
-    fn write_error(&mut self, bytes: &[u8]) {
-        self.add(true, bytes);
-    }
-
-    fn miss(&mut self, _: String) {}
-
-    fn has_gone(&self) -> bool {
-        false
-    }
-
-    fn holds(&self) -> bool {
-        false
-    }
-}
-
-/// Prints the output so far of an attempt (by default the latest), or only its last lines. With `follows`, continues
-/// until the task has ended.
-pub(crate) async fn show(
-    client: &Client,
-    id: TaskId,
-    attempt: Option<u64>,
-    (follows, tail): (bool, Option<usize>),
-) -> Result<(), Failure> {
+/// Prints the output so far of an attempt, and with `--follow` goes on until its task has ended.
+pub(crate) async fn show_from(client: &Client, id: TaskId, token: Option<u64>, mut to: Printer) -> Result<(), Failure> {
+    let Selection { follow, tail, .. } = to.selection;
     let mut from = (0, 0);
-    if !follows || tail.is_some() {
-        let found = client.get_task(By::Id(id.0)).await?.found;
-        let latest = || found.and_then(|task| Some(task.attempts.last()?.token));
-        if let Some(token) = attempt.or_else(latest) {
-            let request = OutputRequest { task: id.0, token, ..OutputRequest::default() };
-            from.0 = token;
-            match tail {
-                Some(most) => {
-                    let mut tail = Tail { lines: VecDeque::new(), most };
-                    copy(client, request, &mut from.1, &mut tail).await?;
-                    for (is_error, line) in tail.lines {
-                        if is_error { Shown.write_error(&line) } else { Shown.write(&line) }
-                    }
-                }
-                None => drop(copy(client, request, &mut from.1, &mut Shown).await?),
-            }
-        }
+    let mut result = Ok(());
+    if let Some(token) = token.filter(|_| !follow || tail.is_some()) {
+        from.0 = token;
+        let request = OutputRequest { task: id.0, token, ..OutputRequest::default() };
+        result = copy(client, request, &mut from.1, &mut to).await.map(drop).map_err(Failure::from);
     }
-    if follows {
-        follow_from(client, id, from, &mut Shown).await?;
+    if follow {
+        to.flush(false);
+        result = follow_from(client, id, from, &mut to).await.map(drop);
     }
-    Ok(())
-}
-
-/// Passes the output so far of a task's latest attempt to a follower.
-pub(crate) async fn print_once(client: &Client, task: &Task, to: &mut (dyn Follower + Send)) -> Result<(), Failure> {
-    let Some(token) = task.attempts.last().map(|attempt| attempt.token) else { return Ok(()) };
-    let request = OutputRequest { task: task.id, token, ..OutputRequest::default() };
-    copy(client, request, &mut 0, to).await?;
-    Ok(())
+    to.flush(true);
+    result
 }
 
 /// Passes a task's output to a follower until the task has ended or the reader has closed the output.
@@ -256,12 +179,7 @@ async fn copy_pieces(
         match pieces.message().await {
             Ok(Some(piece)) => {
                 *gone += piece.begin.saturating_sub(*offset);
-                for record in piece.records {
-                    match record.stderr {
-                        true => to.write_error(&record.data),
-                        false => to.write(&record.data),
-                    }
-                }
+                piece.records.iter().for_each(|record| to.write(record));
                 *offset = piece.next;
                 if piece.ended {
                     return Ok(true);
@@ -276,20 +194,5 @@ async fn copy_pieces(
             }
             Err(status) => return Err(ClientError::Unavailable(status.message().into())),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_lines_are_whole_however_they_were_written() {
-        let mut tail = Tail { lines: VecDeque::new(), most: 2 };
-        for (is_error, piece) in [(false, "a\nb"), (true, "x\n"), (false, "c\nd\ne"), (false, "f")] {
-            tail.add(is_error, piece.as_bytes());
-        }
-        let lines: Vec<String> = tail.lines.iter().map(|(_, line)| String::from_utf8_lossy(line).into()).collect();
-        assert_eq!(lines, ["d\n", "ef"]);
     }
 }

@@ -1,10 +1,9 @@
 //! `cairn run` and `cairn task`.
 
-pub(crate) mod env;
 mod exec;
 pub(crate) mod follow;
-mod network;
 pub mod placement;
+pub(crate) mod printer;
 pub(crate) mod run;
 mod spec;
 pub(crate) mod why;
@@ -12,6 +11,7 @@ pub(crate) mod why;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub(crate) use cairn_jobs::status::phase_name;
 use cairn_model::error_text::Cause;
 use cairn_model::features::LIMITS;
 use cairn_model::ids::TaskId;
@@ -28,8 +28,9 @@ use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use self::follow::show;
-pub(crate) use self::spec::{DEFAULT_CPU, Spec, SpecFile, variable, with_absolute_program};
+use self::follow::{show, show_from};
+use self::printer::{Printer, Selection};
+pub(crate) use self::spec::{Spec, variable};
 use crate::units::{bytes_text, span, time_text, whole};
 use crate::{Connection, Failure, Output, output};
 
@@ -65,14 +66,11 @@ pub enum TaskCommand {
     Logs {
         /// Name or id of the task
         task: String,
-        /// Follow the output until the task has ended
-        #[arg(short, long)]
-        follow: bool,
-        /// Start with this many lines from the end
-        #[arg(long, value_name = "LINES", value_parser = whole::<usize>("number of lines", 0..=1_000_000))]
-        tail: Option<usize>,
+        /// Which part of the output is printed, and how.
+        #[command(flatten)]
+        selection: Selection,
         /// Number of another attempt, as `status` shows it
-        #[arg(long, conflicts_with = "follow", value_parser = whole::<u64>("attempt", 1..=u64::MAX))]
+        #[arg(long, conflicts_with_all = ["follow", "previous"], value_parser = whole::<u64>("attempt", 1..=u64::MAX))]
         attempt: Option<u64>,
     },
     /// Run a command as part of a running task, with its user, directory, variables and limits
@@ -248,11 +246,13 @@ impl TaskCommand {
                 let Some(found) = &reply.found else { return Err(missing(&client, task).await) };
                 why::print(connection.output, found, &reply);
             }
-            Self::Logs { task, follow: true, tail, .. } => {
+            Self::Logs { task, selection, attempt: None }
+                if selection.follow || selection.previous || selection.since.is_some() =>
+            {
                 let (task, _) = find(&client, task).await?;
-                show(&client, TaskId(task.id), None, (true, *tail)).await?;
+                show(&client, TaskId(task.id), *selection).await?;
             }
-            Self::Logs { task, attempt, tail, .. } => {
+            Self::Logs { task, attempt, selection } => {
                 let (mut task, waiting_for) = find(&client, task).await?;
                 let has_it = |task: &Task| task.attempts.iter().any(|it| Some(it.token) == *attempt);
                 // The attempt may be of an earlier instance with this name.
@@ -269,7 +269,7 @@ impl TaskCommand {
                     false => Failure::Refused(format!("it has not run yet; it waits: {waiting_for}")),
                 };
                 let token = attempt.ok_or_else(none)?.token;
-                show(&client, TaskId(task.id), Some(token), (false, *tail)).await?;
+                show_from(&client, TaskId(task.id), Some(token), Printer::new(*selection, None)).await?;
             }
             Self::Wait { tasks } => {
                 let mut status = 0;
@@ -309,7 +309,8 @@ pub(crate) fn status_of(task: &Task) -> i32 {
         TaskPhase::Succeeded => 0,
         TaskPhase::Stopped => STOPPED,
         TaskPhase::Lost => {
-            tell!("error: task {} was given up: it was lost {} times", name(task), task.losses);
+            let times = if task.losses > 1 { format!(" after {} lost attempts", task.losses) } else { String::new() };
+            tell!("error: task {} was given up{times}: {}", name(task), exit_text(&exit));
             LOST
         }
         _ => match exit.reason() {
@@ -346,19 +347,6 @@ pub(crate) async fn list(client: &Client) -> Result<Vec<Task>, Failure> {
 
 pub(crate) fn name(task: &Task) -> &str {
     task.spec.as_ref().map_or("", |spec| &spec.name)
-}
-
-pub(crate) fn phase_name(phase: TaskPhase) -> &'static str {
-    match phase {
-        TaskPhase::Pending => "pending",
-        TaskPhase::Assigned => "assigned",
-        TaskPhase::Running => "running",
-        TaskPhase::Succeeded => "succeeded",
-        TaskPhase::Failed => "failed",
-        TaskPhase::Stopped => "stopped",
-        TaskPhase::Lost => "lost",
-        TaskPhase::Unspecified => "unknown",
-    }
 }
 
 fn phase_text(task: &Task) -> String {
@@ -435,12 +423,9 @@ fn describe(task: &Task, waiting_for: &str) {
         let due = task.submitted_at_ms + attempt.lost_from_ms.saturating_sub(task.submitted_ms);
         say!("disconnected: unless worker {} returns, it is held until {} at least", attempt.worker, time_text(due));
     }
-    say!(
-        "failed exits: {} of {} before it is given up  lost workers: {}",
-        task.failures,
-        spec.retries + 1,
-        task.losses
-    );
+    // An instance is restarted without end.
+    let limit = if task.instance.is_some() { String::new() } else { format!("  retries allowed: {}", spec.retries) };
+    say!("failed exits: {}{limit}  lost attempts: {}", task.failures, task.losses);
     if !task.attempts.is_empty() {
         say!("");
     }

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use cairn_model::error::Context;
 use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::OutputRecord;
 use cairn_model::proto::v1::{SubmitTaskReply, SubmitWith, Task, TaskPhase};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::stdout::{Before, TaskOutput, Unread, unread};
@@ -171,9 +172,12 @@ impl Follower for Output {
         }
     }
 
-    fn write(&mut self, bytes: &[u8]) {
-        if !self.reader_has_gone {
-            let written = self.out.write(bytes);
+    fn write(&mut self, record: &OutputRecord) {
+        if record.stderr {
+            // A closed standard error must not stop the command.
+            let _ = std::io::Write::write_all(&mut std::io::stderr().lock(), &record.data);
+        } else if !self.reader_has_gone {
+            let written = self.out.write(&record.data);
             self.note(written);
         }
     }

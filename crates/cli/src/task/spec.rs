@@ -4,25 +4,24 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_jobs::file::artifact::ArtifactFile;
+use cairn_jobs::file::image::ImageFile;
+use cairn_jobs::file::mount::parse_mount;
+use cairn_jobs::file::package::PackageFile;
+use cairn_jobs::file::task::SpecFile;
+use cairn_jobs::file::wasm::WasmFile;
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::{INPUT_BYTES_MAX, TASK_RETRIES_MAX};
-use cairn_model::proto::v1::{EnvVar, Group, Limits, Mount, Resources, SubmitWith, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{EnvVar, Group, Mount, Resources, SubmitWith, TaskOptions, TaskSpec};
 use cairn_model::rules::task;
 use cairn_sdk::client::Client;
 use cairn_sys::terminal::stdout;
 use clap::Args;
-use serde::Deserialize;
-use serde_json::Value;
 
-use super::placement::{Placement, PlacementFile, Signed};
-use super::{env, network, placement};
-use crate::package::{ArtifactFile, ImageFile, PackageFile, Short, Targets, WasmFile, mounts, parse_mount};
+use super::placement::{self, Placement};
+use crate::package::Beside;
 use crate::units::{Amount, bytes, cpu, memory, signal, span, whole};
 use crate::{Failure, upload};
-
-/// Default reservations of a task.
-pub(crate) const DEFAULT_CPU: u64 = 100;
-const DEFAULT_MEMORY: u64 = 64 << 20;
 
 /// The specification of a task.
 #[derive(Args, Default)]
@@ -120,141 +119,22 @@ pub struct Spec {
     command: Vec<String>,
 }
 
-/// The specification of a task as a file.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct SpecFile {
-    name: Option<String>,
-    command: Vec<String>,
-    env: BTreeMap<String, Value>,
-    cpu: Option<Amount>,
-    memory: Option<Amount>,
-    disk: Option<Amount>,
-    features: Vec<String>,
-    timeout: Option<Amount>,
-    retries: Option<u32>,
-    kill_grace: Option<Amount>,
-    disconnect: Option<Amount>,
-    kill_signal: Option<String>,
-    dir: Option<String>,
-    run_as: Option<String>,
-    role: Option<String>,
-    no_rerun: bool,
-    memory_max: Option<Amount>,
-    cpu_max: Option<Amount>,
-    pids_max: Option<u32>,
-    artifacts: Vec<Short<ArtifactFile>>,
-    image: Option<Short<ImageFile>>,
-    wasm: Option<Short<WasmFile>>,
-    mounts: BTreeMap<String, Targets>,
-    network: Option<Value>,
-    project: String,
-    strategy: Option<String>,
-    priority: Option<Signed>,
-    worker: Option<Amount>,
-    constraints: Vec<String>,
-    prefer: BTreeMap<String, Signed>,
-    affinity: Vec<Value>,
-    anti_affinity: Vec<Value>,
-    resources: BTreeMap<String, Amount>,
-    group: Option<String>,
-    /// Location of the file, if any, for resolving a relative program path.
-    #[serde(skip)]
-    beside: Option<PathBuf>,
-}
-
-impl SpecFile {
-    /// Records the path from which the specification was read.
-    pub fn read_from(self, path: &Path) -> Self {
-        let beside = path.parent().filter(|_| path != Path::new("-")).map(Path::to_owned);
-        Self { beside, ..self }
-    }
-
-    /// Takes the keys that name its package.
-    pub(crate) fn take_package(&mut self) -> PackageFile {
-        let mut package = PackageFile {
-            artifacts: self.artifacts.drain(..).map(|short| short.0).collect(),
-            image: self.image.take().map(|short| short.0),
-            wasm: self.wasm.take().map(|short| short.0),
-            mounts: mounts(std::mem::take(&mut self.mounts)),
-        };
-        package.image.iter_mut().for_each(|image| image.has_kill_signal = self.kill_signal.is_some());
-        package.beside(self.beside.as_deref().unwrap_or(Path::new("")))
-    }
-
-    fn take_placement(&mut self) -> PlacementFile {
-        use std::mem::take;
-        PlacementFile {
-            strategy: self.strategy.take(),
-            priority: self.priority.take(),
-            worker: self.worker.take(),
-            constraints: take(&mut self.constraints),
-            prefer: take(&mut self.prefer),
-            affinity: take(&mut self.affinity),
-            anti_affinity: take(&mut self.anti_affinity),
-            resources: take(&mut self.resources),
-            group: self.group.take(),
-        }
-    }
-
-    /// The task options that the file sets, if any. Variables with secrets move there from its environment.
-    ///
-    /// # Errors
-    /// A limit, the signal, a rule for placement or a placeholder is invalid.
-    pub fn take_options(&mut self) -> Result<Option<TaskOptions>, Fault> {
-        let (dir, run_as) = (self.dir.clone().unwrap_or_default(), self.run_as.clone().unwrap_or_default());
-        let limits = Limits {
-            memory_max: Amount::read("memory_max", self.memory_max.as_ref(), memory)?.unwrap_or(0),
-            cpu_max_milli: Amount::read("cpu_max", self.cpu_max.as_ref(), cpu)?.unwrap_or(0),
-            pids_max: self.pids_max.unwrap_or(0),
-        };
-        let limits = (limits != Limits::default()).then_some(limits);
-        let secrets = env::take_secrets(&mut self.env)?;
-        let kill_signal = self.kill_signal.as_deref().map(signal).transpose().context(|| "read kill_signal".into())?;
-        // Omit the default signal, so that older workers can run the task.
-        let kill_signal = kill_signal.filter(|name| name != "TERM").unwrap_or_default();
-        let options = TaskOptions {
-            dir,
-            run_as,
-            role: self.role.clone().unwrap_or_default(),
-            no_rerun: self.no_rerun,
-            disconnect_ms: Amount::read("disconnect", self.disconnect.as_ref(), span)?
-                .map_or(0, |span| span.as_millis() as u64),
-            limits,
-            secrets,
-            kill_signal,
-            network: self.network.take().map(network::read).transpose()?.flatten(),
-            project: self.project.clone(),
-            scheduling: placement::if_set(self.take_placement().read()?),
-            ..TaskOptions::default()
-        };
-        Ok((options != TaskOptions::default()).then_some(options))
-    }
-}
-
 pub(crate) fn variable(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not a variable: write NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn read_file(path: &Path) -> Result<SpecFile, Fault> {
+fn read_file(path: &Path, origin: &Beside) -> Result<SpecFile, Fault> {
     let what = || format!("read the task {}", path.display());
-    let text = cairn_sys::read_text(path).context(what)?;
     let is_json = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json"));
-    // Standard input has no file extension, but TOML never starts with a brace.
-    let file: SpecFile = match is_json || text.trim_start().starts_with('{') {
-        true => serde_json::from_str(&text).context(what)?,
-        false => toml::from_str(&cairn_sys::text::with_unix_line_ends(&text)).context(what)?,
-    };
-    env::warn_of_numbers(&text);
-    env::warn_of_placeholders(&file.command, &[], None);
-    Ok(file.read_from(path))
+    SpecFile::parse(&cairn_sys::read_text(path).context(what)?, is_json, origin).context(what)
 }
 
 impl Spec {
     /// Builds the submission and uploads its package; reads standard input if the task receives it.
     pub async fn submission(&self, client: &Client) -> Result<SubmitWith, Failure> {
-        let mut file = self.file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        let origin = self.file.as_deref().map(Beside::file).unwrap_or_default();
+        let mut file = self.file.as_deref().map(|path| read_file(path, &origin)).transpose()?.unwrap_or_default();
         file.dir = self.dir.clone().or(file.dir);
         file.run_as = self.run_as.clone().or(file.run_as);
         file.role = self.role.clone().or(file.role);
@@ -266,7 +146,7 @@ impl Spec {
         file.pids_max = self.pids_max.or(file.pids_max);
         file.kill_signal = self.kill_signal.clone().or(file.kill_signal);
         file.env.retain(|name, _| !self.env.iter().any(|(own, _)| own == name));
-        let mut options = file.take_options()?.unwrap_or_default();
+        let mut options = file.take_options(&origin)?.unwrap_or_default();
         options.disconnect_ms = self.disconnect.map_or(options.disconnect_ms, |span| span.as_millis() as u64);
         options.scheduling = self.placement.over(options.scheduling);
         if let Some(group) = &self.group {
@@ -274,7 +154,7 @@ impl Spec {
         }
         let mut options = (options != TaskOptions::default()).then_some(options);
         let has_kill_signal = file.kill_signal.is_some();
-        let mut package = file.take_package();
+        let mut package = file.take_package(&origin);
         package.artifacts.extend(self.artifacts.iter().cloned());
         package.mounts.extend(self.mounts.iter().cloned());
         package.image = self.image.clone().or(package.image);
@@ -284,8 +164,8 @@ impl Spec {
             true => stdout::read_input(INPUT_BYTES_MAX).context(|| "read standard input".into())?,
             false => Vec::new(),
         };
-        let mut spec = self.over(file, &package)?;
-        let sources = package.pin(client, &mut spec, &mut options, &mut Vec::new()).await?;
+        let mut spec = self.over(file.into_task(&package, &origin)?, &package)?;
+        let sources = crate::package::pin(&package, Some(client), &mut spec, &mut options, &mut Vec::new()).await?;
         let once = self.once.clone().unwrap_or_default();
         let submission = SubmitWith { spec: Some(spec), options, input: input.into(), once };
         if !sources.is_empty() {
@@ -301,46 +181,30 @@ impl Spec {
     }
 
     /// Merges these options over the specification from a file.
-    pub(crate) fn over(&self, file: SpecFile, package: &PackageFile) -> Result<TaskSpec, Fault> {
-        let millis = |span: Option<Duration>| span.map_or(0, |span| span.as_millis() as u64);
-        let (command, beside) = match self.command.is_empty() {
-            true => (file.command, file.beside.as_deref()),
-            false => (self.command.clone(), None),
-        };
+    fn over(&self, file: TaskSpec, package: &PackageFile) -> Result<TaskSpec, Fault> {
+        let millis = |span: Duration| span.as_millis() as u64;
         for (name, _) in self.env.iter().filter(|(_, value)| value.contains("{key:")) {
             tell!("warning: --env {name} keeps {{key:…}} as text; only the env of a task or job file reads keys");
         }
-        let own = self.env.iter().cloned().map(Ok);
-        let of_file = file.env.iter().map(|(name, value)| Ok((name.clone(), env::text(name, value)?)));
-        let env: BTreeMap<String, String> = of_file.chain(own).collect::<Result<_, Fault>>()?;
+        let env: BTreeMap<_, _> = file.env.into_iter().map(|it| (it.name, it.value)).chain(self.env.clone()).collect();
+        let reserved = file.resources.unwrap_or_default();
         Ok(TaskSpec {
-            name: self.name.clone().or(file.name).unwrap_or_default(),
-            command: package.locate(command, beside)?,
+            name: self.name.clone().unwrap_or(file.name),
+            command: if self.command.is_empty() {
+                file.command
+            } else {
+                package.locate(self.command.clone(), &Beside::default())?
+            },
             env: env.into_iter().map(|(name, value)| EnvVar { name, value }).collect(),
             resources: Some(Resources {
-                cpu_milli: self.cpu.or(Amount::read("cpu", file.cpu.as_ref(), cpu)?).unwrap_or(DEFAULT_CPU),
-                memory_bytes: self
-                    .memory
-                    .or(Amount::read("memory", file.memory.as_ref(), memory)?)
-                    .unwrap_or(DEFAULT_MEMORY),
-                disk_bytes: self.disk.or(Amount::read("disk", file.disk.as_ref(), bytes)?).unwrap_or(0),
+                cpu_milli: self.cpu.unwrap_or(reserved.cpu_milli),
+                memory_bytes: self.memory.unwrap_or(reserved.memory_bytes),
+                disk_bytes: self.disk.unwrap_or(reserved.disk_bytes),
             }),
-            features: self.features.iter().chain(&file.features).cloned().collect(),
-            timeout_ms: millis(self.timeout.or(Amount::read("timeout", file.timeout.as_ref(), span)?)),
-            retries: self.retries.or(file.retries).unwrap_or(0),
-            kill_grace_ms: millis(self.kill_grace.or(Amount::read("kill_grace", file.kill_grace.as_ref(), span)?)),
+            features: [self.features.clone(), file.features].concat(),
+            timeout_ms: self.timeout.map_or(file.timeout_ms, millis),
+            retries: self.retries.unwrap_or(file.retries),
+            kill_grace_ms: self.kill_grace.map_or(file.kill_grace_ms, millis),
         })
     }
-}
-
-/// Resolves a relative path of the program, first `beside` the file that names it: the task runs in a directory of its
-/// own.
-pub(crate) fn with_absolute_program(mut command: Vec<String>, beside: Option<&Path>) -> Result<Vec<String>, Fault> {
-    if let Some(program) = command.first_mut().filter(|program| program.contains('/') && !program.starts_with('$')) {
-        let there = beside.map(|dir| dir.join(&*program)).filter(|path| path.exists());
-        let path = there.unwrap_or_else(|| PathBuf::from(&*program));
-        let path = std::path::absolute(path).context(|| format!("find {program}"))?;
-        *program = path.to_string_lossy().into_owned();
-    }
-    Ok(command)
 }

@@ -1,8 +1,10 @@
 //! `cairn vm create` and `import`.
 
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use cairn_jobs::file::task::DEFAULT_CPU;
+use cairn_jobs::file::vm::{DEFAULT_MEMORY, VmSpec};
 use cairn_model::limits::GUEST_CPUS_MAX;
 use cairn_model::proto::v1::{
     Guest, GuestPort, JobSpec, JobStep, Port, Resources, Service, Shape, TaskOptions, TaskSpec,
@@ -12,8 +14,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 
 use super::archive;
-use super::spec::{DEFAULT_MEMORY, VmSpec};
-use crate::task::DEFAULT_CPU;
+use crate::package::Beside;
 use crate::task::placement::Placement;
 use crate::units::{Amount, bytes, cpu, memory, whole};
 use crate::{Connection, Failure, job};
@@ -133,7 +134,9 @@ impl Create {
         let mut options =
             TaskOptions { ports: ports.collect(), scheduling: self.placement.over(None), ..TaskOptions::default() };
         let forwards = self.ports.iter().map(|(_, inner)| GuestPort { name: port_name(*inner), number: *inner });
-        let sources = vm.settle((&mut task, &mut options), forwards.collect(), Path::new(""))?;
+        let origin = Beside::default();
+        vm.settle((&mut task, &mut options), forwards.collect(), &origin)?;
+        let sources = origin.sources.take();
         let step = JobStep { task: Some(task), options: Some(options), ..JobStep::default() };
         let service = Some(Service { count: 1, ..Service::default() });
         let spec = JobSpec { name: self.name.clone(), steps: vec![step], service, ..JobSpec::default() };

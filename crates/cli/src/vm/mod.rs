@@ -4,13 +4,13 @@ pub(crate) mod archive;
 mod create;
 pub(crate) mod network;
 pub(crate) mod orders;
-pub(crate) mod spec;
 pub(crate) mod status;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_model::ids::{NodeId, TaskId};
+use cairn_jobs::worker::WorkerName;
+use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{Snapshot, Task, TypeRequest, VolumeOrder, Worker, WorkerStatus};
 use cairn_model::rules::task::{current, is_ended};
@@ -23,10 +23,12 @@ use serde_json::json;
 use self::create::{Create, Import};
 use self::orders::order;
 use self::status::{SUSPENDED, find, list, status};
+use crate::admin::worker;
 use crate::job::service;
 use crate::task::follow::show;
+use crate::task::printer::Selection;
 use crate::units::{bytes_text, time_text, whole};
-use crate::{Connection, Failure, Output, job, output, units};
+use crate::{Connection, Failure, Output, job, output};
 
 /// Interval between polls for a VM to power off.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -114,9 +116,9 @@ pub enum VmCommand {
     Move {
         /// Name of the virtual machine
         vm: String,
-        /// Id of the worker, as `cairn worker list` shows it [default: any that fits]
-        #[arg(long, value_name = "WORKER", value_parser = units::member)]
-        to: Option<NodeId>,
+        /// Name or id of the worker, as `cairn worker list` shows it [default: any that fits]
+        #[arg(long, value_name = "WORKER")]
+        to: Option<WorkerName>,
         /// Suspend a running VM instead of powering it off; both workers need the same CPU model
         #[arg(long)]
         suspend: bool,
@@ -161,7 +163,8 @@ impl VmCommand {
                 let latest = seen.reply.instances.iter().rev().find(|task| !task.attempts.is_empty());
                 let task = seen.task().or(latest);
                 let task = task.ok_or_else(|| Failure::Refused(format!("{vm} has not been started yet")))?;
-                show(&client, TaskId(task.id), None, (*follow, *tail)).await?;
+                show(&client, TaskId(task.id), Selection { follow: *follow, tail: *tail, ..Selection::default() })
+                    .await?;
             }
             Self::Console { vm } => console(&client, vm).await?,
             Self::Stop { vm, force } => {
@@ -221,7 +224,14 @@ impl VmCommand {
             }
             Self::Move { vm, to, suspend, cancel } => {
                 find(&client, vm).await?;
-                orders::move_or_cancel(connection, &client, vm, (*to, *suspend), *cancel).await?;
+                orders::move_or_cancel(
+                    connection,
+                    &client,
+                    vm,
+                    (worker::optional_id(&client, to).await?, *suspend),
+                    *cancel,
+                )
+                .await?;
             }
             Self::Export { vm, file } => {
                 let bytes = archive::export(&client, vm, file).await?;
@@ -306,9 +316,10 @@ async fn console(client: &Client, vm: &str) -> Result<(), Failure> {
         }
         Ok(())
     };
+    let recent = Selection { follow: true, tail: Some(20), ..Selection::default() };
     tokio::select! {
         biased;
         typed = typed => typed,
-        shown = show(client, TaskId(task), None, (true, Some(20))) => shown,
+        shown = show(client, TaskId(task), recent) => shown,
     }
 }

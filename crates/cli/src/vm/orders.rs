@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+pub(crate) use cairn_jobs::rollout::is_suspending;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::volume_order::Verb;
-use cairn_model::proto::v1::{GetJobReply, Snapshot, SnapshotsRequest, Volume, VolumeOrder, snapshots_request};
+use cairn_model::proto::v1::{Snapshot, SnapshotsRequest, Volume, VolumeOrder, snapshots_request};
 use cairn_model::rules::task::current;
 use cairn_sdk::client::Client;
 use cairn_sys::terminal::progress::Bar;
@@ -42,11 +43,6 @@ pub(crate) async fn execute(client: &Client, vm: &str, order: VolumeOrder) -> Re
     // The order goes on during an election or a restart, so the wait does, too.
     let client = client.with_timeout(client.timeout().max(Duration::from_secs(30)));
     Ok(client.order_volume(vm, VolumeOrder { id, ..order }, watch).await?)
-}
-
-/// Whether a user's order is going to suspend the VM, and so to stop its job.
-pub(crate) fn is_suspending(reply: &GetJobReply) -> bool {
-    reply.volume.iter().flat_map(|volume| &volume.orders).any(|order| order.verb() == Verb::Suspend && order.id > 0)
 }
 
 /// Waits for the end of a suspend that is under way. It would undo a start.

@@ -33,7 +33,14 @@ pub enum DeploymentCommand {
     },
     /// List deployments, their services, and their runs that have not ended
     List,
+    /// Show a deployment
+    Status {
+        /// Its id
+        #[arg(value_parser = id)]
+        id: u32,
+    },
     /// Remove a deployment; the state of its objects stays
+    #[command(name = "delete", visible_alias = "remove")]
     Remove {
         /// Its id
         #[arg(value_parser = id)]
@@ -87,32 +94,32 @@ fn added(output: Output, AddDeploymentReply { deployment, is_new, services }: Ad
     }
 }
 
-fn list(output: Output, all: Vec<Listed>) {
-    let all = all.into_iter().map(|mut listed| (listed.deployment.take().unwrap_or_default(), listed));
-    if output == Output::Json {
-        let document = |(it, Listed { runs, current, version, instances, .. }): (Deployment, Listed)| {
-            let mut document = json_of(&it);
-            (document["runs"], document["current"]) = (json!(runs), json!(current));
-            if !it.job.is_empty() {
-                (document["version"], document["instances"]) = (json!(version), json!(instances));
-            }
-            document
-        };
-        return output::json(&all.map(document).collect());
+const HEAD: [&str; 7] = ["ID", "AT", "NAMESPACE", "ROLE", "ADDED", "RUNS", "SERVICES"];
+
+fn listed_json(Listed { deployment, runs, current, version, instances }: Listed) -> Value {
+    let it = deployment.unwrap_or_default();
+    let mut document = json_of(&it);
+    (document["runs"], document["current"]) = (json!(runs), json!(current));
+    if !it.job.is_empty() {
+        (document["version"], document["instances"]) = (json!(version), json!(instances));
     }
-    let row = |(it, Listed { runs, current, version, instances, .. }): (Deployment, Listed)| {
-        let name = |name: &String| if current.contains(name) { name.clone() } else { format!("({name})") };
-        let services = it.services.iter().map(name).collect::<Vec<_>>().join(" ");
-        let runs = format!("{runs}{}", if runs >= COUNTED_MAX as u64 { "+" } else { "" });
-        let at =
-            if it.job.is_empty() { it.url } else { format!("job {}, version {version}, {instances} healthy", it.job) };
-        vec![it.id.to_string(), at, it.namespace, it.role, time_text(it.added_at_ms), runs, services]
-    };
-    output::table(
-        output,
-        &["ID", "AT", "NAMESPACE", "ROLE", "ADDED", "RUNS", "SERVICES"],
-        &all.map(row).collect::<Vec<_>>(),
-    );
+    document
+}
+
+fn listed_row(Listed { deployment, runs, current, version, instances }: Listed) -> Vec<String> {
+    let it = deployment.unwrap_or_default();
+    let name = |name: &String| if current.contains(name) { name.clone() } else { format!("({name})") };
+    let services = it.services.iter().map(name).collect::<Vec<_>>().join(" ");
+    let runs = format!("{runs}{}", if runs >= COUNTED_MAX as u64 { "+" } else { "" });
+    let at = if it.job.is_empty() { it.url } else { format!("job {}, version {version}, {instances} healthy", it.job) };
+    vec![it.id.to_string(), at, it.namespace, it.role, time_text(it.added_at_ms), runs, services]
+}
+
+fn list(output: Output, all: Vec<Listed>) {
+    match output {
+        Output::Json => output::json(&all.into_iter().map(listed_json).collect()),
+        _ => output::table(output, &HEAD, &all.into_iter().map(listed_row).collect::<Vec<_>>()),
+    }
 }
 
 impl DeploymentCommand {
@@ -143,6 +150,17 @@ impl DeploymentCommand {
                         );
                     }
                 }
+            }
+            Self::Status { id } => {
+                let found = client
+                    .deployments()
+                    .await?
+                    .into_iter()
+                    .find(|it| it.deployment.as_ref().is_some_and(|it| it.id == *id));
+                let found = found.ok_or_else(|| {
+                    Failure::Refused(format!("there is no deployment {id}; see: cairn deployment list"))
+                })?;
+                output::one(output, &listed_json(found.clone()), &HEAD, &listed_row(found));
             }
             Self::List => {
                 let (mut all, wanted) =

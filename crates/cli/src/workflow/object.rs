@@ -20,6 +20,7 @@ const QUIET: Duration = Duration::from_secs(3);
 #[derive(Subcommand)]
 pub enum ObjectCommand {
     /// Show an object's state and its queue
+    #[command(name = "status", visible_alias = "get")]
     Get {
         /// NAME/KEY
         #[arg(value_parser = object)]

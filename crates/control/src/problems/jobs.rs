@@ -159,7 +159,8 @@ impl Rules<'_> {
             && let Some(version) = job::get(self.rows, &job.name)?.versions.pop()
             && self.age(version.put_ms) < RECENT
         {
-            let text = format!("was rolled back from version {}: {}", job.gone_back_from, version.why);
+            let why = version.why.split_once(": ").map_or(&*version.why, |(_, why)| why);
+            let text = format!("was rolled back from version {}: {why}", job.gone_back_from);
             found.push((Kind::UpdateRolledBack, text));
         }
         Ok(found)

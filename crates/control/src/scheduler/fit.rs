@@ -62,8 +62,8 @@ impl fmt::Display for Unfit {
             Self::Disk(home) => write!(f, "not worker {home}, where it must run"),
             Self::Port(port) => write!(f, "port {port} is taken by another task"),
             Self::Short { dimension: Dimension::Cpu, by } => write!(f, "cpu short by {by}m"),
-            Self::Short { dimension: Dimension::Memory, by } => write!(f, "memory short by {}", mebibytes(*by)),
-            Self::Short { dimension: Dimension::Disk, by } => write!(f, "disk short by {}", mebibytes(*by)),
+            Self::Short { dimension: Dimension::Memory, by } => write!(f, "memory short by {}", size(*by)),
+            Self::Short { dimension: Dimension::Disk, by } => write!(f, "disk short by {}", size(*by)),
         }
     }
 }
@@ -134,9 +134,11 @@ impl Unfit {
     }
 }
 
-/// Whole mebibytes, rounded up.
-fn mebibytes(bytes: u64) -> String {
-    format!("{}Mi", bytes.div_ceil(1 << 20))
+/// Whole size, rounded up.
+fn size(bytes: u64) -> String {
+    let (unit, shift) =
+        [("Ti", 40), ("Gi", 30)].into_iter().find(|(_, shift)| bytes >> shift >= 10).unwrap_or(("Mi", 20));
+    format!("{}{unit}", bytes.div_ceil(1 << shift))
 }
 
 fn dimensions(resources: &Resources) -> [(Dimension, u64); 3] {

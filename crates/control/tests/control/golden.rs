@@ -535,7 +535,7 @@ fn job_spec(args: &mut ArgumentConsumer<'_>) -> Result<v1::JobSpec, Box<dyn Erro
     if steps.is_empty() {
         steps.push(step(""));
     }
-    Ok(v1::JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, images: Vec::new() })
+    Ok(v1::JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, ..Default::default() })
 }
 
 /// An instance of a service on one line.

@@ -60,6 +60,8 @@ use crate::{FirecrackerConfig, attempt, driver};
 
 /// The extension of a directory that is being removed.
 const REMOVED: &str = "removed";
+/// The file, beside the attempts, that says how far their output is shipped.
+const LOG_CURSORS: &str = "shipped";
 
 /// The real [`Launcher`]: runs each attempt under a shim process.
 pub struct Shims {
@@ -609,6 +611,14 @@ impl Launcher for Shims {
 
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece> {
         output::read(&self.dir_of(token), offset, bytes)
+    }
+
+    fn log_cursors(&self) -> Vec<u8> {
+        fs::read(self.dir.join(LOG_CURSORS)).unwrap_or_default()
+    }
+
+    fn store_log_cursors(&self, cursors: &[u8]) -> io::Result<()> {
+        cairn_sys::text::replace_private(&self.dir.join(LOG_CURSORS), cursors)
     }
 
     fn log_times(&self, token: Token, piece: &LogPiece) -> Vec<u32> {

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use base64::Engine as _;
+use cairn_model::rules::package::FILE_TRANSPORTS;
 use cairn_model::rules::vm::check_hash;
 use cairn_sys::process::child::{memory_file, output_within};
 use cairn_sys::terminal::stderr::tell;
@@ -24,8 +25,6 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The pauses before a download that has broken off is tried again, in seconds.
 const RETRY_PAUSES: [u64; 4] = [1, 2, 4, 8];
-/// skopeo's transports that read a path of this machine.
-pub const FILE_TRANSPORTS: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
 const DAEMON_TRANSPORTS: [&str; 2] = ["docker-daemon:", "containers-storage:"];
 
 /// An image, and how to reach it.

@@ -425,6 +425,10 @@ pub async fn refused<B: Body, R: Default>(
     }
     hear_out(clock, body).await;
     let mut plain = http::Response::new(R::default());
+    if status.code() == tonic::Code::Unavailable {
+        *plain.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;
+        return plain;
+    }
     *plain.status_mut() = http::StatusCode::UNAUTHORIZED;
     plain.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     plain

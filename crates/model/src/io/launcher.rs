@@ -162,6 +162,13 @@ pub fn lookup(variables: &[(String, String)], name: &str) -> Option<String> {
     variables.iter().find(|(other, _)| other == name).map(|(_, value)| value.clone())
 }
 
+/// Splits the text after a placeholder's opening into its name and the rest. The search ends at the next opening
+/// brace, so that a text full of them takes linear time.
+pub fn split_placeholder(text: &str) -> Option<(&str, &str)> {
+    let (name, rest) = text.split_at(text.find(['{', '}'])?);
+    Some((name, rest.strip_prefix('}')?))
+}
+
 /// Replaces each `$NAME` and `${NAME}` that has a value.
 pub fn substitute(text: &str, mut value: impl FnMut(&str) -> Option<String>) -> String {
     let mut result = String::with_capacity(text.len());
@@ -170,7 +177,7 @@ pub fn substitute(text: &str, mut value: impl FnMut(&str) -> Option<String>) -> 
         result.push_str(&rest[..at]);
         let after = &rest[at + 1..];
         let is_word = |char: char| char.is_ascii_alphanumeric() || char == '_';
-        let (name, len) = match after.strip_prefix('{').and_then(|inner| inner.split_once('}')) {
+        let (name, len) = match after.strip_prefix('{').and_then(|inner| split_placeholder(inner)) {
             Some((name, _)) => (name, name.len() + 2),
             None => {
                 let len = after.find(|char| !is_word(char)).unwrap_or(after.len());
@@ -497,6 +504,18 @@ pub trait Launcher: Send + Sync + 'static {
     /// When each record of a piece was written, in seconds since the Unix epoch. Empty if that is not known.
     fn log_times(&self, _token: Token, _piece: &LogPiece) -> Vec<u32> {
         Vec::new()
+    }
+
+    /// What [`Self::store_log_cursors`] last stored. Without it, a restarted node ships all output again.
+    #[doc(hidden)]
+    fn log_cursors(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    /// Stores how far the attempts' output is shipped. That includes unfinished lines, so tasks must not read it.
+    #[doc(hidden)]
+    fn store_log_cursors(&self, _cursors: &[u8]) -> io::Result<()> {
+        Ok(())
     }
 
     /// Runs an encoded job of the template engine in a process with limits. `Unsupported` leaves it to the caller's

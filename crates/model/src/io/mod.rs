@@ -45,7 +45,7 @@ pub use self::launcher::{
     FirstRendering, Found, Launch, LaunchRequest, Launcher, LogPiece, NamedPort, Readiness, Rendered, SnapshotOrder,
 };
 #[doc(hidden)]
-pub use self::launcher::{lookup, port_variables, substitute, variable, vm_readiness};
+pub use self::launcher::{lookup, port_variables, split_placeholder, substitute, variable, vm_readiness};
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub use self::memory::MemoryDisk;

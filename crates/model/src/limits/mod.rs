@@ -371,6 +371,10 @@ pub const OUTPUTS_BYTES_KEPT: u64 = 2 * 1024 * 1024 * 1024;
 pub const OUTPUT_BYTES_KEPT: u64 = 16 * 1024 * 1024;
 /// Size of a piece of output, in bytes.
 pub const OUTPUT_PIECE_BYTES: usize = 64 * 1024;
+/// A longer line of output is broken in OTLP logs and in the HTTP API, in bytes.
+pub const LOG_LINE_BYTES_MAX: usize = 64 * 1024;
+/// Deleted attempts whose unshipped output a worker reports one by one.
+pub const LOG_GAPS_MAX: usize = 10_000;
 /// Grace period between the stop signal and the kill when a lease runs out. The kill precedes the lease's end.
 pub const LEASE_KILL_GRACE: Duration = Duration::from_secs(1);
 /// Tasks placed by one command before format 7.

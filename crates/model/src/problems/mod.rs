@@ -152,17 +152,25 @@ pub fn exit_text(exit: &Exit) -> String {
         Reason::Exited => "exited",
         Reason::TimedOut => "ran into its time limit",
         Reason::Stopped => "stopped",
-        Reason::Drained => "ended because its worker went down in order",
+        Reason::Drained => "ended because its worker was shut down",
         Reason::Suspended => "suspended",
-        Reason::LeaseEnded => "ended because its worker lost touch with the cluster",
+        Reason::LeaseEnded => "ended because its worker could not reach the cluster",
         Reason::NotStarted => "could not be started",
         Reason::Unhealthy => "stopped because it stayed unhealthy",
         Reason::Preempted => "preempted, and ended",
         Reason::Lost => "lost",
         Reason::Unspecified => "ended",
     };
-    let code = exit.code.map(|code| format!(" with status {code}")).unwrap_or_default();
-    let signal = exit.signal.map(|signal| format!(" by signal {signal}")).unwrap_or_default();
+    // Where Cairn has ended it, the status or the signal is not the cause.
+    let is_own = matches!(exit.reason(), Reason::Exited | Reason::Unspecified);
+    let code = exit
+        .code
+        .map(|code| if is_own { format!(" with status {code}") } else { format!(" (status {code})") })
+        .unwrap_or_default();
+    let signal = exit
+        .signal
+        .map(|signal| if is_own { format!(" by signal {signal}") } else { format!(" (signal {signal})") })
+        .unwrap_or_default();
     let message = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
     format!("{how}{code}{signal}{message}")
 }

@@ -54,6 +54,8 @@ pub const TUPLE_QUEUES: u32 = 8;
 pub const OWN_HISTORY: u32 = 8;
 /// Runs have larger values and journals, keep error texts and retry pauses whole, and can be paused and moved.
 pub const LARGE_RUNS: u32 = 8;
+/// The first format in which a job records the folder that has applied it.
+pub const FOLDERS: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

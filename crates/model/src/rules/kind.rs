@@ -223,6 +223,7 @@ fn of_job(put: &PutJob) -> u32 {
     match () {
         () if options().any(|it| task::understanding(Some(it)) >= task::DISCONNECT) => format::DISCONNECT,
         () if spec.service.iter().flat_map(|it| &it.update).any(|it| it.before_timeout_ms > 0) => format::RELEASES,
+        () if !spec.folder.is_empty() => format::FOLDERS,
         () if is_newest => format::ROLLOUTS,
         () if service::is_needed(spec) => format::SERVICES,
         () => format::CALENDAR,

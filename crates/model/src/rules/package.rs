@@ -20,6 +20,8 @@ use crate::proto::v1::{File, Image, Package, Task, TaskOptions, Wasm};
 pub const CONTAINER: &str = "container";
 /// The name of the WebAssembly driver, and the feature of the workers that have it.
 pub const WASM: &str = "wasm";
+/// skopeo's transports that read a path of this machine.
+pub const FILE_TRANSPORTS: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
 /// The variable with the directory of the artifacts.
 pub const ARTIFACT_DIR: &str = "ARTIFACT_DIR";
 /// How every WebAssembly module and component begins, and the error if a file does not.

@@ -17,7 +17,8 @@ pub fn parts(mut value: &str) -> Vec<Part<'_>> {
     while let Some((before, after)) = value.split_once(OPEN) {
         let is_plain =
             |key: &str| !key.is_empty() && !key.contains(|it: char| it.is_whitespace() || "\"',{".contains(it));
-        value = match (before.strip_suffix('\\'), after.split_once('}').filter(|(key, _)| is_plain(key))) {
+        value = match (before.strip_suffix('\\'), crate::io::split_placeholder(after).filter(|(key, _)| is_plain(key)))
+        {
             (None, Some((key, rest))) => {
                 parts.extend([Part::Text(before), Part::Key(key)]);
                 rest

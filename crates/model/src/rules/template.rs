@@ -8,6 +8,9 @@ use crate::limits::{JOB_NAME_BYTES_MAX, TEMPLATE_INPUTS_MAX, TEMPLATES_BYTES_MAX
 use crate::proto::v1::template::OnChange;
 use crate::proto::v1::{Task, Template};
 
+/// The variable with the directory of the rendered templates.
+pub const TEMPLATE_DIR: &str = "TEMPLATE_DIR";
+
 /// The templates of a task.
 pub fn of(task: &Task) -> &[Template] {
     task.options.as_ref().map_or(&[], |options| &options.templates)

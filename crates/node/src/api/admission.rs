@@ -56,8 +56,9 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const STREAMS: [&str; 3] = [WATCH, "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
 /// Diagnostic calls that do not wait for this member to catch up, so that they work without a quorum.
-const ANSWERED_AT_ONCE: [&str; 5] = [
+const ANSWERED_AT_ONCE: [&str; 6] = [
     METRICS,
+    "/v1/problems",
     "/cairn.v1.Operator/Overview",
     "/cairn.v1.Operator/Debug",
     "/cairn.v1.Cluster/Status",
@@ -94,6 +95,7 @@ fn need(path: &str) -> Need {
     match (service, method) {
         ("grpc.health.v1.Health", _) => Need::Nothing,
         ("v1", path) if path.starts_with("workflows/") => Need::Caller,
+        ("v1", _) => Need::User,
         ("cairn.v1.Store", "Execute" | "Query") => Need::Caller,
         ("cairn.v1.Actors" | "cairn.v1.Applications" | "cairn.v1.Systems" | "cairn.v1.Tuples", _) => Need::User,
         ("cairn.v1.Deployments", "Key") => Need::User,
@@ -144,7 +146,7 @@ fn is_open_to(principal: Principal<'_>, path: &str) -> bool {
 
 /// Authenticates and authorizes a call to a member, and returns the caller.
 pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Status> {
-    // The workflow routes make these checks themselves, with their own error format.
+    // The routes below /v1 make these checks themselves, with their own error format.
     if !parts.uri.path().starts_with("/v1/") {
         refuse_pages(parts)?;
         if need(parts.uri.path()) != Need::Nothing {

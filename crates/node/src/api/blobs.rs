@@ -105,6 +105,18 @@ impl FilesService {
         futures_util::stream::try_unfold((pieces, None), next).boxed()
     }
 
+    /// Stores a blob on a majority of the servers. The first piece names it, too.
+    pub(super) async fn upload(&self, caller: &Caller, file: File, pieces: Pieces<'_>) -> Result<(), Status> {
+        self.check_floor()?;
+        self.reserve(caller, &file).await?;
+        self.store()?.take(self.admitted(&caller.user, pieces), None).await?;
+        let (name, hash) = (file.name.clone(), file.hash.clone());
+        match self.check_majority(FindFile { hash, fetch: Some(file) }, REPLICATION_TIMEOUT).await? {
+            Ok(()) => Ok(()),
+            Err(why) => Err(Status::failed_precondition(format!("{name} was not replicated: {why}"))),
+        }
+    }
+
     /// Fetches a blob from the other servers, unless this one has it.
     async fn ensure(&self, file: &File) -> Result<(), Status> {
         match self.has(&file.hash).await? {
@@ -244,15 +256,8 @@ impl files_server::Files for FilesService {
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.unwrap_or_default();
         let file = first.file.clone().unwrap_or_default();
-        self.check_floor()?;
-        self.reserve(&caller, &file).await?;
         let pieces = futures_util::stream::iter([Ok(first)]).chain(pieces).boxed();
-        self.store()?.take(self.admitted(&caller.user, pieces), None).await?;
-        let (name, hash) = (file.name.clone(), file.hash.clone());
-        match self.check_majority(FindFile { hash, fetch: Some(file) }, REPLICATION_TIMEOUT).await? {
-            Ok(()) => Ok(Response::new(SendFileReply {})),
-            Err(why) => Err(Status::failed_precondition(format!("{name} was not replicated: {why}"))),
-        }
+        self.upload(&caller, file, pieces).await.map(|()| Response::new(SendFileReply {}))
     }
 
     async fn fetch(&self, request: Request<FetchFile>) -> Result<Response<Self::FetchStream>, Status> {

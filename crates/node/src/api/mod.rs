@@ -16,6 +16,7 @@
 //! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
 //! | `worker_only` | the services of a worker-only node |
 //! | `peer` | Raft's messages and snapshots |
+//! | `rest`, `call` | the HTTP API of jobs, tasks, workers and volumes; what it shares with that of runs |
 //! | `workflow` | workflow hosts, and runs over plain HTTP |
 //! | `ingress`, `deployments` | calls of handlers over plain HTTP; the registration of deployments |
 //! | `actors`, `tuples` | actors, applications and their nodes from outside; the tuple space |
@@ -30,6 +31,7 @@ mod admission;
 mod answer;
 mod assignments;
 pub(crate) mod blobs;
+mod call;
 mod cluster;
 pub mod dashboard;
 mod deployments;
@@ -48,6 +50,7 @@ mod output;
 mod peer;
 mod probe;
 mod reach;
+mod rest;
 mod revocation;
 mod store;
 mod survey;
@@ -179,7 +182,8 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         )
         .add_service(WorkServer::new(assignments::WorkService::new(node.clone())))
         .prepare();
-    let plain = metrics::route(node.clone(), surveyor)
+    let plain = metrics::route(node.clone(), surveyor.clone())
+        .merge(rest::routes(node, &surveyor))
         .merge(probe::routes(node.clone()))
         .merge(workflow::http::routes(node.clone()));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);

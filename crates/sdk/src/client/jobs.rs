@@ -52,9 +52,12 @@ impl Client {
     /// Refuses a command with settings of format 7 if the server is older, because it would silently drop them.
     pub(super) async fn check_understood(&self, kind: &Kind) -> Result<(), ClientError> {
         let needed = traits(kind).format;
-        if needed < format::ROLLOUTS {
-            return Ok(());
-        }
+        if needed < format::ROLLOUTS { Ok(()) } else { self.check_format(needed).await }
+    }
+
+    /// Fails with `Invalid` unless the cluster is in this format, or reaches it within the client's timeout.
+    #[doc(hidden)]
+    pub async fn check_format(&self, needed: u32) -> Result<(), ClientError> {
         let deadline = self.io.clock.now() + self.timeout;
         loop {
             let status = self.status_of(StatusRequest { servers_only: true }).await?;

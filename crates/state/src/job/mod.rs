@@ -173,6 +173,25 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
     put_because(apply, put, "")
 }
 
+/// Whether the job that is stored, if any, may become `spec`.
+///
+/// # Errors
+/// The database failed.
+pub fn check_change(head: &v1::Head, rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    let found = find(rows, &spec.name)?;
+    let mut verdict =
+        if head.format >= format::VOLUMES { volume::check_put(rows, found.as_ref(), spec)? } else { Ok(()) };
+    if let Some(job) = &found {
+        let before = self::spec(rows, job)?;
+        verdict = vm::check_put(job, &before, spec).and(verdict);
+        if head.format >= format::ROLLOUTS {
+            verdict = verdict.and(service::check_change(&before, spec, service::is_live(rows, &spec.name)?));
+        }
+        verdict = verdict.and(workflow::object::jobs::check_version(rows, job, spec)?);
+    }
+    Ok(verdict.and(template::check_cycles(rows, spec)?))
+}
+
 /// Like [`put`], with a note for the job's history.
 fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
     let spec = match check_spec(put.spec.as_ref()) {
@@ -197,24 +216,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     if let Err(reject) = publish::check_free(apply, spec, before.as_ref())? {
         return Ok(Err(reject));
     }
-    let may_be = found.as_ref().zip(before.as_ref()).map_or(Ok(()), |(job, before)| vm::check_put(job, before, spec));
-    if let Err(reject) = may_be {
-        return Ok(Err(reject));
-    }
-    if let Err(reject) = volume::check_put(apply, found.as_ref(), spec)? {
-        return Ok(Err(reject));
-    }
-    if let Some(before) = before.as_ref().filter(|_| apply.has(format::ROLLOUTS))
-        && let Err(reject) = service::check_change(before, spec, service::is_live(&apply.rows, &spec.name)?)
-    {
-        return Ok(Err(reject));
-    }
-    if let Some(job) = &found
-        && let Err(reject) = workflow::object::jobs::check_version(&apply.rows, job, spec)?
-    {
-        return Ok(Err(reject));
-    }
-    if let Err(reject) = template::check_cycles(&apply.rows, spec)? {
+    if let Err(reject) = check_change(&apply.head, &apply.rows, spec)? {
         return Ok(Err(reject));
     }
     let address = match allocation::check_put(&apply.rows, spec)? {

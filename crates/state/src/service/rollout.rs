@@ -225,7 +225,7 @@ pub(crate) fn rollback_target(rows: &impl Read, job: &Job, from: &JobSpec) -> Re
     let Some(mut spec) = job::version(rows, &job.name, job.good_version)? else { return Ok(None) };
     let count = release::rollback_count(job, from, &spec);
     spec.service.iter_mut().for_each(|service| service.count = count);
-    Ok(Some(spec))
+    Ok(Some(JobSpec { folder: from.folder.clone(), ..spec }))
 }
 
 /// Whether putting `spec` only rolls back the update under way, or lowers the count of a running service.

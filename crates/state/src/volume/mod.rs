@@ -185,8 +185,8 @@ pub(crate) fn on_restored(rows: &mut Rows<'_>) -> Result<(), Fault> {
 }
 
 /// Refuses a specification that would lose data of the job's volume.
-pub(crate) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
-    let Some(guest) = vm::of(spec).filter(|_| apply.has(format::VOLUMES)) else { return Ok(Ok(())) };
+pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    let Some(guest) = vm::of(spec) else { return Ok(Ok(())) };
     let conflict = |why: String| Ok(Err(Reject::Conflict(format!("{}: {why}", spec.name))));
     let own = job.map_or("", |job| &job.volume);
     let wanted = &guest.volume;
@@ -194,16 +194,16 @@ pub(crate) fn check_put(apply: &Apply<'_>, job: Option<&Job>, spec: &JobSpec) ->
         if !own.is_empty() {
             return conflict(format!("its volume is {own}, and cannot become {wanted}"));
         }
-        if let Some(other) = find(&apply.rows, wanted)? {
+        if let Some(other) = find(rows, wanted)? {
             return conflict(format!("the volume {wanted} belongs to {}", other.job));
         }
-        if copies::of_volume(&apply.rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
+        if copies::of_volume(rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
             return conflict(format!("no worker has a volume {wanted} with a disk; see: cairn volume list"));
         }
     }
-    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(&apply.rows, own)? else { return Ok(Ok(())) };
+    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(rows, own)? else { return Ok(Ok(())) };
     // After a rollback the specification in force may name a smaller size than the disk has.
-    let in_force = job.map(|job| job::spec(&apply.rows, job)).transpose()?;
+    let in_force = job.map(|job| job::spec(rows, job)).transpose()?;
     let is_resized = in_force.as_ref().and_then(vm::of).is_none_or(|before| before.disk_bytes != guest.disk_bytes);
     // Sizes are rounded up to whole sectors.
     if is_resized && guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {

@@ -5,17 +5,20 @@ mod archive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_jobs::volume::{Row, rows};
+use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::NodeId;
-use cairn_model::proto::v1::{CopyRole, DecideCopy, ListVolumesReply, Volume, VolumeCopy};
+use cairn_model::proto::v1::{DecideCopy, ListVolumesReply, Volume};
 use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::{namespace, task};
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
 
+use super::worker::{id_of, optional_id};
 use crate::units::bytes_text;
 use crate::vm::orders;
-use crate::{Connection, Failure, Output, output, units};
+use crate::{Connection, Failure, Output, output};
 
 /// How often a move looks whether its instance is healthy again: for half a minute.
 const START_POLLS: u32 = 120;
@@ -25,6 +28,11 @@ const START_POLLS: u32 = 120;
 pub enum VolumeCommand {
     /// List every copy of a volume, with its worker and the VM or instance that it belongs to
     List,
+    /// List the copies of one volume
+    Status {
+        /// Name of the volume, of its instance such as db/0, or of its VM
+        name: String,
+    },
     /// Move the volume of a service's instance, or of a VM, to another worker
     ///
     /// A running instance is stopped for the copy, and starts again afterwards. If the move fails or is cancelled, it
@@ -32,9 +40,9 @@ pub enum VolumeCommand {
     Move {
         /// Name of the volume, of its instance such as db/0, or of its VM
         name: String,
-        /// Id of the worker, as `cairn worker list` shows it [default: the best that fits]
-        #[arg(long, value_name = "WORKER", value_parser = units::member)]
-        to: Option<NodeId>,
+        /// Name or id of the worker, as `cairn worker list` shows it [default: the best that fits]
+        #[arg(long, value_name = "WORKER")]
+        to: Option<WorkerName>,
         /// Cancel the move that is under way
         #[arg(long, conflicts_with = "to")]
         cancel: bool,
@@ -52,9 +60,9 @@ pub enum VolumeCommand {
         name: String,
         /// An export, or any tar archive with a directory at its top for each name in the job's `volumes`
         file: PathBuf,
-        /// Id of the worker that gets it [default: that of the old volume, or the only one]
-        #[arg(long, value_parser = units::member)]
-        worker: Option<NodeId>,
+        /// Name or id of the worker that gets it [default: that of the old volume, or the only one]
+        #[arg(long)]
+        worker: Option<WorkerName>,
         /// Delete the volume that the instance has, once the new one is whole
         #[arg(long)]
         replace: bool,
@@ -73,82 +81,24 @@ pub enum VolumeCommand {
     Adopt {
         /// Name of the volume, as `list` shows it
         name: String,
-        /// Id of the worker that has the copy
-        #[arg(long, value_parser = units::member)]
-        worker: NodeId,
+        /// Name or id of the worker that has the copy
+        #[arg(long)]
+        worker: WorkerName,
     },
     /// Delete a copy that nothing uses
     Discard {
         /// Name of the volume, as `list` shows it
         name: String,
-        /// Id of the worker that has the copy
-        #[arg(long, value_parser = units::member)]
-        worker: NodeId,
+        /// Name or id of the worker that has the copy
+        #[arg(long)]
+        worker: WorkerName,
     },
 }
 
-/// A line of the list.
-struct Row<'a> {
-    name: &'a str,
-    worker: u64,
-    volume: Option<&'a Volume>,
-    copy: Option<&'a VolumeCopy>,
-}
-
-impl Row<'_> {
-    fn state(&self) -> &'static str {
-        let (volume, copy) = match (self.volume, self.copy) {
-            (Some(volume), Some(copy)) => (volume, copy),
-            (Some(volume), None) => return if volume.is_made { "missing" } else { "new" },
-            (None, Some(copy)) if copy.role() == CopyRole::Partial => return "partial",
-            (None, _) => return "orphaned",
-        };
-        match copy.role() {
-            _ if Some(copy.generation) <= volume.deletes_up_to => "deleting",
-            CopyRole::Outgoing => "outgoing",
-            CopyRole::Incoming => "incoming",
-            CopyRole::Partial => "partial",
-            _ if self.worker != volume.home && copy.generation >= volume.generation => "untrusted",
-            // The inventory may lag behind the manifest for a moment, but not while an attempt uses the copy.
-            _ if self.worker == volume.home && (copy.generation >= volume.generation || volume.attempt > 0) => {
-                "current"
-            }
-            _ => "stale",
-        }
-    }
-
-    /// What an order or a drain is doing with the volume, in the line of its home.
-    fn pending(&self) -> Option<String> {
-        let volume = self.volume.filter(|volume| volume.home == self.worker)?;
-        orders::pending(volume).or_else(|| super::drain::departure(volume))
-    }
-
-    fn used_bytes(&self) -> Option<u64> {
-        // The files of a service are not counted: there may be millions.
-        Some(
-            self.volume
-                .filter(|volume| volume.home == self.worker && volume.place.is_none())?
-                .manifest
-                .as_ref()?
-                .used_bytes,
-        )
-    }
-}
-
-fn rows(all: &ListVolumesReply) -> Vec<Row<'_>> {
-    let mut rows = Vec::new();
-    for (worker, copy) in all.copies.iter().filter_map(|one| Some((one.worker, one.copy.as_ref()?))) {
-        let is_spared = |volume: &Volume| volume.is_deleted && Some(copy.generation) > volume.deletes_up_to;
-        let volume = all.volumes.iter().find(|volume| volume.name == copy.name && !is_spared(volume));
-        rows.push(Row { name: &copy.name, worker, volume, copy: Some(copy) });
-    }
-    for volume in all.volumes.iter().filter(|volume| !volume.is_deleted) {
-        if !rows.iter().any(|row| row.name == volume.name && row.worker == volume.home) {
-            rows.push(Row { name: &volume.name, worker: volume.home, volume: Some(volume), copy: None });
-        }
-    }
-    rows.sort_by_key(|row| (row.name, row.worker));
-    rows
+/// What an order or a drain is doing with the volume, in the line of its home.
+fn pending(row: &Row<'_>) -> Option<String> {
+    let volume = row.volume.filter(|volume| volume.home == row.worker)?;
+    orders::pending(volume).or_else(|| super::drain::departure(volume))
 }
 
 impl VolumeCommand {
@@ -156,7 +106,9 @@ impl VolumeCommand {
         let client = connection.client()?;
         // A name's own prefix takes precedence over the selected namespace.
         let client = match self {
-            Self::Move { name, .. } | Self::Export { name, .. } | Self::Delete { name, .. } if name.contains(':') => {
+            Self::Status { name } | Self::Move { name, .. } | Self::Export { name, .. } | Self::Delete { name, .. }
+                if name.contains(':') =>
+            {
                 client.in_namespace(namespace::of(name))
             }
             _ => client,
@@ -164,9 +116,20 @@ impl VolumeCommand {
         let all = client.list_volumes().await?;
         match self {
             Self::List => list(connection.output, &rows(&all)),
+            Self::Status { name } => {
+                let name = &find(&client, &all, name)?.name;
+                list(connection.output, &Vec::from_iter(rows(&all).into_iter().filter(|row| row.name == name)));
+            }
             Self::Move { name, to, cancel } => {
                 let volume = find(&client, &all, name)?;
-                orders::move_or_cancel(connection, &client, &volume.owner(), (*to, false), *cancel).await?;
+                orders::move_or_cancel(
+                    connection,
+                    &client,
+                    &volume.owner(),
+                    (optional_id(&client, to).await?, false),
+                    *cancel,
+                )
+                .await?;
                 wait_for_start(&client, volume).await?;
             }
             Self::Export { name, file } => {
@@ -183,7 +146,8 @@ impl VolumeCommand {
             Self::Import { name, file, worker, replace } => {
                 let owner = client.qualified(name);
                 let client = client.in_namespace(namespace::of(&owner));
-                let home = archive::import(&client, &owner, file, (*worker, *replace)).await?;
+                let home =
+                    archive::import(&client, &owner, file, (optional_id(&client, worker).await?, *replace)).await?;
                 let words = format_args!("{owner} has the imported volume, on worker {home}");
                 output::told(
                     connection.output,
@@ -198,8 +162,12 @@ impl VolumeCommand {
                 let document = json!({ "name": name, "deleted": true });
                 output::told(connection.output, &document, &[name], format_args!("volume {name} is deleted"));
             }
-            Self::Adopt { name, worker } => decide(connection, &client, &all, (name, *worker), true).await?,
-            Self::Discard { name, worker } => decide(connection, &client, &all, (name, *worker), false).await?,
+            Self::Adopt { name, worker } => {
+                decide(connection, &client, &all, (name, id_of(&client, worker).await?), true).await?
+            }
+            Self::Discard { name, worker } => {
+                decide(connection, &client, &all, (name, id_of(&client, worker).await?), false).await?
+            }
         }
         Ok(())
     }
@@ -281,7 +249,7 @@ fn list(output: Output, rows: &[Row<'_>]) {
                 "generation": generation(row),
                 "state": row.state(),
                 "used_bytes": row.used_bytes(),
-                "pending": row.pending(),
+                "pending": pending(row),
             })
         };
         return output::json(&rows.iter().map(one).collect());
@@ -299,7 +267,7 @@ fn list(output: Output, rows: &[Row<'_>]) {
     };
     let head = ["VOLUME", "OWNER", "WORKER", "GENERATION", "STATE", "USED"];
     output::table(output, &head, &rows.iter().map(one).collect::<Vec<_>>());
-    for (row, text) in rows.iter().filter_map(|row| Some((row, row.pending()?))).filter(|_| output == Output::Table) {
+    for (row, text) in rows.iter().filter_map(|row| Some((row, pending(row)?))).filter(|_| output == Output::Table) {
         say!("{}", output::printable(format!("{}: {text}", row.name).as_bytes()));
     }
 }

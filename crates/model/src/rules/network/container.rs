@@ -31,7 +31,8 @@ pub fn standing(task: &Task) -> Standing {
 }
 
 impl TaskOptions {
-    pub(crate) fn mapping(&self, port: &str) -> Option<&PortMapping> {
+    #[doc(hidden)]
+    pub fn mapping(&self, port: &str) -> Option<&PortMapping> {
         self.network.as_ref()?.ports.iter().find(|it| it.name == port)
     }
 

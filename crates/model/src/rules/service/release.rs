@@ -43,6 +43,7 @@ pub fn revert_target(job: &Job, versions: &[JobVersion], wanted: u64) -> Result<
         let count = count_after(job, &newest, &spec, number);
         spec.service.iter_mut().for_each(|service| service.count = count);
     }
+    spec.folder = newest.folder;
     Ok(Target { version: number, spec, was_good: was_good || number == job.good_version })
 }
 

@@ -22,7 +22,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 /// The metrics of one scrape.
-pub(super) struct Census(Registry);
+pub(super) struct Census(pub(super) Registry);
 
 impl Census {
     /// Collects the metrics that every node has.

@@ -1,6 +1,7 @@
 //! `GET /metrics`, over HTTP/1.1 and HTTP/2: this member's Prometheus metrics.
 
 mod census;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use cairn_model::problems::Problem;
 use cairn_server::Server;
 
 use self::census::Census;
+use self::usage::Usage;
 use super::survey::Surveyor;
 
 /// Path of the metrics endpoint.
@@ -25,13 +27,17 @@ pub const METRICS: &str = "/metrics";
 
 /// The route of a member.
 pub(super) fn route(node: Arc<Server>, surveyor: Arc<Surveyor>) -> Router {
-    Router::new().route(METRICS, get(show)).with_state((node, surveyor))
+    let usage = Usage::new(node.outputs.as_ref().map(|_| node.io.clone()));
+    Router::new().route(METRICS, get(show)).with_state((node, surveyor, usage))
 }
 
 /// The route of a worker-only node. Its log and state metrics stay at zero.
 pub fn plain_route(metrics: Arc<Metrics>, io: Option<Io>) -> Router {
+    let usage = Usage::new(io.clone());
     let show = async move |request: HeaderMap| match &io {
-        Some(io) => answer(Census::of_node(io).text() + &metrics.text_with(io.spawn.process()), &request),
+        Some(io) => {
+            answer(usage.text().await + &Census::of_node(io).text() + &metrics.text_with(io.spawn.process()), &request)
+        }
         None => answer(metrics.text(), &request),
     };
     Router::new().route(METRICS, get(move |request| async move { show(request).await }))
@@ -71,11 +77,14 @@ fn classic(text: &str) -> String {
     classic
 }
 
-async fn show(State((node, surveyor)): State<(Arc<Server>, Arc<Surveyor>)>, request: HeaderMap) -> Response {
+async fn show(
+    State((node, surveyor, usage)): State<(Arc<Server>, Arc<Surveyor>, Arc<Usage>)>,
+    request: HeaderMap,
+) -> Response {
     let member = node.clone();
     let survey = surveyor.for_scrape().await;
     match node.readers.run(move |_| text(&member, survey.as_ref().map_or(&[], |it| &it.findings.problems))).await {
-        Ok(Ok(text)) => answer(text, &request),
+        Ok(Ok(text)) => answer(usage.text().await + &text, &request),
         Ok(Err(fault)) => (StatusCode::INTERNAL_SERVER_ERROR, fault.to_string()).into_response(),
         Err(status) => (StatusCode::SERVICE_UNAVAILABLE, status.message().to_owned()).into_response(),
     }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use cairn_model::proto::v1::change_run::Change;
@@ -22,7 +22,7 @@ use cairn_state::workflow;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::call::{Answer, Call, Refusal, answer, invalid, unexpected};
+use crate::api::call::{Answer, Call, Refusal, answer, invalid, unexpected, wrong_method};
 
 /// How long `…/result` waits by default, and at most, in seconds.
 const WAIT_SECONDS: u64 = 30;
@@ -47,10 +47,7 @@ pub fn routes(node: Arc<Server>) -> Router {
         .route(&format!("{RUN}/reset"), post(reset))
         .route(&format!("{RUN}/result"), get(result))
         .route(&format!("{RUN}/history"), get(journal))
-        .method_not_allowed_fallback(async |method: Method, uri: Uri| {
-            let why = format!("{} does not take {method}; the header Allow lists the methods", uri.path());
-            Refusal(StatusCode::METHOD_NOT_ALLOWED, why)
-        })
+        .method_not_allowed_fallback(wrong_method)
         .with_state(node)
 }
 

@@ -3,7 +3,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `hosts` | the stream that tells a workflow host of its runs |
-//! | `http`, `call` | the HTTP routes, and what they share |
+//! | `http`, `call` | the HTTP routes, and the run that a request names |
 //! | `spans` | the spans of runs and steps |
 
 mod call;

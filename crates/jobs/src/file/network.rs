@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::proto::v1::ContainerNetwork;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-struct NetworkFile {
+pub(super) struct NetworkFile {
+    /// Further names within the project.
     aliases: Vec<String>,
+    /// Host name inside the container.
     hostname: String,
+    /// Names with fixed addresses.
     hosts: BTreeMap<String, String>,
 }
 

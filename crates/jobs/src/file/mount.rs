@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use cairn_model::proto::v1::Mount;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Where one volume, artifact or template is mounted.
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(untagged, deny_unknown_fields)]
 #[serde(expecting = "write a path, { path = \"/data\", read_only = true }, or a list of those")]
-pub(crate) enum Targets {
+pub(super) enum Targets {
     Path(String),
     Several(Vec<Targets>),
     Table { path: String, read_only: Option<bool> },
@@ -20,7 +21,7 @@ fn mount(name: &str, path: &str, is_read_only: Option<bool>) -> Mount {
     Mount { name: name.into(), is_read_only: is_read_only.or((path == "/").then_some(true)), path }
 }
 
-pub(crate) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mount> {
+pub(super) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mount> {
     let of = |(name, targets): (String, Targets)| match targets {
         Targets::Path(path) => vec![mount(&name, &path, None)],
         Targets::Table { path, read_only } => vec![mount(&name, &path, read_only)],
@@ -31,7 +32,8 @@ pub(crate) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mo
     all.into_iter().flat_map(of).collect()
 }
 
-pub(crate) fn parse_mount(text: &str) -> Result<Mount, String> {
+/// Parses the value of `--mount`.
+pub fn parse_mount(text: &str) -> Result<Mount, String> {
     match text.split_once('=').map(|(name, rest)| (name, rest.split_once(':').unwrap_or((rest, "rw")))) {
         Some((name, (path, access @ ("ro" | "rw")))) => Ok(mount(name, path, Some(access == "ro"))),
         _ => Err(format!("{text:?}: write NAME=PATH or NAME=PATH:ro, such as data=/data")),

@@ -1,22 +1,25 @@
 //! The variables in a task's or a job's file, and warnings about what is easily misread there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
 use cairn_model::io::{substitute, variable};
+use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::{EnvVar, Secret, TaskOptions, Template};
 use cairn_model::rules::secret::{Part, parts};
-use cairn_worker::resolve::TEMPLATE_DIR;
+use cairn_model::rules::template::TEMPLATE_DIR;
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
+
+use super::Origin;
 
 /// The keys of task and job files. In TOML, a line below `[env]` belongs to that table.
 const SETTINGS: &str = "after artifacts command count cpu cpu_max deployment dir disk exclusive features health image kill_grace kill_signal \
     memory memory_max missed mounts name no_rerun overlap pids_max ports publish retries role rule run run_as spread timeout \
-    disconnect network timezone update volumes volumes_of wasm when";
+    disconnect namespace needs network timezone update volumes volumes_of wasm when";
 
 /// Converts a variable's value to a string: users write numbers without quotes.
-pub(super) fn text(name: &str, value: &Value) -> Result<String, Fault> {
+pub(super) fn text(origin: &dyn Origin, name: &str, value: &Value) -> Result<String, Fault> {
     let hint = SETTINGS.split(' ').any(|setting| setting == name).then_some("move it above [env] if it is a setting");
     let text = match value {
         Value::String(text) => text.clone(),
@@ -29,13 +32,13 @@ pub(super) fn text(name: &str, value: &Value) -> Result<String, Fault> {
         }
     };
     if let Some(hint) = hint {
-        tell!("warning: {name} is under [env], so it sets a variable; {hint}");
+        origin.warn(format!("{name} is under [env], so it sets a variable; {hint}"));
     }
     Ok(text)
 }
 
 /// Takes the variables out of an environment whose values contain those of keys: `{key:/secrets/db}`.
-pub(super) fn take_secrets(env: &mut BTreeMap<String, Value>) -> Result<Vec<Secret>, Fault> {
+pub(super) fn take_secrets(origin: &dyn Origin, env: &mut BTreeMap<String, Value>) -> Result<Vec<Secret>, Fault> {
     let mut secrets = Vec::new();
     for (variable, value) in std::mem::take(env) {
         let Some(text) = value.as_str() else {
@@ -52,6 +55,11 @@ pub(super) fn take_secrets(env: &mut BTreeMap<String, Value>) -> Result<Vec<Secr
         let (mut keys, mut plain) = (Vec::new(), String::new());
         for part in parts {
             match part {
+                // Each key is stored with the whole text.
+                Part::Key(_) if keys.len() * text.len() > JOB_SPEC_BYTES_MAX => {
+                    let why = format!("its keys times its length may be at most {JOB_SPEC_BYTES_MAX}");
+                    return Err(Fault::new(format!("env.{variable}: {why}")));
+                }
                 Part::Key(key) if !keys.contains(&key) => keys.push(key),
                 Part::Key(_) => {}
                 Part::Text(text) => plain += text,
@@ -61,7 +69,7 @@ pub(super) fn take_secrets(env: &mut BTreeMap<String, Value>) -> Result<Vec<Secr
             return Err(Fault::new(format!("env.{variable}: {text:?}; write a key as in \"{{key:/secrets/db}}\"")));
         }
         if plain.matches("{key:").count() > text.matches("\\{key:").count() {
-            tell!("warning: env.{variable} has {{key: without a key's name and }}, which stays as it is");
+            origin.warn(format!("env.{variable} has {{key: without a key's name and }}, which stays as it is"));
         }
         secrets.extend(keys.iter().map(|key| Secret {
             variable: variable.clone(),
@@ -74,14 +82,21 @@ pub(super) fn take_secrets(env: &mut BTreeMap<String, Value>) -> Result<Vec<Secr
 }
 
 /// Warns of placeholders that nothing will fill in. `options` are those of a job, which may declare ports and volumes.
-pub(crate) fn warn_of_placeholders(command: &[String], env: &[EnvVar], options: Option<&TaskOptions>) {
+pub(super) fn warn_of_placeholders(
+    origin: &dyn Origin,
+    command: &[String],
+    env: &[EnvVar],
+    options: Option<&TaskOptions>,
+) {
     let has_key = |word: &&String| parts(word).iter().any(|part| matches!(part, Part::Key(_)));
     if let Some(word) = command.iter().find(has_key) {
-        tell!("warning: {word:?} stays as it is: keys are filled in only in env, where other users cannot see them");
+        origin.warn(format!(
+            "{word:?} stays as it is: keys are filled in only in env, where other users cannot see them"
+        ));
     }
     let Some(options) = options else { return };
     if let Some(template) = options.templates.iter().find(|template| has_key(&&template.text)) {
-        tell!("warning: {{key:…}} stays as it is in the template {}: write {{{{ key(\"…\") }}}}", template.name);
+        origin.warn(format!("{{key:…}} stays as it is in the template {}: write {{{{ key(\"…\") }}}}", template.name));
     }
     let ports = options.ports.iter().map(|port| variable("PORT", &port.name));
     let mut known: Vec<String> = ports.chain(options.volumes.iter().map(|name| variable("VOLUME", name))).collect();
@@ -92,7 +107,7 @@ pub(crate) fn warn_of_placeholders(command: &[String], env: &[EnvVar], options: 
         substitute(text, |name| {
             let is_ours = ["PORT_", "VOLUME_", TEMPLATE_DIR].iter().any(|start| name.starts_with(start));
             if is_ours && !name.contains(':') && !known.iter().any(|other| other == name) {
-                tell!("warning: ${name} stays as it is: the job has no such port, volume or template");
+                origin.warn(format!("${name} stays as it is: the job has no such port, volume or template"));
                 known.push(name.into());
             }
             None
@@ -101,36 +116,35 @@ pub(crate) fn warn_of_placeholders(command: &[String], env: &[EnvVar], options: 
 }
 
 /// Warns of placeholders in `update.before`, which runs without volumes.
-pub(crate) fn warn_of_hook(command: &[String], env: &[EnvVar], options: &TaskOptions) {
+pub(super) fn warn_of_hook(origin: &dyn Origin, command: &[String], env: &[EnvVar], options: &TaskOptions) {
     // The values of the variables were looked at with the instances' command.
     let names: Vec<EnvVar> = env.iter().map(|var| EnvVar { name: var.name.clone(), value: String::new() }).collect();
     let secrets = options.secrets.iter().map(|secret| Secret { text: String::new(), ..secret.clone() }).collect();
     let templates = options.templates.iter().map(|_| Template::default()).collect();
-    warn_of_placeholders(command, &names, Some(&TaskOptions { secrets, templates, ..options.clone() }));
+    warn_of_placeholders(origin, command, &names, Some(&TaskOptions { secrets, templates, ..options.clone() }));
     let mut texts = command.iter().chain(env.iter().map(|var| &var.value));
     let volumes: Vec<String> = options.volumes.iter().map(|name| variable("VOLUME", name)).collect();
     if let Some(name) = texts.find_map(|text| volumes.iter().find(|name| text.contains(*name))) {
-        tell!("warning: update.before runs without volumes, so ${name} is not filled in for it");
+        origin.warn(format!("update.before runs without volumes, so ${name} is not filled in for it"));
     }
 }
 
 /// Warns of numbers under `env` that reach the program in another spelling, as 1.50 and 0o755 do.
-pub(crate) fn warn_of_numbers(source: &str) {
+pub(super) fn warn_of_numbers(origin: &dyn Origin, source: &str) {
     for (name, written, passed) in respelled_numbers(source) {
-        tell!("warning: env.{name} = {written} is a number, and is passed as {passed}; put it in quotes to keep it");
+        origin.warn(format!(
+            "env.{name} = {written} is a number, and is passed as {passed}; put it in quotes to keep it"
+        ));
     }
 }
 
 fn respelled_numbers(source: &str) -> Vec<(String, String, String)> {
     if let Ok(Value::Object(file)) = serde_json::from_str(source) {
         // The spelling of a JSON number is lost, so its absence from the file has to do.
-        let is_written = |text: &str| {
-            let mut tokens = source.split(|it: char| it.is_whitespace() || ",:}".contains(it));
-            tokens.any(|token| token == text)
-        };
+        let tokens = BTreeSet::from_iter(source.split(|it: char| it.is_whitespace() || ",:}".contains(it)));
         let numbers = file.get("env").and_then(Value::as_object).into_iter().flatten().filter(|(_, it)| it.is_number());
         let numbers = numbers.map(|(name, number)| (name.clone(), "…".to_owned(), number.to_string()));
-        return numbers.filter(|(_, _, passed)| !is_written(passed)).collect();
+        return numbers.filter(|(_, _, passed)| !tokens.contains(passed.as_str())).collect();
     }
     let Ok(file) = DeTable::parse(source) else { return Vec::new() };
     let table = |table: &'_ DeTable<'_>, key: &str| -> Vec<(String, std::ops::Range<usize>)> {

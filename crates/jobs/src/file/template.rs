@@ -1,57 +1,67 @@
 //! The `[template.NAME]` tables of a job's file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use cairn_drivers::render::check_syntax;
 use cairn_model::error::{Context, Fault};
+use cairn_model::limits::TEMPLATES_BYTES_MAX;
 use cairn_model::proto::v1::Template;
 use cairn_model::proto::v1::template::OnChange;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use toml::Table;
 
-use super::take;
+use super::Origin;
 use super::vars::Vars;
 use crate::units::signal;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct TemplateFile {
+pub(super) struct TemplateFile {
+    /// The template, in the syntax of Jinja.
     text: Option<String>,
+    /// File with that text.
     file: Option<PathBuf>,
+    /// When its inputs change: "restart", "none", or a signal such as "HUP". Default: "restart".
     on_change: Option<String>,
+    /// USER or USER:GROUP of the image.
     #[serde(default)]
     owner: String,
+    /// Permissions in octal. Default: "600".
+    #[schemars(with = "Option<String>")]
     mode: Option<toml::Value>,
 }
 
-/// Takes all templates out of a table. Their files are looked for in `dir`.
-pub(super) fn take_all(table: &mut Table, dir: &Path, vars: &mut Vars) -> Result<Vec<Template>, Fault> {
+pub(super) fn read_all(table: Table, origin: &dyn Origin, vars: &mut Vars) -> Result<Vec<Template>, Fault> {
     let mut templates = Vec::new();
-    for (name, value) in take::<Table>(table, "template")?.unwrap_or_default() {
+    for (name, value) in table {
         if let Some((rest, _)) = value.as_table().and_then(|table| table.iter().find(|(_, value)| value.is_table())) {
             return Err(Fault::new(format!("a name with a dot needs quotes: write [template.\"{name}.{rest}\"]")));
         }
         let what = || format!("read the template {name:?}");
-        templates.push(read(&name, value.try_into().context(what)?, dir, vars).context(what)?);
+        templates.push(read(&name, value.try_into().context(what)?, origin, vars).context(what)?);
     }
     Ok(templates)
 }
 
-fn read(name: &str, file: TemplateFile, dir: &Path, vars: &mut Vars) -> Result<Template, Fault> {
-    let text = match (file.text, file.file.map(|path| dir.join(path))) {
+fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) -> Result<Template, Fault> {
+    let text = match (file.text, file.file.map(|path| origin.dir().join(path))) {
         (Some(text), None) => text,
-        (None, Some(path)) => {
-            vars.fill(&cairn_sys::read_text(&path).context(|| format!("read {}", path.display()))?)?
-        }
+        (None, Some(path)) => vars.fill(&origin.read_text(&path).context(|| format!("read {}", path.display()))?)?,
         _ => return Err(Fault::new("write either text = \"...\" or file = \"PATH\"")),
     };
+    if text.len() > TEMPLATES_BYTES_MAX {
+        return Err(Fault::new(format!("it has {} bytes; at most {TEMPLATES_BYTES_MAX}", text.len())));
+    }
     // The engine takes a variable that is set inside an `if` for undefined after it.
     let words = || {
         code(&text).map(|code| code.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|it| !it.is_empty()))
     };
     let is_set = |variable: &String| words().any(|words| words.take(2).eq(["set", variable]));
-    for unknown in check_syntax(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable)) {
-        tell!("warning: the template {name} uses {unknown}, which is not defined; there are env, key and service");
+    for unknown in
+        origin.check_template(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable))
+    {
+        origin
+            .warn(format!("the template {name} uses {unknown}, which is not defined; there are env, key and service"));
     }
     let (on_change, signal) = match file.on_change.as_deref() {
         None | Some("restart") => (OnChange::Restart, String::new()),

@@ -1,10 +1,17 @@
 //! The key `ports`: names for free ones, `{ http = 80 }` for fixed ones, and where they lead in a VM or a container.
 
+use std::collections::BTreeMap;
+
 use cairn_model::error::Fault;
 use cairn_model::proto::v1::{GuestPort, Port, PortMapping};
 use toml::{Table, Value};
 
-use super::{choice, take};
+use super::Origin;
+use super::keys::{choice, take};
+use super::schema::Either;
+
+type Numbers = BTreeMap<String, Either<u16, String>>;
+pub(super) type Written = Either<Vec<Either<String, Numbers>>, Numbers>;
 
 #[derive(Default)]
 pub(super) struct Ports {
@@ -24,8 +31,8 @@ fn number(value: &Value, least: u16) -> Result<u32, Fault> {
 }
 
 impl Ports {
-    pub(super) fn take(step: &mut Table) -> Result<Self, Fault> {
-        let entries = match step.remove("ports") {
+    pub(super) fn read(ports: Option<Value>, step: &Table, is_guest: bool, origin: &dyn Origin) -> Result<Self, Fault> {
+        let entries = match ports {
             None => Vec::new(),
             Some(table @ Value::Table(_)) => vec![table],
             Some(Value::Array(entries)) => entries,
@@ -35,15 +42,14 @@ impl Ports {
         for entry in entries {
             match entry {
                 Value::String(name) => all.ports.push(Port { name, number: 0 }),
-                Value::Table(table) => all.add(table, step)?,
+                Value::Table(table) => all.add(table, step, is_guest, origin)?,
                 other => return Err(bad(&other)),
             }
         }
         Ok(all)
     }
 
-    fn add(&mut self, mut table: Table, step: &Table) -> Result<(), Fault> {
-        let is_guest = step.contains_key("vm");
+    fn add(&mut self, mut table: Table, step: &Table, is_guest: bool, origin: &dyn Origin) -> Result<(), Fault> {
         let has_network = step.get("network").is_some_and(|it| it.as_bool() != Some(false));
         if is_guest && let Some(inner) = table.remove("guest") {
             let number = inner.as_integer().and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
@@ -51,7 +57,7 @@ impl Ports {
         } else if has_network {
             self.mappings.extend(take_mapping(&mut table)?);
         } else if table.contains_key("container") && step.contains_key("image") {
-            tell!("warning: ports: without network = true, container is the name of one more port on the worker");
+            origin.warn("ports: without network = true, container is the name of one more port on the worker".into());
         }
         for (name, value) in table {
             self.ports.push(Port { name, number: number(&value, u16::from(!is_guest && !has_network))? });
@@ -64,7 +70,7 @@ fn take_mapping(table: &mut Table) -> Result<Option<PortMapping>, Fault> {
     let mapping = PortMapping {
         name: String::new(),
         container: table.remove("container").map_or(Ok(0), |value| number(&value, 1))?,
-        is_udp: choice(table, "protocol", ["tcp", "udp"])?,
+        is_udp: choice("protocol", take(table, "protocol")?, ["tcp", "udp"])?,
         address: take(table, "address")?.unwrap_or_default(),
     };
     match Vec::from_iter(table.keys())[..] {

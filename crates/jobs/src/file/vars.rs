@@ -3,7 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
+use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use toml::{Table, Value};
+
+use super::Origin;
+use super::keys::take;
 
 const OPEN: &str = "{var:";
 
@@ -14,6 +18,8 @@ pub(super) struct Vars {
     unused: BTreeSet<String>,
     /// Those that the file's `[var]` has.
     declared: BTreeSet<String>,
+    /// The bytes that were filled in.
+    filled: usize,
 }
 
 fn is_name(name: &str) -> bool {
@@ -21,15 +27,15 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Parses the value of `--var`.
-pub(super) fn parse(text: &str) -> Result<(String, String), String> {
+pub fn parse(text: &str) -> Result<(String, String), String> {
     let split = text.split_once('=').filter(|(name, _)| is_name(name));
     let (name, value) =
         split.ok_or_else(|| format!("{text:?}: write NAME=VALUE, with letters, digits, - or _ in NAME"))?;
     Ok((name.into(), value.into()))
 }
 
-/// Writes a text so that [`Vars::fill`] returns it unchanged.
-pub(crate) fn escape(text: &str) -> String {
+/// Writes a text so that nothing in it is a placeholder.
+pub fn escape(text: &str) -> String {
     let mut parts = text.split(OPEN);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |before, after| {
@@ -40,7 +46,8 @@ pub(crate) fn escape(text: &str) -> String {
 
 impl Vars {
     /// The defaults in a file's `[var]`, overridden by the command line.
-    pub(super) fn new(defaults: Table, given: &[(String, String)]) -> Result<Self, Fault> {
+    pub(super) fn take(file: &mut Table, given: &[(String, String)]) -> Result<Self, Fault> {
+        let defaults: Table = take(file, "var")?.unwrap_or_default();
         let declared = defaults.keys().cloned().collect();
         let mut values = BTreeMap::new();
         for (name, value) in defaults {
@@ -52,7 +59,7 @@ impl Vars {
             values.insert(name, text);
         }
         values.extend(given.iter().cloned());
-        Ok(Self { unused: values.keys().cloned().collect(), values, declared })
+        Ok(Self { unused: values.keys().cloned().collect(), values, declared, filled: 0 })
     }
 
     /// Fills in all strings of a table.
@@ -74,7 +81,8 @@ impl Vars {
     pub(super) fn fill(&mut self, mut text: &str) -> Result<String, Fault> {
         let mut filled = String::new();
         while let Some((before, after)) = text.split_once(OPEN) {
-            let placeholder = after.split_once('}').filter(|(name, _)| is_name(name) && !before.ends_with('$'));
+            let placeholder =
+                cairn_model::io::split_placeholder(after).filter(|(name, _)| is_name(name) && !before.ends_with('$'));
             let escaped = before.strip_suffix('\\').filter(|_| placeholder.is_some());
             filled += escaped.unwrap_or(before);
             let Some((name, rest)) = placeholder.filter(|_| escaped.is_none()) else {
@@ -84,21 +92,27 @@ impl Vars {
             };
             let missing =
                 || Fault::new(format!("{{var:{name}}} has no value: give --var {name}=VALUE, or a default in [var]"));
-            filled += self.values.get(name).ok_or_else(missing)?;
+            let value = self.values.get(name).ok_or_else(missing)?;
+            self.filled += value.len();
+            if self.filled > JOB_SPEC_BYTES_MAX {
+                return Err(Fault::new(format!(
+                    "{{var:{name}}}: placeholders may fill in at most {JOB_SPEC_BYTES_MAX} bytes"
+                )));
+            }
+            filled += value;
             self.unused.remove(name);
             text = rest;
         }
         Ok(filled + text)
     }
 
-    /// Refuses a `--var` that is probably mistyped, and warns of a setting that has slipped below `[var]`.
-    pub(super) fn check_used(&self) -> Result<(), Fault> {
-        for name in &self.unused {
-            if !self.declared.contains(name) {
-                return Err(Fault::new(format!("--var {name}: the file has no {{var:{name}}}")));
-            }
-            tell!("warning: {name} is under [var], and the file has no {{var:{name}}}; move it up if it is a setting");
+    /// Returns the given names that the file lacks, and warns of a setting that has slipped below `[var]`.
+    pub(super) fn unknown(&self, origin: &dyn Origin) -> Vec<String> {
+        for name in self.unused.intersection(&self.declared) {
+            origin.warn(format!(
+                "{name} is under [var], and the file has no {{var:{name}}}; move it up if it is a setting"
+            ));
         }
-        Ok(())
+        self.unused.difference(&self.declared).cloned().collect()
     }
 }

@@ -1,0 +1,61 @@
+//! The order in which a folder's jobs are deployed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_jobs::file::Draft;
+use cairn_model::proto::v1::TaskOptions;
+use cairn_model::rules::namespace;
+use cairn_model::rules::service::instance_of;
+
+/// For each job, those that come before it.
+pub(in crate::job) type Order = BTreeMap<String, BTreeSet<String>>;
+
+/// The stored name of a job that a file names.
+pub(super) fn named(draft: &Draft, name: &str) -> String {
+    namespace::qualify(namespace::of(&draft.spec.name), name)
+}
+
+/// The ways in which a task uses other jobs, the most binding first.
+const USES: [fn(&TaskOptions) -> Vec<&str>; 3] = [
+    |it| instance_of(&it.volumes_of).map(|(job, _)| job).into_iter().collect(),
+    |it| it.scheduling.iter().flat_map(|it| &it.affinities).filter(|it| !it.is_anti).map(|it| &*it.job).collect(),
+    |it| it.templates.iter().flat_map(|it| &it.services).map(String::as_str).collect(),
+];
+
+/// Whether a file has the job in `volumes_of`, an affinity or a template.
+pub(super) fn uses(draft: &Draft, job: &str) -> bool {
+    let options = draft.spec.steps.iter().flat_map(|step| &step.options);
+    options.flat_map(|it| USES.iter().flat_map(|kind| kind(it))).any(|name| named(draft, name) == job)
+}
+
+/// `needs` always holds, so a cycle of them is an error. What follows from other keys gives way where it would close one.
+pub(in crate::job) fn of(drafts: &[&Draft]) -> Result<Order, String> {
+    let mut order: Order = drafts.iter().map(|it| (it.spec.name.clone(), BTreeSet::new())).collect();
+    for draft in drafts {
+        if let Some(need) = draft.needs.iter().find(|need| !add(&mut order, draft, need)) {
+            return Err(format!("job {} needs {need}, and so itself", draft.spec.name));
+        }
+    }
+    for (kind, draft) in USES.into_iter().flat_map(|kind| drafts.iter().map(move |draft| (kind, draft))) {
+        for other in draft.spec.steps.iter().flat_map(|step| &step.options).flat_map(kind) {
+            add(&mut order, draft, other);
+        }
+    }
+    Ok(order)
+}
+
+/// Puts `other` first if the folder has it. Returns false if that would close a cycle.
+fn add(order: &mut Order, draft: &Draft, other: &str) -> bool {
+    let other = named(draft, other);
+    let (mut open, mut seen) = (vec![&other], BTreeSet::new());
+    while let Some(name) = open.pop() {
+        if *name == draft.spec.name {
+            return false;
+        }
+        open.extend(order.get(name).into_iter().flatten().filter(|it| seen.insert(*it)));
+    }
+    if order.contains_key(&other) {
+        order.entry(draft.spec.name.clone()).or_default().insert(other);
+    }
+    true
+}

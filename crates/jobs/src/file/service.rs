@@ -1,0 +1,202 @@
+//! The keys that only a service's file has.
+
+use std::time::Duration;
+
+use cairn_model::error::{Context, Fault};
+use cairn_model::limits::INSTANCES_MAX;
+use cairn_model::proto::v1::health_check::Way;
+use cairn_model::proto::v1::{HealthCheck, HealthProgram, Service, Update};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use toml::Table;
+
+use super::keys::take_fields;
+use super::schema::Either;
+use crate::units::{Amount, span, span_or_off};
+
+fn millis(
+    key: &str,
+    amount: Option<Amount>,
+    parse: fn(&str) -> Result<Duration, String>,
+) -> Result<Option<u64>, Fault> {
+    Ok(Amount::read(key, amount.as_ref(), parse)?.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+}
+
+/// A health check.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct HealthFile {
+    /// Path that must answer with a status from 200 to 399.
+    http: Option<String>,
+    /// Text that the port must send first.
+    banner: Option<String>,
+    /// Port that must accept a connection.
+    #[schemars(with = "Either<String, u16>")]
+    tcp: Option<String>,
+    /// Command that must exit with 0.
+    exec: Option<Vec<String>>,
+    /// Use the image's HEALTHCHECK.
+    image: bool,
+    /// With image: it may have none.
+    optional: bool,
+    /// Failures in a row that make an instance unhealthy.
+    retries: u32,
+    /// Port for http or banner. Default: the only one.
+    #[schemars(with = "Either<String, u16>")]
+    port: Option<String>,
+    /// Time between two checks.
+    interval: Option<Amount>,
+    /// Time limit of one check.
+    timeout: Option<Amount>,
+    /// Time after a start in which failures restart nothing.
+    start_period: Option<Amount>,
+    /// How long an instance may stay unhealthy before it is restarted, or "off".
+    #[schemars(with = "Either<Amount, bool>")]
+    restart_after: Option<Amount>,
+}
+
+/// Returns the check, and whether an image may lack it.
+pub(super) fn read_health(value: Option<toml::Value>, has_image: bool) -> Result<(Option<HealthCheck>, bool), Fault> {
+    let Some(mut value) = value else { return Ok((None, false)) };
+    for (key, value) in value.as_table_mut().into_iter().flatten() {
+        match (key.as_str(), &*value) {
+            ("tcp" | "port", toml::Value::Integer(number)) => *value = number.to_string().into(),
+            ("restart_after", toml::Value::Boolean(false)) => *value = "off".into(),
+            _ => {}
+        }
+    }
+    let file = match value.as_str() {
+        Some("image") => HealthFile { image: true, ..HealthFile::default() },
+        _ => value.try_into().context(|| "read \"health\"".into())?,
+    };
+    if file.optional && !file.image {
+        return Err(Fault::new("health: optional goes only with image = true"));
+    }
+    let port = file.port.unwrap_or_default();
+    let (port, way) = match (file.http, file.tcp, file.exec, file.banner, file.image) {
+        (None, None, None, Some(text), false) => (port, Some(Way::Banner(text))),
+        (Some(path), None, None, None, false) => (port, Some(Way::Http(path))),
+        (None, Some(port), None, None, false) => (port, Some(Way::Tcp(true))),
+        (None, None, Some(command), None, false) => (port, Some(Way::Exec(HealthProgram { command }))),
+        // Pinning the image fills it in.
+        (None, None, None, None, true) if has_image => (port, None),
+        (None, None, None, None, true) => return Err(Fault::new("health = \"image\" needs an image")),
+        _ => {
+            return Err(Fault::new(
+                "health: write one of http = \"/ready\", tcp = \"http\" (a port's name), exec = [\"./check\"], banner = \"SSH-\" and image = true",
+            ));
+        }
+    };
+    let check = HealthCheck {
+        retries: file.retries,
+        port,
+        way,
+        interval_ms: millis("health.interval", file.interval, span)?.unwrap_or(0),
+        timeout_ms: millis("health.timeout", file.timeout, span)?.unwrap_or(0),
+        start_period_ms: millis("health.start_period", file.start_period, span_or_off)?.unwrap_or(0),
+        restart_after_ms: millis("health.restart_after", file.restart_after, span_or_off)?,
+    };
+    Ok((Some(check), file.optional))
+}
+
+/// How a new version replaces the instances.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+struct UpdateFile {
+    /// Instances that are replaced at once. Default: 1.
+    parallel: Option<Amount>,
+    /// Instances that are replaced before `cairn job promote`.
+    canary: Option<Amount>,
+    /// How long a new instance must stay healthy.
+    min_healthy: Option<Amount>,
+    /// Time without progress after which the update is rolled back.
+    deadline: Option<Amount>,
+    /// Command that must succeed before the first new instance starts.
+    before: Option<Vec<String>>,
+    /// Time limit of that command.
+    before_timeout: Option<Amount>,
+}
+
+fn instances(text: &str, least: u32) -> Result<u32, String> {
+    let count = text.parse().ok().filter(|count| (least..=INSTANCES_MAX).contains(count));
+    count.ok_or_else(|| format!("{text:?} is not a number from {least} to {INSTANCES_MAX}"))
+}
+
+fn read_update(file: UpdateFile) -> Result<Option<Update>, Fault> {
+    if file.before.as_ref().is_some_and(Vec::is_empty) {
+        return Err(Fault::new("update.before is empty: write a program and its arguments, or leave it out"));
+    }
+    let update = Update {
+        parallel: Amount::read("update.parallel", file.parallel.as_ref(), |text| instances(text, 1))?.unwrap_or(0),
+        canary: Amount::read("update.canary", file.canary.as_ref(), |text| instances(text, 0))?.unwrap_or(0),
+        min_healthy_ms: millis("update.min_healthy", file.min_healthy, span_or_off)?,
+        deadline_ms: millis("update.deadline", file.deadline, span)?.unwrap_or(0),
+        before: file.before.unwrap_or_default(),
+        before_timeout_ms: millis("update.before_timeout", file.before_timeout, span)?.unwrap_or(0),
+    };
+    Ok((update != Update::default()).then_some(update))
+}
+
+fn read_deployment(value: Option<toml::Value>) -> Result<String, Fault> {
+    match value {
+        None => Ok(String::new()),
+        Some(toml::Value::String(port)) if !port.is_empty() => Ok(port),
+        Some(other) => Err(Fault::new(format!("deployment = {other}: write the name of a port, such as \"http\""))),
+    }
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct ServiceKeys {
+    /// Instances of a service: a number, "all" for one on each worker, or { initial = 2 }. Default: 1.
+    #[schemars(with = "Either<Amount, InitialCount>")]
+    count: Option<toml::Value>,
+    /// Label over whose values the instances are spread, such as "zone".
+    spread: String,
+    /// Where else their addresses are published: "dns", "traefik".
+    publish: Vec<String>,
+    /// Routing rule for Traefik.
+    rule: String,
+    /// An instance stops before its successor starts.
+    exclusive: bool,
+    update: Option<UpdateFile>,
+    /// Port on which the instances serve durable objects and workflows.
+    #[schemars(with = "String")]
+    deployment: Option<toml::Value>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct InitialCount {
+    /// Instances of a new service. Afterwards only `cairn job scale` changes the count.
+    initial: Amount,
+}
+
+/// Takes the settings of a service, if the table has any. Also returns whether the count is only an initial one.
+pub(super) fn take_service(table: &mut Table) -> Result<(Option<Service>, bool), Fault> {
+    let keys_before = table.len();
+    let ServiceKeys { count, spread, publish, rule, exclusive, update, deployment } = take_fields(table)?;
+    if table.len() == keys_before {
+        return Ok((None, false));
+    }
+    let written = count.unwrap_or(1.into());
+    let on_all_workers = written.as_str() == Some("all");
+    let amount = written
+        .clone()
+        .try_into()
+        .map(|it: InitialCount| it.initial)
+        .ok()
+        .filter(|_| written.is_table())
+        .or(written.clone().try_into().ok());
+    let count = Amount::read("count", amount.as_ref(), |text| instances(text, 0)).ok().flatten();
+    let choices = format!("a number from 0 to {INSTANCES_MAX}, \"all\", or {{ initial = 2 }}");
+    let count = count
+        .or(on_all_workers.then_some(0))
+        .ok_or_else(|| Fault::new(format!("count = {written}: write {choices}")))?;
+    let update = read_update(update.unwrap_or_default())?;
+    let deployment = read_deployment(deployment)?;
+    Ok((
+        Some(Service { count, on_all_workers, spread, publish, rule, exclusive, update, deployment }),
+        written.is_table(),
+    ))
+}

@@ -1,0 +1,272 @@
+//! `/v1/workers`, `/v1/volumes`, `/v1/events` and `/v1/problems`.
+
+use cairn_jobs::volume::{self, Row};
+use cairn_jobs::worker::{self, WorkerName};
+use cairn_model::ids::NodeId;
+use cairn_model::limits::JOBS_PAGE_MAX;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{
+    self, DeleteVolume, ListEvents, ListVolumes, ListWorkers, MemberRole, SetWorkerStatus, WorkerStatus,
+};
+use cairn_model::rules::namespace::qualify;
+use cairn_server::internal;
+use cairn_state::member;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use super::route::{Empty, Outcome, Request, ask, conflict, missing};
+use super::views::if_set;
+use crate::api::call::invalid;
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Workers {
+    workers: Vec<Worker>,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Worker {
+    id: u64,
+    name: Option<String>,
+    address: String,
+    /// online, draining or offline.
+    status: &'static str,
+    /// A drain was asked for. It lasts while the worker is offline.
+    drained: bool,
+    disk_full: bool,
+    /// Features and labels.
+    features: Vec<String>,
+    capacity: Resources,
+    /// What its tasks reserve.
+    used: Resources,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Resources {
+    cpu_milli: u64,
+    memory_bytes: u64,
+    disk_bytes: u64,
+}
+
+impl Worker {
+    fn new((it, address): (v1::Worker, String)) -> Self {
+        let [capacity, used] = [it.capacity, it.used].map(Option::unwrap_or_default).map(
+            |v1::Resources { cpu_milli, memory_bytes, disk_bytes }| Resources { cpu_milli, memory_bytes, disk_bytes },
+        );
+        Self {
+            id: it.id,
+            name: worker::name(&it).map(String::from),
+            address,
+            status: worker::status_name(it.status()),
+            drained: it.drain_wanted,
+            disk_full: it.is_disk_full,
+            features: it.features,
+            capacity,
+            used,
+        }
+    }
+}
+
+/// The workers that are not removed, with their addresses.
+async fn all_workers(request: &Request) -> Outcome<Vec<(v1::Worker, String)>> {
+    let workers = ask!(request, ListWorkers(ListWorkers {})).workers;
+    let view = request.call.server.reader.shared_view().map_err(internal)?;
+    let mut all = Vec::new();
+    for worker in workers {
+        let member = member::find(&view.1, NodeId(worker.id)).map_err(internal)?;
+        all.extend(member.filter(|it| it.role() != MemberRole::Removed).map(|it| (worker, it.address)));
+    }
+    Ok(all)
+}
+
+async fn find_worker(request: &Request) -> Outcome<Worker> {
+    let name: WorkerName = request.call.segment("worker").parse().map_err(invalid)?;
+    let all = all_workers(request).await?;
+    let is_ambiguous = || all.iter().any(|it| name.find([&it.0].into_iter()).is_ok());
+    let id = name
+        .find(all.iter().map(|it| &it.0))
+        .map_err(|why| if is_ambiguous() { conflict(why) } else { missing(why) })?
+        .id;
+    Ok(Worker::new(all.into_iter().find(|it| it.0.id == id).unwrap_or_default()))
+}
+
+pub(super) async fn workers(request: Request, _: Empty) -> Outcome<Workers> {
+    Ok(Workers { workers: all_workers(&request).await?.into_iter().map(Worker::new).collect() })
+}
+
+pub(super) async fn worker(request: Request, _: Empty) -> Outcome<Worker> {
+    find_worker(&request).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Drain {
+    /// Move its volumes to other workers, too.
+    #[serde(default)]
+    move_volumes: bool,
+}
+
+async fn set_status(request: &Request, status: WorkerStatus, moves_volumes: bool) -> Outcome<Worker> {
+    let set = SetWorkerStatus {
+        worker: find_worker(request).await?.id,
+        status: status.into(),
+        wish: true,
+        moves_volumes,
+        ..Default::default()
+    };
+    request.call.execute(Kind::SetWorkerStatus(set)).await?;
+    find_worker(request).await
+}
+
+pub(super) async fn drain(request: Request, Drain { move_volumes }: Drain) -> Outcome<Worker> {
+    set_status(&request, WorkerStatus::Draining, move_volumes).await
+}
+
+pub(super) async fn resume(request: Request, _: Empty) -> Outcome<Worker> {
+    set_status(&request, WorkerStatus::Online, false).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Within {
+    /// Only this namespace.
+    #[serde(default)]
+    namespace: String,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Volumes {
+    volumes: Vec<VolumeCopy>,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct VolumeCopy {
+    name: String,
+    /// A VM, or an instance such as db/0.
+    owner: Option<String>,
+    worker: Option<u64>,
+    /// As `cairn volume list` shows it; "current" is the copy in use.
+    state: &'static str,
+    used_bytes: Option<u64>,
+}
+
+pub(super) async fn volumes(request: Request, Within { namespace }: Within) -> Outcome<Volumes> {
+    let all = ask!(request, ListVolumes(ListVolumes {}), namespace: namespace);
+    let copy = |row: &Row<'_>| VolumeCopy {
+        name: row.name.into(),
+        owner: row.volume.map(v1::Volume::owner),
+        worker: if_set(row.worker),
+        state: row.state(),
+        used_bytes: row.used_bytes(),
+    };
+    Ok(request
+        .call
+        .server
+        .readers
+        .run(move |_| Volumes { volumes: volume::rows(&all).iter().map(copy).collect() })
+        .await?)
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Force {
+    /// Delete it although it is being moved, or its instance waits to start.
+    #[serde(default)]
+    force: bool,
+}
+
+pub(super) async fn delete_volume(request: Request, Force { force }: Force) -> Outcome<Empty> {
+    request
+        .call
+        .execute(Kind::DeleteVolume(DeleteVolume { name: request.call.segment("volume"), force }))
+        .await
+        .map(|_| Empty {})
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EventFilter {
+    /// Only this namespace.
+    #[serde(default)]
+    namespace: String,
+
+    /// Only this job.
+    job: Option<String>,
+    /// Only events after this number. Without job and before, the answer is the next 100, and otherwise the newest 100.
+    after: Option<u64>,
+    /// Only events before this number.
+    #[serde(default)]
+    before: u64,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Events {
+    events: Vec<Event>,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Event {
+    number: u64,
+    at_ms: u64,
+    kind: String,
+    job: Option<String>,
+    task: Option<u64>,
+    worker: Option<u64>,
+    text: String,
+}
+
+pub(super) async fn events(
+    request: Request,
+    EventFilter { namespace, job, after, before }: EventFilter,
+) -> Outcome<Events> {
+    let job = job.map(|job| qualify(&namespace, &job)).unwrap_or_default();
+    let asked = ListEvents {
+        job,
+        after: after.unwrap_or(0),
+        before,
+        limit: if after.is_some() { 0 } else { JOBS_PAGE_MAX as u32 },
+        ..ListEvents::default()
+    };
+    let event = |v1::Event { number, at_ms, kind, job, task, worker, text, .. }| Event {
+        number,
+        at_ms,
+        kind,
+        job: if_set(job),
+        task: if_set(task),
+        worker: if_set(worker),
+        text,
+    };
+    Ok(Events {
+        events: ask!(request, ListEvents(asked), namespace: namespace).events.into_iter().map(event).collect(),
+    })
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Problems {
+    problems: Vec<Problem>,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Problem {
+    kind: String,
+    critical: bool,
+    /// member, worker, job, vm, task, run or application.
+    subject: String,
+    name: String,
+    /// The cause, and what to do.
+    text: String,
+}
+
+pub(super) async fn problems(request: Request, _: Empty) -> Outcome<Problems> {
+    let survey = request.surveyor.recent().await?;
+    let auth = request.call.server.reader.auth();
+    let rights = request.call.caller.rights(&auth).map_err(|reject| Status::unauthenticated(reject.to_string()))?;
+    let problem = |v1::Problem { kind, is_critical, subject, name, text, .. }| Problem {
+        kind,
+        critical: is_critical,
+        subject,
+        name,
+        text,
+    };
+    Ok(Problems { problems: survey.seen_with(rights).problems.into_iter().map(problem).collect() })
+}
