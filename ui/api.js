@@ -39,9 +39,8 @@ export const isLoggedIn = () => Object.keys(credentials).length > 0;
 export async function logIn(name, secret) {
   logOut();
   if (!name && !/^[!-~]+$/.test(secret.trim())) throw new Error("Enter a user and a password, or a token alone.");
-  credentials = name
-    ? { "grpc-metadata-token": (await call("/v3/auth/authenticate", { name, password: secret })).token }
-    : { authorization: `Bearer ${secret.trim()}` };
+  const token = name ? (await call("/v3/auth/authenticate", { name, password: secret })).token : secret.trim();
+  credentials = { authorization: `Bearer ${token}` };
   await overview();
   remember(credentials);
 }
@@ -87,6 +86,15 @@ export const range = (request) => call("/v3/kv/range", { serializable: true, ...
  * @returns {Promise<Answers[Kind]>}
  */
 export const query = async (kind, request) => (await call("api/query", { serializable: true, [kind]: request }))[kind];
+
+/**
+ * @param {string} name
+ * @param {string} version
+ */
+export async function jobFile(name, version) {
+  const path = `/v1/jobs/${encodeURIComponent(name)}?version=${version}&stale=true`;
+  return (await send(path, { signal: AbortSignal.timeout(TIMEOUT_MS) }, "application/toml")).text();
+}
 
 /** @param {object} command */
 export const execute = (command) =>
@@ -143,14 +151,15 @@ function describe(part) {
  * @param {object} request
  * @param {AbortSignal} signal
  */
-async function post(path, request, signal) {
+const post = (path, request, signal) => send(path, { method: "POST", body: JSON.stringify(request), signal });
+
+/**
+ * @param {string} path
+ * @param {RequestInit} request
+ */
+async function send(path, request, accept = "application/json") {
   const headers = credentials;
-  const response = await fetch(path, {
-    method: "POST",
-    headers,
-    body: JSON.stringify(request),
-    signal,
-  }).catch(() => {
+  const response = await fetch(path, { ...request, headers: { ...headers, accept } }).catch(() => {
     throw new Unreachable("The member that served this page does not answer.");
   });
   if (response.ok) return response;

@@ -143,8 +143,14 @@ async function jobPage(name, params, overview) {
   const done = healthy.filter(
     (task) => job.good_version === job.version || alike.includes(task.instance?.version ?? ""),
   ).length;
+  const failed = instances
+    .filter((task) => task.instance?.version === job.gone_back_from && !isLive(task) && task.attempts)
+    .sort((one, other) => (other.failures ?? 0) - (one.failures ?? 0))
+    .slice(0, 1)
+    .map((task) => ({ ...task, spec: { ...task.spec, name: `${task.spec.name} of version ${job.gone_back_from}` } }));
   const body = [
     head,
+    failed.map((task) => row("Rolled back, with its output below:", taskLink(task.spec.name, task.id))),
     !job.stopped &&
       row(
         h("progress", { max: count, value: done, "aria-label": "Update" }),
@@ -156,7 +162,7 @@ async function jobPage(name, params, overview) {
     table(["Instance", "Worker", "Health", "Version", "Restarts", "CPU", "Memory", "Address"], rows),
     list.foot,
   ];
-  return { title: name, body, logs: shown };
+  return { title: name, body, logs: [...failed, ...shown].slice(0, PAGE) };
 }
 
 /** @param {JobRun[]} runs */

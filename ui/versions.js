@@ -1,9 +1,10 @@
 // A job's versions: the specification of one, and its difference from another.
 
+import { jobFile } from "./api.js";
 import { h } from "./dom.js";
 import { word } from "./format.js";
 import { revertButton } from "./job-actions.js";
-import { heading, link, note, row, table, time } from "./widgets.js";
+import { heading, link, row, table, time } from "./widgets.js";
 
 /** Units by the ending of a field's name, the largest first. */
 const UNITS = {
@@ -18,9 +19,9 @@ const UNNAMED = ["task", "options", "service", "resources", "package", "limits"]
  * @param {{ job: Job, versions: JobVersion[] }} found
  * @param {Params} params
  * @param {Overview} overview
- * @returns {Shown}
+ * @returns {Promise<Shown>}
  */
-export function versionsPage({ job, versions }, params, overview) {
+export async function versionsPage({ job, versions }, params, overview) {
   const { name } = job;
   const place = versions.findIndex(({ version }) => version === params.version);
   const shown = versions[place];
@@ -50,9 +51,8 @@ export function versionsPage({ job, versions }, params, overview) {
       heading(`From version ${base.version} to ${shown.version}`),
       table(["Setting", `Version ${base.version}`, `Version ${shown.version}`], changes, "No difference."),
     ],
-    heading("Specification"),
-    note("As the cluster stores it, which is not the syntax of a job file."),
-    h("pre", {}, [...after].map(([key, value]) => `${key} = ${value}\n`).join("")),
+    heading("Job file"),
+    h("pre", {}, await jobFile(name, shown.version)),
   ];
   return { title: `${name}, version ${shown.version}`, body };
 }
