@@ -213,6 +213,7 @@ test("a service is promoted, scaled, reverted and restarted", async () => {
   await open("Compare");
   await see('env.COLOUR"blue""green"', "tr");
   assert.deepEqual(await column("Setting"), ["env.COLOUR", "count"]);
+  await see('COLOUR = "green"', "pre");
   await picture("versions");
   await act("Revert");
   await see("Version 4 of web is in force");

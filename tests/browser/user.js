@@ -19,7 +19,9 @@ page.on("pageerror", (error) => faults.push(error.message));
 page.on("console", (message) => message.text().includes("Content Security Policy") && faults.push(message.text()));
 page.on("request", (request) => {
   const url = new URL(request.url());
-  if (url.search || !cluster.addresses.includes(url.host)) faults.push(`a request to ${url}`);
+  // Nothing that a user types may reach a URL, which proxies log.
+  const query = url.search.replace(/^\?version=\d+&stale=true$/, "");
+  if (query || !cluster.addresses.includes(url.host)) faults.push(`a request to ${url}`);
 });
 
 before(() => cluster.start());
