@@ -114,7 +114,7 @@ fn numbers_have_bounds_that_are_said() {
         (["\"9223372036854775808\"", "from 0 to 9223372036854775807"], &["kv", "compact", "9223372036854775808"]),
         (["\"x\"", "from 0 to 9223372036854775807"], &["kv", "put", "k", "v", "--if-revision", "x"]),
         (["\"1.5\"", "from 0 to"], &["kv", "list", "--limit", "1.5"]),
-        (["\"0\"", "from 1"], &["cluster", "remove", "0"]),
+        (["\"0\"", "from 1 to"], &["cluster", "remove", "0"]),
         (["\"a b\"", "is not a name"], &["worker", "drain", "a b"]),
         (["\"0\"", "from 1 to 9000000000 seconds"], &["lease", "grant", "0"]),
         (["\"1500ms\"", "without fractions"], &["lease", "grant", "1500ms"]),

@@ -16,9 +16,13 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
 pub(crate) fn grouped(root: Command) -> Command {
     let line = |name: &&str| Some(format!("  {name:<12} {}\n", root.find_subcommand(name)?.get_about()?));
     let groups =
-        GROUPS.map(|(heading, names)| format!("{heading}:\n{}\n", String::from_iter(names.iter().filter_map(line))));
+        GROUPS.map(|(heading, names)| format!(" {heading}:\n{}", String::from_iter(names.iter().filter_map(line))));
     root.help_template(
-        ["{about-with-newline}\n{usage-heading} {usage}\n\n", &groups.concat(), "Options:\n{options}{after-help}"]
-            .concat(),
+        [
+            "{about-with-newline}\n{usage-heading} {usage}\n\nCommands:\n",
+            &groups.concat(),
+            "\nOptions:\n{options}{after-help}",
+        ]
+        .concat(),
     )
 }

@@ -26,7 +26,9 @@ impl FromStr for WorkerName {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.parse() {
             Ok(id @ 1..) => Ok(Self::Id(NodeId(id))),
-            _ => check_name(text).map(Self::Name).map_err(|why| format!("{why}; an id is a whole number from 1")),
+            _ => check_name(text)
+                .map(Self::Name)
+                .map_err(|why| format!("{why}; an id is a whole number from 1 to {}", u64::MAX)),
         }
     }
 }
