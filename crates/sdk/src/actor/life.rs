@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use cairn_model::limits::MAILBOX_MESSAGES;
 use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
@@ -17,8 +18,12 @@ use super::supervisor::standby::Standby;
 use super::system::Core;
 use super::{Actor, ActorError, Context, Error, ErrorKind, Exit, Next};
 
-/// Messages after which an actor lets other tasks run.
-const BURST: usize = 256;
+/// An actor lets other tasks run after this many messages, or this time. A yield wakes another thread, so a quick actor
+/// first empties a mailbox of the default size.
+const BURST: usize = MAILBOX_MESSAGES + 1;
+const BURST_TIME: Duration = Duration::from_millis(1);
+/// Messages between two readings of the clock.
+const CLOCK_STRIDE: usize = 16;
 /// How long a factory or a start hook may take by default.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stop may take by default.
@@ -188,7 +193,14 @@ async fn stop<A: Actor>(mut actor: Box<A>, exit: Exit, context: &mut Context<A>)
 }
 
 async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
-    for _ in 0..BURST {
+    let mut began = None;
+    for count in 1..=BURST {
+        if count % CLOCK_STRIDE == 0 {
+            let now = context.cell.control.core.io.clock.now();
+            if now.since(*began.get_or_insert(now)) > BURST_TIME {
+                break;
+            }
+        }
         let (envelope, attachments) = match context.cell.mailbox.pop(&*context.cell.control.core.io.clock) {
             Popped::Envelope(envelope, attachments) => (envelope, attachments),
             Popped::Empty => return Turn::Idle,

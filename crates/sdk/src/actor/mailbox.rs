@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use cairn_model::io::Clock;
+use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::time::Monotonic;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit, TryAcquireError};
 
 use super::cluster::lease::Lease;
 use super::facet::AnyFacet;
@@ -86,6 +87,9 @@ pub(super) struct Mailbox<A: Actor> {
     /// Serves waiting senders in order.
     pub(super) room: Semaphore,
     pub(super) capacity: u32,
+    /// Free room, which returns to the semaphore when the task yields. Returning it for each message would wake a sender
+    /// on another thread, and both would contend for the queue.
+    freed: AtomicU32,
     is_killed: AtomicBool,
     /// Counts the starts. It changes only under the lock.
     life: AtomicU64,
@@ -132,6 +136,7 @@ impl<A: Actor> Mailbox<A> {
         Self {
             room: Semaphore::new(capacity),
             capacity: capacity as u32,
+            freed: 0.into(),
             is_killed: false.into(),
             life: 0.into(),
             busy_since: IDLE.into(),
@@ -190,9 +195,26 @@ impl<A: Actor> Mailbox<A> {
         let attachments = queue.attachments.clone();
         drop(guard);
         if matches!(envelope, Envelope::Message(_, Origin::Tell | Origin::Ask(_))) {
-            self.room.add_permits(1);
+            self.freed.fetch_add(1, Ordering::Relaxed);
+            // The senders of a small mailbox would notice the delay.
+            if (self.capacity as usize) < MAILBOX_MESSAGES {
+                self.return_room();
+            }
         }
         Popped::Envelope(envelope, attachments)
+    }
+
+    /// Gives the room of popped messages to senders.
+    pub(super) fn return_room(&self) {
+        self.room.add_permits(self.freed.swap(0, Ordering::Relaxed) as usize);
+    }
+
+    /// Takes room for a message without waiting, if there is any.
+    pub(super) fn try_room(&self) -> Result<SemaphorePermit<'_>, TryAcquireError> {
+        self.room.try_acquire().or_else(|_| {
+            self.return_room();
+            self.room.try_acquire()
+        })
     }
 
     /// Begins a life. Queued messages stay, and an earlier life's stop is forgotten.
@@ -210,6 +232,7 @@ impl<A: Actor> Mailbox<A> {
 
     /// Notes that the actor's task has yielded.
     pub(super) fn note_wait(&self, clock: &dyn Clock) {
+        self.return_room();
         if self.busy_since.load(Ordering::Relaxed) == HAS_NOT_WAITED {
             self.busy_since.store(clock.now().as_nanos(), Ordering::Relaxed);
         }

@@ -65,6 +65,7 @@ impl<A: Actor> ActorRef<A> {
                             .await
                             .map_err(|_| TryAcquireError::Closed)
                     }
+                    Err(_) => cell.mailbox.try_room(),
                     permit => permit,
                 };
                 push(&cell, permit, message, Origin::Tell)
@@ -84,7 +85,7 @@ impl<A: Actor> ActorRef<A> {
         match &self.0 {
             Target::Local { cell, follows_name } => {
                 let cell = current(cell, *follows_name);
-                push(&cell, cell.mailbox.room.try_acquire(), message, Origin::Tell)
+                push(&cell, cell.mailbox.try_room(), message, Origin::Tell)
             }
             Target::Routed(outbox, codec) => outbox.try_tell(encode(codec, message)?),
         }
@@ -115,7 +116,7 @@ impl<A: Actor> ActorRef<A> {
         }
         let (core, room) = (&cell.control.core, &cell.mailbox.room);
         let deadline = core.io.clock.now() + timeout;
-        let permit = match room.try_acquire() {
+        let permit = match cell.mailbox.try_room() {
             Err(TryAcquireError::NoPermits) => match Box::pin(core.io.clock.deadline(deadline, room.acquire())).await {
                 Ok(permit) => permit.map_err(|_| TryAcquireError::Closed),
                 Err(_) => Err(TryAcquireError::NoPermits),

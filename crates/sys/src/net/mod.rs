@@ -1,5 +1,6 @@
 //! The TCP network: listeners, and channels over tonic's transport.
 
+mod bundle;
 pub(crate) mod failure;
 mod http2;
 mod listener;
@@ -20,6 +21,7 @@ use tokio::net::{TcpListener, lookup_host};
 use tonic::transport::Endpoint;
 use tower::{ServiceExt, service_fn};
 
+use self::bundle::{Bundle, without_yields};
 use self::listener::{Socket, at_home};
 use self::tls::{Settings, Tls};
 
@@ -48,7 +50,7 @@ impl Sockets {
                 Ok(socket) => {
                     let address = address.with_port(socket.local_addr()?.port());
                     let tls = self.tls.clone();
-                    return Ok(Socket { address, socket, tls, has_plain_probes: false });
+                    return Ok(Socket { address, socket, tls, is_for_actors: false });
                 }
                 Err(error) => last = explain(error),
             }
@@ -67,14 +69,16 @@ impl Network for Sockets {
         let pinned = self.tls.as_ref().map(|_| Tls::self_signed(PINNED_HOST)).transpose();
         let (tls, certificate) = pinned.map_err(|fault| io::Error::other(fault.to_string()))?.unzip();
         // A prober cannot know the certificate.
-        let socket = Socket { has_plain_probes: true, ..Self { tls }.socket(address).await? };
+        let socket = Socket { is_for_actors: true, ..Self { tls }.socket(address).await? };
         Ok((Box::new(socket), certificate.unwrap_or_default()))
     }
 
     fn connect_pinned(&self, address: &Address, certificate: &str) -> Channel {
+        let (bundle, task) = Bundle::new();
+        at_home(|| drop(tokio::spawn(without_yields(task))));
         match self.tls.as_ref().map(|_| Tls::trusting(certificate)) {
-            None => channel(address, None),
-            Some(Ok(tls)) => channel(address, Some((&tls.settings(), PINNED_HOST))),
+            None => channel(address, None, Some(bundle)),
+            Some(Ok(tls)) => channel(address, Some((&tls.settings(), PINNED_HOST)), Some(bundle)),
             Some(Err(fault)) => refusing(format!("{address} has no valid certificate: {fault}")),
         }
     }
@@ -92,15 +96,15 @@ impl Network for Sockets {
     }
 
     fn connect(&self, address: &Address) -> Channel {
-        let Some(tls) = self.tls.clone() else { return channel(address, None) };
+        let Some(tls) = self.tls.clone() else { return channel(address, None, None) };
         // A channel keeps the CAs that it was built with, so it is rebuilt when they are reloaded.
         let (address, settings) = (address.clone(), tls.settings());
-        let made = Arc::new(Mutex::new((channel(&address, Some((&settings, address.host()))), settings)));
+        let made = Arc::new(Mutex::new((channel(&address, Some((&settings, address.host())), None), settings)));
         Channel::new(service_fn(move |request| {
             let (settings, mut made) =
                 (tls.settings(), made.lock().expect("no code panics while it holds the channel"));
             if !Arc::ptr_eq(&made.1, &settings) {
-                *made = (channel(&address, Some((&settings, address.host()))), settings);
+                *made = (channel(&address, Some((&settings, address.host())), None), settings);
             }
             made.0.clone().oneshot(request)
         }))
@@ -108,7 +112,7 @@ impl Network for Sockets {
 }
 
 /// With TLS, the certificate must be for the given host.
-fn channel(address: &Address, tls: Option<(&Settings, &str)>) -> Channel {
+fn channel(address: &Address, tls: Option<(&Settings, &str)>, bundle: Option<Bundle>) -> Channel {
     let scheme = if tls.is_some() { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).and_then(|endpoint| match tls {
         Some((tls, host)) => endpoint.tls_config(tls.trusted.clone().domain_name(host)),
@@ -124,6 +128,7 @@ fn channel(address: &Address, tls: Option<(&Settings, &str)>) -> Channel {
             .keep_alive_while_idle(true)
             .initial_connection_window_size(WINDOW_BYTES)
             .initial_stream_window_size(WINDOW_BYTES / 4);
+        let endpoint = bundle.into_iter().fold(endpoint, Endpoint::executor);
         at_home(|| endpoint.connect_lazy())
     });
     match endpoint {

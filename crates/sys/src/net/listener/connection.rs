@@ -26,6 +26,7 @@ use super::open::{Call, Entry, Order};
 use super::placement::{LongCall, Placement};
 use crate::ConnectionFailure;
 use crate::SystemClock;
+use crate::net::bundle::Bundle;
 use crate::net::tls::{Shown, client_name};
 use crate::net::{KEEPALIVE, WINDOW_BYTES};
 
@@ -46,6 +47,8 @@ const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
 pub(super) struct Place {
     pub(super) entry: Entry,
     pub(super) placement: Arc<Placement>,
+    /// Set if the calls run in the connection's own task.
+    pub(super) calls: Option<Bundle>,
 }
 
 /// Serves a connection until it ends.
@@ -181,7 +184,7 @@ struct Executor(Arc<Place>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, call: F) {
-        self.0.placement.thread_of_call().run(call);
+        self.0.calls.as_ref().unwrap_or_else(|| &self.0.placement.thread_of_call().calls).run(call);
     }
 }
 

@@ -23,7 +23,8 @@ use async_trait::async_trait;
 use cairn_model::error::Repeats;
 use cairn_model::ids::Address;
 use cairn_model::io::{BoxError, Clock as _, Handler, Listener, handler_of};
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, select};
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
@@ -35,6 +36,7 @@ use self::placement::{Load, Placement};
 use self::threads::Threads;
 pub(super) use self::threads::at_home;
 use super::KEEPALIVE;
+use super::bundle::{Bundle, without_yields};
 use super::tls::Tls;
 use crate::SystemClock;
 
@@ -48,8 +50,8 @@ pub(super) struct Socket {
     pub(super) address: Address,
     pub(super) socket: TcpListener,
     pub(super) tls: Option<Tls>,
-    /// Whether `/readyz` and `/livez` are also served without TLS.
-    pub(super) has_plain_probes: bool,
+    /// If set, `/readyz` and `/livez` are also served without TLS, and a connection shares one task with its calls.
+    pub(super) is_for_actors: bool,
 }
 
 #[async_trait]
@@ -109,15 +111,14 @@ impl Socket {
                 let _ = tokio::time::timeout(ACCEPT_PAUSE, table.fewer_than(most)).await;
             }
             let placement = Placement::new(threads.least_used(), threads.home(), load.clone());
-            let place = connection::Place { entry: table.enter(), placement: placement.clone() };
+            let (calls, running) = self.is_for_actors.then(Bundle::new).unzip();
+            let place = connection::Place { entry: table.enter(), placement: placement.clone(), calls };
             let shown = self.tls.as_ref().and_then(|tls| tls.settings().shown.clone());
-            placement.spawn(Box::pin(connection::run(
-                stream,
-                shown,
-                self.has_plain_probes,
-                Arc::clone(handler),
-                place,
-            )));
+            let connection = connection::run(stream, shown, self.is_for_actors, Arc::clone(handler), place).boxed();
+            placement.spawn(match running {
+                Some(running) => without_yields(select(running.boxed(), connection).map(drop)).boxed(),
+                None => connection,
+            });
         }
     }
 }

@@ -4,17 +4,13 @@
 //! queued before a connection's task writes: one system call for many. With a task for each call, each answer costs a wake-up and a write.
 
 use std::cell::OnceCell;
-use std::future::poll_fn;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::task::Poll;
 
 use cairn_model::io::TaskHandle;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
+
+use crate::net::bundle::Bundle;
 
 thread_local! {
     /// On a listener's thread: the runtime of its node.
@@ -32,32 +28,19 @@ pub(crate) fn at_home<T>(open: impl FnOnce() -> T) -> T {
 /// A thread that serves connections. Each connection holds references to it, so the reference count measures its load.
 pub(super) struct Thread {
     pub(super) runtime: Handle,
-    /// Drained in every runtime iteration, so it holds only the calls that were read in one iteration.
-    calls: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
+    pub(super) calls: Bundle,
     /// Dropped with the thread's last connection.
     _in_use: oneshot::Sender<()>,
 }
 
 impl Thread {
-    /// Runs a call to its end. A panic ends that call alone.
-    pub(super) fn run(&self, call: impl Future<Output = ()> + Send + 'static) {
-        let _ = self.calls.send(Box::pin(AssertUnwindSafe(call).catch_unwind().map(drop)));
-    }
-
     /// Also returns a future that resolves when no connection refers to the thread, and the task that runs its calls.
     fn on(runtime: &Handle) -> (Arc<Self>, oneshot::Receiver<()>, TaskHandle) {
         let (_in_use, unused) = oneshot::channel();
-        let (calls, mut arrived) = mpsc::unbounded_channel();
-        let mut running = FuturesUnordered::new();
+        let (calls, task) = Bundle::new();
         // Disable tokio's cooperative budget, which is sized for one call and would split each batch.
         // `FuturesUnordered` yields by itself after one pass.
-        let task = runtime.spawn(tokio::task::unconstrained(poll_fn(move |context| {
-            while let Poll::Ready(Some(call)) = arrived.poll_recv(context) {
-                running.push(call);
-            }
-            while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {}
-            Poll::<()>::Pending
-        })));
+        let task = runtime.spawn(tokio::task::unconstrained(task));
         (Arc::new(Self { runtime: runtime.clone(), calls, _in_use }), unused, TaskHandle::new(move || task.abort()))
     }
 }
