@@ -171,6 +171,30 @@ fn the_abandoned_waits_of_a_deployment_count_against_nothing() {
 }
 
 #[test]
+fn abandoned_waits_for_promises_grow_neither_the_row_nor_the_journal() {
+    let mut it = Cluster::new(NEWEST);
+    it.start("flow/a");
+    for at in 0..300 {
+        it.operate(
+            "flow/a",
+            [
+                json!({"answer": 2 * at + 1, "await_promise": "stop"}),
+                json!({"answer": 2 * at + 2, "await_promise": format!("turn {at}")}),
+            ],
+        );
+    }
+    assert_eq!(it.run("flow/a").promises.len(), 64);
+    for (name, waits) in [("stop", 300), ("turn 200", 1)] {
+        let before = it.run("flow/a");
+        let complete = json!({"name": name, "outcome": {"value": "MTEx".repeat((1 << 20) / 3)}});
+        let after = it.operate("flow/a", [json!({"answer": 1_000 + waits, "complete_promise": complete})]);
+        assert_eq!(after.entries, before.entries + waits + 2);
+        assert!(after.bytes < before.bytes + (3 << 20));
+    }
+    it.change("flow/a", "cancel", json!({"force": true}));
+}
+
+#[test]
 fn a_cancellation_reaches_the_children_that_a_handler_has_dropped() {
     let mut it = Cluster::new(NEWEST);
     it.host(1, true);
@@ -230,5 +254,37 @@ fn a_culprit_clears_its_neighbour() {
             it.wait(7);
         }
         assert_eq!((it.run("w/poison").state(), it.run("w/long").losses), (RunState::Stuck, losses));
+    }
+}
+
+#[test]
+fn a_culprit_clears_a_neighbour_that_has_no_host() {
+    let mut it = Cluster::new(NEWEST);
+    let serves = json!([{"workflow": "v", "version": 1}, {"workflow": "w", "version": 1}]);
+    it.send(json!({"keep_host": {"id": 1, "protocol": 1, "serves": serves}}));
+    it.hosts.push(1);
+    it.start("w/poison");
+    it.start("v/long");
+    for (next, losses) in [(2, 1), (3, 1), (4, 0)] {
+        it.record("w/poison", json!({"waits": {}}));
+        it.hosts.pop();
+        it.host(next, true);
+        it.wait(7);
+        assert_eq!(it.run("v/long").losses, losses);
+    }
+}
+
+#[test]
+fn a_workflow_and_its_state_go_a_day_after_its_end() {
+    let mut it = Cluster::new(NEWEST);
+    it.start("flow/a");
+    it.operate("flow/a", [json!({"write_state": {"name": "n", "value": ONE}})]);
+    it.record("flow/a", json!({"progress": {"result": {"value": ONE}}}));
+    for (hours, is_kept) in [(23, true), (2, false)] {
+        it.world.wait(Duration::from_secs(hours * 3_600));
+        it.send(json!({"turn_runs": {}}));
+        let rows = it.world.view().1;
+        let (state, _) = object::state_page(&rows, ("flow", "a"), "", 1_000).unwrap();
+        assert_eq!([workflow::find(&rows, "flow", "a").unwrap().is_some(), !state.is_empty()], [is_kept; 2]);
     }
 }

@@ -112,6 +112,11 @@ impl Journal {
                     self.commands += 1;
                 }
                 run_entry::Kind::Command => self.command(rows, run, &entry, out)?,
+                _ if entry.same_as > 0 => {
+                    let first = workflow::entry(rows, run, entry.same_as)?
+                        .ok_or_else(|| Fault::new("an answer repeats an entry that its journal lacks"))?;
+                    self.notify(&RunEntry { call: entry.call, ..first }, out);
+                }
                 _ => self.notify(&entry, out),
             }
             self.sent += 1;

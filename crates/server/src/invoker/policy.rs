@@ -71,3 +71,26 @@ pub(super) fn abridged(trace: &str) -> String {
     let tail = (trace.len() - HALF..).find_map(|at| trace.get(at..)).unwrap_or_default();
     format!("{}\n…\n{tail}", cut(trace, HALF))
 }
+
+#[cfg(test)]
+mod tests {
+    use cairn_model::proto::v1::Invocation;
+
+    use super::*;
+
+    #[test]
+    fn pauses_double_up_to_a_minute_until_the_call_is_stuck() {
+        let pause_after = |failures| {
+            let run = Run { invocation: Some(Invocation { failures, ..Invocation::default() }), ..Run::default() };
+            match next_attempt(&run, &DurableHandler::default(), false, String::new()) {
+                End::Failed(failure) => Some(failure.pause_ms),
+                End::Stuck(_) => None,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(
+            [0, 2, 68, 69].map(pause_after),
+            [Some(RETRY_FIRST_MS), Some(4 * RETRY_FIRST_MS), Some(60_000), None]
+        );
+    }
+}

@@ -11,6 +11,7 @@
 //! | `TaskWaiter` | task, run, call | the run's key |
 //! | `Timer` | run, calendar time, call | the timer |
 //! | `Child` | run, number of the child | the child's key |
+//! | `Promise` | run, hash of the promise's name | |
 //! | `SignalKey` | run, hash of the idempotency key | hash of the signal |
 //! | `SignalOrder` | run, number of the idempotency key | hash of the key |
 
@@ -36,6 +37,7 @@ pub(super) enum Tag {
     Charged = 11,
     Timer = 12,
     Child = 13,
+    Promise = 14,
 }
 
 impl Tag {
@@ -81,6 +83,9 @@ pub(super) fn of(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
         let is_on_trial = [u8::from(quarantine::is_on_trial(run))];
         let key = Tag::Suspect.key(&[&number_key(run.host), &is_on_trial, &number_key(run.marked), &number]);
         keys.push((Table::RunIndexes, key));
+    } else if is_running && !run.lost_hosts.is_empty() {
+        // It executes on no host, and is listed last so that it can be acquitted. Only format 8 has `lost_hosts`.
+        keys.push((Table::RunIndexes, Tag::Suspect.key(&[&number_key(u64::MAX), &[0], &number_key(0), &number])));
     }
     keys
 }

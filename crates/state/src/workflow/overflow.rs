@@ -1,8 +1,8 @@
-//! The timers and children that a run's row does not list, from format 8 on.
+//! The timers, children and promises that a run's row does not list, from format 8 on.
 //!
 //! Each record rewrites the row, so its lists must stay short. An SDK never says that it has abandoned a wait, and a loop
-//! with timeouts leaves thousands. So the row of a deployment's run has its earliest timers and its first children, and
-//! `RunIndexes` has the rest. A Rust handler's children move there when it stops waiting for them.
+//! with timeouts leaves thousands. So the row of a deployment's run has its earliest timers and its first children and
+//! promises, and `RunIndexes` has the rest. A Rust handler's children move there when it stops waiting for them.
 
 use cairn_model::error::{Context as _, Fault};
 use cairn_model::proto::v1::{Run, RunName, RunTimer};
@@ -15,10 +15,10 @@ use super::{add_timer, find, first_rows, has_large_runs, key, timer_key};
 use crate::machine::Apply;
 use crate::table::{self, key_number, number_key};
 
-/// The timers, and the children, in the row of a deployment's run.
+/// The timers, the children and the promises in the row of a deployment's run.
 const LISTED_MAX: usize = 64;
 
-/// Moves the latest timer and the last child out of the row of a deployment's run, if it has too many.
+/// Moves the latest timer, child and promise out of the row of a deployment's run, if it has too many.
 pub(super) fn trim(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     if !has_large_runs(apply) {
         return Ok(());
@@ -32,6 +32,12 @@ pub(super) fn trim(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         apply.rows.remove(Table::RunTimers, &timer_key(last.due_ms, run.number, last.call))?;
         let place = Tag::Timer.key(&[&number_key(run.number), &number_key(last.due_ms), &number_key(last.call)]);
         apply.rows.put(Table::RunIndexes, &place, &last.encode_to_vec())?;
+    }
+    if run.promises.len() > LISTED_MAX
+        && let Some(topic) = run.promises.pop()
+    {
+        run.has_overflow = true;
+        apply.rows.put(Table::RunIndexes, &promise_key(run, &topic), &[])?;
     }
     match run.children.get(LISTED_MAX).cloned() {
         Some(child) => unlist_child(apply, run, &child),
@@ -66,6 +72,15 @@ pub(super) fn forget_child(apply: &mut Apply<'_>, parent: u64, child: &Run) -> R
     Ok(())
 }
 
+/// A promise that the run has waited for is completed.
+pub(super) fn forget_promise(apply: &mut Apply<'_>, run: &mut Run, topic: &[u8]) -> Result<(), Fault> {
+    run.promises.retain(|other| other != topic);
+    if run.has_overflow {
+        apply.rows.remove(Table::RunIndexes, &promise_key(run, topic))?;
+    }
+    Ok(())
+}
+
 /// The keys of the children in a run's row, and of up to `most` others.
 pub(super) fn children(rows: &impl Read, run: &Run, most: usize) -> Result<Vec<Vec<u8>>, Fault> {
     let mut keys: Vec<_> = run.children.iter().map(|child| key(&child.workflow, &child.id)).collect();
@@ -81,13 +96,20 @@ pub(super) fn children(rows: &impl Read, run: &Run, most: usize) -> Result<Vec<V
 
 /// Removes the rows of a run that ends.
 pub(super) fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    for tag in [Tag::Timer, Tag::Child] {
+    for (place, _) in rows_of(&apply.rows, run, Tag::Promise, usize::MAX)? {
+        super::object::stop_waiting(apply, &place[9..], run)?;
+    }
+    for tag in [Tag::Timer, Tag::Child, Tag::Promise] {
         for (place, _) in rows_of(&apply.rows, run, tag, usize::MAX)? {
             apply.rows.remove(Table::RunIndexes, &place)?;
         }
     }
     run.has_overflow = false;
     Ok(())
+}
+
+fn promise_key(run: &Run, topic: &[u8]) -> Vec<u8> {
+    Tag::Promise.key(&[&number_key(run.number), topic])
 }
 
 fn child_key(parent: u64, child: &Run) -> Vec<u8> {

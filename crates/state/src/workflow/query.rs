@@ -64,6 +64,9 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
         entry.name = workflow::operation_text(&operation);
         entry.answer = operation.answer;
     }
+    for entry in entries.iter_mut().filter(|entry| entry.same_as > 0) {
+        entry.name = format!("the same as entry {}", entry.same_as);
+    }
     Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)), may_change: false })
 }
 

@@ -69,6 +69,7 @@ fn needs(rows: &impl Read, run: &Run, child: &Run) -> Result<bool, Fault> {
             results::calls_for(rows, &child.key, run)?.iter().any(|call| needed.calls.contains(&(*call as u32)))
         }
         // The call may race with any other wait. Hosts report those for signals only in words.
+        None if is_deployed(run) && run.has_overflow => false,
         None => run.timers.is_empty() && run.promises.is_empty() && !run.waits_for.contains("signal \""),
     })
 }

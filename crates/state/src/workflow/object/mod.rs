@@ -74,7 +74,7 @@ pub(crate) use self::operate::signal_from_outside;
 pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
 pub use self::results::find_invocation;
 pub(crate) use self::results::{each_result, migrate as migrate_results};
-pub(super) use self::results::{forget_results, has_old_results, stop_awaiting};
+pub(super) use self::results::{forget_results, has_old_results, stop_awaiting, stop_waiting};
 pub use self::store::{each_object, get_object, state_page};
 use crate::machine::Apply;
 

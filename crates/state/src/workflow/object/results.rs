@@ -258,25 +258,36 @@ pub(super) fn answer_waiters(
     let copies_max = WAITERS_MAX * RUN_COMMAND_BYTES_MAX / outcome.encoded_len().max(1);
     let why =
         || format!("a result of {} bytes was dropped: over {copies_max} calls wait for it", outcome.encoded_len());
-    for (at, (place, key)) in waiting.into_iter().enumerate() {
-        let outcome = if at < copies_max { outcome } else { &super::failure(super::OVER_LIMIT, why()) };
+    // The number of the last deployment's run that got a copy, and that entry's position. A run's waits are adjacent.
+    let mut copied = None;
+    let mut copies = 0;
+    for (place, key) in waiting {
+        let number = key_number(&place[1 + ID_BYTES..][..8])?;
+        let same_as = copied.filter(|(run, _)| *run == number).map_or(0, |(_, position)| position);
+        copies += usize::from(same_as == 0);
+        let outcome = match same_as {
+            0 if copies <= copies_max => outcome,
+            0 => &super::failure(super::OVER_LIMIT, why()),
+            _ => &CallOutcome::default(),
+        };
         apply.rows.remove(Table::Invocations, &place)?;
-        ended
-            .iter()
-            .try_for_each(|ended| overflow::forget_child(apply, key_number(&place[1 + ID_BYTES..][..8])?, ended))?;
+        ended.iter().try_for_each(|ended| overflow::forget_child(apply, number, ended))?;
         let is_own = ended.is_some_and(|ended| key_of(ended) == key);
         let Some(call) = waiter(&apply.rows, &place, &key)?.filter(|_| !is_own) else { continue };
         let Some(mut run) = take(apply, &key)? else { continue };
         run.children.retain(|child| ended.is_none_or(|it| (&it.workflow, &it.id) != (&child.workflow, &child.id)));
         if has_large_runs(apply) {
-            run.promises.retain(|other| other != topic);
+            overflow::forget_promise(apply, &mut run, topic)?;
+            if same_as == 0 && is_deployed(&run) {
+                copied = Some((number, run.entries));
+            }
         }
         let name = run.pending.iter().find(|it| it.call == call).map(|it| it.name.clone()).unwrap_or_default();
         let is_cancelled = run.cancelled && ended.is_some_and(|ended| ended.state() == RunState::Cancelled);
         append_result(
             apply,
             &mut run,
-            RunEntry { name, is_cancelled, ..entry_of(apply, Kind::Answer, call, outcome) },
+            RunEntry { name, is_cancelled, same_as, ..entry_of(apply, Kind::Answer, call, outcome) },
         )?;
         put(apply, &mut run)?;
     }
@@ -284,7 +295,7 @@ pub(super) fn answer_waiters(
 }
 
 /// Removes the rows of waiters whose promise will not be completed.
-pub(super) fn stop_waiting(apply: &mut Apply<'_>, topic: &[u8], run: &Run) -> Result<(), Fault> {
+pub(in crate::workflow) fn stop_waiting(apply: &mut Apply<'_>, topic: &[u8], run: &Run) -> Result<(), Fault> {
     let own = prefix_range(&tagged(b'w', &[topic, &number_key(run.number)]));
     let rows = first_rows(&apply.rows, Table::Invocations, own, usize::MAX)?;
     rows.iter().try_for_each(|(place, _)| apply.rows.remove(Table::Invocations, place).map(drop))
