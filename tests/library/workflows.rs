@@ -492,3 +492,25 @@ fn a_restart_keeps_its_version_unless_it_asks_for_the_newest() {
     let mut cluster = cluster.workflow("endless", 2, |_, round: u8| async move { Ok(round) });
     assert_eq!(cluster.result("endless", "1"), Ok(2));
 }
+
+#[test]
+fn a_child_outlasts_its_parents_end_and_a_started_run_also_its_cancellation() {
+    async fn parent(run: Run, starts: bool) -> Result<(), Stop> {
+        if starts {
+            run.start("nap", "started", &()).await?;
+            return run.sleep(DAY).await;
+        }
+        select! {
+            biased;
+            ended = run.run::<()>("nap", "child", &()) => ended,
+            slept = run.sleep(SECOND) => slept,
+        }
+    }
+    let nap = |run: Run, (): ()| run.sleep(DAY);
+    let mut cluster = TestCluster::new(1).calm().workflow("parent", 1, parent).workflow("nap", 1, nap);
+    cluster.start("parent", "ends", false);
+    cluster.start("parent", "cancelled", true);
+    cluster.run_for(60 * SECOND);
+    cluster.cancel("parent", "cancelled");
+    assert_eq!(["child", "started"].map(|id| cluster.result::<()>("nap", id)), [Ok(()), Ok(())]);
+}

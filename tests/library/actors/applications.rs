@@ -131,3 +131,22 @@ fn a_stop_interrupts_a_start_that_hangs() {
         }
     });
 }
+
+#[test]
+fn dependents_fail_with_a_root_supervisor_until_they_are_started_again() {
+    on_a_node(|system, log| async move {
+        for it in [application("db", &log), application("web", &log).depends_on("db"), application("mail", &log)] {
+            system.add_application(it).unwrap();
+        }
+        system.start_application("web").await.and(system.start_application("mail").await).unwrap();
+        system.actor::<Probe>("db").unwrap().tell(Do::Fail).await.unwrap();
+        system.sleep(seconds(30)).await;
+        let has_failed = |name| matches!(system.application_state(name), Some(ApplicationState::Failed(_)));
+        assert_eq!(
+            (["db", "web", "mail"].map(has_failed), system.readiness().is_ready()),
+            ([true, true, false], false)
+        );
+        assert_eq!(system.start_application("web").await.unwrap(), ["db", "web"]);
+        assert!(system.readiness().is_ready());
+    });
+}

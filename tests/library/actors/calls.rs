@@ -151,3 +151,15 @@ fn joins_and_leaves_share_commands() {
             .await;
     });
 }
+
+#[test]
+fn a_repeating_timer_keeps_no_activation() {
+    on_a_node(|system, log| async move {
+        serve_probes(&system, "room", &log, vec![]).await;
+        system.actor::<Probe>("room/1").unwrap().ask(Do::Timers).await.unwrap();
+        system.sleep(millis(800)).await;
+        assert_eq!(system.statistics().activations, 1);
+        system.sleep(seconds(4)).await;
+        assert_eq!(system.statistics().activations, 0);
+    });
+}

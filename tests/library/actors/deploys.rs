@@ -208,3 +208,30 @@ fn a_long_queue_ends_between_two_messages() {
         assert_eq!((actor.stop().await, system.dead_letters()), (Ok(Exit::Normal), 83));
     });
 }
+
+#[test]
+fn a_link_a_timer_or_the_option_keeps_an_actor_in_place() {
+    async fn serve(system: System, log: Log) {
+        for kind in ["fixed", "free", "linked", "timed"] {
+            let log = log.clone();
+            let factory = move |_| std::future::ready(Ok(log.probe()));
+            system.register_kind_with(kind, factory, Options::new().rebalance(kind != "fixed")).await.unwrap();
+        }
+    }
+    simulate(0..2, |sim| async move {
+        let log = Log::default();
+        let (a, b) = (probes(&sim, "a", &log).await, empty(&sim, "b").await);
+        a.run(|system| serve(system, log.clone())).await;
+        let (link, timer) = (Do::Link("p@a".into()), Do::After(3_600_000, note("due")));
+        for (kind, step) in [("fixed", Do::Add(1)), ("free", Do::Add(1)), ("linked", link), ("timed", timer)] {
+            for id in 0..8 {
+                ask(&a, &format!("{kind}/{id}"), step.clone()).await.unwrap();
+            }
+        }
+        log.take();
+        b.run(|system| serve(system, log.clone())).await;
+        sim.sleep(seconds(90)).await;
+        let moves = log.take();
+        assert!(!moves.is_empty() && moves.iter().all(|it| it.contains(" free/")), "{moves:?}");
+    });
+}

@@ -112,3 +112,37 @@ fn a_failed_start_stops_what_has_started() {
         );
     });
 }
+
+#[test]
+fn backoff_doubles_to_its_cap_and_old_restarts_are_forgotten() {
+    on_a_node(|system, log| async move {
+        let tree = Supervisor::new("root", Strategy::OneForOne).intensity(3, seconds(20));
+        let _root = system.supervise(tree.backoff(seconds(1), seconds(3)).child(child("p", &log))).await.unwrap();
+        for _ in 0..2 {
+            for pause in [1_000, 2_000, 3_000] {
+                log.take();
+                system.actor::<Probe>("p").unwrap().ask(Do::Panic).await.unwrap_err();
+                system.sleep(millis(pause - 200)).await;
+                assert_eq!(log.take(), [""; 0]);
+                system.sleep(millis(400)).await;
+                assert_eq!(log.take(), ["start p@n"]);
+            }
+            system.sleep(seconds(20)).await;
+        }
+    });
+}
+
+#[test]
+fn a_crashed_child_keeps_its_global_name_and_its_groups() {
+    on_a_node(|system, log| async move {
+        let tree = Supervisor::new("root", Strategy::OneForOne).child(child("p", &log));
+        let _root = system.supervise(tree).await.unwrap();
+        let (p, pool) = (system.actor::<Probe>("p").unwrap(), system.group::<Probe>("pool").unwrap());
+        system.register_global("boss", &p).await.unwrap();
+        pool.join(&p).await.unwrap();
+        p.ask(Do::All(vec![Do::Add(100), Do::Panic])).await.unwrap_err();
+        system.sleep(seconds(10)).await;
+        assert_eq!(system.actor::<Probe>("boss@global").unwrap().ask(Do::Add(1)).await, Ok(1));
+        assert_eq!(pool.ask_one(Do::Add(1)).await, Ok(2));
+    });
+}

@@ -130,3 +130,28 @@ fn traffic_ends_only_the_subscriptions_of_its_own_space() {
         })
     });
 }
+
+#[test]
+fn a_hold_outlasts_its_ttl_and_an_outage_and_a_dead_letter_never_expires() {
+    simulate(0..2, |sim| async move {
+        let node = empty(&sim, "n").await;
+        node.run(|system| async move {
+            let [jobs, dead] = ["jobs", "dead"].map(|it| system.client().unwrap().with_timeout(seconds(50)).tuples(it));
+            jobs.write_expiring([1], seconds(2)).await.and(jobs.write_expiring([2], seconds(60)).await).unwrap();
+            let short = jobs.take_held([1], millis(0), seconds(40)).await.unwrap().unwrap();
+            let long = jobs.take_held([2], millis(0), seconds(40)).await.unwrap().unwrap();
+            jobs.release_after(long.receipt(), seconds(3)).await.unwrap();
+            assert_eq!(jobs.counts([()]).await, Ok((0, 2)));
+            system.sleep(seconds(5)).await;
+            (0..3).for_each(|member| sim.kill_member(member));
+            system.sleep(seconds(120)).await;
+            sim.restart_members();
+            jobs.release(short.receipt()).await.unwrap();
+            assert_eq!(jobs.counts([()]).await, Ok((1, 0)));
+            assert_eq!(jobs.with_dead_letters("dead", 1).take([2], millis(0)).await, Ok(None));
+            system.sleep(seconds(70)).await;
+            assert_eq!(dead.count([2]).await, Ok(1));
+        })
+        .await;
+    });
+}
