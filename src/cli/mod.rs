@@ -32,6 +32,7 @@ use self::node::{credentials, start, stopped};
     after_help = "Examples:\n  cairn dev\n  cairn kv put greeting hello\n  cairn run -- sh -c 'echo hello'\n  cairn cluster status\n\n\
         Exit status:\n  0    done\n  1    refused or not found\n  2    invalid command line or configuration\n  \
         3    not done: no member or no majority could be reached\n  4    the outcome is unknown\n  \
+        5    apply --check: something would change\n  \
         70   a node stopped itself because it could not continue safely\n  141  the reader of the output has gone"
 )]
 struct Cli {

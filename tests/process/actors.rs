@@ -80,6 +80,9 @@ fn a_counter_serves_those_who_have_the_permission() {
     allowed.is_refused("actor link counter@node1 typo@node1", "typo@node1 is not running");
     allowed.does("actor join counter@node1 pool");
     assert_eq!(root.json("actor list")[0]["groups"][0], "pool");
+    assert_eq!(root.json("actor status counter@node1")["groups"][0], "pool");
+    root.is_refused("actor status other@node1", "is not running");
+    root.is_refused("app delete shop", "can only be stopped");
     let port = root.json("actor nodes")[0]["address"].as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap();
     assert!(shipping::get(port, "/metrics").unwrap().contains("cairn_actor_node_actors 1\n"));
     // After `kill -9` the name is free when the lease has ended.

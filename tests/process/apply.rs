@@ -99,3 +99,15 @@ fn an_export_is_the_same_job_without_its_files() {
     assert_eq!(apply(&cluster, "j --check", 0), "a none");
     Secured::start(&[]).root().is_refused(&format!("job run {file}"), "does not have the blob data");
 }
+
+#[test]
+fn a_time_limit_ends_the_wait_and_a_failed_run_gives_its_status() {
+    let cluster = Secured::start(&[]);
+    write(&cluster, "jobs/a", "command = ['sleep', '600']");
+    write(&cluster, "jobs/b", "needs = ['a']\ncommand = ['true']");
+    apply(&cluster, "jobs --timeout 1s", 4);
+    until("the run goes on", || cluster.root().runs("job stop a").status.success());
+    assert!(!cluster.root().runs("job status b").status.success());
+    write(&cluster, "bad/c", "command = ['sh', '-c', 'exit 7']");
+    cluster.root().is_refused(&format!("apply {}", cluster.path("bad")), "exited with status 7");
+}

@@ -30,6 +30,11 @@ pub enum AppCommand {
     Start(Selected),
     /// Stop an application after those that depend on it, on one node after another, until it or its node is started
     Stop(Selected),
+    /// Stop and delete a WebAssembly service
+    Delete {
+        /// Name of the application
+        application: String,
+    },
 }
 
 #[derive(Args)]
@@ -46,6 +51,15 @@ impl AppCommand {
         let (client, output) = (connection.client()?, connection.output);
         let (wanted, node) = match self {
             Self::Deploy(deploy) => return deploy.run(connection).await,
+            Self::Delete { application } => {
+                let job = client.qualified(application);
+                if wasm::all(&client).await?.iter().all(|it| it.name != job) {
+                    return Err(Failure::Refused(format!(
+                        "there is no WebAssembly service {job}; an actor node's application can only be stopped"
+                    )));
+                }
+                return JobCommand::Delete { job }.run(connection).await;
+            }
             Self::List { node } => (None, node),
             Self::Status(it) | Self::Start(it) | Self::Stop(it) => (Some(&it.application), &it.node),
         };
@@ -79,7 +93,9 @@ impl AppCommand {
             return Err(Failure::Refused(format!("no actor node that you may view has an application {name:?}")));
         }
         match self {
-            Self::Deploy(_) | Self::List { .. } | Self::Status(_) => show(output, &found, wanted.is_some()),
+            Self::Deploy(_) | Self::Delete { .. } | Self::List { .. } | Self::Status(_) => {
+                show(output, &found, wanted.is_some())
+            }
             Self::Start(it) | Self::Stop(it) => {
                 let nodes: Vec<_> = found.iter().map(|(node, _)| &node.name).collect();
                 return Ok(change(&client, output, &nodes, &it.application, starts).await?.unwrap_or(silent));

@@ -24,6 +24,12 @@ pub enum ActorCommand {
         /// Name of an actor node
         node: Option<String>,
     },
+    /// Show one actor, without activating it
+    Status {
+        /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
+        #[arg(value_parser = parse_address)]
+        address: String,
+    },
     /// Show a node's actors under their supervisors
     Tree {
         /// Name of an actor node
@@ -124,6 +130,7 @@ impl ActorCommand {
         };
         match self {
             Self::List { node } => return list(&client, output, node.as_deref().unwrap_or_default()).await,
+            Self::Status { address } => return status(&client, output, address).await,
             Self::Tree { node } => tree(output, node, &client.list_actors(node).await?),
             Self::Ask(Message { address, message }) | Self::Tell(Message { address, message }) => {
                 let (message, asks) =
@@ -197,7 +204,8 @@ fn actor_row(label: String, node: &str, actor: &ActorStatus) -> Vec<String> {
     vec![label, node.into(), kind.into(), mailbox, actor.handled.to_string(), actor.restarts.to_string(), notes]
 }
 
-async fn list(client: &Client, output: Output, node: &str) -> Result<i32, Failure> {
+/// The nodes, and their actors, each with its node's name.
+async fn gather(client: &Client, node: &str) -> Result<(Vec<NodeReport>, Vec<(String, ActorStatus)>), Failure> {
     let (mut nodes, mut all) = (client.actor_nodes(node).await?, Vec::new());
     for node in nodes.iter_mut().filter(|node| node.unreachable.is_empty()) {
         match client.list_actors(&node.name).await {
@@ -207,6 +215,31 @@ async fn list(client: &Client, output: Output, node: &str) -> Result<i32, Failur
             Err(error) => return Err(error.into()),
         }
     }
+    Ok((nodes, all))
+}
+
+async fn status(client: &Client, output: Output, wanted: &str) -> Result<i32, Failure> {
+    let global = wanted.strip_suffix("@global");
+    let node = match ActorAddress::parse(wanted, None) {
+        Ok(ActorAddress::Named { node, .. }) => node,
+        _ => String::new(),
+    };
+    let (nodes, all) = gather(client, &node).await?;
+    let is_it = |(node, actor): &&(String, ActorStatus)| {
+        address(node, actor) == wanted || actor.global_names.iter().any(|name| Some(&**name) == global)
+    };
+    let Some((node, actor)) = all.iter().find(is_it) else {
+        return match report_silent(&nodes) {
+            0 => Err(Failure::Refused(format!("{wanted} is not running"))),
+            status => Ok(status),
+        };
+    };
+    output::one(output, &actor_json(node, actor), &COLUMNS, &actor_row(address(node, actor), node, actor));
+    Ok(0)
+}
+
+async fn list(client: &Client, output: Output, node: &str) -> Result<i32, Failure> {
+    let (nodes, all) = gather(client, node).await?;
     match output {
         Output::Json => output::json(&all.iter().map(|(node, actor)| actor_json(node, actor)).collect()),
         _ => {

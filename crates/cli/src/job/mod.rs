@@ -19,7 +19,10 @@ use cairn_jobs::rollout::Goal;
 pub(crate) use cairn_jobs::status::newest;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, PutJob, PutJobReply, RunPhase};
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{
+    GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, PutJob, PutJobReply, RunPhase, TaskPhase,
+};
 use cairn_model::rules::job::check_put;
 use cairn_model::rules::namespace;
 use cairn_model::rules::schedule::Schedule;
@@ -229,6 +232,9 @@ impl JobCommand {
                 }
             }
             Self::Logs { job, run, step, selection } => {
+                if connection.output == Output::Json {
+                    tell!("warning: output is printed as it was written; GET /v1/jobs/{job}/logs has it as JSON");
+                }
                 let client = connection.client()?;
                 let (_, reply) = find(&client, job).await?;
                 if newest(&reply).service.is_some() && run.is_none() {
@@ -362,7 +368,16 @@ pub(crate) async fn start(connection: &Connection, client: &Client, name: &str) 
 pub(crate) async fn await_run(client: &Client, job: &str, number: u64) -> Result<Report, Failure> {
     let run = runs::wait(client, job, number).await?;
     let row = run_row(&run);
-    let words = format!("run {number} of job {job} {}; see: cairn job logs {job}", row[1]);
+    let mut cause = String::new();
+    if let Some(step) =
+        run.steps.iter().find(|step| step.phase() == TaskPhase::Failed && run.phase() == RunPhase::Failed)
+        && let Ok(reply) = client.get_task(By::Id(step.task)).await
+        && let Some(exit) = reply.found.and_then(|mut task| task.attempts.pop()?.exit)
+    {
+        let subject = if step.name.is_empty() { "it" } else { &step.name };
+        cause = format!(": {subject} {}", output::printable(cairn_model::problems::exit_text(&exit).as_bytes()));
+    }
+    let words = format!("run {number} of job {job} {}{cause}; see: cairn job logs {job}", row[1]);
     Ok(Report { document: run_json(&run), row, words, is_success: run.phase() == RunPhase::Succeeded })
 }
 

@@ -13,8 +13,9 @@ use cairn_model::error::Reject;
 use cairn_model::rules::namespace;
 use cairn_sdk::client::{Client, ClientError};
 use clap::Args;
-use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use serde_json::json;
 
 use self::plan::{Action, Item, Plan};
@@ -44,6 +45,10 @@ pub struct Apply {
     /// Take over jobs that another folder has applied, or none
     #[arg(long)]
     adopt: bool,
+
+    /// Stop waiting for the jobs after this long, and exit with 4; what has begun goes on [default: no limit]
+    #[arg(long, value_parser = crate::units::span, value_name = "TIME")]
+    timeout: Option<std::time::Duration>,
     #[command(flatten)]
     vars: Vars,
 }
@@ -85,15 +90,16 @@ impl Apply {
             print(connection.output, &plan, None);
             return Ok(if plan.rows().all(|(_, action, _)| action == Action::Keep) { 0 } else { CHANGES });
         }
+        let interruption = self.interruption(&client).shared();
         for item in plan.items.iter().filter(|item| item.action != Action::Keep) {
-            upload::send(&client, &item.local.sources).await?;
+            unless(interruption.clone(), upload::send(&client, &item.local.sources)).await?;
         }
-        let mut results = deploy_all(&client, &plan.items).await;
+        let mut results = deploy_all(&client, &plan.items, interruption.clone()).await;
         // A job that has left the folder may be what another one is to replace.
         let unready = results.iter().find(|(_, result)| !is_ready(result)).map(|it| it.0.clone());
         for (name, action) in &plan.pruned {
             let result = match &unready {
-                None => prune(&client.in_namespace(""), &plan, name, *action).await,
+                None => unless(interruption.clone(), prune(&client.in_namespace(""), &plan, name, *action)).await,
                 Some(other) => Err(Failure::Refused(format!("skipped, because {other} is not ready"))),
             };
             results.insert(name.clone(), result);
@@ -104,6 +110,27 @@ impl Apply {
             _ => 1,
         };
         Ok(results.into_values().filter_map(Result::err).map(status).max().unwrap_or(0))
+    }
+
+    /// Waits for the time limit or a signal, and says which has come.
+    async fn interruption(&self, client: &Client) -> &'static str {
+        tokio::select! {
+        biased;
+        Ok(()) = cairn_sys::stop_signal() => "apply was interrupted",
+        Some(()) = OptionFuture::from(self.timeout.map(|span| client.pause(span))) => "--timeout has passed",
+        else => std::future::pending().await,
+        }
+    }
+}
+
+async fn unless<T>(
+    interruption: impl Future<Output = &'static str>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+    biased;
+    why = interruption => Err(ClientError::Unknown(why.into()).into()),
+    done = work => done,
     }
 }
 
@@ -119,18 +146,33 @@ async fn prune(client: &Client, plan: &Plan, name: &str, action: Action) -> Resu
 }
 
 /// Deploys each job as soon as those before it are ready.
-async fn deploy_all(client: &Client, items: &[Item]) -> Results {
+async fn deploy_all(client: &Client, items: &[Item], interruption: impl Future<Output = &'static str>) -> Results {
+    let mut interruption = std::pin::pin!(interruption);
     let mut waiting = Vec::from_iter(items);
     let mut running = FuturesUnordered::new();
     let mut results = Results::new();
-    loop {
+    let why = loop {
         for item in waiting.extract_if(.., |item| item.after.iter().all(|name| results.contains_key(name))) {
             let unready = item.after.iter().find(|name| !is_ready(&results[*name]));
             running.push(async move { (item, deploy(client, item, unready).await) });
         }
-        let Some((item, result)) = running.next().await else { return results };
+        let next = tokio::select! {
+        biased;
+        next = running.next() => next,
+        why = &mut interruption => break why,
+        };
+        let Some((item, result)) = next else { return results };
         results.insert(item.name().into(), result);
+    };
+    results.extend(
+        waiting.iter().map(|item| (item.name().into(), Err(Failure::Refused(format!("skipped, because {why}"))))),
+    );
+    for item in items {
+        results
+            .entry(item.name().into())
+            .or_insert_with(|| Err(ClientError::Unavailable(format!("{why}; it may go on in the cluster")).into()));
     }
+    results
 }
 
 async fn readiness(client: &Client, name: &str) -> Result<Readiness, Failure> {
