@@ -44,7 +44,7 @@ impl exec_server::Exec for ExecService {
             let command = shlex::try_join(spec.command.iter().map(String::as_str)).unwrap_or_default();
             access.audit(audit::entry("exec", name, command)).await?;
             if worker != server.identity.id {
-                return match forward(access.channel(worker)?, input).await {
+                return match super::reach::promptly(server, forward(access.channel(worker)?, input)).await {
                     Ok(output) => Ok(output.map(StreamExt::boxed)),
                     Err(status) if status.code() == tonic::Code::Unimplemented => {
                         Err(Status::failed_precondition(format!("worker {worker} must be upgraded for this")))

@@ -203,7 +203,7 @@ impl TasksService {
         let Some((_, channel)) = found else { return Err(unreachable(Status::unavailable("it has left"))) };
         let request = as_member(request);
         let mut client = TasksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let pieces = client.output(request).await.map_err(&unreachable)?.into_inner();
+        let pieces = super::reach::promptly(&self.0, client.output(request)).await.map_err(&unreachable)?.into_inner();
         Ok(Response::new(pieces.map(move |piece| piece.map_err(&unreachable)).boxed()))
     }
 }

@@ -155,6 +155,11 @@ pub(crate) async fn nowhere(request: Request) -> Response {
     let path = request.uri().path();
     match is_grpc(request.headers()) {
         true => Status::unimplemented(format!("unknown service {path}")).into_http(),
+        false if path.starts_with("/v1/") => super::call::Refusal(
+            StatusCode::NOT_FOUND,
+            format!("{path}: there is nothing here; /v1/openapi.json lists the routes"),
+        )
+        .into_response(),
         false => (StatusCode::NOT_FOUND, format!("{path}: there is nothing here\n")).into_response(),
     }
 }

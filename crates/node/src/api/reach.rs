@@ -1,5 +1,7 @@
 //! Permission check, audit record and routing for calls that access an attempt or a volume on a worker.
 
+use std::time::Duration;
+
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::io::Channel;
 use cairn_model::io::FORWARDED;
@@ -8,6 +10,15 @@ use cairn_model::time::Monotonic;
 use cairn_server::{Caller, Server};
 use cairn_state::{namespace, task};
 use tonic::{Request, Status};
+
+/// Less than the three seconds of a client's attempt, so that the error names the worker and not this server.
+const WORKER_TIMEOUT: Duration = Duration::from_millis(2_700);
+
+/// Waits for the start of a worker's answer.
+pub(super) async fn promptly<T>(server: &Server, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let answer = server.io.clock.timeout(WORKER_TIMEOUT, call).await;
+    answer.unwrap_or_else(|_| Err(Status::unavailable(format!("no answer within {WORKER_TIMEOUT:?}"))))
+}
 
 /// One such call.
 pub(super) struct Access<'a> {
