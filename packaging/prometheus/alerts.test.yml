@@ -121,6 +121,7 @@ tests:
       - { series: 'cairn_problem{job="member_unreachable",instance="n1",kind="member_unreachable",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="member_behind",instance="n1",kind="member_behind",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="certificate_expires",instance="n1",kind="certificate_expires",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="worker_offline",instance="n1",kind="worker_offline",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="job_failed",instance="n1",kind="job_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="service_degraded",instance="n1",kind="service_degraded",name="x"}', values: 1x30 }
@@ -195,6 +196,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: certificate_expires, name: x }
             exp_annotations: { summary: "The certificate of member x expires within 14 days." }
+      - alertname: CairnBackupStale
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: backup_stale, name: x }
+            exp_annotations: { summary: "The backup of member x is stale." }
       - alertname: CairnWorkerOffline
         eval_time: 20m
         exp_alerts:

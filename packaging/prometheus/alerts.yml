@@ -56,6 +56,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "The certificate of member {{ $labels.name }} expires within 14 days." }
+      - alert: CairnBackupStale
+        expr: max by (job, name) (cairn_problem{kind="backup_stale"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "The backup of member {{ $labels.name }} is stale." }
       - alert: CairnWorkerOffline
         expr: max by (job, name) (cairn_problem{kind="worker_offline"})
         for: 2m

@@ -5,6 +5,7 @@
 mod actors;
 mod apply;
 mod artifacts;
+mod backups;
 mod bank;
 mod bounds;
 mod containers;
@@ -17,6 +18,7 @@ mod http_api;
 mod instances;
 mod job_verbs;
 mod jobs;
+mod joining;
 mod keeping;
 mod kept;
 mod kubernetes;

@@ -75,6 +75,7 @@ pub struct NodeBuilder {
     pub(crate) collector: Option<Channel>,
     pub(crate) sample_ratio: f64,
     pub(crate) log_collector: Option<Channel>,
+    pub(crate) wants_certificate: bool,
     pub(crate) ingress: Option<Address>,
     pub(crate) ingress_origins: Vec<String>,
     pub(crate) admin: Option<Address>,
@@ -120,6 +121,7 @@ impl NodeBuilder {
             collector: None,
             sample_ratio: 1.0,
             log_collector: None,
+            wants_certificate: false,
             ingress: None,
             ingress_origins: Vec::new(),
             admin: None,
@@ -312,6 +314,13 @@ impl NodeBuilder {
     /// Serves Restate's admin API on this address, with the node's TLS and permissions. A worker-only node refuses it.
     pub fn admin(mut self, address: Address) -> Self {
         self.admin = Some(address);
+        self
+    }
+
+    /// Has a worker get its certificates from the cluster.
+    #[doc(hidden)]
+    pub fn wants_certificate(mut self, wants: bool) -> Self {
+        self.wants_certificate = wants;
         self
     }
 

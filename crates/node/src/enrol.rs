@@ -23,9 +23,18 @@ pub(crate) struct Enrolled {
 
 /// Whether a data directory holds a worker's credential.
 pub fn has_credential(io: &Io) -> Result<bool, Fault> {
+    Ok(stored(io)?.is_some_and(|joined| joined.credential.is_some()))
+}
+
+/// The servers that the worker in a data directory has last known.
+pub fn known_servers(io: &Io) -> Result<Vec<Address>, Fault> {
+    servers(&stored(io)?.unwrap_or_default())
+}
+
+fn stored(io: &Io) -> Result<Option<JoinReply>, Fault> {
     let has_log =
         io.disk.list().context(|| format!("read {}", io.disk.describe()))?.iter().any(|name| name == LOG_FILE);
-    Ok(has_log && Log::open(&*io.disk)?.joined()?.is_some_and(|joined| joined.credential.is_some()))
+    if has_log { Log::open(&*io.disk)?.joined() } else { Ok(None) }
 }
 
 /// Guards a worker that has a credential and was given no tokens. Call it before the node listens.
@@ -47,7 +56,13 @@ pub(crate) fn join_token(io: &Io, role: Role) -> Result<Option<u64>, Fault> {
 }
 
 /// Reads the worker's identity, or gets one.
-pub(crate) async fn enrol(io: &Io, seeds: &[Address], address: &Address) -> Result<Enrolled, Fault> {
+pub(crate) async fn enrol(
+    io: &Io,
+    seeds: &[Address],
+    address: &Address,
+    wants_certificate: bool,
+) -> Result<Enrolled, Fault> {
+    let joins = Joins::Worker { wants_certificate };
     let mut log = Log::open(&*io.disk)?;
     let stored = log.joined()?.and_then(|joined| joined.credential);
     let is_new = |token: &u64| stored.as_ref().is_none_or(|credential| credential.token != *token);
@@ -66,7 +81,7 @@ pub(crate) async fn enrol(io: &Io, seeds: &[Address], address: &Address) -> Resu
         Some(mut joined) => {
             check_role(io, &joined, Role::Worker)?;
             if new_token.is_some() {
-                renew(io, &mut log, &mut joined, seeds, (&uuid, address)).await?;
+                renew(io, &mut log, &mut joined, seeds, (&uuid, address), joins).await?;
             }
             joined
         }
@@ -75,12 +90,23 @@ pub(crate) async fn enrol(io: &Io, seeds: &[Address], address: &Address) -> Resu
             return Err(Fault::new(format!("{} {text}", io.disk.describe())));
         }
         None => {
-            let joined = join::join(io, seeds, &uuid, address, Joins::Worker, &[]).await?;
+            let joined = join::join(io, seeds, &uuid, address, joins, &[]).await?;
             check_taken_in(&joined)?;
             log.establish(&joined, &[])?;
             joined
         }
     };
+    if joined.credential.as_ref().is_some_and(|it| it.is_certified) != wants_certificate {
+        let (has, option) = if wants_certificate {
+            ("its own certificate", " --certificate")
+        } else {
+            ("a certificate from the cluster", "")
+        };
+        return Err(Fault::new(format!(
+            "worker {} has joined with {has}; to change that, give it a new join token: cairn token create --worker{option}",
+            joined.id
+        )));
+    }
     if let Some((tokens, credential)) = io.network.tokens().zip(joined.credential.as_ref()) {
         tokens.set_credential(credential);
     }
@@ -94,11 +120,12 @@ async fn renew(
     joined: &mut JoinReply,
     seeds: &[Address],
     (uuid, address): (&[u8; 16], &Address),
+    joins: Joins,
 ) -> Result<(), Fault> {
     let known = [&servers(joined)?, seeds].concat();
     // A worker that the cluster knows gets its own id back. Without an answer it does not start: the exchange may have
     // ended its old credential.
-    let answer = match join::ask(io, &known, uuid, address, Joins::Worker, &[]).await? {
+    let answer = match join::ask(io, &known, uuid, address, joins, &[]).await? {
         Err(why) if joined.credential.is_some() => {
             tracing::warn!(%why, "the join token was not exchanged; this worker keeps its credential");
             return Ok(());

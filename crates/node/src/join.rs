@@ -45,7 +45,10 @@ pub enum Joins {
         format: u32,
     },
     /// It runs tasks and keeps no state.
-    Worker,
+    Worker {
+        /// It has no certificate of its own.
+        wants_certificate: bool,
+    },
 }
 
 /// Sends a join request to `seeds`, following leader hints, until one answers. The request is idempotent for a `uuid`,
@@ -76,8 +79,9 @@ pub(crate) async fn ask(
     let (role, standby, format) = match joins {
         Joins::Server { standby, format } => (MemberRole::Unspecified, standby, format),
         // A worker has no state, so it has no format.
-        Joins::Worker => (MemberRole::Worker, false, 0),
+        Joins::Worker { .. } => (MemberRole::Worker, false, 0),
     };
+    let wants_certificate = joins == Joins::Worker { wants_certificate: true };
     let seeds: Vec<&Address> = seeds.iter().filter(|seed| *seed != address).collect();
     if seeds.is_empty() {
         return Err(Fault::new(format!("{address} is this node itself: to join, name a member of the cluster")));
@@ -95,7 +99,15 @@ pub(crate) async fn ask(
         let mut client = ClusterClient::new(io.network.connect(&target));
         let (uuid, address) = (uuid.to_vec().into(), address.to_string());
         let executors = executors.to_vec();
-        let mut request = Request::new(JoinRequest { uuid, address, role: role.into(), standby, format, executors });
+        let mut request = Request::new(JoinRequest {
+            uuid,
+            address,
+            role: role.into(),
+            standby,
+            format,
+            executors,
+            wants_certificate,
+        });
         request.set_timeout(REQUEST_TIMEOUT);
         match io.clock.timeout(REQUEST_TIMEOUT, client.join(request)).await {
             Ok(Ok(reply)) => return Ok(Ok(reply.into_inner())),
@@ -112,7 +124,7 @@ pub(crate) async fn ask(
                 return Ok(Err(Fault::new(format!("the cluster at {target} refused this node: {}", status.message()))));
             }
             Ok(Err(status)) => {
-                last = format!("{target}: {}", status.message());
+                last = format!("{target}: {}", cairn_model::io::ChannelError::explain(&status));
                 let hint = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok()?.parse().ok());
                 hints.extend(hint.filter(|_| hinted.is_none()));
             }

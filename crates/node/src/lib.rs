@@ -16,7 +16,9 @@
 extern crate cairn_model;
 
 pub mod api;
+pub mod backups;
 mod builder;
+mod certificate;
 mod controllers;
 mod divergence;
 mod enrol;
@@ -65,7 +67,8 @@ use tokio::sync::oneshot;
 use tower::service_fn;
 
 pub use self::builder::{NodeBuilder, Origin, Role};
-pub use self::enrol::has_credential;
+pub use self::certificate::AUTHORITIES_FILE;
+pub use self::enrol::{has_credential, known_servers};
 pub use self::identity::found;
 pub use self::reset::reset;
 pub use self::restore::{restore, restore_etcd};

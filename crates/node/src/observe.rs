@@ -109,10 +109,14 @@ impl Node {
     #[doc(hidden)]
     pub fn check_advertised(&self) -> TaskHandle {
         let (io, address, identity) = (self.io.clone(), self.advertised.clone(), self.identity);
+        let remote = if let crate::Life::Worker(remote) = &self.life { Some(remote.clone()) } else { None };
         let check = async move {
             let mut request = Request::new(StatusRequest { servers_only: true });
             request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
-            let mut client = ClusterClient::new(io.connect_to_self(&address));
+            let mut client = ClusterClient::new(match remote {
+                Some(remote) => crate::certificate::connect_to_self(&remote, &address).await,
+                None => io.connect_to_self(&address),
+            });
             let why = match io.clock.timeout(NO_LEADER_PATIENCE, client.status(request)).await {
                 Ok(Ok(reply)) => match (ClusterId(reply.get_ref().cluster_id), NodeId(reply.get_ref().id)) {
                     found if found == (identity.cluster, identity.id) => return,

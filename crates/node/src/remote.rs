@@ -43,12 +43,14 @@ use tonic::{Request, Status};
 
 /// The error of a worker whose credential was revoked or predates a restore.
 const REVOKED: &str = "the servers refuse this worker's credential; restart it with a join token that is newer than its \
-    last (cairn token create --worker), after `cairn reset` if it was removed";
+    last (cairn token create --worker, with --certificate if it has no TLS files), after `cairn reset` if it was removed";
 /// Logs one warning per this many consecutive stream failures.
 const WARN_EVERY: u32 = 32;
 
 /// The cluster's state as seen by a worker that has no replica.
 pub struct Remote {
+    /// Set if the cluster issues this worker's certificates.
+    pub(crate) certified: std::sync::OnceLock<crate::certificate::Certified>,
     pub(crate) io: Io,
     /// The worker's cluster id and node id.
     pub identity: Identity,
@@ -118,7 +120,16 @@ impl Remote {
             is_refused: false,
         };
         let uuid = uuid.to_vec().into();
-        Arc::new(Self { io, identity, uuid, address, seeds, known: Mutex::new(known), changed: Notify::new() })
+        Arc::new(Self {
+            certified: Default::default(),
+            io,
+            identity,
+            uuid,
+            address,
+            seeds,
+            known: Mutex::new(known),
+            changed: Notify::new(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
@@ -140,6 +151,10 @@ impl Remote {
         }
     }
 
+    pub(crate) fn client(&self) -> Client {
+        self.lock().client.clone()
+    }
+
     pub(crate) fn has_credential(&self) -> bool {
         self.io.has_credential()
     }
@@ -147,7 +162,7 @@ impl Remote {
     /// Asks a server who the holder of a token is.
     pub(crate) async fn identify(&self, token: Option<HeaderValue>) -> Result<WhoAmIReply, ClientError> {
         let header = token.and_then(|token| bearer(token.to_str().ok()?));
-        let client = self.lock().client.clone();
+        let client = self.client();
         let endpoints =
             client.endpoints.iter().map(|(at, channel)| (at.clone(), presenting(channel.clone(), header.clone())));
         Client { endpoints: Arc::new(endpoints.collect()), ..client }.with_timeout(WATCH_PATIENCE).who_am_i().await
@@ -184,7 +199,7 @@ impl Remote {
     /// # Errors
     /// The request failed or was rejected.
     pub async fn announce(&self) -> Result<(), String> {
-        let client = self.lock().client.clone();
+        let client = self.client();
         let Identity { id, .. } = self.identity;
         client.move_member(id, self.uuid.clone(), &self.address).await.map_err(|error| error.to_string())
     }

@@ -60,6 +60,7 @@ pub async fn reset(io: &Io) -> Result<(), Fault> {
     let states = names.iter().filter(|name| name.starts_with("state-") && name.ends_with(".redb"));
     let states = states.chain(names.iter().filter(|name| *name == crate::divergence::MARK));
     io.disk.set_note([0; 16]);
+    crate::certificate::forget(&*io.disk)?;
     for name in states.map(String::as_str).chain([LOG_FILE]) {
         io.disk.rename(name, &format!("{RETIRED}{name}")).and_then(|()| io.disk.sync_dir()).context(what)?;
     }

@@ -20,6 +20,7 @@ use cairn_worker::{Desired, Worker, WorkerConfig};
 use tokio::sync::mpsc;
 
 use crate::api::{Health, WorkerService};
+use crate::certificate::{self, Certified};
 use crate::enrol::Enrolled;
 use crate::remote::Remote;
 use crate::{Life, Node, NodeBuilder, Origin, Serving, api, enrol, join};
@@ -41,9 +42,14 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         }
     };
     let outputs = cairn_worker::outputs(&io).ok_or_else(|| Fault::new("a worker must be able to run something"))?;
-    let Enrolled { log, uuid, joined } = enrol::enrol(&io, &seeds, &address).await?;
+    let Enrolled { log, uuid, joined } = enrol::enrol(&io, &seeds, &address, builder.wants_certificate).await?;
     let (identity, servers) = (Identity::of(&joined), enrol::servers(&joined)?);
     let remote = Remote::new(io.clone(), identity, uuid, address.clone(), servers.clone(), seeds);
+    if builder.wants_certificate {
+        let _ = remote.certified.set(Certified::new(&io)?);
+    } else {
+        certificate::forget(&*io.disk)?;
+    }
     let (health, metrics) = (Health::default(), Metrics::new());
     let life = io.rng.stream("life").bits();
     let service = WorkerService { life, remote: remote.clone(), outputs: outputs.clone(), clock: io.clock.clone() };
@@ -54,6 +60,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         crate::observe::trace(&io, builder.collector, builder.sample_ratio, identity, &metrics).unzip();
     let mut tasks = vec![
         server,
+        io.spawn.spawn("issued certificate", Box::pin(certificate::keep(remote.clone()))),
         io.spawn.spawn("watch", Box::pin(remote.clone().run())),
         io.spawn.spawn("address", Box::pin(announce(io.clone(), remote.clone(), life))),
         io.spawn.spawn("servers", Box::pin(keep_servers(remote.clone(), servers, keeper))),
@@ -107,6 +114,9 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
 /// Waits until the worker is up to date and the cluster has its address.
 pub(crate) async fn wait_ready(remote: &Remote) {
     // No timeout: the worker cannot know that it will never be ready.
+    if let Some(certified) = remote.certified.get() {
+        certified.wait().await;
+    }
     let _ = remote.up_to_date().await;
 }
 
@@ -121,7 +131,7 @@ async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
     loop {
         let known = remote.misplaced().await;
         let Identity { cluster, id } = remote.identity;
-        let there = join::status(&io, io.connect_to_self(&known)).await;
+        let there = join::status(&io, certificate::connect_to_self(&remote, &known).await).await;
         if there.is_some_and(|there| (there.cluster_id, there.id) == (cluster.0, id.0) && there.life != life) {
             io.spawn.fail_stop(Fault::new(format!(
                 "worker {id} runs at {known} already, where it answers; {} is a copy of its data. To move the worker, stop it there \

@@ -1,11 +1,12 @@
 //! What services need for access outside the log: a check on the newest state, an audit record, and a way to a worker.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::error::{AuthReject, Reject};
 use cairn_model::ids::{Address, NodeId};
+use cairn_model::io::certificates::Certificates;
 use cairn_model::io::{CREDENTIAL_INVALID, Channel, bearer, presenting};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{AuditRecord, Head, SetCredentialKey};
@@ -89,13 +90,34 @@ impl Server {
         })
     }
 
+    /// This server's TLS configuration.
+    pub fn certificates(&self) -> Result<Arc<dyn Certificates>, Status> {
+        self.io.network.certificates().ok_or_else(|| {
+            Status::failed_precondition("this cluster does not use TLS, so its workers need no certificates")
+        })
+    }
+
+    /// The same, with the seed of the workers' CA.
+    pub fn worker_authority(&self) -> Result<(Arc<dyn Certificates>, [u8; 32]), Status> {
+        let seed = credential::authority_seed(&self.reader.shared_view().map_err(internal)?.0);
+        let missing = || {
+            Status::failed_precondition("the workers have no CA yet; first: cairn token create --worker --certificate")
+        };
+        Ok((self.certificates()?, seed.ok_or_else(missing)?))
+    }
+
     /// A channel to a node that runs tasks, with its address. A worker with a credential gets the token that is for it
     /// alone, and never the cluster's.
     pub fn worker_channel(&self, id: NodeId) -> Result<Option<(Address, Channel)>, Status> {
         let (head, rows) = self.reader.view().map_err(internal)?;
         let Some(member) = member::find(&rows, id).map_err(internal)? else { return Ok(None) };
         let Ok(address) = member.address.parse() else { return Ok(None) };
-        let channel = self.io.network.connect(&address);
+        let channel = if member.is_certified {
+            let (tls, seed) = self.worker_authority()?;
+            tls.connect_worker(&address, id, &tls.worker_authority(&seed).map_err(internal)?)
+        } else {
+            self.io.network.connect(&address)
+        };
         let token = || bearer(&credential::of_worker(&head, &member)?.incoming);
         Ok(Some((address, if member.credential == 0 { channel } else { presenting(channel, token()) })))
     }

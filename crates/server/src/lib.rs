@@ -151,6 +151,8 @@ pub struct Server {
     pub differs_from: Mutex<BTreeSet<NodeId>>,
     /// The jobs and tasks that need a blob which the last repair has found on no server.
     pub lacking_blobs: Mutex<BTreeSet<String>>,
+    /// Set if this member writes backups on a schedule.
+    pub backups: Mutex<Option<cairn_model::proto::v1::BackupSchedule>>,
     /// Starts a repair of blobs before its time.
     pub blobs_wanted: tokio::sync::Notify,
     /// Notified when this member has added a deployment.
@@ -203,6 +205,7 @@ impl Server {
             channels: Mutex::default(),
             short_of_space: Mutex::default(),
             lacking_blobs: Mutex::default(),
+            backups: Mutex::default(),
             blobs_wanted: tokio::sync::Notify::new(),
             unmeasured: space::Unmeasured::default(),
             ids,

@@ -198,7 +198,8 @@ fn of_access(change: &change_access::Change, reply: &reply::Kind) -> AuditRecord
         Change::CreateToken(create) => {
             let id = if let reply::Kind::ChangeAccess(reply) = reply { reply.token.as_ref() } else { None };
             let kind = if create.role.is_empty() { "for workers".into() } else { format!("role {}", create.role) };
-            entry("token create", id.map_or(0, |token| token.id), kind)
+            let with = if create.certifies { ", with certificates" } else { "" };
+            entry("token create", id.map_or(0, |token| token.id), kind + with)
         }
         Change::RevokeToken(id) => entry("token revoke", id, ""),
         Change::RevokeWorker(id) => entry("worker revoke", id, ""),

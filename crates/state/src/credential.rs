@@ -50,9 +50,20 @@ pub fn of_token(head: &Head, row: &TokenRow) -> Option<String> {
 }
 
 /// The credential of a worker that has joined with a join token.
-pub fn of_worker(head: &Head, Member { id, credential, .. }: &Member) -> Option<IssuedCredential> {
+pub fn of_worker(head: &Head, Member { id, credential, is_certified, .. }: &Member) -> Option<IssuedCredential> {
     let signed = |kind: &str| sign(head, format!("{CREDENTIAL_PREFIX}{kind}-{id}-{credential}"));
-    Some(IssuedCredential { token: *credential, outgoing: signed("worker")?, incoming: signed("server")? })
+    Some(IssuedCredential {
+        token: *credential,
+        outgoing: signed("worker")?,
+        incoming: signed("server")?,
+        is_certified: *is_certified,
+    })
+}
+
+/// The secret from which each server derives the workers' CA; `None` while the state has no key.
+pub fn authority_seed(head: &Head) -> Option<[u8; 32]> {
+    let key = Some(&head.credential_key).filter(|key| !key.is_empty())?;
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"authority of workers").as_ref().try_into().ok()
 }
 
 /// Gives a task with a role, which is to be started, its token and the servers' addresses.
@@ -121,7 +132,8 @@ fn is_valid_at(head: &Head, rows: &impl Read, principal: Principal<'_>, now: Wal
     })
 }
 
-fn find(rows: &impl Read, id: u64) -> Result<Option<TokenRow>, Fault> {
+/// The row of a token, which may have expired.
+pub fn find(rows: &impl Read, id: u64) -> Result<Option<TokenRow>, Fault> {
     table::find(rows, Table::Tokens, &number_key(id))
 }
 
@@ -182,7 +194,7 @@ fn remove_where(apply: &mut Apply<'_>, is_meant: impl Fn(&TokenRow) -> bool) -> 
 }
 
 pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Result<TokenRow, Reject>, Fault> {
-    let CreateToken { name, role, ttl_ms } = create.clone();
+    let CreateToken { name, role, ttl_ms, certifies } = create.clone();
     let Some(now) = calendar::now(&apply.head).filter(|_| !apply.head.credential_key.is_empty()) else {
         return Ok(Err(Reject::Conflict("the cluster cannot sign tokens yet; try again in a moment".into())));
     };
@@ -194,7 +206,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Resu
     }
     apply.head.tokens_created += 1;
     let expires_ms = if ttl_ms == 0 { 0 } else { now.0 + ttl_ms };
-    let row = TokenRow { id: apply.head.tokens_created, name, role, created_ms: now.0, expires_ms };
+    let row = TokenRow { id: apply.head.tokens_created, name, role, created_ms: now.0, expires_ms, certifies };
     apply.rows.put(Table::Tokens, &number_key(row.id), &row.encode_to_vec())?;
     Ok(Ok(row))
 }

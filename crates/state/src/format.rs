@@ -81,7 +81,7 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
 /// Drops the fields of format 8 before that format, as released members do. A released leader cannot refuse them: it
 /// logs the bytes that a follower or a workflow host sends.
 pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
-    use v1::change_access::Change::{CreateNamespace, UpdateNamespace};
+    use v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
     use v1::command::Kind;
     let of_options = |options: &mut v1::TaskOptions| {
         (options.disconnect_ms, options.volumes_of) = Default::default();
@@ -107,6 +107,7 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
             spec.is_for_containers = false
         }
         Some(Kind::ChangeTuples(it)) if cairn_model::rules::tuple::format(it) > ACTORS => it.change = None,
+        Some(Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateToken(create)) })) => create.certifies = false,
         Some(Kind::KeepHost(keep)) => keep.has_large_limits = false,
         Some(Kind::ChangeRun(it)) => drop(
             it.change.take_if(|it| matches!(it, v1::change_run::Change::Pause(_) | v1::change_run::Change::Resume(_))),

@@ -71,6 +71,18 @@ pub struct Config {
     pub history: Option<Amount>,
     /// Time between progress notifications of an idle watch.
     pub watch_progress_notify_interval: Option<Amount>,
+    /// Directory of scheduled backups.
+    pub backup_dir: Option<PathBuf>,
+    /// Public keys that they are encrypted to.
+    #[serde(default)]
+    pub backup_encrypt_to: Vec<String>,
+    /// Time between them.
+    pub backup_every: Option<Amount>,
+    /// How many are kept.
+    pub backup_keep: Option<usize>,
+    /// Whether they include blobs.
+    #[serde(default)]
+    pub backup_with_blobs: bool,
     /// Join as a learner that is promoted only by command.
     pub standby: Option<bool>,
     /// Answer linearizable reads under a leader lease.
@@ -125,6 +137,12 @@ impl Config {
     /// # Errors
     /// The line and what is wrong with it.
     pub fn parse(name: &str, text: &str) -> Result<Self, Fault> {
+        // The parser's error would quote the secret.
+        if text.lines().any(|line| line.trim_start().starts_with("join_token")) {
+            return Err(Fault::new(format!(
+                "{name}: join_token is no key; write the token into a file, and name that in token_file"
+            )));
+        }
         toml::from_str(text).context(|| format!("read the configuration {name}"))
     }
 }

@@ -1,7 +1,9 @@
 //! Commands that set up and run a node in this process.
 
+mod backups;
 mod config;
 pub(super) mod credentials;
+mod joining;
 mod objects;
 mod reload;
 mod remembered;

@@ -22,7 +22,10 @@ use cairn_raft::tail::Retention;
 use cairn_sys::process::notify;
 use cairn_sys::text;
 use cairn_worker::{Offer, WorkerConfig};
+use futures_util::future::OptionFuture;
 
+use super::backups::Plan;
+use super::joining::{self, Joining};
 use super::objects::Objects;
 use super::reload::Reloader;
 use super::remembered::Remembered;
@@ -37,6 +40,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Options {
     pub listen: Address,
+    /// Whether the host of `listen` gives way to this machine's address towards the servers.
+    pub finds_address: bool,
+    pub joining: Joining,
+    pub backups: Option<Plan>,
     pub advertise: Option<Address>,
     pub threads: usize,
     pub origin: Origin,
@@ -75,11 +82,23 @@ pub struct Options {
 }
 
 /// Runs a node until a signal shuts it down gracefully; a second signal ends the process at once.
-pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
+pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
     cairn_cli::start_logging();
     cairn_sys::raise_file_limit();
+    if options.joining.is_worker() && options.server_tls.is_none() {
+        let servers = joining::servers(&options.origin, data_dir)?;
+        options.joining.check(&servers, data_dir).await?;
+        if options.finds_address {
+            options.listen = joining::own_address(&servers).await?.with_port(options.listen.port());
+        }
+    }
+    let wants_certificate = options.joining.tls.is_some();
+    if wants_certificate {
+        options.access.tls_ca = Some(data_dir.join(cairn_node::AUTHORITIES_FILE));
+    }
     // A worker's credential takes the place of its token.
     let has_token = options.access.token_file.is_some()
+        || options.joining.tokens.is_some()
         || options.role == Role::Worker && data_dir.exists() && cairn_node::has_credential(&os::io(data_dir, None)?)?;
     check_exposure(&options, has_token).map_err(Failure::usage)?;
     log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
@@ -87,7 +106,8 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
     let host = options.advertise.as_ref().unwrap_or(&options.listen).host();
     let tls =
         options.server_tls.as_ref().map(|server| reloader.tls(&options.access, server, host)).transpose()?.flatten();
-    let tokens = reloader.tokens(&options.access)?;
+    let tls = tls.or(options.joining.tls.clone());
+    let tokens = reloader.tokens(&options.access)?.or(options.joining.tokens.clone());
     if let Some(config) = &options.config {
         reloader.log_level(config.clone());
     }
@@ -113,6 +133,7 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
     }
     io.launcher = Some(Arc::new(shims));
     let clock = io.clock.clone();
+    let spawn = io.spawn.clone();
     let is_worker = options.role == Role::Worker;
     if let Some(launcher) = &io.launcher {
         options.offer.warnings(&options.worker, launcher.resources()).iter().for_each(|text| tracing::warn!("{text}"));
@@ -134,6 +155,7 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
         .lease_reads(options.lease_reads)
         .newest_format(options.format_max)
         .role(options.role)
+        .wants_certificate(wants_certificate)
         .worker(options.worker)
         .offer(options.offer)
         .keep_tasks(options.keep_tasks);
@@ -160,6 +182,7 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
         tracing::warn!(%error, "cannot notify the service manager");
     }
     let _checking = advertises.then(|| node.check_advertised());
+    let backups = options.backups.and_then(|plan| plan.start(&node, &*spawn, (data_dir, options.floor)));
     let id = node.identity().id;
     let mut removed = false;
     let ready = tokio::select! {
@@ -172,6 +195,7 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
         () = node.wait_ready() => true,
     };
     if ready {
+        options.joining.note_used(data_dir);
         announce(&node);
         tokio::select! {
             biased;
@@ -186,14 +210,16 @@ pub(crate) async fn serve(data_dir: &Path, options: Options, announce: impl FnOn
     if !removed {
         leave_watchdog(&node, data_dir, &options.access);
     }
+    // A backup may hang in its file system.
+    let stop = futures_util::future::join(clock.timeout(STOP_TIMEOUT / 2, OptionFuture::from(backups)), node.stop());
     tokio::select! {
         biased;
         result = signal() => {
             result?;
             cairn_sys::exit(130)
         }
-        stopped = clock.timeout(stop_timeout, node.stop()) => {
-            stopped.context(|| format!("shut down gracefully within {stop_timeout:?}"))?;
+        stopped = clock.timeout(stop_timeout, stop) => {
+            stopped.map(drop).context(|| format!("shut down gracefully within {stop_timeout:?}"))?;
         }
     }
     if removed {

@@ -28,7 +28,9 @@ use cairn_worker::{Offer, WorkerConfig};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 
+use super::backups::Backups;
 use super::config::Config;
+use super::joining::Joining;
 use super::objects::Objects;
 use super::remembered::Remembered;
 use super::serve::{Options, serve};
@@ -148,7 +150,7 @@ pub struct Start {
     /// Data directory, which also holds the identity of the node
     #[arg(long, env = "CAIRN_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Address to listen on [default: 127.0.0.1:7400]
+    /// Address to listen on [default: 127.0.0.1:7400; with an issued certificate, port 7400 on the route to the servers]
     #[arg(long, env = "CAIRN_LISTEN")]
     listen: Option<Address>,
     /// Address at which other nodes and clients reach the node [default: that of --listen]
@@ -178,6 +180,12 @@ pub struct Start {
     /// An existing member uses the address to find its peers, which is needed only if all of them have moved.
     #[arg(long, env = "CAIRN_JOIN", value_delimiter = ',', help_heading = CLUSTER)]
     join: Vec<Address>,
+    /// Join as a worker, with a token from `cairn token create --worker`; --token-file can hold it instead
+    ///
+    /// With a token that was made with --certificate, the worker needs no file for TLS. Prefer the variable: every user
+    /// of the machine can read a command line.
+    #[arg(long, env = "CAIRN_JOIN_TOKEN", hide_env_values = true, value_name = "TOKEN", help_heading = CLUSTER)]
+    join_token: Option<String>,
     /// Join as a learner that votes only after `cairn cluster promote`
     #[arg(long, help_heading = CLUSTER)]
     standby: bool,
@@ -296,6 +304,8 @@ pub struct Start {
     /// Range from which services get their dynamic ports [default: 20000-29999]
     #[arg(long, help_heading = TASKS, value_parser = port_range, value_name = "FIRST-LAST")]
     service_ports: Option<RangeInclusive<u16>>,
+    #[command(flatten, next_help_heading = "Scheduled backups")]
+    backups: Backups,
 }
 
 impl Dev {
@@ -309,6 +319,9 @@ impl Dev {
         let options = Options {
             listen: self.listen,
             advertise: None,
+            finds_address: false,
+            joining: Joining::default(),
+            backups: None,
             threads: 1,
             traces: Traces { endpoint: self.otlp, ..self.traces },
             ingress: self.ingress,
@@ -377,6 +390,11 @@ fn default_dir() -> Result<PathBuf, Fault> {
 
 impl Start {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        if self.join_token.is_some() && std::env::var_os("CAIRN_JOIN_TOKEN").is_none() {
+            cairn_cli::tell!(
+                "warning: tasks can read --join-token, and use it until it expires; prefer CAIRN_JOIN_TOKEN"
+            );
+        }
         let (data_dir, role, options) = self.resolve().map_err(Failure::usage)?;
         serve(&data_dir, options, |node| {
             let identity = node.identity();
@@ -389,6 +407,8 @@ impl Start {
     /// Merges the command line with the configuration file.
     fn resolve(self) -> Result<(PathBuf, Role, Options), Fault> {
         let config = Config::read(self.config.as_deref())?;
+        let backups = self.backups.resolve(&config)?;
+        let has_address = self.listen.is_some() || config.listen.is_some();
         let address = |text: Option<String>, key: &str| {
             text.map(|text| text.parse::<Address>()).transpose().context(|| format!("read {key}"))
         };
@@ -477,13 +497,37 @@ impl Start {
         };
         let earlier = if self.forget_options { Remembered::default() } else { Remembered::load(&data_dir)? };
         let (offered, remembered) = given.resolve(configured, earlier);
-        let usual = if offered.is_server == Some(true) { Role::Server } else { Role::Both };
+        let access = Access {
+            tls_ca: self.access.tls_ca.or(config.tls_ca),
+            token_file: self.access.token_file.or(config.token_file),
+        };
+        let joining = Joining::read(
+            self.join_token.filter(|it| !it.is_empty()),
+            &access,
+            self.tls_cert.is_some() || config.tls_cert.is_some(),
+            &data_dir,
+        )?;
+        let usual = match offered.is_server {
+            _ if joining.is_worker() => Role::Worker,
+            Some(true) => Role::Server,
+            _ => Role::Both,
+        };
         let role = self.role.or(config.role).unwrap_or(usual);
         let capacity = [offered.cpu, offered.memory, offered.disk];
         let (features, offer) = (offered.announced()?, offered.offer()?);
         let log_entries = self.log_entries.or(config.log_entries);
         let format_max = self.format_max.or(config.format_max);
         match role {
+            Role::Server | Role::Both if joining.tls.is_some() => {
+                return Err(Fault::new(
+                    "a join token is for the role worker; a server needs the cluster's token and its own certificate",
+                ));
+            }
+            Role::Worker if backups.is_some() => {
+                return Err(Fault::new(
+                    "a node with the role of a worker keeps no state: give backup_dir to the servers",
+                ));
+            }
             Role::Server
                 if capacity.iter().any(Option::is_some) || !features.is_empty() || offer != Offer::default() =>
             {
@@ -525,10 +569,6 @@ impl Start {
         if log_entries == 0 {
             return Err(Fault::new("log_entries: 0; must be at least 1"));
         }
-        let access = Access {
-            tls_ca: self.access.tls_ca.or(config.tls_ca),
-            token_file: self.access.token_file.or(config.token_file),
-        };
         if client_ca.is_some() && access.token_file.is_none() {
             let text = "client_ca replaces the token for clients, and members need one: give token_file as well";
             return Err(Fault::new(text));
@@ -548,6 +588,9 @@ impl Start {
             return Err(Fault::new(text));
         }
         let options = Options {
+            finds_address: !has_address && joining.tls.is_some(),
+            joining,
+            backups,
             access,
             server_tls,
             retention: Retention { entries: log_entries, ..Retention::default() },

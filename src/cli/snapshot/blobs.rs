@@ -22,57 +22,62 @@ pub(super) async fn save(
     path: &Path,
     encryption: &Encryption,
 ) -> Result<(), Failure> {
-    let checked = match write(connection, serializable, path, encryption).await?.finish() {
+    let attempt = async || {
+        let mut backup = BackupFile::create(path, &encryption.recipients()?)?;
+        write(&connection.client()?, serializable, &mut backup, FreshDir::new()?.path()).await.map(|()| backup)
+    };
+    let checked = match attempt().await?.finish() {
         Ok(checked) => checked,
         // A server notices that its copy of a blob is damaged only when it has sent all of it, and then drops that.
         Err(fault) => {
             tell!("warning: {fault}; trying once more");
-            write(connection, serializable, path, encryption).await?.finish()?
+            attempt().await?.finish()?
         }
     };
     print(path, &checked, connection.output);
     checked.lacks().map_or(Ok(()), |lacks| Err(Failure::Refused(format!("{} {lacks}", path.display()))))
 }
 
-async fn write<'a>(
-    connection: &Connection,
+/// Writes the state and its blobs. `scratch` is an empty directory with room for the state.
+pub(super) async fn write(
+    client: &Client,
     serializable: bool,
-    path: &'a Path,
-    encryption: &Encryption,
-) -> Result<BackupFile<'a>, Failure> {
-    let mut backup = BackupFile::create(path, &encryption.recipients()?)?;
-    let client = connection.client()?;
-    for (file, user) in add_state(connection, serializable, &mut backup).await? {
-        if !add_blob(&client, &file, &mut backup).await? {
+    backup: &mut BackupFile<'_>,
+    scratch: &Path,
+) -> Result<(), Failure> {
+    for (file, user) in add_state(client, serializable, backup, scratch).await? {
+        if !add_blob(client, &file, backup).await? {
             tell!("warning: no server that answers has {:.200} of {user}", file.name);
             backup.write(&bundle::frame(bundle::MISSING))?;
         }
     }
-    backup.write(&bundle::END)?;
-    Ok(backup)
+    Ok(backup.write(&bundle::END)?)
 }
 
 /// Returns the blobs that the state needs, each with a job or task that needs it.
 async fn add_state(
-    connection: &Connection,
+    client: &Client,
     serializable: bool,
     to: &mut BackupFile<'_>,
+    scratch: &Path,
 ) -> Result<Vec<(File, String)>, Failure> {
-    let scratch = FreshDir::new()?;
-    let path = scratch.path().join("backup");
+    let path = scratch.join("backup");
     let what = || "read the saved state".into();
     let mut state = BackupFile::create(&path, &[])?;
-    download(connection, serializable, &mut state).await?;
+    state.spared = to.spared;
+    let bytes = download(client, serializable, &mut state).await?;
+    // Its copy in the backup, and the database that is made of it.
+    state.check_room(3 * bytes)?;
     to.write(&bundle::head(state.finish()?.bytes))?;
     user_files::pieces(&path, FILE_PIECE_BYTES).try_for_each(|piece| to.write(&piece.context(what)?))?;
-    let disk = Arc::new(DataDir::open(&scratch.path().join("state"))?);
+    let disk = Arc::new(DataDir::open(&scratch.join("state"))?);
     Ok(blobs_of_backup(disk, &mut user_files::open(&path).context(what)?).map_err(|error| unusable(&path, error))?)
 }
 
 /// Returns false if the cluster lacks the blob.
 async fn add_blob(client: &Client, file: &File, to: &mut BackupFile<'_>) -> Result<bool, Failure> {
     let Some(mut pieces) = client.fetch_file(file).await? else { return Ok(false) };
-    if file.bytes >= PROGRESS_BYTES {
+    if file.bytes >= PROGRESS_BYTES && to.spared.is_none() {
         tell!("saving {:.200} ({})", file.name, bytes_text(file.bytes));
     }
     let broken =

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use age::x25519::Recipient;
 use cairn_cli::Failure;
+use cairn_cli::units::bytes_text;
 use cairn_drivers::storage::encrypted::{self, Encrypting};
-use cairn_drivers::storage::user_files::NewFile;
+use cairn_drivers::storage::user_files::{NewFile, free_if_shared};
 use cairn_model::error::{Context as _, Fault};
 use clap::Args;
 
@@ -28,6 +29,8 @@ impl Encryption {
 pub(super) struct BackupFile<'a> {
     path: &'a Path,
     sink: Sink,
+    /// A server's data directory, and the bytes that the file must leave free on that disk.
+    pub(super) spared: Option<(&'a Path, u64)>,
 }
 
 enum Sink {
@@ -37,37 +40,52 @@ enum Sink {
 
 impl<'a> BackupFile<'a> {
     pub(super) fn create(path: &'a Path, recipients: &[Recipient]) -> Result<Self, Fault> {
-        let file = NewFile::create(path).context(writing(path))?;
+        let file = NewFile::create(path).context(writing)?;
         if recipients.is_empty() {
-            return Ok(Self { path, sink: Sink::Plain(file) });
+            return Ok(Self { path, sink: Sink::Plain(file), spared: None });
         }
         let name = path.to_owned();
-        let encrypting = Encrypting::new(file, recipients, move |plain| check(&name, plain)).context(writing(path))?;
-        Ok(Self { path, sink: Sink::Encrypted(Box::new(encrypting)) })
+        let encrypting = Encrypting::new(file, recipients, move |plain| check(&name, plain)).context(writing)?;
+        Ok(Self { path, sink: Sink::Encrypted(Box::new(encrypting)), spared: None })
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+        self.check_room(bytes.len() as u64)?;
         match &mut self.sink {
             Sink::Plain(file) => file.write(bytes),
             Sink::Encrypted(encrypting) => encrypting.write(bytes),
         }
-        .context(writing(self.path))
+        .context(writing)
+    }
+
+    /// Checks that so many more bytes beside this file leave a server its free space.
+    pub(super) fn check_room(&self, bytes: u64) -> Result<(), Fault> {
+        let Some((data_dir, spared)) = self.spared else { return Ok(()) };
+        match self.path.parent().and_then(|dir| free_if_shared(dir, data_dir)) {
+            Some(free) if free.saturating_sub(bytes) < spared => Err(Fault::new(format!(
+                "the backup would leave less than {} free on the disk of {}",
+                bytes_text(spared),
+                data_dir.display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn finish(self) -> Result<Checked, Fault> {
         let (file, checked) = match self.sink {
             Sink::Plain(mut file) => {
-                let checked = check(self.path, file.sync().context(writing(self.path))?);
+                let checked = check(self.path, file.sync().context(writing)?);
                 (file, checked)
             }
-            Sink::Encrypted(encrypting) => encrypting.close().context(writing(self.path))?,
+            Sink::Encrypted(encrypting) => encrypting.close().context(writing)?,
         };
         let checked = checked?;
-        file.finish().context(writing(self.path))?;
+        file.finish().context(writing)?;
         Ok(checked)
     }
 }
 
-fn writing(path: &Path) -> impl FnOnce() -> String {
-    || format!("write {}", path.display())
+/// The cause names the file.
+fn writing() -> String {
+    "write the backup".into()
 }

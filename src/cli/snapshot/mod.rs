@@ -1,6 +1,7 @@
 //! `cairn snapshot`.
 
 mod blobs;
+mod directory;
 mod file;
 mod offline;
 
@@ -17,11 +18,13 @@ use cairn_model::error::{Context, Fault, ImportError};
 use cairn_model::ids::{Address, ClusterId};
 use cairn_model::limits::{KEYS_QUOTA, REVISIONS_SKIPPED_MAX};
 use cairn_model::proto::v1::ExecutorRow;
+use cairn_sdk::client::Client;
 use cairn_state::backup::Reader;
 use cairn_state::etcd::{self, Contents, bolt};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
 use crate::os;
 
@@ -268,18 +271,20 @@ fn print_etcd(file: &Path, contents: Contents, output: Output) {
     output::told(output, &document, &row, words);
 }
 
-async fn download(connection: &Connection, serializable: bool, file: &mut BackupFile<'_>) -> Result<(), Failure> {
-    let mut backup = connection.client()?.backup(serializable).await?;
+async fn download(client: &Client, serializable: bool, file: &mut BackupFile<'_>) -> Result<u64, Failure> {
+    let mut backup = client.backup(serializable).await?;
     let (mut bytes, mut told) = (0, 0);
     while let Some((piece, after)) = backup.next().await? {
         file.write(&piece)?;
+        // A server's own stream is always ready, and it must notice its stop.
+        tokio::task::yield_now().await;
         bytes += piece.len() as u64;
-        if bytes - told >= PROGRESS_BYTES {
+        if bytes - told >= PROGRESS_BYTES && file.spared.is_none() {
             told = bytes;
             tell!("{} of {}", bytes_text(bytes), bytes_text(bytes + after));
         }
     }
-    Ok(())
+    Ok(bytes)
 }
 
 impl Snapshot {
@@ -290,7 +295,7 @@ impl Snapshot {
             }
             Self::Save { file, serializable, encryption, with_blobs: false } => {
                 let mut backup = BackupFile::create(file, &encryption.recipients()?)?;
-                download(connection, *serializable, &mut backup).await?;
+                download(&connection.client()?, *serializable, &mut backup).await?;
                 print(file, &backup.finish()?, connection.output);
             }
             Self::Check { source } => offline::check(source, connection.output)?,

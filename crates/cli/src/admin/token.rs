@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::proto::v1::change_access::Change;
 use cairn_model::proto::v1::{CreateToken, ListTokensReply, TokenRow, WorkerCredential};
+use cairn_model::rules::member::is_server;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Subcommand};
 use serde_json::{Value, json};
@@ -26,6 +27,9 @@ pub enum TokenCommand {
         /// Create a join token, with which any number of workers can join until it expires
         #[arg(long, group = "kind")]
         worker: bool,
+        /// Have the cluster issue those workers' certificates, so that they need no file
+        #[arg(long, conflicts_with = "role")]
+        certificate: bool,
         /// Create a token with the permissions of this role; cairn:metrics and cairn:dashboard are built in
         #[arg(long, group = "kind", value_parser = NonEmptyStringValueParser::new())]
         role: Option<String>,
@@ -63,9 +67,14 @@ impl TokenCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         match self {
-            Self::Create { worker, role, ttl, name } => {
+            Self::Create { worker, certificate, role, ttl, name } => {
                 let ttl_ms = ttl.or(worker.then_some(JOIN_TTL)).map_or(0, |ttl| ttl.as_millis() as u64);
-                let create = CreateToken { name: name.clone(), role: role.clone().unwrap_or_default(), ttl_ms };
+                let create = CreateToken {
+                    name: name.clone(),
+                    role: role.clone().unwrap_or_default(),
+                    ttl_ms,
+                    certifies: *certificate,
+                };
                 let reply = client.change_access(Change::CreateToken(create)).await?;
                 let row = reply.token.unwrap_or_default();
                 let mut document = token_json(&row);
@@ -73,6 +82,13 @@ impl TokenCommand {
                 output::told(connection.output, &document, &[&reply.secret], format_args!("{}", reply.secret));
                 if connection.output == Output::Table {
                     tell!("created token {} {}; it expires: {}", row.id, purpose(&row), expiry(&row));
+                    if *certificate && let Ok(status) = client.status().await {
+                        let servers = status.members.iter().flat_map(|row| &row.member).filter(|it| is_server(it));
+                        let servers = Vec::from_iter(servers.map(|it| &*it.address)).join(",");
+                        tell!(
+                            "on each worker, run: CAIRN_JOIN_TOKEN=TOKEN cairn start --data-dir DIR --join {servers}"
+                        );
+                    }
                 }
             }
             Self::List => list(connection.output, &client.list_tokens().await?),
@@ -97,7 +113,11 @@ impl TokenCommand {
 }
 
 fn purpose(row: &TokenRow) -> String {
-    if row.role.is_empty() { "for workers".into() } else { format!("for role {}", row.role) }
+    match &*row.role {
+        "" if row.certifies => "for workers, with certificates".into(),
+        "" => "for workers".into(),
+        role => format!("for role {role}"),
+    }
 }
 
 fn expiry(row: &TokenRow) -> String {
@@ -110,12 +130,13 @@ fn token_row(it: &TokenRow) -> Vec<String> {
     vec![it.id.to_string(), it.name.clone(), purpose(it), time_text(it.created_ms), expiry(it)]
 }
 
-fn token_json(TokenRow { id, name, role, created_ms, expires_ms }: &TokenRow) -> Value {
+fn token_json(TokenRow { id, name, role, created_ms, expires_ms, certifies }: &TokenRow) -> Value {
     json!({
         "id": id,
         "name": name,
         "kind": if role.is_empty() { "join" } else { "role" },
         "role": (!role.is_empty()).then_some(role),
+        "certificate": certifies,
         "created_ms": created_ms,
         "expires_ms": (*expires_ms > 0).then_some(expires_ms),
     })

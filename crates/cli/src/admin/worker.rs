@@ -37,6 +37,8 @@ pub enum WorkerCommand {
         /// Name or id of the worker, as `list` shows it
         worker: WorkerName,
     },
+    /// Print the certificate of the CA that issues workers' certificates, for scrapers of their metrics
+    Ca,
     /// Remove a worker permanently; its node exits, and its volumes are not deleted
     Delete {
         /// Name or id of the worker
@@ -132,6 +134,14 @@ impl WorkerCommand {
         let set = match self {
             Self::List => return all(&client).await.map(|workers| list(connection.output, &workers)),
             Self::Status { worker } => return status(&client, worker, connection.output).await,
+            Self::Ca => {
+                let pem = client.authorities().await?.workers;
+                match connection.output {
+                    Output::Json => output::json(&json!({ "certificate": pem })),
+                    Output::Table | Output::Simple => say!("{}", pem.trim_end()),
+                }
+                return Ok(());
+            }
             Self::Delete { worker } => {
                 let (Worker { id, .. }, member) = find(&client, worker).await?;
                 if keeps_state(member.as_ref()) {

@@ -18,7 +18,8 @@ use crate::attempt::{LaunchFile, MARK, MOUNT_POINT, WORK};
 use crate::driver::Attempt;
 
 /// Variables that are the node's own, or may hold the credentials of the user who started it.
-const NOT_INHERITED: [&str; 5] = ["CAIRN_USER", "CAIRN_PASSWORD", "CAIRN_TOKEN_FILE", TOKEN_VARIABLE, NOTIFY_SOCKET];
+const NOT_INHERITED: [&str; 6] =
+    ["CAIRN_JOIN_TOKEN", "CAIRN_USER", "CAIRN_PASSWORD", "CAIRN_TOKEN_FILE", TOKEN_VARIABLE, NOTIFY_SOCKET];
 /// All that a confined attempt inherits.
 const INHERITED: [&str; 5] = ["PATH", "LANG", "LC_ALL", "TZ", "TERM"];
 

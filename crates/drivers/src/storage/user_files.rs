@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -121,6 +121,57 @@ pub fn pieces_of_part(
             }
         }
     })
+}
+
+/// The names in a directory that begin with `prefix`. It removes what a crash has left of a [`NewFile`].
+pub fn finished(dir: &Path, prefix: &str) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).map_err(at(dir))? {
+        match entry.map_err(at(dir))?.file_name().into_string().ok().filter(|name| name.starts_with(prefix)) {
+            Some(name) if name.ends_with(".part") => drop(remove_stale(&dir.join(name))),
+            name => names.extend(name),
+        }
+    }
+    Ok(names)
+}
+
+/// Renames a file, and replaces one that has the new name.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to).map_err(at(to))
+}
+
+/// Deletes a file.
+pub fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).map_err(at(path))
+}
+
+/// The free bytes of the file system that holds both directories, if one does.
+pub fn free_if_shared(one: &Path, other: &Path) -> Option<u64> {
+    let stat = nix::sys::statvfs::statvfs(one).ok()?;
+    (one.metadata().ok()?.dev() == other.metadata().ok()?.dev()).then(|| stat.blocks_available() * stat.fragment_size())
+}
+
+/// An empty directory that is removed when it is dropped, or else before its next use.
+pub struct Scratch(PathBuf);
+
+impl Scratch {
+    /// Creates it, for its owner alone.
+    pub fn create(path: PathBuf) -> io::Result<Self> {
+        let _ = fs::remove_dir_all(&path);
+        fs::DirBuilder::new().mode(0o700).create(&path).map_err(at(&path))?;
+        Ok(Self(path))
+    }
+
+    /// Where it is.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
 }
 
 /// A file that is created atomically: written as `PATH.part`, then renamed.

@@ -20,6 +20,7 @@ use tonic::Status;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use super::certificates::{Certificates, without_pins};
 use super::clock::Clock;
 use super::network::{BoxError, Channel, Handler, Listener, Network, handler_of};
 use crate::error::Repeats;
@@ -178,7 +179,9 @@ impl FromStr for Tokens {
     /// Parses one token per line, skipping blank lines.
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let mut tokens = Vec::new();
-        for (i, token) in text.lines().map(str::trim).enumerate().filter(|(_, token)| !token.is_empty()) {
+        for (i, token) in
+            text.lines().map(str::trim).map(without_pins).enumerate().filter(|(_, token)| !token.is_empty())
+        {
             let bad = |why| TokenError { line: i + 1, why };
             if !(TOKEN_CHARS_MIN..=TOKEN_CHARS_MAX).contains(&token.len()) {
                 return Err(bad(format!(
@@ -309,6 +312,10 @@ impl Network for Guarded {
 
     fn scheme(&self) -> &'static str {
         self.network.scheme()
+    }
+
+    fn certificates(&self) -> Option<Arc<dyn Certificates>> {
+        self.network.certificates()
     }
 
     fn certificate_expiry(&self) -> Option<crate::time::WallTime> {
@@ -450,7 +457,12 @@ mod tests {
         let [join, outgoing, incoming] = ["cairn-join-1", "cairn-worker-4-1", "cairn-server-4-1"].map(signed);
         let tokens: Tokens = join.parse().unwrap();
         assert_eq!(tokens.outgoing(), bearer(&join));
-        tokens.set_credential(&IssuedCredential { token: 1, outgoing: outgoing.clone(), incoming: incoming.clone() });
+        tokens.set_credential(&IssuedCredential {
+            token: 1,
+            outgoing: outgoing.clone(),
+            incoming: incoming.clone(),
+            is_certified: false,
+        });
         // A reload of the file keeps the credential.
         tokens.replace(&join.parse().unwrap());
         assert_eq!(tokens.outgoing(), bearer(&outgoing));

@@ -8,6 +8,8 @@ mod access;
 #[cfg(feature = "node")]
 mod backend;
 mod blobs;
+#[doc(hidden)]
+pub mod certificates;
 mod clock;
 mod disk;
 mod doorbell;

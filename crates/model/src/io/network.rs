@@ -129,6 +129,12 @@ pub trait Network: Send + Sync + 'static {
         None
     }
 
+    /// The TLS configuration, if there is one.
+    #[doc(hidden)]
+    fn certificates(&self) -> Option<Arc<dyn super::certificates::Certificates>> {
+        None
+    }
+
     /// When this node's certificate expires, if it has one.
     fn certificate_expiry(&self) -> Option<WallTime> {
         None

@@ -718,6 +718,10 @@ pub const METERED_ATTEMPTS_MAX: usize = 20_000;
 pub const LOGS_AT_ONCE_MAX: usize = 50;
 /// The status warns so long before a certificate expires.
 pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 3_600);
+/// How long a certificate from the workers' CA is valid.
+pub const WORKER_CERTIFICATE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// The certificates of the servers' CAs that a join token pins, in bytes of DER.
+pub const PINNED_BYTES_MAX: usize = 8 * 1024;
 
 /// Executors in a cluster.
 pub const EXECUTORS_MAX: usize = 16;

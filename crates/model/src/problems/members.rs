@@ -85,6 +85,19 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             );
             problems.push(Problem::new(Kind::DiskShort, Subject::Member, id, text));
         }
+        if let Some(backups) = own.backups.as_ref().filter(|it| it.is_stale) {
+            let newest = match jiff::Timestamp::from_millisecond(backups.newest_ms.cast_signed()) {
+                Ok(at) if backups.newest_ms > 0 => format!("since {at}"),
+                _ => "yet".into(),
+            };
+            let why = if backups.failure.is_empty() { "the next has not finished" } else { &backups.failure };
+            problems.push(Problem::new(
+                Kind::BackupStale,
+                Subject::Member,
+                id,
+                format!("Member {id} has written no backup {newest}: {why}"),
+            ));
+        }
         if let Some(seconds) =
             own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())
         {

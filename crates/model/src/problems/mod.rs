@@ -42,6 +42,7 @@ named! {
         MemberUnreachable = "member_unreachable",
         MemberBehind = "member_behind",
         CertificateExpires = "certificate_expires",
+        BackupStale = "backup_stale",
         WorkerOffline = "worker_offline",
         JobFailed = "job_failed",
         JobStalled = "job_stalled",

@@ -25,7 +25,10 @@ pub(super) fn check_key(set: &SetCredentialKey) -> Result<(), Reject> {
     }
 }
 
-pub(super) fn check_create(CreateToken { name, role, ttl_ms }: &CreateToken) -> Result<(), Reject> {
+pub(super) fn check_create(CreateToken { name, role, ttl_ms, certifies }: &CreateToken) -> Result<(), Reject> {
+    if *certifies && !role.is_empty() {
+        return invalid("certifies", "only a join token gives certificates".into());
+    }
     for (field, text) in [("name", name), ("role", role)] {
         if text.len() > AUTH_NAME_BYTES_MAX {
             return invalid(field, format!("{} bytes; at most {AUTH_NAME_BYTES_MAX}", text.len()));

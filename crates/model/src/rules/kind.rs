@@ -295,9 +295,10 @@ fn of_signal(signal: &SignalInvocation) -> Growth {
 }
 
 fn of_access(request: &ChangeAccess) -> u32 {
-    use crate::proto::v1::change_access::Change::{CreateNamespace, UpdateNamespace};
+    use crate::proto::v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
     match &request.change {
         Some(CreateNamespace(row) | UpdateNamespace(row)) if row.store_quota.is_some() => format::CONTAINMENT,
+        Some(CreateToken(create)) if create.certifies => format::CONTAINMENT,
         _ => format::ACCESS,
     }
 }

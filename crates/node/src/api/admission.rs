@@ -56,12 +56,13 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const STREAMS: [&str; 3] = [WATCH, "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
 /// Diagnostic calls that do not wait for this member to catch up, so that they work without a quorum.
-const ANSWERED_AT_ONCE: [&str; 6] = [
+const ANSWERED_AT_ONCE: [&str; 7] = [
     METRICS,
     "/v1/problems",
     "/cairn.v1.Operator/Overview",
     "/cairn.v1.Operator/Debug",
     "/cairn.v1.Cluster/Status",
+    "/cairn.v1.Enrolment/Probe",
     "/etcdserverpb.Maintenance/Status",
 ];
 
@@ -98,7 +99,7 @@ fn need(path: &str) -> Need {
         ("v1", _) => Need::User,
         ("cairn.v1.Store", "Execute" | "Query") => Need::Caller,
         ("cairn.v1.Actors" | "cairn.v1.Applications" | "cairn.v1.Systems" | "cairn.v1.Tuples", _) => Need::User,
-        ("cairn.v1.Deployments", "Key") => Need::User,
+        ("cairn.v1.Deployments", "Key") | ("cairn.v1.Enrolment", "Authorities" | "Probe") => Need::User,
         // A host's id is random, so only that host knows it.
         ("cairn.v1.Runs", "Follow") => Need::User,
         ("etcdserverpb.KV" | "etcdserverpb.Watch" | "v3lockpb.Lock" | "v3electionpb.Election", _) => Need::Caller,
@@ -136,6 +137,8 @@ fn is_open_to(principal: Principal<'_>, path: &str) -> bool {
                 | "Work/Watch"
                 | "Cluster/Move"
                 | "Cluster/Heard"
+                | "Enrolment/Authorities"
+                | "Enrolment/Certify"
                 | "Files/Fetch"
                 | "Volumes/Describe"
                 | "Volumes/Read"

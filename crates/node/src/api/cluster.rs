@@ -105,6 +105,7 @@ impl ClusterService {
                 .iter()
                 .map(|id| id.0)
                 .collect(),
+            backups: super::backups::status(&self.0),
             executors: head.executors,
             registered_executors: self.0.reader.executors().versions(),
         })
@@ -131,6 +132,16 @@ impl ClusterService {
         if token > 0 && !is_worker {
             return Err(Status::permission_denied("a join token is for workers; a server needs the cluster's token"));
         }
+        let is_certified = request.wants_certificate;
+        let was_certified = token > 0 && others.iter().any(|it| it.uuid == request.uuid && it.is_certified);
+        if is_certified
+            && !was_certified
+            && !credential::find(&rows, token).map_err(internal)?.is_some_and(|row| row.certifies)
+        {
+            return Err(Status::permission_denied(
+                "this token gives no certificate; make one with: cairn token create --worker --certificate",
+            ));
+        }
         let taken_in = |member: &Member, servers: Vec<Member>| {
             let credential = credential::of_worker(&head, member).filter(|_| token > 0);
             JoinReply { cluster_id, id: member.id, members: servers, role: role.into(), credential }
@@ -147,7 +158,7 @@ impl ClusterService {
                 ))),
                 _ if token > known.credential => {
                     sometimes!("a worker got a new credential");
-                    let member = Member { credential: token, ..known.clone() };
+                    let member = Member { credential: token, is_certified, ..known.clone() };
                     self.change(member.clone(), Index(head.applied_index), asker).await?;
                     Ok(taken_in(&member, servers))
                 }
@@ -198,7 +209,7 @@ impl ClusterService {
         let role = if is_worker { MemberRole::Worker } else { MemberRole::Learner };
         let (uuid, address) = (request.uuid.clone(), request.address.clone());
         let standby = !is_worker && (request.standby || awaited.is_some_and(|member| member.standby));
-        let member = Member { id, uuid, address, role: role.into(), standby, credential: token };
+        let member = Member { id, uuid, address, role: role.into(), standby, credential: token, is_certified };
         self.change(member.clone(), Index(head.applied_index), asker).await?;
         // The reply includes the new member's own address: a copy of its data directory needs it to detect the
         // original.

@@ -30,12 +30,14 @@ mod actors;
 mod admission;
 mod answer;
 mod assignments;
+pub(crate) mod backups;
 pub(crate) mod blobs;
 mod call;
 mod cluster;
 pub mod dashboard;
 mod deployments;
 mod dispatch;
+mod enrolment;
 pub mod etcd;
 mod exec;
 mod expansion;
@@ -77,6 +79,7 @@ use cairn_model::proto::v1::actors_server::ActorsServer;
 use cairn_model::proto::v1::applications_server::ApplicationsServer;
 use cairn_model::proto::v1::cluster_server::ClusterServer;
 use cairn_model::proto::v1::deployments_server::DeploymentsServer;
+use cairn_model::proto::v1::enrolment_server::EnrolmentServer;
 use cairn_model::proto::v1::exec_server::ExecServer;
 use cairn_model::proto::v1::files_server::FilesServer;
 use cairn_model::proto::v1::meters_server::MetersServer;
@@ -173,6 +176,7 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
             Some(node.clone()),
         )))
         .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
+        .add_service(EnrolmentServer::new(enrolment::EnrolmentService(node.clone())))
         .add_service(DeploymentsServer::new(deployments::DeploymentsService(node.clone())))
         .add_service(ActorsServer::new(actors.clone()))
         .add_service(ApplicationsServer::new(actors.clone()))

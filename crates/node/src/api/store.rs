@@ -77,6 +77,12 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
         Kind::ChangeActors(v1::ChangeActors { node, change: Some(Put(_)), .. }) => Some(node),
         _ => None,
     };
+    let pins = match command.kind() {
+        Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateToken(it)) }) if it.certifies => {
+            super::enrolment::pins(&server)?
+        }
+        _ => String::new(),
+    };
     if creates_token || registers.is_some() {
         Box::pin(server.ensure_credential_key(deadline)).await?;
     }
@@ -84,6 +90,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     // Signed here, because the state caches its replies, and backups have those.
     if let Some(reply::Kind::ChangeAccess(v1::ChangeAccessReply { token: Some(token), secret })) = &mut reply.kind {
         *secret = credential::of_token(&server.reader.shared_view().map_err(internal)?.0, token).unwrap_or_default();
+        *secret += &pins;
     }
     if let (Some(node), Some(reply::Kind::ChangeActors(reply))) = (registers, &mut reply.kind)
         && reply.incarnation > 0

@@ -9,6 +9,7 @@ mod actors;
 mod auth;
 mod backup;
 mod batch;
+mod enrolment;
 #[doc(hidden)]
 pub mod executors;
 mod jobs;
@@ -353,12 +354,12 @@ impl Client {
             let channel = member.address.parse().ok().map(|address| self.io.network.connect(&address));
             // A worker with a credential of its own is not trusted with the client's.
             let channel = channel.map(|it| if member.credential > 0 { presenting(it, None) } else { self.signed(it) });
+            let v1::Member { id, is_certified, .. } = *member;
             async move {
-                let channel = channel.ok_or_else(|| Status::invalid_argument("invalid address"))?;
-                let health =
-                    HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await?.into_inner();
-                let status = ClusterClient::new(channel).status(v1::StatusRequest::default()).await?.into_inner();
-                Ok((health.status() == ServingStatus::Serving, status))
+                if is_certified {
+                    return self.probe_through_server(id).await.map_err(Status::unavailable);
+                }
+                Self::probe(channel.ok_or_else(|| Status::invalid_argument("invalid address"))?).await
             }
         };
         let answers = members.iter().map(|member| {
@@ -367,6 +368,14 @@ impl Client {
         });
         // Bound the concurrency: each probe takes a socket, and a cluster may have thousands of workers.
         futures_util::stream::iter(answers.collect::<Vec<_>>()).buffer_unordered(ASKED_AT_ONCE).collect().await
+    }
+
+    /// Whether the node behind a channel is serving, and its status.
+    #[doc(hidden)]
+    pub async fn probe(channel: Channel) -> Result<(bool, v1::StatusReply), Status> {
+        let health = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await?.into_inner();
+        let status = ClusterClient::new(channel).status(v1::StatusRequest::default()).await?.into_inner();
+        Ok((health.status() == ServingStatus::Serving, status))
     }
 
     /// Reserves a member id for a node that will join from `address`. A `standby` does not vote until it is promoted.

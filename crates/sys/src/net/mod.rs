@@ -3,6 +3,7 @@
 mod bundle;
 pub(crate) mod failure;
 mod http2;
+mod issuing;
 mod listener;
 pub(crate) mod tls;
 mod web;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cairn_model::ids::Address;
+use cairn_model::io::certificates::Certificates;
 use cairn_model::io::{Channel, ChannelError, Listener, Network};
 use cairn_model::time::WallTime;
 use tokio::net::{TcpListener, lookup_host};
@@ -89,6 +91,10 @@ impl Network for Sockets {
 
     fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
+    }
+
+    fn certificates(&self) -> Option<Arc<dyn Certificates>> {
+        Some(Arc::new(self.tls.clone()?))
     }
 
     fn certificate_expiry(&self) -> Option<WallTime> {

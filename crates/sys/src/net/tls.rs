@@ -120,7 +120,7 @@ impl Tls {
         self.settings().authorities == authorities
     }
 
-    fn of(settings: Settings) -> Self {
+    pub(super) fn of(settings: Settings) -> Self {
         Self(Arc::new(RwLock::new(Arc::new(settings))))
     }
 

@@ -1,0 +1,124 @@
+//! The options of scheduled backups, and their thread.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use age::x25519::Recipient;
+use cairn_cli::units::{Amount, span};
+use cairn_drivers::storage::encrypted;
+use cairn_model::error::{Context as _, Fault};
+use cairn_model::io::{Spawn, Worker, own};
+use cairn_node::Node;
+use cairn_node::backups::Schedule;
+use clap::Args;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::config::Config;
+use crate::cli::snapshot::Directory;
+
+/// A file's name has whole seconds.
+const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
+const KEEP_MAX: usize = 10_000;
+
+#[derive(Args)]
+pub struct Backups {
+    /// Write encrypted backups into this directory, which must exist
+    #[arg(long, value_name = "DIR")]
+    backup_dir: Option<PathBuf>,
+    /// Public key of age (age1…) that they are encrypted to; repeatable
+    #[arg(long, value_name = "PUBLIC KEY")]
+    backup_encrypt_to: Vec<String>,
+    /// Time between backups, from 1s to 30d [default: 1h]
+    #[arg(long, value_parser = span, value_name = "TIME")]
+    backup_every: Option<Duration>,
+    /// Backups of this member to keep, from 1 to 10000 [default: 24]
+    #[arg(long, value_name = "COUNT")]
+    backup_keep: Option<usize>,
+    /// Include the images and artifacts of jobs and tasks, as `cairn snapshot save --with-blobs` does
+    #[arg(long)]
+    backup_with_blobs: bool,
+}
+
+#[derive(Debug)]
+pub struct Plan {
+    dir: PathBuf,
+    recipients: Vec<Recipient>,
+    every: Duration,
+    keep: usize,
+    with_blobs: bool,
+}
+
+impl Backups {
+    /// Merges them with the configuration.
+    pub(super) fn resolve(self, config: &Config) -> Result<Option<Plan>, Fault> {
+        let keys = if self.backup_encrypt_to.is_empty() { &config.backup_encrypt_to } else { &self.backup_encrypt_to };
+        let every = self.backup_every.or(Amount::read("backup_every", config.backup_every.as_ref(), span)?);
+        let keep = self.backup_keep.or(config.backup_keep);
+        let with_blobs = self.backup_with_blobs || config.backup_with_blobs;
+        let Some(dir) = self.backup_dir.or(config.backup_dir.clone()) else {
+            let is_wanted = !keys.is_empty() || every.is_some() || keep.is_some() || with_blobs;
+            return if is_wanted {
+                Err(Fault::new("scheduled backups need a directory: give backup_dir"))
+            } else {
+                Ok(None)
+            };
+        };
+        if keys.is_empty() {
+            return Err(Fault::new("a backup has all secrets: give backup_encrypt_to, a public key from age-keygen"));
+        }
+        let recipients: Result<_, _> = keys.iter().map(|key| encrypted::recipient(key)).collect();
+        let every = every.unwrap_or(Duration::from_secs(3_600));
+        if !EVERY.contains(&every) {
+            return Err(Fault::new(format!("backup_every: {every:?}; must be from 1s to 30d")));
+        }
+        let keep = keep.unwrap_or(24);
+        if !(1..=KEEP_MAX).contains(&keep) {
+            return Err(Fault::new(format!("backup_keep: {keep}; must be from 1 to {KEEP_MAX}")));
+        }
+        Ok(Some(Plan {
+            dir,
+            recipients: recipients.context(|| "read backup_encrypt_to".into())?,
+            every,
+            keep,
+            with_blobs,
+        }))
+    }
+}
+
+impl Plan {
+    /// Starts the schedule, and returns a future that stops it. `floor` is the free space that the node needs.
+    pub(super) fn start(
+        self,
+        node: &Node,
+        spawn: &dyn Spawn,
+        (data_dir, floor): (&Path, u64),
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let Self { dir, recipients, every, keep, with_blobs } = self;
+        let directory = Directory { dir, recipients, with_blobs, data_dir: data_dir.into(), floor };
+        let (stop, stopping) = oneshot::channel();
+        let (_running, ended) = oneshot::channel();
+        let thread = own(spawn, "backups", Thread { runtime: Handle::current(), stopping, _running }, 1);
+        thread.try_send((Schedule::new(node, every, keep)?, directory)).ok()?;
+        Some(async move {
+            drop(stop);
+            let _ = ended.await;
+        })
+    }
+}
+
+struct Thread {
+    runtime: Handle,
+    stopping: oneshot::Receiver<()>,
+    _running: oneshot::Sender<()>,
+}
+
+impl Worker for Thread {
+    type Job = (Schedule, Directory);
+
+    fn run(&mut self, jobs: &mut Vec<Self::Job>) {
+        for (schedule, directory) in jobs.drain(..) {
+            self.runtime.block_on(futures_util::future::select(&mut self.stopping, Box::pin(schedule.run(directory))));
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! The directory of a server's scheduled backups.
+
+use std::path::PathBuf;
+
+use age::x25519::Recipient;
+use cairn_drivers::storage::user_files;
+use cairn_model::error::{Context as _, Fault};
+use cairn_node::backups::Archive;
+use cairn_sdk::client::Client;
+
+use super::file::BackupFile;
+use super::{blobs, download};
+
+/// In the data directory, because the state is not encrypted there.
+const SCRATCH: &str = "backup.tmp";
+
+pub(crate) struct Directory {
+    pub(crate) dir: PathBuf,
+    pub(crate) recipients: Vec<Recipient>,
+    pub(crate) with_blobs: bool,
+    pub(crate) data_dir: PathBuf,
+    /// The free bytes below which the node refuses writes.
+    pub(crate) floor: u64,
+}
+
+impl Archive for Directory {
+    fn list(&self, prefix: &str) -> Result<Vec<String>, Fault> {
+        user_files::finished(&self.dir, prefix).context(|| "read backup_dir".into())
+    }
+
+    async fn save(&self, client: &Client, name: &str) -> Result<(), Fault> {
+        let path = self.dir.join(name);
+        let mut file = BackupFile::create(&path, &self.recipients)?;
+        file.spared = Some((&self.data_dir, self.floor.saturating_mul(2)));
+        let written = if self.with_blobs {
+            let scratch =
+                user_files::Scratch::create(self.data_dir.join(SCRATCH)).context(|| "prepare a backup".into())?;
+            blobs::write(client, false, &mut file, scratch.path()).await
+        } else {
+            download(client, false, &mut file).await.map(drop)
+        };
+        written.map_err(|failure| Fault::new(failure.to_string()))?;
+        let Some(lacks) = file.finish()?.lacks() else { return Ok(()) };
+        // The rest is worth keeping, but must not displace the backups that still have that blob.
+        let member = name.rsplit_once('-').unwrap_or_default().0;
+        let aside = self.dir.join(format!("{member}-incomplete.backup.age"));
+        user_files::rename(&path, &aside).context(|| "set an incomplete backup aside".into())?;
+        Err(Fault::new(format!("{} {lacks}", aside.display())))
+    }
+
+    fn remove(&self, name: &str) -> Result<(), Fault> {
+        user_files::remove(&self.dir.join(name)).context(|| "delete a backup".into())
+    }
+}
