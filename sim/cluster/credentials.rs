@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_model::io::Io;
 use cairn_model::limits::JOIN_TOKEN_TTL_MAX;
+use cairn_model::proto::v1::CreateToken;
 use cairn_model::proto::v1::change_access::Change;
 
 use super::{Cluster, wait};
@@ -25,10 +26,16 @@ impl Cluster {
         }
     }
 
+    pub(super) fn wants_certificate(&self, place: Place) -> bool {
+        self.join_tokens.lock().unwrap().get(&place).is_some_and(|token| token.contains('~'))
+    }
+
     /// Restarts a worker with a new join token, if the cluster can make one.
     pub(crate) async fn enrol(self: &Arc<Self>, place: Place) {
-        let Ok(token) = self.operator.create_join_token(JOIN_TOKEN_TTL_MAX).await else { return };
-        self.join_tokens.lock().unwrap().insert(place, token);
+        let certifies = self.plan.old == 0 && self.world.rng.stream(&format!("certificate of {place}")).chance(600);
+        let create = CreateToken { ttl_ms: JOIN_TOKEN_TTL_MAX.as_millis() as u64, certifies, ..CreateToken::default() };
+        let Ok(created) = self.operator.change_access(Change::CreateToken(create)).await else { return };
+        self.join_tokens.lock().unwrap().insert(place, created.secret);
         let member = &self.members[place];
         if member.host.is_up() {
             self.stop(place, true).await;
@@ -70,10 +77,11 @@ impl Cluster {
                 let own = listed.iter().flatten().find(|worker| Some(worker.worker) == member.id().map(|id| id.0));
                 match own.map(|worker| worker.is_revoked) {
                     Some(true) => self.enrol(place).await,
+                    _ if self.wants_certificate(place) && !self.serves(place).await => {}
                     _ if listed.is_ok() && member.host.is_up() => break,
                     _ => {}
                 }
-                patience.pause(&format!("the worker at place {place} gets no credential")).await?;
+                patience.pause(&format!("the worker at place {place} gets no credential or certificate")).await?;
             }
         }
         Ok(())

@@ -87,6 +87,10 @@ impl Member {
         self.address().with_port(8080)
     }
 
+    pub(crate) fn admin(&self) -> Address {
+        self.address().with_port(9070)
+    }
+
     /// All addresses that it can have during a run.
     pub fn addresses(&self) -> impl Iterator<Item = Address> {
         (0..=MOVES_MAX).map(|moves| self.host.address(moves))

@@ -202,6 +202,7 @@ impl Cluster {
             .newest_format(self.newest_format(&member))
             .entry_reads(self.plan.entry_reads)
             .role(self.plan.role(place))
+            .wants_certificate(self.wants_certificate(place))
             .lease_reads(self.plan.lease_reads)
             .keep_tasks(self.plan.keeps_tasks)
             .election_timeout(self.plan.election_timeout_of(place))
@@ -211,8 +212,11 @@ impl Cluster {
         // `oracle/far` forbids.
         let needs_room = self.plan.loud_permille > 0 && self.plan.is_only_far();
         let builder = if place.is_multiple_of(2) && !needs_room { builder.answer_budget(1 << 20) } else { builder };
-        let builder =
-            if self.plan.has_objects && place < self.plan.nodes { builder.ingress(member.ingress()) } else { builder };
+        let builder = if self.plan.has_objects && place < self.plan.nodes {
+            builder.ingress(member.ingress()).admin(member.admin())
+        } else {
+            builder
+        };
         let counted = self.plan.has_placement.then(|| (GPU.into(), GPUS)).into_iter().collect();
         let mut offer = Offer::default();
         offer.counted = counted;

@@ -164,7 +164,7 @@ impl Cluster {
         self.world.trace.event(format_args!("place {place} serves: {served}"));
     }
 
-    async fn serves(&self, place: Place) -> bool {
+    pub(super) async fn serves(&self, place: Place) -> bool {
         let Some(row) = self.row(place).await else { return false };
         self.operator.ask_each(&[row]).await.into_values().any(|said| said.is_some_and(|(serving, _)| serving))
     }

@@ -9,6 +9,7 @@ pub mod compaction;
 mod containers;
 pub mod deploys;
 pub(crate) mod executors;
+mod http;
 pub mod jobs;
 pub mod json;
 pub mod keys;
@@ -89,6 +90,7 @@ impl Loads {
             Arc::<jobs::Jobs>::default(),
             Arc::<tasks::Submissions>::default(),
             Arc::new(team::Team),
+            Arc::<http::Pipelines>::default(),
             Arc::new(readers::Readers),
             Arc::new(output::OutputReader),
             Arc::<tuples::Tuples>::default(),

@@ -6,6 +6,7 @@
 //! stream of Raft messages is treated harder than TCP would: single messages are lost, repeated and reordered.
 //! A stream cut short reads as an error here; that it may also read as a clean end is covered by dropping its tail.
 
+mod certificates;
 mod pipe;
 mod port;
 
@@ -121,6 +122,7 @@ pub type Wiretap = Arc<dyn Fn(HostId, HostId, &[u8]) + Send + Sync>;
 
 /// The network that all hosts share.
 pub struct SimNetwork {
+    shown: certificates::Shown,
     state: Mutex<State>,
     changed: Notify,
     rng: Rng,
@@ -245,7 +247,14 @@ impl SimNetwork {
             bound: 0,
             counts: NetworkCounts::default(),
         };
-        Arc::new(Self { state: Mutex::new(state), changed: Notify::new(), rng, trace, time: TimeHandle::current() })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            shown: Default::default(),
+            changed: Notify::new(),
+            rng,
+            trace,
+            time: TimeHandle::current(),
+        })
     }
 
     /// The network as one boot of a host sees it.

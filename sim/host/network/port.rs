@@ -20,6 +20,7 @@ use crate::host::spawn::Guarded;
 use crate::host::timer;
 
 /// A host on the network.
+#[derive(Clone)]
 pub(super) struct Port {
     pub(super) network: Arc<SimNetwork>,
     pub(super) host: HostId,
@@ -45,6 +46,10 @@ impl Network for Port {
         let endpoint = Endpoint { number, host: self.host, node: self.node.clone(), routes: None };
         state.listeners.insert(address.clone(), endpoint);
         Ok(Box::new(Bound { network: self.network.clone(), number, address }))
+    }
+
+    fn certificates(&self) -> Option<Arc<dyn cairn_model::io::certificates::Certificates>> {
+        Some(Arc::new(self.clone()))
     }
 
     fn connect(&self, address: &Address) -> Channel {

@@ -14,7 +14,7 @@ use cairn_sdk::client::Client;
 use madsim::runtime::NodeHandle;
 
 pub(crate) use self::shop::POOL;
-use self::shop::{CARTS, Defect, Hop, LEADER, Sender};
+use self::shop::{CARTS, Defect, Hop, LEADER, SHELF, Sender};
 use super::Load;
 use crate::cluster::{CLIENT_TIMEOUT, Cluster};
 use crate::host::timer::sleep;
@@ -27,6 +27,9 @@ use crate::run::{GoesOn, Run, Verdict};
 const DEFECTS: [Defect; 4] = [Defect::Unready, Defect::FactoryFails, Defect::FactoryHangs, Defect::HookPanics];
 /// A run without faults lasts for at least this many replacements.
 const STEPS_MIN: usize = 6;
+const SHELVES: usize = 48;
+/// Three times the pause before actors move, which docs/actors.md gives as 20 s.
+const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 /// The nodes, and what they have noted.
 #[derive(Default)]
@@ -90,6 +93,18 @@ impl Deploys {
             sleep(Duration::from_secs(1)).await;
         }
         None
+    }
+
+    /// Adds a node, and waits until half of its share of the shelves has moved there, although nothing calls them.
+    async fn add_and_await_spread(&self, cluster: &Cluster, share: usize) -> Result<Node, String> {
+        let always: GoesOn = Arc::new(|| true);
+        let node =
+            self.boot(cluster, Some((Defect::None, Duration::from_secs(2))), &always).await.expect("it keeps trying");
+        let patience = Patience::begin(SPREAD_MAX);
+        while node.system.statistics().activations < share as u64 / 2 {
+            patience.pause("actors do not spread to a new node").await?;
+        }
+        Ok(node)
     }
 
     async fn shop(self: Arc<Self>, system: System, mut rng: RngStream) {
@@ -172,11 +187,13 @@ impl Load for Deploys {
         while !self.is_over.load(Ordering::Relaxed) {
             patience.pause("a deploy does not end").await.map_err(Verdict::Liveness)?;
         }
-        let nodes = std::mem::take(&mut *self.nodes.lock().unwrap());
-        for to in [LEADER, POOL, "cart/0"].into_iter().filter(|_| nodes.len() > 1) {
+        let mut nodes = std::mem::take(&mut *self.nodes.lock().unwrap());
+        let shelves = (0..SHELVES).map(|at| format!("{SHELF}/{at}"));
+        for to in [LEADER, POOL, "cart/0"].map(String::from).into_iter().chain(shelves).filter(|_| nodes.len() > 1) {
             let ask = || {
                 let (sender, system) = (Sender::new(&self.ledger), nodes[0].system.clone());
-                nodes[0].handle.spawn(async move { sender.send(&system, &[Hop { to: to.into(), asks: true }]).await })
+                let hop = Hop { to: to.clone(), asks: true };
+                nodes[0].handle.spawn(async move { sender.send(&system, &[hop]).await })
             };
             while !ask().await.expect("the node is up") {
                 patience.pause(&format!("{to} does not answer")).await.map_err(Verdict::Liveness)?;
@@ -185,6 +202,10 @@ impl Load for Deploys {
         // A move for balance would cause new messages, and comes later than this.
         sleep(Duration::from_secs(8)).await;
         self.ledger.demand_all();
+        if nodes.len() > 1 {
+            nodes
+                .push(self.add_and_await_spread(&run.cluster, SHELVES / nodes.len()).await.map_err(Verdict::Liveness)?);
+        }
         for node in nodes {
             node.system.on_dead_letter(drop);
             node.host.down(Down::Kill);

@@ -15,6 +15,8 @@ use crate::oracle::deploys::{GRACEFUL, Ledger};
 pub const NAME: &str = "shop";
 pub const POOL: &str = "pool";
 pub const LEADER: &str = "leader@global";
+/// The kind that stays active, so that only rebalancing moves it.
+pub const SHELF: &str = "shelf";
 pub const CARTS: u64 = 6;
 
 /// What is wrong with a version's carts.
@@ -160,7 +162,12 @@ pub fn application(ledger: &Arc<Ledger>, defect: Defect, idle: Duration) -> Appl
     Application::new(NAME, &format!("{defect:?}"), move |setup| {
         let database = move |fails| if defect == fails { Err(ActorError::new("no database")) } else { Ok(()) };
         setup.check("database", move || std::future::ready(database(Defect::Unready)));
-        for (kind, role, defect) in [("cart", Role::Cart, defect), ("stock", Role::Stock, Defect::None)] {
+        let kinds = [
+            ("cart", Role::Cart, defect, idle),
+            ("stock", Role::Stock, Defect::None, idle),
+            (SHELF, Role::Stock, Defect::None, Duration::from_secs(3_600)),
+        ];
+        for (kind, role, defect, idle) in kinds {
             let ledger = ledger.clone();
             let factory = move |activation: cairn_sdk::actor::Activation| {
                 let part = Part { defect, ..Part::new(&ledger, role, Some(format!("{kind}/{}", activation.id()))) };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use cairn_model::ids::{Address, Token};
 use cairn_model::io::{Rng, RngStream};
 use cairn_model::proto::v1::control_job::Verb;
+use cairn_model::proto::v1::list_deployments_reply::Listed;
 use cairn_model::proto::v1::{AddDeploymentRequest, JobSpec};
 use cairn_sdk::client::{Client, ClientError};
 
@@ -27,7 +28,7 @@ pub(super) struct Deployer {
 }
 
 /// A version has the same settings wherever it runs.
-fn program(rng: &Rng, version: &str, ledger: &Arc<Ledger>) -> Program {
+pub(super) fn program(rng: &Rng, version: &str, ledger: &Arc<Ledger>) -> Program {
     let rng = &mut rng.stream(&format!("deployment {version}"));
     Program {
         version: version.into(),
@@ -36,10 +37,11 @@ fn program(rng: &Rng, version: &str, ledger: &Arc<Ledger>) -> Program {
         has_lazy_state: rng.chance(300),
         inactivity_ms: *rng.pick(&[1, 30, 1_000]),
         ledger: ledger.clone(),
+        drill: None,
     }
 }
 
-fn serve(host: &Arc<Host>, address: Address, program: Program) {
+pub(super) fn serve(host: &Arc<Host>, address: Address, program: Program) {
     let (io, node) = host.boot();
     node.spawn(async move {
         let listener = io.network.bind(&address).await.expect("the address is this program's");
@@ -53,6 +55,12 @@ fn version(command: &str, label: u64, count: u32) -> JobSpec {
     (service.deployment, service.count, options.role) = ("http".into(), count, ROLE.into());
     service.update.get_or_insert_default().min_healthy_ms = Some(if command == GOOD { 1_000 } else { 10_000 });
     spec
+}
+
+async fn own_deployments(client: &Client) -> Result<Vec<Listed>, ClientError> {
+    let mut all = client.deployments().await?;
+    all.retain(|listed| listed.deployment.as_ref().is_some_and(|it| it.services != [super::drill::SERVICE]));
+    Ok(all)
 }
 
 impl Deployer {
@@ -117,7 +125,7 @@ impl Deployer {
                 self.boot_all();
                 Ok(())
             }
-            (3, false) => match &client.deployments().await?[..] {
+            (3, false) => match &own_deployments(client).await?[..] {
                 [older, _, ..] => {
                     client.remove_deployment(older.deployment.clone().unwrap_or_default().id, false).await.map(drop)
                 }

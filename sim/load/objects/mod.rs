@@ -2,6 +2,7 @@
 //! in a deployment, which is killed and updated, and in Rust hosts, which are killed. `oracle/objects` judges them.
 
 mod deployer;
+mod drill;
 mod hosted;
 pub mod script;
 mod sdk;
@@ -19,13 +20,11 @@ use cairn_model::proto::v1::{CancelRun, ListRuns, PauseRun, ResumeRun, RetryRun,
 use cairn_model::rules::task;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sdk::workflow::Host;
-use http_body_util::{BodyExt as _, Full};
-use tonic::body::Body;
-use tower::ServiceExt as _;
 
 use self::deployer::{Deployer, JOB};
 use self::script::{Author, BOX, FLOW, JAR, KEYS, PLAIN, Script, Target};
 use super::Load;
+use super::http::exchange;
 use super::users::add_limited;
 use crate::cluster::CLIENT_TIMEOUT;
 use crate::host::timer::sleep;
@@ -50,6 +49,7 @@ const CALLS_MAX: usize = 40;
 pub struct Objects {
     deployer: OnceLock<Arc<Deployer>>,
     ledger: Arc<Ledger>,
+    drill: OnceLock<madsim::task::JoinHandle<()>>,
     /// The tasks that end with the load.
     lasting: Mutex<Vec<madsim::task::JoinHandle<()>>>,
 }
@@ -65,17 +65,13 @@ struct Caller {
 }
 
 impl Caller {
-    /// One request to some member's ingress: the status and the body, unless the outcome is unknown.
+    /// One request to some member's ingress.
     async fn post(&mut self, path: &str, script: &Script, once: bool) -> Option<(u16, serde_json::Value)> {
         let request = http::Request::post(path);
         let request = if once { request.header("idempotency-key", script.id) } else { request };
-        let request = request.body(Body::new(Full::new(script.json()))).expect("its parts are valid");
-        let channel = self.io.network.connect(self.author.rng.pick(&self.ingresses));
-        let answered = async {
-            let (parts, body) = channel.oneshot(request).await.ok()?.into_parts();
-            Some((parts.status.as_u16(), serde_json::from_slice(&body.collect().await.ok()?.to_bytes()).ok()?))
-        };
-        self.client.within(CLIENT_TIMEOUT, answered).await.flatten()
+        exchange(&self.io, self.author.rng.pick(&self.ingresses), request, script.json())
+            .await
+            .map(|(head, json)| (head.status.as_u16(), json))
     }
 
     /// Calls or sends through the ingress, and repeats that where a repeat is safe. True if it was accepted.
@@ -268,6 +264,18 @@ impl Load for Objects {
                 trace.event(format_args!("deployer: {done:?}"));
             }
         });
+        if plan.old == 0 && run.rng("has a drill").chance(500) {
+            let (io, node) = run.caller();
+            let client = Client::new(io.clone(), &run.cluster.endpoints, CLIENT_TIMEOUT);
+            let drill = drill::Drill {
+                io,
+                client,
+                cluster: run.cluster.clone(),
+                ledger: self.ledger.clone(),
+                rng: run.rng("drill"),
+            };
+            self.drill.get_or_init(|| node.spawn(drill.run()));
+        }
         for number in 0..2 {
             let ((io, node), ledger) = (run.caller(), self.ledger.clone());
             let client = Client::new(io.clone(), &run.cluster.endpoints, CLIENT_TIMEOUT);
@@ -284,6 +292,10 @@ impl Load for Objects {
         let mut caller = self.caller(run, 2, io.clone(), client.clone());
         let host = Host::new(io, client.clone()).labelled(LASTING_HOST).object(hosted::object(&ledger));
         self.spawn(&node, async { drop(host.serve().await) });
+        let patience = Patience::begin(PROGRESS_MAX);
+        while self.drill.get().is_some_and(|drill| !drill.is_finished()) {
+            patience.pause("a failing call cannot be paused, moved or killed").await.map_err(Verdict::Liveness)?;
+        }
         let watch = run.cluster.watch.clone();
         let check = async move {
             add_role(&client).await;

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::body::Body;
 
+use super::drill::{self, Health};
 use super::script::{ATTEMPTS, BOX, FLOW, Further, KEYS, LOG, Misdeed, Op, PATIENCE_MS, PLAIN, Script, Target};
 use crate::host::timer::sleep;
 use crate::oracle::objects::Ledger;
@@ -33,6 +34,8 @@ pub(super) struct Program {
     pub(super) has_lazy_state: bool,
     pub(super) inactivity_ms: u64,
     pub(super) ledger: Arc<Ledger>,
+    /// If set, it serves only the drill.
+    pub(super) drill: Option<Health>,
 }
 
 impl Program {
@@ -53,6 +56,7 @@ impl Program {
             service(FLOW, "WORKFLOW", &keyed, week),
             service(PLAIN, "SERVICE", &plain, 1),
         ];
+        let services = if self.drill.is_some() { vec![drill::service()] } else { services.into() };
         let mode = if self.is_streaming { "BIDI_STREAM" } else { "REQUEST_RESPONSE" };
         json!({ "protocolMode": mode, "minProtocolVersion": 5, "maxProtocolVersion": self.protocol, "services": services })
             .to_string()
@@ -206,6 +210,15 @@ impl Attempt {
             self.read().await?;
         }
         let input = self.vm.sys_input()?;
+        if let Some(health) = self.program.drill {
+            // Its end must not cut a pause between attempts short.
+            self.sleep(500)?;
+            if health == Health::Broken {
+                return Err(self.misbehave(Misdeed::Throws).await);
+            }
+            self.vm.sys_write_output(success(0), Default::default())?;
+            return Ok(self.vm.sys_end()?);
+        }
         let script: Script = serde_json::from_slice(&input.input).expect("the input is a script");
         self.program.ledger.began(&script, &input.invocation_id, Some(input.random_seed));
         let is_exclusive = matches!(script.target, Target::Exclusive(_));
@@ -296,6 +309,8 @@ impl Attempt {
                 self.call(target(callee.names(), Some(callee.id.to_string())), callee.json())?
             }
             Op::Promise(callee) => {
+                // These waits are abandoned.
+                (0..callee.id % 3).try_for_each(|_| self.vm.sys_get_promise(callee.id.to_string()).map(drop))?;
                 self.send(callee, 0, None)?;
                 self.vm.sys_get_promise(callee.id.to_string())?
             }

@@ -14,7 +14,7 @@ use cairn_model::io::{Io, RngStream};
 use cairn_model::limits::HOST_LEASE;
 use cairn_model::proto::authpb::permission::Type;
 use cairn_model::proto::v1::change_run::Change;
-use cairn_model::proto::v1::{CancelRun, ConfigureWorkflow, ResetRun, SignalRun, StartRun};
+use cairn_model::proto::v1::{CancelRun, ConfigureWorkflow, Quota, ResetRun, SignalRun, StartRun};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sdk::workflow::Host;
 use tokio::sync::Notify;
@@ -39,6 +39,8 @@ pub const NAP: &str = "nap";
 pub const INTRUDER: &str = "intruder";
 /// See [`INTRUDER`].
 pub const VAULT: &str = "vault";
+/// The namespace with a quota of one task.
+const CRAMPED: &str = "cramped";
 const USER: &str = "workflow host";
 
 /// What the runs do, and which were started.
@@ -217,6 +219,10 @@ impl Operator {
     async fn start(&mut self, run: usize) {
         let limit = ConfigureWorkflow { workflow: HELPER.into(), max_runs: Some(HELPERS_MAX), retention_ms: None };
         if run == 0 && self.features.is_modern && self.client.configure_workflow(limit).await.is_err() {
+            return;
+        }
+        let quota = Some(Quota { instances: Some(1), ..Quota::default() });
+        if run == 0 && self.features.is_modern && super::team::set_up(&self.client, CRAMPED, quota).await.is_err() {
             return;
         }
         // A cancellation is likely to race with one of the run's writes.

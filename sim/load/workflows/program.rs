@@ -14,7 +14,7 @@ use cairn_sdk::workflow::{Run, Step, Stop};
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 
-use super::{HELPER, NAME, NAP, VAULT};
+use super::{CRAMPED, HELPER, NAME, NAP, VAULT};
 use crate::host::timer::sleep;
 use crate::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 
@@ -54,7 +54,7 @@ pub enum Op {
     Helper,
     /// Submits a task.
     Submit,
-    /// Waits for a task that exits with this status.
+    /// Waits for a task that exits with this status. For 2 it waits for three at once, under a quota of one.
     Task(i32),
     /// Restarts with the rest of the program; with `true`, on the newest version.
     Restart(bool),
@@ -114,7 +114,7 @@ pub fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
             14 => IMPATIENT,
             15 => Op::Helper,
             16 => Op::Submit,
-            17 => Op::Task(rng.range(0, 2) as i32),
+            17 => Op::Task(rng.range(0, 3) as i32),
             _ => Op::Draw,
         };
         ops.push(op);
@@ -237,6 +237,15 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             }
         }
         Op::Submit => run.submit(task(place, 0)).await.map(|_| Came::Done)?,
+        Op::Task(status @ 2) => {
+            let submit = |at| {
+                let mut it = task(&format!("{place}.{at}"), *status);
+                it.spec.iter_mut().for_each(|spec| spec.name = format!("{CRAMPED}:"));
+                run.task(it)
+            };
+            let ended: Result<Vec<_>, _> = join_all((0..3).map(submit)).await.into_iter().collect();
+            Came::Task(ended?[2].exit_code)
+        }
         Op::Task(status) => Came::Task(run.task(task(place, *status)).await?.exit_code),
         Op::Restart(_) => Came::Done,
     })

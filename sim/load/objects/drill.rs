@@ -1,0 +1,132 @@
+//! Load and oracle: an operator repairs a failing call through the admin port, while faults go on.
+//!
+//! Two deployments have the same service, and the newer one always throws. The call must keep its pauses, stay on the
+//! newer one, rest while it is paused, and end when it is moved or killed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_model::io::{Io, RngStream};
+use cairn_model::proto::v1::{Run, RunState};
+use cairn_sdk::client::Client;
+use serde_json::{Value, json};
+
+use super::deployer::{program, serve};
+use super::sdk::Program;
+use crate::cluster::Cluster;
+use crate::host::timer::sleep;
+use crate::load::http::exchange;
+use crate::oracle::objects::Ledger;
+use crate::oracle::timers::{NOT_EARLY, Timers};
+
+pub(super) const SERVICE: &str = "Drill";
+const PAUSE_MS: u64 = 6_000;
+const POLL: Duration = Duration::from_millis(500);
+const OBEYS: &str = "a call obeys its operator";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Health {
+    Good,
+    Broken,
+}
+
+/// The service in a deployment's manifest.
+pub(super) fn service() -> Value {
+    json!({
+        "name": SERVICE, "ty": "SERVICE", "handlers": [{ "name": "run" }], "journalRetention": 7 * 86_400_000,
+        "retryPolicyInitialInterval": PAUSE_MS, "retryPolicyMaxInterval": PAUSE_MS, "retryPolicyMaxAttempts": 1_000_000,
+    })
+}
+
+pub(super) struct Drill {
+    pub(super) io: Io,
+    pub(super) client: Client,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) ledger: Arc<Ledger>,
+    pub(super) rng: RngStream,
+}
+
+fn failures(run: &Run) -> u32 {
+    run.invocation.as_ref().map_or(0, |it| it.failures)
+}
+
+fn has_ended(run: &Run) -> bool {
+    !matches!(run.state(), RunState::Running | RunState::Stuck)
+}
+
+impl Drill {
+    pub(super) async fn run(mut self) {
+        let [good, broken] = [Health::Good, Health::Broken].map(|health| self.start_program(health));
+        let deployment = self.insist("/deployments", &good, "id").await;
+        self.insist("/deployments", &broken, "id").await;
+        self.insist("/deployments", &good, "id").await;
+        // A registration ends the pauses of the calls that it finds.
+        sleep(Duration::from_secs(2)).await;
+        let mut timers = Timers::default();
+        timers.begin("a retry's pause".into(), PAUSE_MS);
+        let id = self.insist(&format!("/{SERVICE}/run/send"), &Value::Null, "invocationId").await;
+        let failing = self.until(&id, None, |run| failures(run) >= 2).await;
+        if has_ended(&failing) {
+            return self.ledger.violations.add(OBEYS, format!("an old URL has taken a call back: {failing:?}"));
+        }
+        timers.end("a retry's pause").into_iter().for_each(|what| self.ledger.violations.add(NOT_EARLY, what));
+
+        let paused = self.until(&id, Some("pause"), |run| run.state() == RunState::Stuck).await;
+        sleep(Duration::from_millis(PAUSE_MS + 1_000)).await;
+        let later = self.until(&id, None, |_| true).await;
+        if !later.is_paused || failures(&later) != failures(&paused) {
+            self.ledger.violations.add(OBEYS, format!("{paused:?} has gone on: {later:?}"));
+        }
+
+        let moves = self.rng.chance(700);
+        let verb = if moves { format!("resume?deployment={deployment}") } else { "kill".into() };
+        let ended = self.until(&id, Some(&verb), |_| false).await;
+        if (ended.state() == RunState::Succeeded) != moves {
+            self.ledger.violations.add(OBEYS, format!("after {verb}: {ended:?}"));
+        }
+    }
+
+    /// Returns the body that registers it.
+    fn start_program(&self, health: Health) -> Value {
+        let host = self.cluster.world.host();
+        serve(
+            &host,
+            host.address(0),
+            Program { drill: Some(health), ..program(&self.cluster.world.rng, SERVICE, &self.ledger) },
+        );
+        json!({ "uri": format!("http://{}", host.address(0)) })
+    }
+
+    async fn request(&mut self, method: &str, path: &str, body: &Value) -> Option<Value> {
+        let member = self.rng.pick(self.cluster.servers()).clone();
+        let address = if path.ends_with("/send") { member.ingress() } else { member.admin() };
+        let request = http::Request::builder().method(method).uri(path).header("idempotency-key", "drill");
+        let answer = exchange(&self.io, &address, request, body.to_string().into()).await;
+        self.cluster.world.trace.event(format_args!("drill: {path}: {answer:?}"));
+        Some(answer?.1)
+    }
+
+    /// Repeats a POST until its answer has this field.
+    async fn insist(&mut self, path: &str, body: &Value, field: &str) -> String {
+        loop {
+            if let Some(text) = self.request("POST", path, body).await.unwrap_or_default()[field].as_str() {
+                return text.into();
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Repeats a verb until the call has ended, or is as wanted.
+    async fn until(&mut self, id: &str, verb: Option<&str>, is_wanted: fn(&Run) -> bool) -> Run {
+        loop {
+            if let Some(verb) = verb {
+                self.request("PATCH", &format!("/invocations/{id}/{verb}"), &Value::Null).await;
+            }
+            let found = self.client.get_run(SERVICE, id, 0).await.ok().and_then(|found| found.run);
+            if let Some(run) = found.filter(|run| has_ended(run) || is_wanted(run)) {
+                return run;
+            }
+            sleep(POLL).await;
+        }
+    }
+}
