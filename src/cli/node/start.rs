@@ -150,7 +150,9 @@ pub struct Start {
     /// Data directory, which also holds the identity of the node
     #[arg(long, env = "CAIRN_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Address to listen on [default: 127.0.0.1:7400; with an issued certificate, port 7400 on the route to the servers]
+    /// Address to listen on [default: 127.0.0.1:7400]
+    ///
+    /// A worker whose certificate the cluster issues takes this machine's address towards the servers instead.
     #[arg(long, env = "CAIRN_LISTEN")]
     listen: Option<Address>,
     /// Address at which other nodes and clients reach the node [default: that of --listen]
