@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
     ("model", &[&["ids", "time", "limits", "error", "entry", "mark", "natural"], &["io", "proto", "spans"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
-    ("node", &[&["remote", "certificate"], &["api"]]),
+    ("node", &[&["certificate"], &["remote"], &["api"]]),
 ];
 /// A longer file has more than one job.
 const LINES_MAX: usize = 1_000;

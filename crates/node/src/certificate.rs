@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
 use cairn_model::error::{Context as _, Fault, NOTICE};
-use cairn_model::ids::Address;
+use cairn_model::ids::{Address, NodeId};
 use cairn_model::io::certificates::{Certificates, pem};
-use cairn_model::io::{Channel, Disk};
+use cairn_model::io::{Channel, Disk, Io};
 use cairn_model::limits::{CERTIFICATE_WARNING, WORKER_CERTIFICATE_TTL};
 use cairn_model::time::{Monotonic, WallTime};
+use cairn_sdk::client::Client;
 use redb::StorageBackend as _;
 use tokio::sync::SetOnce;
-
-use crate::remote::Remote;
 
 /// The file with the servers' CAs. A data directory has it while the cluster issues its worker's certificates.
 pub const AUTHORITIES_FILE: &str = "servers-ca.pem";
@@ -47,7 +46,7 @@ struct Progress {
 
 impl Certified {
     /// Stores the CAs that the worker has joined with, unless it has some.
-    pub(crate) fn new(io: &cairn_model::io::Io) -> Result<Self, Fault> {
+    pub(crate) fn new(io: &Io) -> Result<Self, Fault> {
         let tls = io.network.certificates().ok_or_else(|| Fault::new("a worker needs TLS to get a certificate"))?;
         if !is_stored(&*io.disk)? {
             store(&*io.disk, &pem(&tls.authorities()))?;
@@ -60,23 +59,33 @@ impl Certified {
         self.authority.wait().await;
     }
 
+    /// A channel to a worker with an issued certificate.
+    pub(crate) async fn connect(&self, address: &Address, id: NodeId) -> Channel {
+        self.tls.connect_worker(address, id, self.authority.wait().await)
+    }
+
     /// Does what is due.
-    async fn refresh(&self, remote: &Remote, Progress { issued, stored, listed }: &mut Progress) -> Result<(), Fault> {
-        let found = remote.client().authorities().await.context(|| "read the servers' CAs".into())?;
-        let trusted = merge(listed, &found.servers, remote.io.clock.now());
+    async fn refresh(
+        &self,
+        io: &Io,
+        client: &Client,
+        Progress { issued, stored, listed }: &mut Progress,
+    ) -> Result<(), Fault> {
+        let found = client.authorities().await.context(|| "read the servers' CAs".into())?;
+        let trusted = merge(listed, &found.servers, io.clock.now());
         if trusted != pem(&self.tls.authorities()) {
             self.tls.trust(&trusted)?;
             tracing::info!(target: NOTICE, "the servers' CAs have changed");
         }
-        let now = remote.io.clock.wall();
+        let now = io.clock.wall();
         if issued.is_none_or(|at| now.0.abs_diff(at.0) >= RENEWAL.as_millis() as u64) {
             let (public, private) = self.tls.generate_key()?;
-            self.tls.show(&remote.client().certify(public).await.context(|| "get a certificate".into())?, &private)?;
+            self.tls.show(&client.certify(public).await.context(|| "get a certificate".into())?, &private)?;
             *issued = Some(now);
             let _ = self.authority.set(found.workers);
         }
         if *stored != trusted {
-            store(&*remote.io.disk, &trusted)?;
+            store(&*io.disk, &trusted)?;
             *stored = trusted;
         }
         Ok(())
@@ -95,29 +104,20 @@ fn merge(listed: &mut Vec<(String, Monotonic)>, found: &str, now: Monotonic) -> 
     listed.iter().map(|(authority, _)| &**authority).collect()
 }
 
-/// Keeps the certificate and the CAs current, if the cluster issues this worker's.
-pub(crate) async fn keep(remote: Arc<Remote>) {
-    let Some(certified) = remote.certified.get() else { return };
+/// Keeps the certificate and the CAs current. `client` calls the current servers.
+pub(crate) async fn keep(certified: &Certified, io: &Io, client: impl Fn() -> Client) {
     let mut progress = Progress::default();
-    merge(&mut progress.listed, &pem(&certified.tls.authorities()), remote.io.clock.now());
+    merge(&mut progress.listed, &pem(&certified.tls.authorities()), io.clock.now());
     let mut failures = 0_u32;
     loop {
-        let outcome = certified.refresh(&remote, &mut progress).await;
+        let outcome = certified.refresh(io, &client(), &mut progress).await;
         failures = if outcome.is_ok() { 0 } else { failures.saturating_add(1) };
         if let Err(fault) = outcome
             && failures.is_power_of_two()
         {
             tracing::warn!("{fault}; retrying");
         }
-        remote.io.clock.sleep(if progress.issued.is_some() { PERIOD } else { RETRIES.nth(failures) }).await;
-    }
-}
-
-/// A channel to this worker, or to a copy of it. It carries no credential.
-pub(crate) async fn connect_to_self(remote: &Remote, address: &Address) -> Channel {
-    match remote.certified.get() {
-        Some(it) => it.tls.connect_worker(address, remote.identity.id, it.authority.wait().await),
-        None => remote.io.connect_to_self(address),
+        io.clock.sleep(if progress.issued.is_some() { PERIOD } else { RETRIES.nth(failures) }).await;
     }
 }
 

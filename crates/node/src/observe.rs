@@ -114,7 +114,7 @@ impl Node {
             let mut request = Request::new(StatusRequest { servers_only: true });
             request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
             let mut client = ClusterClient::new(match remote {
-                Some(remote) => crate::certificate::connect_to_self(&remote, &address).await,
+                Some(remote) => remote.connect_to_self(&address).await,
                 None => io.connect_to_self(&address),
             });
             let why = match io.clock.timeout(NO_LEADER_PATIENCE, client.status(request)).await {

@@ -132,6 +132,21 @@ impl Remote {
         })
     }
 
+    /// Keeps the certificate current, if the cluster issues this worker's.
+    pub(crate) async fn keep_certificate(self: Arc<Self>) {
+        if let Some(certified) = self.certified.get() {
+            crate::certificate::keep(certified, &self.io, || self.client()).await;
+        }
+    }
+
+    /// A channel to this worker, or to a copy of it. It carries no credential.
+    pub(crate) async fn connect_to_self(&self, address: &Address) -> Channel {
+        match self.certified.get() {
+            Some(certified) => certified.connect(address, self.identity.id).await,
+            None => self.io.connect_to_self(address),
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock().expect("no code panics while it holds what is known")
     }

@@ -60,7 +60,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         crate::observe::trace(&io, builder.collector, builder.sample_ratio, identity, &metrics).unzip();
     let mut tasks = vec![
         server,
-        io.spawn.spawn("issued certificate", Box::pin(certificate::keep(remote.clone()))),
+        io.spawn.spawn("issued certificate", Box::pin(remote.clone().keep_certificate())),
         io.spawn.spawn("watch", Box::pin(remote.clone().run())),
         io.spawn.spawn("address", Box::pin(announce(io.clone(), remote.clone(), life))),
         io.spawn.spawn("servers", Box::pin(keep_servers(remote.clone(), servers, keeper))),
@@ -131,7 +131,7 @@ async fn announce(io: io::Io, remote: Arc<Remote>, life: u64) {
     loop {
         let known = remote.misplaced().await;
         let Identity { cluster, id } = remote.identity;
-        let there = join::status(&io, certificate::connect_to_self(&remote, &known).await).await;
+        let there = join::status(&io, remote.connect_to_self(&known).await).await;
         if there.is_some_and(|there| (there.cluster_id, there.id) == (cluster.0, id.0) && there.life != life) {
             io.spawn.fail_stop(Fault::new(format!(
                 "worker {id} runs at {known} already, where it answers; {} is a copy of its data. To move the worker, stop it there \

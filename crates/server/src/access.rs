@@ -97,7 +97,7 @@ impl Server {
         })
     }
 
-    /// The same, with the seed of the workers' CA.
+    /// This server's TLS configuration, and the seed of the workers' CA.
     pub fn worker_authority(&self) -> Result<(Arc<dyn Certificates>, [u8; 32]), Status> {
         let seed = credential::authority_seed(&self.reader.shared_view().map_err(internal)?.0);
         let missing = || {
