@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use age::x25519::Recipient;
+use cairn_drivers::FreshDir;
 use cairn_drivers::storage::user_files;
 use cairn_model::error::{Context as _, Fault};
 use cairn_node::backups::Archive;
@@ -33,8 +34,7 @@ impl Archive for Directory {
         let mut file = BackupFile::create(&path, &self.recipients)?;
         file.spared = Some((&self.data_dir, self.floor.saturating_mul(2)));
         let written = if self.with_blobs {
-            let scratch =
-                user_files::Scratch::create(self.data_dir.join(SCRATCH)).context(|| "prepare a backup".into())?;
+            let scratch = FreshDir::at(self.data_dir.join(SCRATCH)).context(|| "prepare a backup".into())?;
             blobs::write(client, false, &mut file, scratch.path()).await
         } else {
             download(client, false, &mut file).await.map(drop)

@@ -10,8 +10,12 @@ pub struct FreshDir(std::path::PathBuf);
 impl FreshDir {
     /// Creates `cairn-dev-<pid>` with mode 0700 in the temporary directory, replacing any that exists.
     pub fn new() -> Result<Self, Fault> {
-        let dir = std::env::temp_dir().join(format!("cairn-dev-{}", std::process::id()));
-        // A killed process with the same pid may have left it behind.
+        Self::at(std::env::temp_dir().join(format!("cairn-dev-{}", std::process::id())))
+    }
+
+    /// Creates `dir` with mode 0700, replacing any that exists.
+    pub fn at(dir: std::path::PathBuf) -> Result<Self, Fault> {
+        // A killed process may have left it behind.
         let _ = std::fs::remove_dir_all(&dir);
         let made = std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&dir);
         made.context(|| format!("make {}", dir.display()))?;

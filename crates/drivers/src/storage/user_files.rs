@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -149,29 +149,6 @@ pub fn remove(path: &Path) -> io::Result<()> {
 pub fn free_if_shared(one: &Path, other: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(one).ok()?;
     (one.metadata().ok()?.dev() == other.metadata().ok()?.dev()).then(|| stat.blocks_available() * stat.fragment_size())
-}
-
-/// An empty directory that is removed when it is dropped, or else before its next use.
-pub struct Scratch(PathBuf);
-
-impl Scratch {
-    /// Creates it, for its owner alone.
-    pub fn create(path: PathBuf) -> io::Result<Self> {
-        let _ = fs::remove_dir_all(&path);
-        fs::DirBuilder::new().mode(0o700).create(&path).map_err(at(&path))?;
-        Ok(Self(path))
-    }
-
-    /// Where it is.
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
 }
 
 /// A file that is created atomically: written as `PATH.part`, then renamed.
