@@ -645,7 +645,10 @@ impl Client {
             let mut hint = None;
             let mut token = None;
             let asked = async {
-                self.log_in(channel, until).await?;
+                // A busy member may need longer than an attempt to hash a password, so each retry there has more time.
+                let more = if said.contains_key(&turn) { clock.now().since(began) } else { Duration::ZERO };
+                self.log_in(channel, deadline.min(until + more)).await?;
+                let until = deadline.min(clock.now() + self.attempt_timeout);
                 token = self.token();
                 Ok(clock.deadline(until, attempt(channel.clone(), until)).await)
             };
